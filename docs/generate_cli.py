@@ -58,7 +58,7 @@ def page() -> str:
     parts = [HEAD, _section("topokit", about), _section("Options shared by several commands", formatter.getvalue())]
     for command, own in zip(commands, options, strict=True):
         others = [option for option in own if option.get_help_record(top) in shared]
-        command.rare = ["help", "help_all", *(option.name for option in others)]
+        command.unlisted = [*command.unlisted, "help", "help_all", *(option.name for option in others)]
         context = command.make_context(command.name, [], parent=top, resilient_parsing=True)
         text = command.get_help(context).partition("\n\n")[2]  # without the line on usage
         names = f"Shared options: {', '.join(option.opts[0] for option in others)}"

@@ -17,7 +17,9 @@ from topokit_cli.exit_status import BAD_INPUT, BAD_USAGE, INTERRUPTED, explain_e
 from topokit_cli.options.shared import option
 from topokit_cli.printing.output import out
 
-HELP_EPILOG = """Results go to standard output and notes to standard error. The file name - means standard input or
+HELP_EPILOG = """`topokit COMMAND --help` explains the common options, and --help-all explains all of them.
+
+Results go to standard output and notes to standard error. The file name - means standard input or
 output, so that commands can be piped.
 
 \b

@@ -13,7 +13,7 @@ from typer.main import get_command
 
 from topokit.designer import design
 from topokit_cli.main import app, root
-from topokit_cli.options.help import COMMON_PARAMETERS
+from topokit_cli.options.help import SHORT_HELPS
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.settings import option_flag
 
@@ -31,6 +31,10 @@ def examples(name):
     return [line.strip() for block in blocks for line in re.split(r"(?<!\\)\n", block.strip())]
 
 
+def explained_flags(text):
+    return re.findall(r"^  (?:-\w, )?(--[\w-]+)(?=.*  |$| \S+$)", text, re.MULTILINE)
+
+
 @pytest.mark.parametrize("name", ["", *COMMANDS])
 def test_help_is_short_and_long_and_has_examples(run, name):
     short, long = (run(*name.split(), flag) for flag in ("-h", "--help"))
@@ -38,8 +42,9 @@ def test_help_is_short_and_long_and_has_examples(run, name):
     assert short.stdout == long.stdout
     assert f"Usage: topokit {name}".rstrip() in long.stdout
     assert "Examples:" in long.stdout
+    full = run(name, "--help-all") if name else long
     for line in examples(name):
-        assert all(part in long.stdout for part in line.splitlines())  # neither wrapped nor cut off
+        assert all(part in full.stdout for part in line.splitlines())  # neither wrapped nor cut off
         assert f"topokit {name}".rstrip() in line or re.search("topokit_trainer|topokit_cli", line)
 
 
@@ -50,11 +55,13 @@ def test_every_option_and_argument_is_explained(name):
         assert parameter.help, f"{name} {parameter.name}"
 
 
-@pytest.mark.parametrize("name", COMMON_PARAMETERS)
-def test_the_first_screen_lists_the_common_options(run, monkeypatch, name):
+@pytest.mark.parametrize("name", ["", *COMMANDS])
+def test_help_fits_60_lines_of_80_columns_on_a_terminal_and_in_a_pipe(run, screen, monkeypatch, name):
     monkeypatch.setenv("COLUMNS", "80")
-    screen = re.match(r".*?Common options:\n.*?\n\n", run(name, "--help").stdout, re.DOTALL)[0].rstrip().splitlines()
-    assert sum(line.startswith("  -") for line in screen) == len(COMMON_PARAMETERS[name])
+    for show in (screen, run):
+        lines = show(*name.split(), "--help").stdout.splitlines()
+        assert len(lines) <= 60
+        assert max(map(len, lines)) <= 80
 
 
 @pytest.mark.parametrize(
@@ -65,14 +72,19 @@ def test_the_goal_and_the_drift_correction_are_common_options(run, name, option)
     assert f"\n  {option} " in common
 
 
-@pytest.mark.parametrize("name", ["design", "compare", "plan"])
-def test_a_long_help_explains_the_common_options_and_names_the_rest(screen, name):
-    short, long = (screen(name, wanted).stdout for wanted in ("--help", "--help-all"))
-    explained, every = (
-        re.findall(r"^  (?:-\w, )?(--[\w-]+)(?=.*  |$| \S+$)", text, re.MULTILINE) for text in (short, long)
-    )
-    assert explained == every[: len(COMMON_PARAMETERS[name])] != every
-    assert set(every) <= set(short.split())
+@pytest.mark.parametrize("name", COMMANDS)
+def test_help_explains_the_common_options_and_help_all_explains_every_option(screen, name):
+    short, full = (screen(name, wanted).stdout for wanted in ("--help", "--help-all"))
+    command = once(get_command)(app).commands[name]
+    options = [each for each in command.params if each.param_type_name == "option"]
+    for option in options:
+        assert option.name in command.unlisted or set(option.opts) & set(explained_flags(full))
+    if name not in SHORT_HELPS:
+        assert short == full
+        return
+    assert explained_flags(short) == explained_flags(full)[: len(SHORT_HELPS[name].parameters)]
+    assert {option.name for option in options} > set(SHORT_HELPS[name].parameters)
+    assert f"`topokit {name} --help-all`" in short
 
 
 def test_the_main_help_lists_the_core_apart_from_clusters_and_sites(run):
@@ -81,10 +93,9 @@ def test_the_main_help_lists_the_core_apart_from_clusters_and_sites(run):
     assert re.findall(r"^  ([a-z-]+)  ", others, re.MULTILINE) == ["measure", "plan", "lighthouse", "sites", "replay"]
 
 
-@pytest.mark.parametrize("name", ["", *COMMANDS])
-def test_help_fits_80_columns(screen, name):
-    for wanted in ("-h", "--help-all" if name else "--help"):
-        assert [line for line in screen(*name.split(), wanted).stdout.splitlines() if len(line) > 80] == []
+@pytest.mark.parametrize("name", COMMANDS)
+def test_help_all_fits_80_columns(screen, name):
+    assert [line for line in screen(name, "--help-all").stdout.splitlines() if len(line) > 80] == []
 
 
 @pytest.mark.slow

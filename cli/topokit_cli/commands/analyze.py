@@ -64,7 +64,11 @@ class ScheduleOnNetwork(NamedTuple):
 def analyze(
     source_options: SourceOptions,
     require: list[RequiredProperty] = option(
-        [], "--require", "Exit with status 3 unless this property holds; may be repeated."
+        [],
+        "--require",
+        "Exit with status 3 unless the schedule is 'exact', 'symmetric', 'doubly-stochastic', 'nonnegative' or "
+        "'connected'; may be repeated.",
+        "PROPERTY",
     ),
     min_gap: float | None = option(
         None, "--min-gap", "Exit with status 3 if the spectral gap is below X.", "X", min=0, max=1
@@ -86,19 +90,22 @@ def analyze(
     \b
     Examples:
       topokit analyze ring --nodes 16
-      topokit analyze schedule.json --html report.html
+      topokit analyze grid -n 16 --weights sdp --html report.html
+      topokit analyze learned:degree=3 -n 8 --plot spectrum.png
       topokit analyze schedule.json --require exact --require symmetric
 
-    The analysis proves or refutes exact averaging, bounds the spectrum, and predicts how fast the consensus error
-    shrinks and how that affects training. With a network (--bandwidth or --links), it also predicts seconds. The
-    first sentence states the rounds to agree, or with --for training, the steady distance.
-
-    For one symmetric matrix, the spectral gap is the fraction of the consensus error that a round removes in the worst
+    The report has the spectral gap and the rounds until the nodes agree, and it proves or refutes exact averaging. For
+    one symmetric matrix, the spectral gap is the fraction of the consensus error that a round removes in the worst
     case. For other schedules, it is that rate per round in the long run. It is 1 for every schedule that averages
     exactly, although a single round may remove nothing.
 
-    A schedule or a connected graph without failures and label counts loses the nodes of --without as in training: it
-    passes on their weights, which may add links. The report then also has the gap of the remaining links.
+    The analysis also bounds the spectrum, and predicts how the consensus error affects training. With a network
+    (--bandwidth or --links), it predicts seconds. The first sentence states the rounds to agree, or with --for
+    training, the steady distance.
+
+    --without shows what happens if nodes fail during training: their neighbours take over their weights, which may add
+    links. The report also has the gap without these added links. With failures or label counts, or if the graph is not
+    connected, the nodes are instead removed before the weights are computed.
 
     If a check fails, the analysis is still printed, and the exit status is 3.
 

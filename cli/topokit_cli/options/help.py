@@ -9,8 +9,7 @@ import shlex
 import sys
 from collections import defaultdict
 from collections.abc import Collection
-from textwrap import fill
-from typing import Any
+from typing import Any, NamedTuple
 
 import typer
 from typer.core import TyperCommand, TyperGroup
@@ -19,29 +18,76 @@ from topokit.text.tables import is_terminal
 from topokit_cli.options.spellings import ListOption, merge_repeated_options, normalize_flags
 from topokit_cli.printing.output import out, spinner
 
-SHOW_ALL_KEY = "topokit.help.all"  # key in the context of a command: whether rare options are shown
-BRIEF_HELP_KEY = "topokit.help.brief"  # likewise: whether only the common options are explained
+
+class ShortHelp(NamedTuple):
+    """What ``--help`` shows of a command that has too many options for 60 lines.
+
+    Attributes
+    ----------
+    parameters : tuple of str
+        The common options. ``--help-all`` lists them first.
+    other_topics : str
+        What only ``--help-all`` explains.
+    """
+
+    parameters: tuple[str, ...]
+    other_topics: str
+
+
+SHORT_HELPS = {
+    "design": ShortHelp(
+        (
+            *("nodes", "topology", "active", "graph", "max_degree", "goal", "weights"),
+            *("learn", "period", "edges", "everything", "out"),
+        ),
+        "each goal, the solvers and searches, networks, failures and label counts",
+    ),
+    "analyze": ShortHelp(
+        ("nodes", "weights", "seed", "require", "min_gap", "goal", "plot", "html", "everything", "json"),
+        "edge lists and traces, failures, label counts and networks",
+    ),
+    "compare": ShortHelp(
+        ("nodes", "weights", "goal", "seeds", "columns", "everything", "json", "latex", "csv", "plot"),
+        "each column, figures, edge lists and traces, failures, label counts and networks",
+    ),
+    "plot": ShortHelp(
+        ("nodes", "weights", "what", "spectra", "output", "rounds", "layout", "labels", "figure_width"),
+        "seeds, edge lists and traces, and failures",
+    ),
+    "active-nodes": ShortHelp(
+        (
+            *("nodes", "iterations", "search", "inner", "weights", "seed", "everything", "json", "out"),
+            *("smoothness", "initial_gap", "noise", "heterogeneity"),
+        ),
+        "the data, model, convex problem, optimizer and learning rates of --search",
+    ),
+    "export": ShortHelp(("nodes", "weights", "to", "output", "rounds", "seed"), "edge lists and traces"),
+    "train": ShortHelp(
+        (
+            *("nodes", "weights", "steps", "out", "data", "partition", "model", "lr", "momentum"),
+            *("algorithm", "momentum_mixing", "correct_drift", "acid", "processes"),
+        ),
+        "sweeps, plots, batch sizes, optimizers, convex problems, local steps, compression, failures and devices",
+    ),
+    "compare-runs": ShortHelp(
+        (
+            *("columns", "everything", "json", "latex", "csv"),
+            *("labels", "plot", "figure_width", "metrics", "band", "against"),
+        ),
+        "the limits of the axes, and predicted seconds on a network",
+    ),
+    "plan": ShortHelp(
+        (
+            *("nodes", "model_size", "bandwidth", "latency", "links"),
+            *("step_time", "optimizer", "heterogeneity", "iterations", "out", "everything"),
+        ),
+        "sites, unequal speeds, memory, limits on peers, and your script",
+    ),
+}
+SHORT_HELP_KEY = "topokit.help.short"  # key in the context of a command: its `ShortHelp`, if --help was passed
 COMMANDS_WITHOUT_SPINNER = ("lighthouse", "sites")  # commands that wait for others, and therefore show no progress
-COMMANDS_WITH_BRIEF_HELP = (
-    "design",
-    "compare",
-    "plan",
-)  # commands with so many options that only --help-all explains them all
 MAX_NAME_WIDTH = 30  # after a name that is longer than this, the explanation starts on the next line
 FIRST_HEADINGS = ("Arguments", "Common options")
-COMMON_PARAMETERS = {  # the parameters that the help shows first, for commands with many options
-    "design": (
-        *("nodes", "topology", "graph", "weights", "max_degree", "goal", "learn"),
-        *("model_size", "bandwidth", "links", "out", "everything"),
-    ),
-    "plan": (
-        *("nodes", "model_size", "bandwidth", "latency", "links"),
-        *("step_time", "optimizer", "heterogeneity", "iterations", "out", "everything"),
-    ),
-    "analyze": ("nodes", "weights", "goal", "html", "plot", "json", "everything"),
-    "compare": ("nodes", "weights", "goal", "columns", "seeds", "plot", "csv", "latex", "everything"),
-    "train": ("nodes", "steps", "out", "model", "lr", "algorithm", "correct_drift", "processes"),
-}
 # The parameters whose text lists several values, with the character between them. Repeating one adds to its list.
 SHARED_LIST_SEPARATORS = {"link_failures": ",", "node_failures": ",", "speeds": ",", "train_options": " "}
 LIST_SEPARATORS_BY_COMMAND = {"active-nodes": {"seed": ",", "lr": ","}, "compare-runs": {"columns": ","}}
@@ -56,17 +102,18 @@ class Command(TyperCommand):
 
     The docstring up to the end of its "Examples:" block is printed above the options, and the rest below them.
     An option with a ``rich_help_panel`` starts a group of that name, which also holds the options after it.
+    For a command in `SHORT_HELPS`, ``--help`` shows only the common options and the first paragraph below them.
     """
 
-    rare: Collection[str] = ()
-    """Parameters that only `show_full_help` shows."""
     unlisted: Collection[str] = ()
     """Parameters that the help never shows."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words after the command's name, which may use the options of other commands."""
         out.command = shlex.join(["topokit", str(self.name), *args])
-        ctx.meta[BRIEF_HELP_KEY] = self.name in COMMANDS_WITH_BRIEF_HELP and ("-h" in args or "--help" in args)
+        asks_for_short_help = "-h" in args or "--help" in args
+        if asks_for_short_help and self.name in SHORT_HELPS:
+            ctx.meta[SHORT_HELP_KEY] = SHORT_HELPS[self.name]
         options: list[Any] = [p for p in self.get_params(ctx) if p.param_type_name == "option"]
         flags = {flag: not option.is_flag for option in options for flag in option.opts}
         has_sources = "--param" not in flags and any("NAME|FILE" in (p.metavar or "") for p in self.params)
@@ -106,7 +153,14 @@ class Command(TyperCommand):
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
         """Write the part of the docstring that follows the examples."""
-        _write_paragraphs(formatter, self._split_help()[1])
+        _, details = self._split_help()
+        short_help = ctx.meta.get(SHORT_HELP_KEY)
+        if short_help is None:
+            _write_paragraphs(formatter, details)
+            return
+        first_paragraph, _, _ = details.partition("\n\n")
+        _write_paragraphs(formatter, first_paragraph)
+        _write_paragraphs(formatter, f"`topokit {self.name} --help-all` also explains {short_help.other_topics}.")
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the arguments, the common options, and then the other options by group."""
@@ -115,14 +169,8 @@ class Command(TyperCommand):
         # Each of the first groups has its own column width, so that long names elsewhere do not make its lines wrap.
         for heading, rows in first_groups.items():
             _write_option_groups(formatter, {heading: rows})
-        if not ctx.meta.get(BRIEF_HELP_KEY):
+        if SHORT_HELP_KEY not in ctx.meta:
             _write_option_groups(formatter, groups)
-            return
-        with formatter.section(f"More options, which `topokit {self.name} --help-all` explains"):
-            for heading, rows in groups.items():
-                flags = " ".join(re.findall(r"--[\w-]+", " ".join(name for name, _ in rows)))
-                text = f"  {heading}: {flags}"
-                formatter.write(fill(text, formatter.width, subsequent_indent=" " * 4, break_on_hyphens=False) + "\n")
 
     def _split_help(self) -> tuple[str, str]:
         text = inspect.cleandoc(self.help or "")
@@ -132,14 +180,15 @@ class Command(TyperCommand):
 
     def _help_rows_by_heading(self, ctx: Any) -> dict[str, list[tuple[str, str]]]:
         """Return the name and the explanation of each visible parameter, by heading."""
-        common = COMMON_PARAMETERS.get(self.name or "", ())
-        hidden = () if SHOW_ALL_KEY in ctx.meta else self.rare
+        common: tuple[str, ...] = ()
+        if self.name in SHORT_HELPS:
+            common = SHORT_HELPS[self.name].parameters
         groups = defaultdict(list)
         heading = "Other options" if common else "Options"
         for parameter in self.get_params(ctx):
             heading = getattr(parameter, "rich_help_panel", None) or heading
             record = parameter.get_help_record(ctx)
-            if record is None or parameter.name in hidden or parameter.name in self.unlisted:
+            if record is None or parameter.name in self.unlisted:
                 continue
             name, text = simplify_help_record(record)
             if parameter.param_type_name == "argument":
@@ -183,15 +232,15 @@ def _write_paragraphs(formatter: Any, text: str) -> None:
 
 def _write_option_groups(formatter: Any, groups: dict[str, list[tuple[str, str]]]) -> None:
     """Write groups of options, with all explanations in one column."""
-    width = min(MAX_NAME_WIDTH, max((len(name) for rows in groups.values() for name, _ in rows), default=0))
+    name_widths = [len(name) for rows in groups.values() for name, _ in rows]
+    width = max((each for each in name_widths if each <= MAX_NAME_WIDTH), default=MAX_NAME_WIDTH)
     for heading, rows in groups.items():
         with formatter.section(heading):
-            formatter.write_dl([(name.ljust(width), text) for name, text in rows])
+            formatter.write_dl([(name.ljust(width), text) for name, text in rows], col_max=width)
 
 
 def show_full_help(context: typer.Context, requested: bool) -> None:
-    """Print the help including rare options, and exit. This is the callback of ``--help-all``."""
+    """Print the help with all options, and exit. This is the callback of ``--help-all``."""
     if requested:
-        context.meta[SHOW_ALL_KEY] = True
         out.data(context.get_help() + "\n")
         raise typer.Exit

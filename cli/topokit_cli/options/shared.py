@@ -57,8 +57,8 @@ SOURCES = argument(
 )
 NODES = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", min=2)
 WEIGHTS_HELP = (
-    "'metropolis', 'laplacian', 'sdp' (optimal), another from `topokit list weights`, or module:function from a "
-    "networkx graph to a matrix"
+    "'metropolis', 'laplacian', 'sdp' (optimal), another from `topokit list weights`, or your module:function "
+    "that maps a networkx graph to a matrix"
 )
 WEIGHTS = option(None, "--weights", f"Edge weights of a graph: {WEIGHTS_HELP}.", "NAME")
 SEVERAL_WEIGHTS = option([], "--weights", f"One or more edge weightings: {WEIGHTS_HELP}.", "NAME,...")
@@ -81,12 +81,19 @@ SOLVER_TOLERANCE = option(
     "Tolerance of optimal weights: the solver stops when (SLEM - lower bound)/(1 - SLEM) is below X; default: 1e-6.",
     "X",
 )
-GOAL = option(None, "--for", "Judge by the rounds to 'agreement', or by the steady distance in 'training'.", "GOAL")
+GOAL = option(
+    None,
+    "--for",
+    "'agreement' judges by the rounds until the nodes agree, and 'training' by how far apart their models stay (the "
+    "steady distance).",
+    "GOAL",
+)
 MEMORY_OPTION = option(
     None,
     "--memory",
-    "Share of a deviation that survives a step, in the steady distance. Default: 0.98 if `topokit design` ranked "
-    "one of the schedules for training on given links, otherwise 0.9.",
+    "For the steady distance: the factor by which a gradient step shrinks the differences between the models. A higher "
+    "value stands for a lower learning rate. Default: 0.9, or 0.98 if `topokit design` ranked one of the schedules for "
+    "training on given links.",
     "M",
     min=0,
     max=0.99,
@@ -119,8 +126,9 @@ HEADER = option(
     "--header",
     "Role of each column of a table, such as time,source,target,- (a '-' ignores one). Further roles: weight, "
     "delivery, loss, connected, round, date, end, duration, state; for --links, bandwidth, latency, rtt; for "
-    "label counts, node, label, count. For a matrix of rates, pass delivery or loss alone. Pass it once per kind of "
-    "table.",
+    "label counts, node, label, count. If the file is a square matrix of delivery or loss rates, pass just "
+    "'delivery' or 'loss'. Repeat the option to describe several files, such as an edge list and "
+    "label counts.",
     "ROLES",
 )
 ROUND_LENGTH = option(

@@ -31,10 +31,10 @@ class RunSettings:
     `average_only` or `split_eval`, the averaged model's metrics are always exact.
     """
 
-    steps: int = option(200, "number of gradient steps per node", at_least=1, group="Run", everyday=True)
-    seed: int = option(0, "seed for the model, data split, batches, noise and schedule", at_least=0, everyday=True)
-    out: Path | None = option(None, "folder for metrics, checkpoints and the model", changeable=True, everyday=True)
-    overwrite: bool = option(False, "replace the run in --out instead of resuming it", changeable=True, everyday=True)
+    steps: int = option(200, "number of gradient steps per node", at_least=1, group="Run")
+    seed: int = option(0, "seed for the model, data split, batches, noise and schedule", at_least=0)
+    out: Path | None = option(None, "folder for metrics, checkpoints and the model", changeable=True)
+    overwrite: bool = option(False, "replace the run in --out instead of resuming it", changeable=True)
     tensorboard: bool = option(False, "also write the metrics to --out as TensorBoard events", changeable=True)
     eval_every: int = option(
         50,
@@ -71,16 +71,14 @@ class DataSettings:
         known=DATASETS,
         own="package.module:function",
         group="Data and model",
-        everyday=True,
     )
-    data_path: Path | None = option(None, "folder with images or text, or a problem's LIBSVM file", everyday=True)
+    data_path: Path | None = option(None, "folder with images or text, or a problem's LIBSVM file")
     problem: str | None = option(
         None,
         "convex problem in place of the data and the model: 'quadratic', 'least-squares' or 'logistic', with settings "
         "as in 'quadratic:dimension=50,sigma=3,zeta=3'; or 'package.module:name'",
         read=parse_problem,
         own="package.module:name",
-        everyday=True,
     )
     target_distance: float | None = option(
         None, "stop when the nodes are this close to the problem's optimum, and report steps_to_target", above=0
@@ -92,11 +90,8 @@ class DataSettings:
         "iid",
         "split of the training data: 'iid', 'dirichlet', 'sorted' (by label), or a file of label counts or indices",
         read=check_partition,
-        everyday=True,
     )
-    alpha: float = option(
-        0.1, "Dirichlet concentration; smaller values make the data more heterogeneous", above=0, everyday=True
-    )
+    alpha: float = option(0.1, "Dirichlet concentration; smaller values make the data more heterogeneous", above=0)
     for_data: Literal["no", "place", "learn", "learn-undirected"] = option(
         "no",
         "design the schedule for this run's split of the data: 'place' renumbers its nodes; 'learn' replaces a static "
@@ -109,7 +104,6 @@ class DataSettings:
         "returns a torch module",
         known=MODELS,
         own="package.module:function",
-        everyday=True,
     )
     loss: NameOrCode = option(
         "auto",
@@ -120,9 +114,8 @@ class DataSettings:
     )
     batch_size: int = option(
         AutomaticSize(32),
-        "number of samples per node and step; the digits may lower the default",
+        "number of samples per node and step; on 'digits', the default is lowered if the nodes have fewer samples",
         at_least=1,
-        everyday=True,
     )
     perturb: float = option(0.0, "standard deviation of the noise added to each node's initial model", at_least=0)
     dtype: Literal["float32", "float64", "bfloat16"] = option(
@@ -150,12 +143,9 @@ class OptimizerSettings:
         known=OPTIMIZERS,
         advice="For any other, pass optimizer= to topokit_trainer.train in Python",
         group="Optimizer",
-        everyday=True,
     )
-    lr: float = option(
-        DEFAULT_LR, "learning rate; a built-in --problem may lower the default", at_least=0, everyday=True
-    )
-    momentum: float = option(0.0, "momentum of sgd", at_least=0, everyday=True)
+    lr: float = option(DEFAULT_LR, "learning rate; a built-in --problem may lower the default", at_least=0)
+    momentum: float = option(0.0, "momentum of sgd", at_least=0)
     lr_schedule: Literal["constant", "cosine", "step"] = option(
         "constant",
         "learning rate schedule; 'step' divides the rate by 10 after 1/2 and after 3/4 of the run, and 'cosine' "
@@ -192,11 +182,8 @@ class AlgorithmSettings:
         own="package.module:Class",
         read=parse_algorithm,
         group="Algorithm",
-        everyday=True,
     )
-    local_steps: int = option(
-        1, "number of gradient steps per node between two mixing rounds", at_least=1, everyday=True
-    )
+    local_steps: int = option(1, "number of gradient steps per node between two mixing rounds", at_least=1)
     rounds_per_step: int = option(
         1,
         "number of mixing rounds after each gradient step; each adds its latency, and four with --message-dtype int8 "
@@ -216,7 +203,6 @@ class AlgorithmSettings:
     correct_drift: bool = option(
         False,
         "correct the drift between nodes with different data; with Adam, this also mixes the second moment",
-        everyday=True,
     )
     scale_weights: Literal["auto", "no"] = option(
         "auto",
@@ -315,8 +301,7 @@ class ClockSettings:
 
     acid: bool = option(
         False,
-        "use A2CiD2 acceleration: each node also mixes with a second copy of its parameters, at rates computed from "
-        "the schedule",
+        "accelerate with A2CiD2, in which each node also mixes with a second copy of its parameters",
         group="Asynchronous runs and slow nodes",
     )
     clock: Literal["auto", "simulated", "real"] = option(
@@ -373,7 +358,6 @@ class MachineSettings:
         "device: 'cpu', 'cuda', 'cuda:1', ...; 'auto' uses a GPU if one is available",
         changeable=True,
         group="Machine",
-        everyday=True,
     )
     node: str | None = option(
         None, "this rank's node, or 'by-rank'; default: TOPOKIT_NODE, or else the host's name", changeable=True

@@ -66,12 +66,11 @@ def option(
     read: Callable[[str], object] | None = None,
     changeable: bool = False,
     group: str = "",
-    everyday: bool = False,
 ) -> Any:
     """Declare a setting with its default, help text and validation rules.
 
     `text` is the help text. If only a few algorithms use the setting, their names are prepended. `group` starts a new
-    heading in the help. ``topokit train --help`` shows only `everyday` settings, and ``--help-all`` shows all.
+    heading in the help.
 
     A number is checked against the bounds `at_least`, `above` and `below`. A name must be in `known`, or have the
     user-defined form `own`, such as ``package.module:function``; the error for another name ends with `advice`. `read`
@@ -79,7 +78,7 @@ def option(
     run can resume with a different value.
     """
     rules = {"at_least": at_least, "above": above, "below": below, "known": known, "own": own, "read": read}
-    shown = {"help": text, "group": group, "everyday": everyday, "advice": advice}
+    shown = {"help": text, "group": group, "advice": advice}
     return field(default=default, metadata={"changeable": changeable, **shown, **rules})
 
 

@@ -42,7 +42,7 @@ SearchTaskOptions: Any = make_settings_dataclass({*TASK_OPTION_NAMES, "local_ste
 class ActiveNodesOptions:
     """The options that apply to both the bound and the search."""
 
-    names: list[str] | None = argument("Same as --inner.", "NAME...", None)
+    names: list[str] | None = argument("Topologies among the active nodes; the same as --inner.", "NAME...", None)
     nodes: int = option(..., "--nodes -n", "Number of nodes.", "N", min=2)
     iterations: int = option(..., "--iterations -T", "Number of training steps.", "T", min=1)
     search: bool = option(False, "--search", "Measure the best number by training, instead of using the bound.")
@@ -83,9 +83,7 @@ class ActiveNodesOptions:
 class BoundConstants:
     """The task's constants in the convergence bound."""
 
-    smoothness: float | None = option(
-        None, "--smoothness", "Smoothness constant of the loss.", "L", "Constants of the bound (1 by default)"
-    )
+    smoothness: float | None = option(None, "--smoothness", "Smoothness constant of the loss.", "L")
     initial_gap: float | None = option(None, "--initial-gap", "Initial loss minus the minimum loss.", "R")
     noise: float | None = option(
         None, "--noise --sigma", "Standard deviation of the gradient noise on a node.", "SIGMA"
@@ -115,12 +113,14 @@ def active_nodes(
       topokit active-nodes ring -n 24 -T 100 --search --seed 0,1,2
       topokit active-nodes -n 256 -T 100000 --sigma 5 --zeta 3
 
-    With --search, the command trains with 1, 2, 4, ... and N active nodes, in at most three runs, and picks the lowest
-    validation loss. With several seeds, it compares the means, and says which numbers do not differ beyond their
-    standard deviations. The default batch size is reduced if the nodes have fewer samples.
-
-    Otherwise, it minimizes a bound on the gradient after T steps. Unless you pass L, R, SIGMA and ZETA, the result is
+    TELEPORTATION trains on only some of the N nodes in each step. With --search, the command trains with 1, 2, 4, ...
+    and N active nodes, and picks the number with the lowest validation loss. Otherwise, it minimizes a bound on the
+    gradient after T steps. Unless you pass the bound's constants L, R, SIGMA and ZETA, they are 1, and the result is
     only a starting point. The bound's number can be far smaller than the measured one.
+
+    The smaller numbers train at the same time on separate nodes, so a search takes at most three runs per topology,
+    learning rate and seed. With several seeds, it compares the means, and says which numbers do not differ beyond their
+    standard deviations. The default batch size is reduced if the nodes have fewer samples.
 
     With --problem, the bound gets the problem's constants, and the search picks the fewest steps to --target-distance,
     or else the lowest distance to the optimum.

@@ -97,10 +97,12 @@ def compare(
     Examples:
       topokit compare ring torus exponential one-peer-exponential --nodes 64
       topokit compare ring random-regular:degree=4 -n 8:64 --seeds 10 --plot a.pdf
-      topokit compare ring euclid base-2 -n 25 --link-failures 0,0.1,0.3
+      topokit compare grid -n 16 --weights metropolis,laplacian,sdp
+      topokit compare ring learned:degree=3 -n 8 --weights laplacian
 
-    The first sentence names the fewest rounds with --for agreement, the lowest steady distance with --for training or
-    --label-counts, and otherwise the largest spectral gap.
+    The table shows each schedule's spectral gap, its rounds and messages to reduce the consensus error 1000-fold, and
+    whether it averages exactly. The first sentence names the schedule with the largest gap, or the best one for the
+    goal of --for. With label counts, the default goal is 'training'.
 
     With a network (--bandwidth or --links), the table shows predicted seconds, and adds all-reduce algorithms as
     baselines. --plot draws the consensus error and the spectra, or for training, the steady distance against
@@ -138,6 +140,7 @@ def compare(
 
     \b
     More examples:
+      topokit compare ring euclid base-2 -n 25 --link-failures 0,0.1,0.3
       topokit compare cluster.csv --weights metropolis,laplacian,fdla
       topokit compare ring base-2 -n 24 --model-size 100MB --bandwidth 1Gbit/s
     """

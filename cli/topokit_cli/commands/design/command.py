@@ -56,13 +56,17 @@ def design(options: DesignOptions) -> None:
     \b
     Examples:
       topokit design --nodes 16 -o schedule.json
-      topokit design grid --nodes 16 --weights metropolis -o schedule.json
+      topokit design grid --nodes 16 --weights sdp -o schedule.json
       topokit design --learn --nodes 10 --max-degree 3 -o learned.json
+      topokit design grid --nodes 12 --for exact-mean -o exact.json
+      topokit design teleportation --nodes 100 --active 8 -o active.json
 
-    Without --topology, --graph and --learn, the command ranks all topologies that fit N nodes and your limits, and
-    picks the best. It counts the messages that the busiest node sends to reduce the consensus error 1000-fold. With a
-    network, it predicts the seconds instead. With --link-failures, the ranking uses the expected error. No file is
-    written unless you pass -o.
+    Without a topology, a graph or --learn, the command ranks all topologies that fit N nodes and your limits, and picks
+    the best. A given graph gets its default weights, or those of --weights. With --for, the command instead ranks
+    weights and rounds on the graph's links. No file is written unless you pass -o.
+
+    A ranking of topologies counts the messages that the busiest node sends to reduce the consensus error 1000-fold.
+    With a network, it predicts the seconds instead. With --link-failures, it uses the expected error.
 
     A file or a named graph stands for the links that exist. They get their default weights, unless you pass a goal
     (--for), label counts, a network or a lower --max-degree: then weights and rounds on these links are ranked.

@@ -47,7 +47,7 @@ class DesignOptions:
     active: str | None = option(
         None,
         "--active",
-        "Number of active nodes for teleportation; 'auto' guesses it from --iterations.",
+        "Number of active nodes for teleportation; see `topokit active-nodes`. 'auto' guesses it from --iterations.",
         "K|auto",
     )
     iterations: int | None = option(
@@ -114,11 +114,11 @@ class DesignOptions:
     period: str | None = option(
         None,
         "--period",
-        "Search for a sequence of T rounds instead of one graph; 'auto' finds the shortest sequence that averages "
-        "exactly.",
+        "With --learn, search for a sequence of T rounds instead of one graph; 'auto' finds the shortest sequence that "
+        "averages exactly.",
         "T|auto",
     )
-    edges: int | None = option(None, "--edges", "Maximum number of edges.", "M", min=1)
+    edges: int | None = option(None, "--edges", "Maximum number of edges of a learned graph.", "M", min=1)
     min_edges: int | None = option(None, "--min-edges", "Minimum number of edges.", "M", min=1)
     host_edges: int | None = option(
         None,
@@ -160,7 +160,7 @@ class DesignOptions:
 
     form: ScheduleFormat
     plot: str | None = option(
-        None, "--plot", "With --for training, also plot the ranking (.png, .svg or .pdf).", "FILE"
+        None, "--plot", "Also plot the ranking (.png, .svg or .pdf); requires --for training.", "FILE"
     )
 
     def normalized(self) -> DesignOptions:

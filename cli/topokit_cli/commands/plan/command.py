@@ -33,9 +33,8 @@ def plan(options: PlanOptions) -> None:
 
     The command ranks DDP, its hooks, gossip and outer steps by their predicted time to a target loss. A plan says which
     machines to use, which algorithm, and how many local steps. The best one comes with the lines for your script and
-    the command that launches it; -o saves its schedule.
-
-    If you do not know the inputs, `topokit measure --model` prints this command with measured values.
+    the command that launches it; -o saves its schedule. If you do not know the inputs, `topokit measure --model` prints
+    this command with measured values.
     """
     options.check()
     form = options.form

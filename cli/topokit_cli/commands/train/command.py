@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import partial
 from json import loads
@@ -48,7 +48,7 @@ from topokit_cli.printing.output import out
 from topokit_cli.printing.race import RaceResult, choose_race_metric
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.runs import RunsResult
-from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig
+from topokit_trainer.runner.config import SETTING_TYPES
 from topokit_trainer.runner.config_file import (
     COMMAND_OPTIONS,
     UNSWEPT_OPTIONS,
@@ -95,7 +95,7 @@ class LaunchOptions:
         "N",
         min=0,
     )
-    processes: int = option(1, "--processes -p", "Number of local processes (ranks).", "P", "Machine", min=1)
+    processes: int = option(1, "--processes -p", "Number of processes that share the nodes.", "P", "Machine", min=1)
 
     def check(self, run: SweepRun) -> None:
         """Raise an error if the run cannot start."""
@@ -200,15 +200,7 @@ class CurveOptions:
 
 
 class TrainCommand(Command):
-    """The train command, whose ``--help`` hides the rarely used options."""
-
-    rare = (
-        *("config_file", "weights", "label_counts", "vary", "survive", "restarts", "latex", "everything"),
-        *(f.name for f in fields(LinkOptions)),
-        *(f.name for f in fields(CurveOptions)),
-        *(f.name for f in fields(TimingOptions)),
-        *(f.name for f in fields(TrainConfig) if not f.metadata["everyday"]),
-    )
+    """The train command, in which a repeated option adds values to a sweep."""
 
     def list_separators(self) -> dict[str, str]:
         """Return the options that a sweep can vary."""
@@ -285,16 +277,21 @@ def train(
     Examples:
       topokit train ring --nodes 8 --steps 200 --out run
       topokit train schedule.json --processes 4 --out run
-      topokit train ring base-2 -n 8,16 --lr 0.03,0.1 --seed 0,1,2 --plot runs.pdf
+      topokit train exponential -n 8 --momentum 0.9 --momentum-mixing mixed
+      topokit train ring -n 8 --algorithm squarm-sgd --momentum 0.9
+      topokit train ring -n 8 --algorithm async-gossip --acid
+      topokit train ring base-2 -n 8,16 --lr 0.03,0.1 --seed 0,1,2 --plot a.pdf
 
-    To resume an interrupted run, repeat the command, or pass the run.toml in the run's folder.
+    With several values, as in the last example, each combination is one run. To resume an interrupted run, repeat the
+    command, or pass its run.toml.
 
     To run a sweep, pass several schedules, or comma-separated or repeated values for any option. Each combination is
     one run. The table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest
     validation loss. With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run
     ends. With a network and a step time, the table also predicts seconds.
 
-    Each --seed draws its own random topology and failures. A file fixes what it holds, and NAME:seed=K the topology.
+    Each --seed draws its own random topology and failures. To use one topology with all seeds, pass a schedule file,
+    or a name with a seed, such as random-regular:seed=3. Failures that a file stores are also the same for all seeds.
 
     \b
     More examples:
