@@ -124,9 +124,10 @@ def analyze(
         product of its rounds. Several imply the goal "training", unless you pass the other.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
-        By default, a graph's links fail at its own rates. A schedule or a connected graph without failures and label
-        counts loses the nodes of ``without`` as in training, which may add links; `Report.without` then also has the
-        gap of the remaining links.
+        By default, a graph's links fail at its own rates. The nodes of ``without`` fail as in training: their
+        neighbours take over their weights, which may add links. `Report.without` has the gap without these links. With
+        failures or label counts, or if the graph is not connected, the nodes are instead removed before the weights are
+        computed.
 
     Returns
     -------
@@ -291,7 +292,7 @@ def _notes_on_unverified_claims(schedule: Schedule, *, is_certified: bool) -> tu
     if schedule.origin.optimality.summary and not is_certified:
         notes.append(f"weights, according to the file: {schedule.origin.optimality.summary}")
     if schedule.origin.search.summary:
-        notes.append(f"learned, according to the file: {schedule.origin.search.summary}")
+        notes.append(f"stored result of the search, not checked again: {schedule.origin.search.summary}")
     return tuple(notes)
 
 
@@ -389,8 +390,8 @@ def steady_distance(
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Each node's samples per class; see `topokit.skew.as_label_counts`.
     memory : float, default 0.9
-        The share of a deviation that survives a step, from 0 to 0.99. `topokit.recommend` ranks schedules on given
-        links with 0.98.
+        The factor by which a gradient step shrinks the differences between the models, from 0 to 0.99.
+        `topokit.recommend` ranks schedules on given links with 0.98.
     rounds_per_step : int, default 1
         The rounds after each training step. Omitting it gives a warning if the schedule was designed for several.
     **keywords

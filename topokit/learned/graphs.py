@@ -120,9 +120,9 @@ class LearnedGraph:
             method = "a search among symmetric graphs"
         text = f"{value} by {method}; {count(len(self.edges), 'edge')}, {degrees}"
         if self.stopped == "bound":
-            return f"{text}; no {self.rival} is better ({self.bound_name})"
+            return f"{text}; no {self.rival} is better (proof: {self.bound_name})"
         if self.bound_name != "trivial":
-            text += f"; no {self.rival} has {unreachable} ({self.bound_name})"
+            text += f"; no {self.rival} has {unreachable} (proof: {self.bound_name})"
         return text + STOP_REASON_SUFFIXES.get(self.stopped, "")
 
     def provenance(self) -> dict[str, Any]:

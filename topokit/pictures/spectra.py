@@ -355,7 +355,8 @@ def _spectra_caption(shown: list[SpectrumOfPeriod]) -> str:
         sentences.append("Ticks are eigenvalues of W; longer ticks have higher multiplicity.")
     if any(np.iscomplexobj(each.values) for each in shown):
         sentences.append(
-            "Dots are complex eigenvalues in the unit disc, drawn flat: their height is the imaginary part."
+            "Dots are complex eigenvalues: x is the real part, and the height above the row's line is the scaled "
+            "imaginary part."
         )
     if not all(each.normal or each.is_random for each in shown):
         sentences.append("Dotted ticks are singular values of W - J, shown if W is not normal.")

@@ -1,4 +1,4 @@
-"""The decay factors of the measures of training: the share of a deviation from the mean that survives a step.
+"""The decay factors of the measures of training: how much a gradient step shrinks the differences between models.
 
 Users know this factor as the option ``memory``. A factor closer to 1 stands for a lower learning rate, and gives more
 weight to the modes that mix slowly.

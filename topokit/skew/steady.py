@@ -92,8 +92,9 @@ def steady_distance(
         Anything that `as_label_counts` accepts. The differences between the nodes' labels replace the worst bias,
         and count as much as the noise: the value is then (N B)^(1/2).
     memory : float, default 0.9
-        The share of a deviation that survives a step, from 0 to 0.99. A higher value stands for a lower learning rate,
-        and gives more weight to differences that mix slowly. Compare only distances with the same memory.
+        The factor by which a gradient step shrinks the differences between the models, from 0 to 0.99. A higher value
+        stands for a lower learning rate, and gives more weight to differences that mix slowly. Compare only distances
+        with the same memory.
     rounds_per_step : int, default 1
         The consecutive rounds that follow each step.
 

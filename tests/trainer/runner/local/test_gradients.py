@@ -249,14 +249,14 @@ def test_models_that_vmap_does_not_support_are_looped_or_refused(make, loss, rea
     assert engine.name == "loop"
     with pytest.raises(InputError, match=f"--gradients vmap does not work with this model: {reason}"):
         choose("vmap", stacks, batch, loss)
-    assert why.startswith(reason.replace("\\", ""))
+    assert why.startswith("one node at a time, because " + reason.replace("\\", ""))
     assert choose("loop", stacks, batch, loss)[1] == "asked for"
 
 
 def test_an_optimizer_with_closures_is_looped():
     stacks, batch = problem(*MODELS["mlp"])
     engine, why = choose("auto", stacks, batch, closures=True)
-    assert (engine.name, why) == ("loop", "the optimizer evaluates the loss itself, node by node")
+    assert (engine.name, why) == ("loop", "one node at a time, because the optimizer evaluates the loss itself")
     with pytest.raises(InputError, match="the optimizer evaluates the loss itself"):
         choose("vmap", stacks, batch, closures=True)
 

@@ -285,7 +285,7 @@ def choose_engine(
         return loop, "one node on this rank"
     obstacle = None
     if closures:
-        obstacle = "the optimizer evaluates the loss itself, node by node"
+        obstacle = "the optimizer evaluates the loss itself"
     # The engines use different kernels, whose results differ by several percent with TF32.
     convolutions: AbstractContextManager[Any] = nullcontext()
     if stacks.stacks[0].is_cuda:
@@ -295,7 +295,7 @@ def choose_engine(
     if obstacle is not None:
         if requested != "auto":
             raise InputError(f"--gradients {requested} does not work with this model: {obstacle}; use 'loop' or 'auto'")
-        return loop, obstacle
+        return loop, f"one node at a time, because {obstacle}"
     engine_class = CompiledGradients if requested == "compiled" else VmapGradients
     vmapped = engine_class(stacks, loss, autocast)
     if requested != "auto":
