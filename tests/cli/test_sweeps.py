@@ -1,5 +1,6 @@
 """Sweeps of ``topokit train``: which runs they are, that all are checked first, and the files of the five papers."""
 
+import io
 import json
 import re
 import shlex
@@ -13,6 +14,7 @@ from topokit_cli.commands.train.command import LaunchOptions
 from topokit_cli.commands.train.sweep import merge_method_settings, plan_runs
 from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.main import main
+from topokit_cli.printing.output import out
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.runner.config_file import COMMAND_OPTIONS, read_settings
 from topokit_trainer.runner.sweeps.execution import TimeLeft
@@ -258,6 +260,21 @@ def test_rows_are_labelled_in_words(options, labels):
     assert [
         one.label for one in plan_runs(merge_method_settings({}, {"schedule": "ring", "nodes": 4, **options}))
     ] == labels
+
+
+def test_the_label_says_a2cid2_and_the_name_does_not(planned):
+    runs = planned("pairwise:graph=ring -n 4 --algorithm async-gossip,ad-psgd --acid").values()
+    assert [(one.name, one.label) for one in runs] == [
+        ("pairwise-graph=ring-async-gossip-seed0", "pairwise (graph ring), asynchronous gossip, A²CiD²"),
+        ("pairwise-graph=ring-ad-psgd-seed0", "pairwise (graph ring), AD-PSGD"),
+    ]
+
+
+def test_an_ascii_terminal_shows_a2cid2_without_superscripts(monkeypatch):
+    stream = io.TextIOWrapper(io.BytesIO(), encoding="ascii", write_through=True)
+    monkeypatch.setattr("sys.stdout", stream)
+    out.text("ring, A²CiD²")
+    assert stream.buffer.getvalue() == b"ring, A2CiD2\n"
 
 
 @pytest.mark.integration

@@ -153,6 +153,7 @@ def _write(stream: TextIO, text: str) -> None:
             stream.write(text)
         except UnicodeEncodeError:  # for example, a non-ASCII file name on an ASCII terminal
             encoding = stream.encoding or "ascii"
+            text = text.replace("A²CiD²", "A2CiD2")  # unlike escapes, this keeps the columns aligned
             stream.write(text.encode(encoding, "backslashreplace").decode(encoding))
         if is_terminal(stream):
             stream.flush()  # with TTY_COMPATIBLE, results and notes keep their order in a pipe

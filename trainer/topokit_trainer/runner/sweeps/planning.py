@@ -203,6 +203,8 @@ def _make_named_run(
         weights = draw(0).origin.weights
         if weights is not None:
             shown.setdefault("weights", weights)  # each topology has its own default, which no option shows
+    if config.acid and not method.label:
+        shown["acid"] = True  # only in the label, because stored runs are found by their names
     label = row_label(method.label, shown)
     released = schedules.released_draw(options)
     return SweepRun(name, row, str(options["schedule"]), draw(0), config, draw, label=label, released_draw=released)
