@@ -108,7 +108,7 @@ def table(found: Lines) -> Table:
         there = "" if method.published is None else f"{method.published:.2f}"
         here, consensus = Spread.of(done, "accuracy", 100).text(2), Spread.of(done, "consensus_distance").mean
         rows.append([method.name, there, here, *ranks, str(len(done)), f"{consensus:.2g}"])
-    head = ["method", "published, %", "here, %", "rank published", "rank here", "seeds", "consensus distance"]
+    head = ["method", "published, %", "here, %", "rank published", "rank here", "seeds", "consensus error"]
     return Table(head, rows)
 
 

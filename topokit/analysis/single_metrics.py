@@ -187,7 +187,7 @@ def worst_case_rounds(
     See Also
     --------
     topokit.spectral_gap : The spectral gap per round, also of schedules that change by round.
-    topokit.simulate_consensus : The consensus distance after each round, as an array.
+    topokit.simulate_consensus : The consensus error after each round, as an array.
     topokit.prove_exact_averaging : Decide whether one period computes the exact mean.
 
     Examples
@@ -226,7 +226,7 @@ def simulate_consensus(
     weights: WeightsLike | None = None,
     **keywords: Unpack[Keywords],
 ) -> FloatArray:
-    """Mix vectors for `steps` rounds, and return their consensus distance before the first round and after each.
+    """Mix vectors for `steps` rounds, and return their consensus error before the first round and after each.
 
     If only the columns sum to 1, this runs push-sum, in which nodes divide their values by their weights.
 
@@ -262,7 +262,7 @@ def simulate_consensus(
 
     See Also
     --------
-    topokit.plot_consensus : Plot the consensus distance by round.
+    topokit.plot_consensus : Plot the consensus error by round.
     topokit.worst_case_rounds : The rounds that reduce the consensus error by a factor.
 
     Examples

@@ -1,6 +1,6 @@
 """Count the rounds needed to reduce the consensus error, in the worst case and from random initial values.
 
-The consensus distance of X, with one row per node, is sqrt((1/n) sum_i ||x_i - mean||^2).
+The consensus error of X, with one row per node, is sqrt((1/n) sum_i ||x_i - mean||^2).
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ def simulate_consensus(
     seed: int | np.random.Generator = 0,
     start: ArrayLike | None = None,
 ) -> FloatArray:
-    """Mix random vectors and record their consensus distance.
+    """Mix random vectors and record their consensus error.
 
     Parameters
     ----------
@@ -141,7 +141,7 @@ def simulate_consensus(
     Returns
     -------
     ndarray of float64, shape (steps + 1,)
-        The consensus distance before the first round and after each round.
+        The consensus error before the first round and after each round.
 
     Examples
     --------
@@ -211,7 +211,7 @@ def _consensus_errors_by_round(kind: Kind, X: FloatArray) -> Iterator[float]:
 def simulated_rounds(
     rounds: Rounds | Kind, factor: float = 1000, *, dim: int = 64, seed: int | np.random.Generator = 0
 ) -> int | None:
-    """Count the rounds needed to reduce the consensus distance of random vectors by a factor.
+    """Count the rounds needed to reduce the consensus error of random vectors by a factor.
 
     The initial values and the distance are as in `simulate_consensus`. Rounds with Fourier modes, and a single
     symmetric matrix of at most 1,000 nodes, are evaluated mode by mode. This gives the same result as a simulation, for

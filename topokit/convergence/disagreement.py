@@ -1,4 +1,4 @@
-"""The steady-state consensus distance in training, where gradients move the nodes apart and mixing reunites them.
+"""The steady-state consensus error in training, where gradients move the nodes apart and mixing reunites them.
 
 A node's gradient is modelled as the sum of two terms of unit size: noise, which is drawn independently for each node
 and step, and a pull, the constant difference between the node's data and the global data. Training is then a linear
@@ -24,7 +24,7 @@ SIMULATED_ROUNDS = 200
 
 
 class Disagreement(NamedTuple):
-    """The steady-state consensus distance in training, right after a round, with one local step per round.
+    """The squared steady-state consensus error in training, right after a round, with one local step per round.
 
     Attributes
     ----------
@@ -42,9 +42,9 @@ class Disagreement(NamedTuple):
     along: float
 
     def at_gradients(self, local_steps: int = 1, *, late: bool = False) -> tuple[float, float]:
-        """Return the mean squared consensus distance at the points where gradients are computed.
+        """Return the mean squared consensus error at the points where gradients are computed.
 
-        The result has two parts: the distance caused by gradient noise, and that caused by heterogeneous data (pulls).
+        The result has two parts: the error caused by gradient noise, and that caused by heterogeneous data (pulls).
 
         Parameters
         ----------
@@ -66,7 +66,7 @@ class Disagreement(NamedTuple):
 
 @lru_cache(maxsize=64)  # the result does not depend on the network
 def simulate_disagreement(rule: Kind | None, nodes: int) -> Disagreement:
-    """Simulate the consensus distance that remains in training with the rounds of a schedule.
+    """Simulate the squared consensus error that remains in training with the rounds of a schedule.
 
     Parameters
     ----------

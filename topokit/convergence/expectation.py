@@ -39,7 +39,7 @@ MAX_FAILING_PERIOD_WORK = 2e8  # the same for a period in which links fail
 
 @dataclass(frozen=True)
 class Expectation:
-    """The expected effect of a random round on the squared consensus distance.
+    """The expected effect of a random round on the squared consensus error.
 
     Attributes
     ----------

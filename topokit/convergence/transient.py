@@ -48,7 +48,7 @@ class MixingTime:
         tau, the number of rounds over which p is measured: one period, several periods if one does not contract, or 1
         for random schedules.
     p
-        1 minus the factor by which these rounds multiply the squared consensus distance, in the worst case or in
+        1 minus the factor by which these rounds multiply the squared consensus error, in the worst case or in
         expectation.
     method
         A short description of how p was computed.

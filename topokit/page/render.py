@@ -61,7 +61,7 @@ GLOSSARY_TERMS = {  # glossary entries for the terms in pictures and tables
         "Second largest eigenvalue modulus of a round's mixing matrix W. It is not reported if W is not normal, "
         "because the eigenvalues then cannot be computed reliably."
     ),
-    "consensus distance": "Root mean square distance of the nodes' values from their average.",
+    "consensus error": "Root mean square distance of the nodes' values from their average.",
 }
 
 
@@ -158,7 +158,7 @@ def _overview_section(entries: Mapping[str, PageEntry]) -> str:
     spectra = partial(plot_known_spectra, analysed, FIGURE_WIDTH_INCHES)
     pictures = _picture_group(
         "",
-        _figure_html(consensus, "Consensus distance by round of all schedules"),
+        _figure_html(consensus, "Consensus error by round of all schedules"),
         _figure_html(spectra, "Spectra and spectral gaps of all schedules"),
     )
     return (
@@ -211,7 +211,7 @@ def _schedule_section(name: str, entry: PageEntry, anchor: str, *, has_heading: 
         ),
         _picture_group(
             f"<{level}>How fast it averages</{level}>",
-            _figure_html(consensus, f"Consensus distance of {name} by round"),
+            _figure_html(consensus, f"Consensus error of {name} by round"),
             _figure_html(
                 partial(plot_spectra, analysed, width=FIGURE_WIDTH_INCHES), f"Spectrum and spectral gap of {name}"
             ),

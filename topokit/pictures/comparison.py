@@ -93,7 +93,7 @@ def plot_comparison(
 
     See Also
     --------
-    topokit.plot_consensus : Plot the consensus distance by round.
+    topokit.plot_consensus : Plot the consensus error by round.
     topokit.plot_spectra : Plot the eigenvalues and the spectral gaps.
     topokit.compare : Compare several schedules in a table.
 

@@ -1,4 +1,4 @@
-"""Consensus curves: the simulated consensus distance per round, with its worst case."""
+"""Consensus curves: the simulated consensus error per round, with its worst case."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from topokit.spectral.products import sums_are_one
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-EXACT_AVERAGING_TOLERANCE = 1e-13  # a relative consensus distance below this counts as exact averaging
+EXACT_AVERAGING_TOLERANCE = 1e-13  # a relative consensus error below this counts as exact averaging
 MAX_WORST_CASE_MULTIPLICATIONS = 4e9  # limit on the multiplications for the worst case of every round
 MAX_ROUNDS = 100_000
 TRACE_CURVE_POINTS = 400  # on the curve of a trace
@@ -83,7 +83,7 @@ def plot_consensus(
     ax: Axes | None = None,
     **keywords: Unpack[Keywords],
 ) -> Any:
-    """Plot simulated consensus distance by round, with the predicted worst case beside it.
+    """Plot simulated consensus error by round, with the predicted worst case beside it.
 
     Parameters
     ----------
@@ -111,7 +111,7 @@ def plot_consensus(
     Returns
     -------
     matplotlib.figure.Figure or Axes
-        Solid lines show the consensus distance relative to its initial value. Dashed lines show the worst case after t
+        Solid lines show the consensus error relative to its initial value. Dashed lines show the worst case after t
         rounds, ||W(t-1) ... W(0) - J||_2. For large schedules, they show the contraction per round to the power t,
         which is a bound after whole periods. For random schedules, that power bounds the root of the expected square.
         The legend tells these apart. A curve that reaches the exact mean ends in a ring on the axis.
@@ -123,7 +123,7 @@ def plot_consensus(
 
     See Also
     --------
-    topokit.simulate_consensus : The consensus distance after each round, as an array.
+    topokit.simulate_consensus : The consensus error after each round, as an array.
     topokit.plot_spectra : Plot the eigenvalues and the spectral gaps.
     topokit.plot_comparison : Plot consensus curves and spectra in one figure.
 
@@ -207,8 +207,8 @@ def draw_consensus(
     margin = 0.02 * (end - first * min(round_widths))  # for the first and the last markers
     axes.set_xlim(first * min(round_widths) - margin, end + margin)
     axes.xaxis.set_major_locator(MaxNLocator(nbins="auto", steps=[1, 2, 5, 10], integer=unit == "round"))
-    axes.set(xlabel=unit, ylabel="consensus distance")
-    CAPTIONS[axes] = "Simulated consensus distance, relative to its initial value."
+    axes.set(xlabel=unit, ylabel="consensus error")
+    CAPTIONS[axes] = "Simulated consensus error, relative to its initial value."
     for bound in bounds:
         lines.setdefault(bound.label, Line2D([], [], color=MUTED_COLOUR, dashes=bound.dashes, linewidth=1.2 * scale))
         CAPTIONS[axes] += f" {bound.caption}"
@@ -234,7 +234,7 @@ def _mark_trace_ends(
 def _check_has_consensus_curve(named: Mapping[str, Schedule]) -> None:
     for label, schedule in named.items():
         if schedule.nodes == 1:
-            raise InputError(f"{label} has a single node, and so no consensus distance")
+            raise InputError(f"{label} has a single node, and so no consensus error")
         if schedule.mixing == "push-pull":
             raise InputError(
                 f"{label} is a push-pull schedule, whose mixing alone does not average; plot its rounds instead"
@@ -300,7 +300,7 @@ def _simulate_consensus_errors(schedule: Schedule, X: FloatArray, times: IntArra
 
 
 def _simulate_consensus_distances(schedule: Schedule, times: IntArray, seed: int) -> FloatArray:
-    """Simulate the consensus distance, up to a constant factor."""
+    """Simulate the consensus error, up to a constant factor."""
     if Timeline.of(schedule) is None:
         return simulate_consensus(schedule.rule, int(times[-1]), seed=seed)
     X = np.random.default_rng(seed).standard_normal((schedule.nodes, 64))

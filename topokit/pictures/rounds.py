@@ -127,7 +127,7 @@ def plot_graph(
     See Also
     --------
     topokit.plot_weights : Draw the mixing matrix of each round.
-    topokit.plot_consensus : Plot the consensus distance by round.
+    topokit.plot_consensus : Plot the consensus error by round.
 
     Examples
     --------

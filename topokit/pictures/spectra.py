@@ -120,7 +120,7 @@ def plot_spectra(
     See Also
     --------
     topokit.spectral_gap : The spectral gap per round, also of schedules that change by round.
-    topokit.plot_consensus : Plot the consensus distance by round.
+    topokit.plot_consensus : Plot the consensus error by round.
     topokit.plot_comparison : Plot consensus curves and spectra in one figure.
 
     Examples

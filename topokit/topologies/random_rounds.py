@@ -57,7 +57,7 @@ SHIFT_FAMILY_KWARGS: dict[str, Any] = {
 def random_matching(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     """Draw `peers` random perfect matchings in every round: W = (I + sum_m P_m) / (peers + 1).
 
-    With one peer, a round multiplies the expected squared consensus distance by 1/2 - 1/(2 (n - 1)) for even n, and by
+    With one peer, a round multiplies the expected squared consensus error by 1/2 - 1/(2 (n - 1)) for even n, and by
     1/2 for odd n, where one node is idle.
 
     Parameters
@@ -87,7 +87,7 @@ def random_groups(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     """Split the nodes into random groups of ``peers + 1`` in every round. Each group averages exactly.
 
     If n is not a multiple of peers + 1, the last group is smaller. A round multiplies the expected squared consensus
-    distance by (g - 1)/(n - 1), where g is the number of groups.
+    error by (g - 1)/(n - 1), where g is the number of groups.
 
     Parameters
     ----------
@@ -113,7 +113,7 @@ def random_groups(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
 def od_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None, seed: int = 0) -> Drawn:
     """Draw a shift u in every round: W = (1 - eta) I + eta A_u, where A_u weighs i by 1/n and i + u by (n - 1)/n.
 
-    With all shifts, a round multiplies the expected squared consensus distance by (1 - eta)^2 + eta^2 (1 - 2/n), which
+    With all shifts, a round multiplies the expected squared consensus error by (1 - eta)^2 + eta^2 (1 - 2/n), which
     is about 1/2 for any n. The best eta is n / (2 (n - 1)), for instance 17/32 for 17 nodes; the default 1/2 is close
     to it.
 
@@ -144,7 +144,7 @@ def ou_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None
     """Draw a shift u and a start, and match i with i + u if both are unmatched; pairs mix with weight eta (n - 1)/n.
 
     With 5 or more nodes, 7 to 20 % of the nodes (11 % in the limit) have no partner in a round and keep their values.
-    With eta = 1/2 and all shifts, a round multiplies the expected squared consensus distance by 0.51 to 0.58.
+    With eta = 1/2 and all shifts, a round multiplies the expected squared consensus error by 0.51 to 0.58.
 
     Parameters
     ----------
@@ -174,7 +174,7 @@ def epidemic(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     """Draw a graph with `peers` senders and receivers at every node in every round; all weights are 1/(peers + 1).
 
     A round is a circulant graph with random shifts on randomly renumbered nodes. It multiplies the expected squared
-    consensus distance by (n/(k + 1) - 1)/(n - 1), which is less than 1/(k + 1).
+    consensus error by (n/(k + 1) - 1)/(n - 1), which is less than 1/(k + 1).
 
     Parameters
     ----------

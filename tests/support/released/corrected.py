@@ -63,7 +63,7 @@ def without_scaling():
 
 
 def swept(steps, **more):
-    """Return the final consensus distances of a plain and a corrected run."""
+    """Return the final consensus errors of a plain and a corrected run."""
     runs = sweep(PAIRS, problem="quadratic:zeta=3", lr=0.02, steps=steps, correct_drift=[False, True], **more)
     return [run.last()["consensus_distance"] for run in runs.records]
 

@@ -61,7 +61,7 @@ def test_a_rate_has_diverged_even_if_its_numbers_are_still_finite(target, outcom
 
 def test_a_result_shows_only_its_last_evaluation():
     result = train("ring", TrainConfig(lr=0.5, steps=5, eval_every=1), nodes=4, problem=PARABOLA)
-    assert repr(result).split()[:5] == ["<RunResult:", "step", "5", "distance", "3.125e-02"]
+    assert repr(result).split()[:7] == ["<RunResult:", "step", "5", "distance", "to", "optimum", "3.125e-02"]
     assert len(repr(result)) < 120
 
 

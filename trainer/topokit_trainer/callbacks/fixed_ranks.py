@@ -33,7 +33,7 @@ from topokit_trainer.mixer.combinations import ONLY_IN_A_LOOP
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 from topokit_trainer.mixer.state_keys import unpacked
 
-SAMPLE = 1024  # the number of parameter values that are sampled to estimate the logged consensus distance
+SAMPLE = 1024  # the number of parameter values that are sampled to estimate the logged consensus error
 
 RankState: TypeAlias = dict[str, Any]
 
@@ -97,7 +97,7 @@ class FixedRanks(Driver[GossipMixer]):
                     each.state.clear()  # the NaN or Inf has probably reached the optimizer's momentum too
 
     def measure(self) -> dict[str, float]:
-        """Return this rank's share of a split batch, its skipped messages and the consensus distance, if any."""
+        """Return this rank's share of a split batch, its skipped messages and the consensus error, if any."""
         shares = self.mixer.shares
         metrics = {"gossip_share": shares[self.mixer.rank]} if shares else {}
         if self._has_trigger:

@@ -69,7 +69,7 @@ MAX_POLL_SECONDS = 0.1
 
 
 class StepCounters(NamedTuple):
-    """The number of steps, and of consensus-distance measurements, that a rank has started."""
+    """The number of steps, and of consensus-error measurements, that a rank has started."""
 
     steps: int = 0
     measured: int = 0
@@ -284,7 +284,7 @@ class Coordinator:
         self._update_counters(self._counters._replace(steps=steps, overlapped=round_number))
 
     def announce_measurement(self, sample: int | None) -> None:
-        """Record that this rank is about to measure the consensus distance, from `sample` values or (None) exactly."""
+        """Record that this rank is about to measure the consensus error, from `sample` values or (None) exactly."""
         self._update_counters(self._counters._replace(measured=self._counters.measured + 1, sample=sample))
 
     def resume(self, steps: int) -> None:
@@ -313,7 +313,7 @@ class Coordinator:
         take_step : callable
             Takes a step without a batch, and returns the number of completed rounds.
         measure : callable
-            Measures the consensus distance, given a sample size or None.
+            Measures the consensus error, given a sample size or None.
         """
         with self.naming_lost_rank(), collective(MEETING_DESCRIPTION):
             arrivals = self._wait_for_all_arrivals(what, rounds, take_step, measure)

@@ -492,7 +492,7 @@ class GossipGroup(FixedGroup):
         return self.world.size
 
     def consensus_distance(self, sample: int | None) -> float:
-        """Return the consensus distance, estimated from `sample` values, or computed exactly if that is None."""
+        """Return the consensus error, estimated from `sample` values, or computed exactly if that is None."""
         self.coordinator.announce_measurement(sample)
         stacks = self._replica.rows.gather()
         if sample is not None:

@@ -336,7 +336,7 @@ class GossipMixer(Mixer[FixedGroup]):
         Parameters
         ----------
         measure : bool
-            Whether to measure the consensus distance. That needs an all-reduce, so all ranks must pass the same value.
+            Whether to measure the consensus error. That needs an all-reduce, so all ranks must pass the same value.
 
         Raises
         ------

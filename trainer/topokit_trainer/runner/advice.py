@@ -22,7 +22,7 @@ DIVERGING_LOSS_FACTOR = 2  # a loss of this many times the initial one counts as
 OPTIMUM_TOLERANCE = 1e-12  # a problem's metric that starts below this is at its optimum, so any noise multiplies it
 MAX_NODE_LOSS_EXCESS = 0.25  # nodes whose loss exceeds that of the averaged model by this fraction are clearly worse
 MAX_DISTANCE_IN_ROUNDING_ERRORS = (
-    1.5  # if only the rounding keeps nodes apart, their consensus distance is 0.7 to 1.1 times its error
+    1.5  # if only the rounding keeps nodes apart, their consensus error is 0.7 to 1.1 times its error
 )
 
 

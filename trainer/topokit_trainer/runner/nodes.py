@@ -114,7 +114,7 @@ class Nodes(RoundEngine):
         self.clip = clip
         self.losses = LossTotals()
         self.measure = False  # whether the next round measures its contraction
-        # The consensus distance after the last measured round, divided by the distance before it.
+        # The consensus error after the last measured round, divided by the error before it.
         self.contraction: float | None = None
         # The key of each parameter row in checkpoints: its node number, or its token number in TELEPORTATION.
         self.keys: Sequence[int] = batches.local
@@ -387,7 +387,7 @@ class Nodes(RoundEngine):
 
     @contextmanager
     def measured(self) -> Iterator[None]:
-        """If `measure` is set, record how much the round inside this block shrinks the consensus distance."""
+        """If `measure` is set, record how much the round inside this block shrinks the consensus error."""
         before = self._consensus_distance(self.parameters) if self.measure else None
         yield
         if before is not None:

@@ -31,7 +31,7 @@ MODEL_METRIC_HEADINGS = {
 }  # metrics and headings
 PROBLEM_METRIC_HEADINGS = {
     "steps_to_target": "steps to target",
-    "distance_to_optimum": "distance",
+    "distance_to_optimum": "distance to optimum",
     "gradient_norm": "gradient norm",
 }
 CLOSE_LOSS_PERCENT = 2  # a loss within this percentage of the lowest is pointed out, if it needs fewer active nodes

@@ -63,9 +63,7 @@ def test_the_same_figure_gives_the_same_bytes():
 
 def test_several_runs_are_told_apart_by_name(runs):
     figure = plot_runs(compare_runs([runs / "allreduce", runs / "ring"]))
-    assert {"ring", "allreduce", "consensus distance", "test loss"} <= {
-        text.get_text() for text in figure.findobj(Text)
-    }
+    assert {"ring", "allreduce", "consensus error", "test loss"} <= {text.get_text() for text in figure.findobj(Text)}
 
 
 def test_a_topology_has_the_colour_that_a_comparison_gives_it(runs):

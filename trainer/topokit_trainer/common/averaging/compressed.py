@@ -47,8 +47,8 @@ SIGNIFICANT_OMEGA_RATIO = (
 MAX_FULL_SIZE_SAMPLES = 32  # the maximum number of full-size random vectors on which the contraction is measured
 TRIAL_TENSOR_COUNT = 3  # the number of the model's tensors that a trial uses
 TRIAL_VALUE_COUNT = 1 << 16  # the approximate number of values in a trial, over all nodes
-CONVERGED_DISTANCE_RATIO = 1e-5  # below this fraction of the initial consensus distance, only rounding noise is left
-DIVERGED_DISTANCE_RATIO = 10.0  # a trial stops if the consensus distance grows by this factor
+CONVERGED_DISTANCE_RATIO = 1e-5  # below this fraction of the initial consensus error, only rounding noise is left
+DIVERGED_DISTANCE_RATIO = 10.0  # a trial stops if the consensus error grows by this factor
 
 
 class CompressedRounds:
@@ -225,7 +225,7 @@ class _StepSizeTrial:
         self.scale = scale * min(1.0, TRIAL_ROUNDS_RANGE[1] / needed_rounds)
 
     def remaining_distance(self, gamma: float) -> float:
-        """Return the fraction of the consensus distance left with step size `gamma`; inf if it does not converge."""
+        """Return the fraction of the consensus error left with step size `gamma`; inf if it does not converge."""
         replicas = Replicas(self.plans, self.codec, self.engine, [torch.zeros(self.start.shape[1])], False)
         x = self.start.clone()
         initial_distance = _consensus_distance(self.start)

@@ -1,4 +1,4 @@
-"""Compute the weighted mean of all nodes' models, and the consensus distance from that mean, across all ranks."""
+"""Compute the weighted mean of all nodes' models, and the consensus error from that mean, across all ranks."""
 
 from __future__ import annotations
 

@@ -175,7 +175,7 @@ class Recorder:
 
     @torch.no_grad()
     def _average_snapshots(self, step: int, ranks: Sequence[int]) -> tuple[float, list[Snapshot]]:
-        """Load the nodes' mean into the averaged model. Return the consensus distance and the snapshots' metrics.
+        """Load the nodes' mean into the averaged model. Return the consensus error and the snapshots' metrics.
 
         Welford's recurrence computes the mean and the squared deviations with only one snapshot in memory at a time.
         """

@@ -52,6 +52,8 @@ def further_metrics(rows: Iterable[Mapping[str, Any]]) -> list[str]:
 
 def metric_in_words(metric: str) -> str:
     """Return the name of a metric as a heading or a sentence has it."""
+    if metric == "consensus_distance":
+        return "consensus error"
     return metric.replace("_", " ")
 
 

@@ -131,7 +131,7 @@ class Evaluator:
         return evaluation_sample_sizes(config, nodes, averages, held_out, self._targets_per_sample)
 
     def __call__(self, averages: AveragingWeights, sizes: SampleSizes = FULL_TEST_SET) -> dict[str, dict[str, Any]]:
-        """Return the test metrics and the consensus distance for each averaged model. All ranks must call this."""
+        """Return the test metrics and the consensus error for each averaged model. All ranks must call this."""
         by_average = self._metrics_by_average(averages, sizes)
         if self.target is None:
             return by_average

@@ -54,7 +54,7 @@ COST_AXIS_METRICS = {
 }  # curves differ in length
 LOG_AXIS_LENGTH_RATIO = 4  # if one curve is this many times as long as another, the axis is logarithmic
 MAX_EVALUATIONS_OF_SHORT_RUN = 10  # the axes always show the start of a run with at most this many further evaluations
-FLOAT32_NOISE_FLOOR = 1e-5  # float32 leaves a consensus distance below this after exact averaging
+FLOAT32_NOISE_FLOOR = 1e-5  # float32 leaves a consensus error below this after exact averaging
 FLOAT64_NOISE_FLOOR = 1e-13
 MAX_EXTRA_PANELS = 4  # the most panels for a problem's or the user's metrics, unless they are asked for
 BASELINE_ALGORITHMS = ("dsgd", "allreduce")
@@ -84,8 +84,8 @@ def plot_single_run(name: str, rows: Sequence[Metrics]) -> Any:
             (metric_in_words(key).capitalize(), metric_in_words(key)): {key: ""}
             for key in further_metrics(rows)[:MAX_EXTRA_PANELS]
         },
-        ("Consensus distance", "RMS distance from the mean"): {"consensus_distance": ""},
-        ("Contraction of a round of mixing", "distance after / before"): {
+        ("Consensus error", "RMS distance from the mean"): {"consensus_distance": ""},
+        ("Contraction of a round of mixing", "consensus error after / before"): {
             "contraction": "measured",
             "contraction_expected": "predicted for random directions",
             "contraction_bound": "predicted worst case",
@@ -161,7 +161,7 @@ def plot_runs(
         The result of `compare_runs`.
     metrics : str, or several
         The metrics to plot, one panel each. Default: accuracy or perplexity; a wide figure also shows the loss, the
-        worst node and the consensus distance. It starts with the metrics of a problem and your own. Runs with a target
+        worst node and the consensus error. It starts with the metrics of a problem and your own. Runs with a target
         loss show the nodes' mean loss, and the target as a line.
     against : {"step", "rounds", "bytes", "seconds", "predicted", "nodes"}
         With "nodes", a line joins the last values of the rows of a sweep that differ only in their number of nodes.
@@ -401,7 +401,7 @@ def _finite_points(points: FloatArray) -> FloatArray:
 def _add_start_points(points: FloatArray, methods: Sequence[_Curve], key: str, band: Band) -> FloatArray:
     """Add the first point of each curve, unless that would squeeze long runs into less than half of the height."""
     starts = _finite_points(np.vstack([method.points(key, band, [0]) for method in methods]))
-    starts[np.abs(starts) < FLOAT32_NOISE_FLOOR] = 0  # equal models have a consensus distance of rounding errors
+    starts[np.abs(starts) < FLOAT32_NOISE_FLOOR] = 0  # equal models differ only by rounding
     both = np.vstack([points, starts])
     is_short = all(len(method.shown_indices) <= MAX_EVALUATIONS_OF_SHORT_RUN for method in methods)
     if is_short or np.ptp(both[:, 1:]) <= 2 * np.ptp(points[:, 1:]):
@@ -425,7 +425,7 @@ def _points_to_keep_in_view(axes: Any, methods: Sequence[_Curve], key: str, band
         if is_noise.any() and not converges:
             points[is_noise, 1:] = 0  # only a linear axis shows them
             CAPTIONS[axes] = (
-                f"Consensus distances below {rounding:g} count as rounding errors, and may lie below the axis."
+                f"Consensus errors below {rounding:g} count as rounding errors, and may lie below the axis."
             )
     return curves
 

@@ -301,7 +301,7 @@ class Runs:
     def to_latex(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as LaTeX, which needs the booktabs package. The default columns fit the width of a page."""
         headings, rows = self._headings_and_rows(columns or self._default_latex_columns(), labelled=True)
-        return to_latex([escape_latex(heading.replace("_", " ")) for heading in headings], rows)
+        return to_latex([escape_latex(metric_in_words(heading)) for heading in headings], rows)
 
     def to_csv(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as CSV at full precision. Each mean is followed by its sample standard deviation."""

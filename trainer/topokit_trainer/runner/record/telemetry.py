@@ -63,7 +63,7 @@ class RunResult:
 
     - ``excess_loss``, ``gradient_norm``: for a problem, the averaged model's loss above the minimum, and the norm of
       its gradient.
-    - ``contraction``: the factor by which the last round multiplied the consensus distance. ``contraction_expected`` is
+    - ``contraction``: the factor by which the last round multiplied the consensus error. ``contraction_expected`` is
       its predicted value for random differences, ``||W - J||_F / sqrt(n - 1)``, and ``contraction_bound`` that in the
       worst case, ``||W - J||_2``.
     - ``model_bytes``: the size of the trained parameters.
@@ -280,7 +280,11 @@ def format_evaluation_line(row: Metrics) -> str:
     quality = main_quality_metric([row])
     row = {name: nan if value is None else value for name, value in row.items()}
     if is_problem_evaluation(row):
-        names = {"distance_to_optimum": "distance", "excess_loss": "excess loss", "gradient_norm": "gradient"}
+        names = {
+            "distance_to_optimum": "distance to optimum",
+            "excess_loss": "excess loss",
+            "gradient_norm": "gradient",
+        }
         known = {name: row[key] for key, name in names.items() if key == quality or not isnan(row[key])}
         return EvaluationLine.of(row, {name: f"  {name} {value:.3e}" for name, value in known.items()})
 
