@@ -148,7 +148,7 @@ def test_several_numbers_of_nodes_and_weights(planned, tmp_path):
             "ring -n 4,50 --batch-size 32",
             "ring-n=50: each of 50 nodes has 28 of 1437 samples, fewer than --batch-size 32",
         ),
-        ("ring -n 4,5 --processes 2", "ring-n=5: "),
+        ("ring -n 5,4 --processes 5", "ring-n=4: "),
         ("ring hypercube -n 6", "hypercube needs a power of two"),
         ("ring -n 4 --seed 0,1 --plot runs.png --metric acuracy", "there is no metric 'acuracy'"),
     ],
