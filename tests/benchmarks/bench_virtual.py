@@ -14,8 +14,8 @@ timed against a hand-written loop of batched products, and a slow dataset agains
 The quadratic is also timed against decent-bench's DGD, which is installed into .venv-peers/decent-bench unless
 --peers names a Python that has it.
 
---memory prints the peak memory of 128 nodes with 251,502 parameters each instead. It needs glibc 2.33 or later.
-The emulated GPU counts tensors, but not the scratch memory inside an operator.
+--memory prints the peak memory instead: of 128 nodes with 251,502 parameters each, and of 8 nodes with 4,006,002.
+It needs glibc 2.33 or later. The emulated GPU counts tensors, but not the scratch memory inside an operator.
 """
 
 import time
@@ -50,6 +50,7 @@ def mlp() -> nn.Module:
 
 
 MODELS: dict[str, Callable[[], nn.Module]] = {"mlp": mlp, "cnn": lambda: cnn((1, 8, 8), 10)}
+MEMORY_WIDTHS = {128: 500, 8: 2000}  # the width of the model for each number of nodes; the totals are about equal
 
 
 def measure(model: str, nodes: int, batch: int, device: str, turns: int) -> dict[str, Any]:
@@ -180,11 +181,12 @@ def measure_loader(nodes: int, steps: int, turns: int) -> dict[str, Any]:
     return compared(f"slow dataset, {steps} steps", nodes, "plain loop", in_turns(subjects, -(-turns // 15)))
 
 
-def measure_peaks(device: str, cases: list[str], dtypes: list[str]) -> list[dict[str, Any]]:
+def measure_peaks(device: str, nodes: int, cases: list[str], dtypes: list[str]) -> list[dict[str, Any]]:
     """Measure the memory of runs in a new process."""
     kind = "cuda" if device == "emulated" else device
-    (rows,) = run_ranks(measure_nodes, 1, kind, 128, 500, cases, dtypes, gpus=int(kind != "cpu"), timeout=900)
-    return [{"device": device} | row for row in rows]
+    width = MEMORY_WIDTHS[nodes]
+    (rows,) = run_ranks(measure_nodes, 1, kind, nodes, width, cases, dtypes, gpus=int(kind != "cpu"), timeout=900)
+    return [{"device": device, "nodes": nodes} | row for row in rows]
 
 
 def compared(case: str, nodes: int, reference: str, times: Seconds) -> dict[str, Any]:
@@ -207,7 +209,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--dtypes", nargs="+", default=["float32", "bfloat16"], help="of the nodes, with --memory")
     given = parser.parse_args(arguments)
     if given.memory is not None:
-        show(measure_peaks(given.device, given.memory or list(NODE_CASES), given.dtypes), given.json)
+        peaks = []
+        for nodes in MEMORY_WIDTHS:
+            peaks += measure_peaks(given.device, nodes, given.memory or list(NODE_CASES), given.dtypes)
+        show(peaks, given.json)
         return
     cases = [(model, nodes, batch) for model in MODELS for nodes in given.nodes for batch in given.batches]
     rows = [measure(*case, given.device, given.turns) for case in cases]

@@ -97,9 +97,17 @@ def test_the_gpu_report_says_that_its_device_is_emulated(capsys):
 @pytest.mark.dist
 @pytest.mark.parametrize("device", ["cpu", pytest.param("emulated", marks=needs_emulator)])
 def test_virtual_nodes_need_little_more_than_their_state(device):
-    rows = bench_virtual.measure_peaks(device, ["SGD", "AdamW, corrected"], ["float32"])
+    rows = bench_virtual.measure_peaks(device, 128, ["SGD", "AdamW, corrected"], ["float32"])
     assert [row["case"] for row in rows] == ["SGD", "AdamW, corrected"]
     assert all(1 <= row["peak over needed"] <= 1.35 for row in rows), rows
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+def test_few_large_nodes_need_at_most_ten_more_models():
+    (row,) = bench_virtual.measure_peaks("cpu", 8, ["SGD"], ["float32"])
+    needed_models = 2 * 8  # the parameters and the gradients
+    assert needed_models <= row["peak over needed"] * needed_models <= needed_models + 10
 
 
 @pytest.mark.slow

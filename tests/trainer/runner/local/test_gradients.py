@@ -1,6 +1,8 @@
 """Gradients of many nodes: together, one after the other, and of separate models."""
 
 import copy
+import gc
+import weakref
 from functools import partial
 
 import numpy as np
@@ -170,7 +172,7 @@ def test_gradients_are_those_of_separate_models(make, shape, engine):
     losses = gradients(x, y, 0)
     if engine is VmapGradients:  # only this model falls back to PyTorch's rules
         needs_fallback = make is GroupNormOperator and torch.__version__ < "2.14"
-        assert gradients._image_rules != needs_fallback
+        assert gradients._layers.image_rules != needs_fallback
     for row, model in enumerate(separate_models(stacks)):
         loss = cross_entropy(model(x[row]), y[row])
         loss.backward()
@@ -314,3 +316,21 @@ def test_vmap_in_several_passes_gives_the_gradients_of_the_loop(rows, monkeypatc
         losses = engine(*batch, 0) if rows is None else engine.some(rows, *batch, [0] * count)
         found.append((losses, stacks.gradients[0].clone()))
     torch.testing.assert_close(*found)
+
+
+def test_the_trial_of_vmap_frees_its_nodes_without_the_garbage_collector(monkeypatch):
+    def recorded_stacks(*arguments, **options):
+        trial = NodeStacks(*arguments, **options)
+        trials.append(weakref.ref(trial))
+        return trial
+
+    trials = []
+    stacks, batch = problem(Partial, (FEATURES,))
+    choose("vmap", stacks, batch)  # PyTorch's imports on first use leave cycles that hold their callers' frames
+    monkeypatch.setattr(engines, "NodeStacks", recorded_stacks)
+    gc.disable()
+    try:
+        choose("vmap", stacks, batch)
+        assert [trial() for trial in trials] == [None]
+    finally:
+        gc.enable()

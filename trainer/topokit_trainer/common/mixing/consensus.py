@@ -100,8 +100,13 @@ def consensus_distance(
                 mean = means[stack_index][columns]
             for row, weight in zip(part, weights.tolist(), strict=True):
                 if weight:
-                    total += weight * (row.double() - mean).square().sum()
+                    total += weight * _squared_distance(row, mean)
     return float(world.sum(total).sqrt())
+
+
+def _squared_distance(row: Tensor, mean: Tensor) -> Tensor:
+    difference = row.to(torch.float64, copy=True)  # the only copy; the rest is in place
+    return difference.sub_(mean).square_().sum()
 
 
 def sampled_columns(stacks: Sequence[Tensor], size: int, seed: int) -> list[Tensor]:

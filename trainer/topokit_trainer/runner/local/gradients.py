@@ -114,7 +114,6 @@ class VmapGradients:
     """Compute the gradients of many nodes at once: a vmapped forward pass, and a backward pass of the summed losses."""
 
     name = "vmap"
-    _image_rules = True
 
     def __init__(self, stacks: NodeStacks, loss: LossFunction, autocast: bool = False) -> None:
         self.stacks = stacks
@@ -132,9 +131,13 @@ class VmapGradients:
             tuple[int, int]
         ] = []  # of the stacks that `_parameter_and_gradient_views` has split
 
+        # The functions below must not refer to `self`: the cycle would keep the stacks of a trial in memory.
+        layers = FastVmapLayersMode(image_rules=True)
+        self._layers = layers
+
         def node_loss(x: Any, y: Tensor, *parameters: Tensor) -> Tensor:
             set_parameters(parameters)
-            with FastVmapLayersMode(self._image_rules):
+            with layers:
                 inputs = ModelArguments(x) if isinstance(x, dict) else x
                 outputs = run_forward(model, inputs, device, autocast)
             return loss(outputs, y)
@@ -181,11 +184,11 @@ class VmapGradients:
         return ceil(count / min(max(passes, 1), MAX_PASSES))
 
     def _run_pass(self, rows: Tensor | slice | None, inputs: Any, targets: Tensor) -> Tensor:
-        if self._image_rules:
+        if self._layers.image_rules:
             try:
                 return self._forward_and_backward(rows, inputs, targets)
             except RuntimeError:  # some of PyTorch's vmap rules reject channels-last inputs; other errors recur below
-                self._image_rules = False
+                self._layers.image_rules = False
         return self._forward_and_backward(rows, inputs, targets)
 
     def _forward_and_backward(self, rows: Tensor | slice | None, inputs: Any, targets: Tensor) -> Tensor:
@@ -339,7 +342,9 @@ def _why_vmap_fails(
     for a, b in zip(vmapped, trial.gradients, strict=True):
         is_half_precision = autocast or a.dtype in (torch.bfloat16, torch.float16)
         tolerance = 0.05 if is_half_precision else 1e-3
-        if not (a - b).abs().max() <= tolerance * b.abs().max() + 1e-12:
+        difference = a.sub_(b).abs_().max()  # in place, because each copy is as large as two models
+        largest = b.abs_().max()
+        if not difference <= tolerance * largest + 1e-12:
             return "vmap computes different gradients than the plain model"
     return None
 
