@@ -5,6 +5,7 @@ Each is looked up when it is needed. If PyTorch renames one, only the feature th
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
@@ -235,8 +236,20 @@ def has_global_module_hooks() -> bool:
 
 
 def has_step_hooks(optimizer: Optimizer) -> bool:
-    """Return whether an optimizer has hooks of its own that run before or after its steps."""
-    return bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
+    """Return whether hooks run before or after an optimizer's steps: its own, or those for all optimizers."""
+    torch_module = sys.modules["torch.optim.optimizer"]  # `torch.optim` deletes its attribute for this module
+    own_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
+    return bool(own_hooks or torch_module._global_optimizer_pre_hooks or torch_module._global_optimizer_post_hooks)
+
+
+def has_replaced_step(optimizer: Optimizer) -> bool:
+    """Return whether anything but a scheduler, which only notes the calls, has replaced an optimizer's ``step``."""
+    step = vars(optimizer).get("step")
+    if step is None:
+        return False
+    # `functools.wraps` copies the scheduler's mark to further wrappers, so also check what is wrapped.
+    wraps_original = getattr(step, "__wrapped__", None) is type(optimizer).step
+    return not (wraps_original and hasattr(step, "_wrapped_by_lr_sched"))
 
 
 def parameter_setter(model: nn.Module, names: Sequence[str]) -> Callable[[Sequence[Tensor]], None]:

@@ -389,7 +389,8 @@ def _build_node_optimizer(
     if given.optimizer is None and config.optimizer == "sgd":
         return StackedSgd(stacks, template, scheduler)
     # Standard optimizers are known to be elementwise. The test would make dozens of copies of the model.
-    if is_plain_sgd_or_adam(template) or is_elementwise(stacks, make):
+    is_known = is_plain_sgd_or_adam(template) and not template.state
+    if is_known or is_elementwise(stacks, make):
         return StackedOptimizer(stacks, template, scheduler)
     return PerNodeOptimizer(stacks, make, scheduler)
 

@@ -1,6 +1,9 @@
 """Any torch optimizer: every node gets what an optimizer of its own would give it."""
 
 import copy
+from collections import OrderedDict
+from functools import wraps
+from importlib import import_module
 
 import numpy as np
 import pytest
@@ -8,6 +11,7 @@ import torch
 from torch import nn, optim
 from torch.nn.functional import cross_entropy
 from torch.optim import lr_scheduler
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from topokit.designer import design
 from topokit.errors import InputError
@@ -16,6 +20,7 @@ from topokit_trainer.runner.local import optimizers
 from topokit_trainer.runner.local.optimizers import (
     PerNodeOptimizer,
     StackedOptimizer,
+    StackedSgd,
     is_elementwise,
     parameter_names_by_group,
 )
@@ -249,9 +254,16 @@ def test_a_scheduler_that_needs_a_metric_is_refused():
             Trainer(design("ring", NODES), settings(), optimizer=ALL[optimizer], **parts)
 
 
+@pytest.fixture
+def small_blocks(monkeypatch):
+    """Make blocks end within rows, and hide the global hook that the mixer of an earlier test has left."""
+    monkeypatch.setattr(optimizers, "CPU_BLOCK_ELEMENTS", 16)
+    monkeypatch.setattr(import_module("torch.optim.optimizer"), "_global_optimizer_pre_hooks", OrderedDict())
+
+
+@pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("name", ["sgd", "momentum", "nesterov", "adam", "groups"])
-def test_steps_in_blocks_are_those_of_whole_stacks(name, monkeypatch):
-    monkeypatch.setattr(optimizers, "CPU_BLOCK_ELEMENTS", 16)  # blocks end within rows
+def test_steps_in_blocks_are_those_of_whole_stacks(name):
     net = model().double()
     template = ELEMENTWISE[name](net)
     stacks = NodeStacks(net, NODES, parameter_names_by_group(net, template))
@@ -269,10 +281,54 @@ def test_steps_in_blocks_are_those_of_whole_stacks(name, monkeypatch):
     torch.testing.assert_close(template.state_dict()["state"], whole.state_dict()["state"])
 
 
-def test_a_hook_runs_once_in_each_step_of_large_stacks(monkeypatch):
-    monkeypatch.setattr(optimizers, "CPU_BLOCK_ELEMENTS", 16)
+@pytest.mark.usefixtures("small_blocks")
+def test_a_hook_runs_once_in_each_step_of_large_stacks():
     net, calls = model(), []
     template = ELEMENTWISE["adam"](net)
     template.register_step_post_hook(lambda *_: calls.append("step"))
     StackedOptimizer(NodeStacks(net, NODES, parameter_names_by_group(net, template)), template, None).step()
+    assert calls == ["step"]
+
+
+def stacked_sgd(scheduler=None):
+    net = model()
+    template = optim.SGD(net.parameters(), lr=0.1)
+    return StackedSgd(NodeStacks(net, NODES, parameter_names_by_group(net, template)), template, scheduler)
+
+
+@pytest.mark.usefixtures("small_blocks")
+@pytest.mark.parametrize("scheduler", [None, lr_scheduler.ConstantLR])
+@pytest.mark.parametrize(
+    "register",
+    [
+        lambda optimizer, hook: optimizer.register_step_pre_hook(hook),
+        lambda optimizer, hook: optimizer.register_step_post_hook(hook),
+        lambda _, hook: register_optimizer_step_pre_hook(hook),
+        lambda _, hook: register_optimizer_step_post_hook(hook),
+    ],
+    ids=["pre", "post", "global pre", "global post"],
+)
+def test_a_hook_that_is_registered_later_runs_once_in_each_step(register, scheduler):
+    calls = []
+    stacked = stacked_sgd(scheduler)
+    stacked.step()
+    with register(stacked.optimizer, lambda *_: calls.append("step")):
+        stacked.step()
+    assert calls == ["step"]
+
+
+@pytest.mark.usefixtures("small_blocks")
+def test_only_a_scheduler_may_wrap_the_step_of_an_optimizer_that_steps_in_blocks():
+    calls = []
+    stacked = stacked_sgd(lr_scheduler.ConstantLR)
+    assert optimizers.is_plain_sgd_or_adam(stacked.optimizer)
+    original = stacked.optimizer.step
+
+    @wraps(original)
+    def counted_step():
+        calls.append("step")
+        original()
+
+    stacked.optimizer.step = counted_step
+    stacked.step()
     assert calls == ["step"]

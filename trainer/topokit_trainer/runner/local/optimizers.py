@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from topokit.errors import InputError
 from topokit_trainer.common.seeding import seeded_global_rngs
-from topokit_trainer.common.torch_private import has_step_hooks
+from topokit_trainer.common.torch_private import has_replaced_step, has_step_hooks
 from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.local.muon import MuonWithAdamW
 from topokit_trainer.runner.local.stacks import NodeStacks
@@ -176,10 +176,10 @@ def _required_arguments(function: Callable[..., Any]) -> list[str]:
 
 
 def is_plain_sgd_or_adam(optimizer: Optimizer) -> bool:
-    """Return whether this is PyTorch's SGD, Adam or AdamW, without state and without any of the user's code."""
+    """Return whether this is PyTorch's SGD, Adam or AdamW, and its steps run none of the user's code."""
     if type(optimizer) not in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW):
         return False
-    return not (optimizer.state or has_step_hooks(optimizer) or "step" in vars(optimizer))
+    return not (has_step_hooks(optimizer) or has_replaced_step(optimizer))
 
 
 def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
@@ -241,14 +241,15 @@ class StackedOptimizer(NodeOptimizer):
         self.stacks = stacks.all_stacks
         for index, group in enumerate(template.param_groups):
             group["params"] = [s for s, g in zip(self.stacks, stacks.all_group_of, strict=True) if g == index]
-        self._is_standard = is_plain_sgd_or_adam(template)  # ask first, because a scheduler wraps the method `step`
         self._block = CPU_BLOCK_ELEMENTS if self.stacks[0].is_cpu else GPU_BLOCK_ELEMENTS
         super().__init__([template], scheduler)
         self.kind = f"stacked {type(template).__name__}"
 
     def _step_optimizers(self, closures: Sequence[Closure] | None) -> None:
         """Step large stacks block by block, because PyTorch's temporary tensors are as large as a parameter."""
-        if not self._is_standard or sum(stack.numel() for stack in self.stacks) <= self._block:
+        is_large = sum(stack.numel() for stack in self.stacks) > self._block
+        # A hook would run once for each block, and a script may register one at any step.
+        if not (is_large and is_plain_sgd_or_adam(self.optimizer)):
             super()._step_optimizers(closures)
             return
         groups = self.optimizer.param_groups
@@ -346,7 +347,7 @@ class StackedSgd(StackedOptimizer):
     def step(self, closures: Sequence[Closure] | None = None) -> None:
         """Step the optimizer and the scheduler."""
         (group,) = self.optimizer.param_groups
-        if group["momentum"] or group["weight_decay"] or self.schedulers:
+        if group["momentum"] or group["weight_decay"] or self.schedulers or has_step_hooks(self.optimizer):
             super().step(closures)
             return
         for stack in self.stacks:
