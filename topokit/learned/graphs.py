@@ -21,7 +21,7 @@ from topokit.learned.lifts import search_symmetric_graphs
 from topokit.learned.limits import Limits
 from topokit.learned.moves import EdgeListGraph
 from topokit.learned.objectives import SLEM_OBJECTIVES, SPECTRAL_OBJECTIVES, GraphObjective, objective_by_name
-from topokit.learned.restarts import RestartResult, Restarts, ResultCallback
+from topokit.learned.restarts import RestartResult, Restarts, ResultCallback, round_cost
 from topokit.learned.starts import random_connected_graph
 from topokit.matrix import IntArray
 from topokit.schedule.arguments import checks_argument_types
@@ -238,8 +238,13 @@ def learn(
         rival = "regular graph" if limits.regular else "graph"
         bound_text = f", no {rival} is better than {cost_function.displayed_value(bound.cost):.6g}"
     measure = "gap" if objective in SLEM_OBJECTIVES else objective
+    reported_cost = math.inf
 
     def report(found: RestartResult) -> None:
+        nonlocal reported_cost
+        if round_cost(found.cost) >= reported_cost:  # an earlier restart has won a tie
+            return
+        reported_cost = round_cost(found.cost)
         value = cost_function.value_from_cost(found.cost)
         seconds = time.monotonic() - start_time
         if on_better is not None:
@@ -248,7 +253,7 @@ def learn(
             displayed = cost_function.displayed_value(found.cost)
             progress(ProgressMessage(seconds, f"search {found.solution.search}: {measure} {displayed:.6g}{bound_text}"))
 
-    batches = _RestartBatches(limits, objective, seed, symmetric, target_cost, num_restarts)
+    batches = _RestartBatches(limits, objective, seed, symmetric, target_cost, num_restarts, workers)
     restarts = Restarts(len(batches), target_cost, deadline, report)
     restarts.run(batches, workers, limits.nodes)
     if restarts.cost is None:
@@ -298,8 +303,8 @@ _GraphCallback: TypeAlias = Callable[[float, _FoundGraph], None]  # called with 
 class _RestartBatches:
     """A callable that runs one numbered batch of restarts, from the best graph with symmetry or from random graphs.
 
-    It reports the same graphs in the same order as if the restarts ran one after the other. The first restart is a
-    batch of its own, because it often meets the bound.
+    Each restart finds the same graphs as it does alone. The first restart is a batch of its own, because it often meets
+    the bound.
     """
 
     limits: Limits
@@ -308,11 +313,14 @@ class _RestartBatches:
     symmetric: bool
     target_cost: float  # the search stops at this cost, which meets the lower bound
     restarts: int
+    workers: int
 
     @property
     def batch_size(self) -> int:
-        """The number of restarts in each batch after the first."""
-        return next(size for max_nodes, size in BATCH_SIZES if self.limits.nodes <= max_nodes)
+        """The number of restarts in each batch after the first. It is at most one worker's share of them."""
+        fastest_size = next(size for max_nodes, size in BATCH_SIZES if self.limits.nodes <= max_nodes)
+        restarts_per_worker = math.ceil((self.restarts - 1) / self.workers)
+        return max(1, min(fastest_size, restarts_per_worker))
 
     def __len__(self) -> int:
         return 1 + math.ceil((self.restarts - 1) / self.batch_size)
@@ -323,7 +331,7 @@ class _RestartBatches:
         nodes = self.limits.nodes
 
         def report_result(cost: float, result: _FoundGraph) -> None:
-            report(RestartResult(batch, cost, result))
+            report(RestartResult(batch, cost, result, position=result.search - first))
 
         # Local search suffices for small graphs. The larger a graph is, the more symmetry helps.
         tries_symmetry = first == 0 or nodes > MAX_MEDIUM_NODES or (nodes > MAX_SMALL_NODES and first % 2 == 0)
@@ -352,24 +360,10 @@ class _RestartBatches:
         return walks
 
     def _run_local_searches(self, walks: list[LocalSearch], deadline: float, report: _GraphCallback) -> None:
-        """Run local searches, and report the improvements of the first at once and those of the others at the end."""
+        """Run local searches, and report each improvement at once, because Ctrl-C ends a worker without warning."""
         objective = objective_by_name(self.objective)
-        postponed: dict[LocalSearch, list[tuple[float, _FoundGraph]]] = {walk: [] for walk in walks}
-        try:
-            for walk, state, cost in barrier_search(
-                objective, walks, cycles=2, bound=self.target_cost, deadline=deadline
-            ):
-                result = _FoundGraph(walk.number, state.edges, "local search")
-                if walk is walks[0]:
-                    report(cost, result)
-                else:
-                    postponed[walk].append((cost, result))
-        finally:  # Ctrl-C must not lose a graph
-            for walk in walks:
-                for cost, result in postponed[walk]:
-                    report(cost, result)
-                if walk.least_cost <= self.target_cost:  # later restarts do not count
-                    break
+        for walk, state, cost in barrier_search(objective, walks, cycles=2, bound=self.target_cost, deadline=deadline):
+            report(cost, _FoundGraph(walk.number, state.edges, "local search"))
 
     def _search_symmetric_and_refine(self, number: int, deadline: float, report: _GraphCallback) -> None:
         """Search for graphs with symmetry, and refine the best one by local search if that is likely to help."""

@@ -25,16 +25,25 @@ COST_SIGNIFICANT_DIGITS = (
 
 
 class RestartResult(NamedTuple):
-    """A solution, its cost, and the number of the restart that found it."""
+    """A solution, its cost, and the number of the restart that found it.
+
+    If a restart is a batch of several searches, `position` orders them for ties, so that they can report in any order.
+    """
 
     number: int
     cost: float
     solution: Any
+    position: int = 0
 
 
 ResultCallback: TypeAlias = Callable[[RestartResult], None]
 # Called with the restart's number, a deadline, and a callback for better graphs.
 RestartFunction: TypeAlias = Callable[[int, float, ResultCallback], None]
+
+
+def round_cost(cost: float) -> float:
+    """Round a cost to the digits that are compared."""
+    return float(f"{cost:.{COST_SIGNIFICANT_DIGITS - 1}e}")
 
 
 class Restarts(Search[RestartResult]):
@@ -66,13 +75,13 @@ class Restarts(Search[RestartResult]):
 
     def record_result(self, found: RestartResult) -> None:
         """Record a solution. Ties go to the earliest restart, so the result does not depend on the order of arrival."""
-        cost = float(f"{found.cost:.{COST_SIGNIFICANT_DIGITS - 1}e}")
+        cost = round_cost(found.cost)
         if found.cost <= self.at_most:
             self.count = min(self.count, found.number + 1)
             self.stopped = "bound"
-            self.offer(found, (-math.inf, found.number, cost))
+            self.offer(found, (-math.inf, found.number, found.position, cost))
         else:
-            self.offer(found, (cost, found.number))
+            self.offer(found, (cost, found.number, found.position))
 
 
 def _run_in_processes(restart: RestartFunction, restarts: Restarts, workers: int, order: int) -> None:

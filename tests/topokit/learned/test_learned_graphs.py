@@ -83,14 +83,16 @@ def test_restarts_find_the_same_together_as_one_after_the_other(limits, objectiv
         taken = []
         monkeypatch.setattr(Restarts, "record_result", record_result)
         monkeypatch.setattr(graphs, "BATCH_SIZES", ((limits.nodes, batch_size),))
-        learn(limits, objective, searches=5, structured=False)
-        return taken
+        found = learn(limits, objective, searches=5, structured=False)
+        if found.stopped == "bound":  # later restarts do not count
+            taken = [(search, edges) for search, edges in taken if search <= found.search]
+        return sorted(taken, key=lambda report: report[0]), found.search, found.edges.tolist()
 
     original = Restarts.record_result
     monkeypatch.setattr("topokit.learned.barrier.MAX_CANDIDATE_MOVES", most_moves)
     monkeypatch.setattr("topokit.learned.barrier.EVALUATIONS_PER_CYCLE", 8)
     alone = reports(1)
-    assert alone[-1][0] > 0
+    assert alone[0][-1][0] > 0
     assert reports(3) == alone
 
 
@@ -104,6 +106,38 @@ def test_ctrl_c_keeps_the_graphs_of_all_restarts_in_a_batch(monkeypatch):
     monkeypatch.setattr(graphs, "barrier_search", interrupted_search)
     found = learn(Limits(6, edges=7), searches=4)
     assert (found.search, found.stopped) == (3, "interrupt")
+
+
+def test_a_batch_reports_at_once_and_ties_go_to_its_earliest_restart(monkeypatch):
+    def search_from_the_last(objective, walks, **_):
+        for walk in reversed(walks):
+            yield walk, walk.start, 0.8 if walk.number else 0.9
+            # Ctrl-C ends a worker process without warning, so it must not hold a graph back.
+            assert values[-1] == (0.8 if walk.number else 0.9)
+
+    values = []
+    monkeypatch.setattr(graphs, "barrier_search", search_from_the_last)
+    found = learn(Limits(6, edges=7), searches=4, on_better=lambda _, value: values.append(value))
+    assert (found.search, values) == (1, [0.9, 0.8])
+
+
+@pytest.mark.parametrize(("searches", "workers", "batches"), [(48, 1, 4), (48, 8, 9), (16, 16, 16), (1, 4, 1)])
+def test_the_restarts_are_split_into_batches_for_all_workers(searches, workers, batches, monkeypatch):
+    def run_in_this_process(self, restart, _workers, order):
+        counts.append(self.count)
+        original(self, restart, 1, order)
+
+    def first_graphs(objective, walks, **_):
+        for walk in walks:
+            numbers.append(walk.number)
+            yield walk, walk.start, 0.9
+
+    counts, numbers = [], []
+    original = Restarts.run
+    monkeypatch.setattr(Restarts, "run", run_in_this_process)
+    monkeypatch.setattr(graphs, "barrier_search", first_graphs)
+    learn(Limits(6, edges=7), searches=searches, workers=workers)
+    assert (counts, numbers) == ([batches], list(range(searches)))
 
 
 @pytest.mark.integration
