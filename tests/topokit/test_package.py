@@ -2,7 +2,9 @@
 
 import importlib
 import tomllib
+from dataclasses import fields, is_dataclass
 from pathlib import Path
+from typing import get_type_hints
 
 import pytest
 
@@ -16,6 +18,13 @@ def test_every_public_name_exists_also_for_type_checkers():
         assert getattr(topokit, name) is not None
         assert name in typed
     assert topokit.Schedule is importlib.import_module("topokit.schedule").Schedule
+
+
+def test_the_annotations_of_every_public_dataclass_can_be_evaluated():
+    for name in topokit.__all__:
+        public = getattr(topokit, name)
+        if is_dataclass(public):
+            assert get_type_hints(public).keys() >= {field.name for field in fields(public)}
 
 
 def test_unknown_names_are_attribute_errors():

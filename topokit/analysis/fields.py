@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeAlias
 
+import topokit
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.rates import RoundReport
@@ -30,8 +31,8 @@ from topokit.text.tables import Mean
 from topokit.weights.optimal.recheck import Optimality
 
 if TYPE_CHECKING:
-    from topokit.network import Prediction
-    from topokit.trees.proof import TreeProof
+    import topokit.network
+    import topokit.trees.proof
 
 
 Goal: TypeAlias = Literal["agreement", "training"]
@@ -87,8 +88,9 @@ class ReportFields:
     windows: Windows | None = lazy_field(default=None)
     push_pull: PushPullProof | None = lazy_field(default=None)
     perron: tuple[float, float] | None = lazy_field(default=None)
-    prediction: Prediction | None = None
-    trees: TreeProof | None = None
+    # With their full names, `typing.get_type_hints` finds these two classes, whose modules load on first use.
+    prediction: topokit.network.Prediction | None = None
+    trees: topokit.trees.proof.TreeProof | None = None
     effective_neighbours: EffectiveNeighbours | None = lazy_field(default=None)
     steady_distance: float | None = lazy_field(default=None)
     steady_distance_error: float | None = lazy_field(default=None)
