@@ -101,6 +101,39 @@ def test_damaged_settings_still_show_the_rules(tmp_path, release):
         stored.settings()
 
 
+DAMAGES = {
+    "deleted": lambda file: file.unlink(),
+    "emptied": lambda file: file.write_text(""),
+    "truncated": lambda file: file.write_text(file.read_text()[:100]),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize(("link_groups", "release"), [(None, "0.11"), (2, "0.10")])
+def test_rules_that_were_guessed_without_the_settings_are_not_recorded(tmp_path, damage, link_groups, release):
+    begin_run(tmp_path)
+    write(tmp_path / "checkpoints/step-00000001/run.json", {"progress": {"link_groups": link_groups}})
+    DAMAGES[damage](tmp_path / "config.json")
+    stored = begin_run(tmp_path)
+    assert RULES_KEY not in stored.settings()
+    assert stored.rules() == Rules(release)  # as the checkpoint shows
+
+
+def test_damaged_settings_keep_an_intact_record_of_the_rules(tmp_path):
+    (tmp_path / "config.json").write_text(f'{{\n "{RULES_KEY}": "0.9",\n "warm')
+    assert begin_run(tmp_path).settings()[RULES_KEY] == "0.9"
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_the_rules_file_of_a_split_outlasts_the_settings(tmp_path, damage):
+    stored = begin_run(tmp_path)
+    (tmp_path / RULES_FILE).write_text("0.10")
+    write(tmp_path / "checkpoints/step-00000001/run.json", {})
+    DAMAGES[damage](tmp_path / "config.json")
+    assert stored.rules() == Rules("0.10")
+    assert begin_run(tmp_path).settings()[RULES_KEY] == "0.10"
+
+
 def test_truncated_metrics_and_unfinished_checkpoints_are_skipped(tmp_path):
     (tmp_path / "metrics.jsonl").write_text('{"step": 0}\n{"ste')
     for name in ("step-00000002", "step-00000001", ".step-00000003.tmp"):

@@ -58,8 +58,10 @@ class Rules:
 CURRENT_RULES = Rules(RELEASES[-1])
 
 
-def version_entries(rules: Rules) -> dict[str, str]:
-    """Return the entries of config.json that record this version, and the rules that the run follows."""
+def version_entries(rules: Rules | None) -> dict[str, str]:
+    """Return the entries of config.json that record this version, and the run's rules if they are known."""
+    if rules is None:
+        return {VERSION_KEY: __version__}
     return {VERSION_KEY: __version__, RULES_KEY: rules.release}
 
 

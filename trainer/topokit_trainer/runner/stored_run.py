@@ -17,7 +17,14 @@ from typing import Any
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.text.files import read_bytes
-from topokit_trainer.compat.stored_runs import CURRENT_RULES, RULES_FILE, Rules, oldest_rules, rules_of_stored_run
+from topokit_trainer.compat.stored_runs import (
+    CURRENT_RULES,
+    RULES_FILE,
+    RULES_KEY,
+    Rules,
+    oldest_rules,
+    rules_of_stored_run,
+)
 
 SETTINGS_FILE = "config.json"
 SCHEDULE_FILE = "schedule.json"
@@ -158,12 +165,29 @@ class StoredRun:
 
     def rules(self) -> Rules:
         """Return the rules of the stored run. A new run in a sweep gets those of the other seeds of its row."""
+        if self._has_rules_file:
+            return Rules(read_bytes(self.folder / RULES_FILE).decode())
         if not self.has_settings:
             # A table shows the mean of a row's seeds, so they must all train alike.
             return oldest_rules([other.rules() for other in self._runs_of_same_row()])
-        if (self.folder / RULES_FILE).exists():
-            return Rules(read_bytes(self.folder / RULES_FILE).decode())
         return rules_of_stored_run(self.salvaged_settings(), self._intact_checkpoint_headers())
+
+    @property
+    def has_lost_rules(self) -> bool:
+        """Whether `rules` can only guess, because config.json was damaged or deleted."""
+        if self._has_rules_file or RULES_KEY in self.salvaged_settings():
+            return False
+        if not self.has_settings:
+            return self.has_progress
+        try:
+            return not isinstance(self.settings(), dict)
+        except InputError:
+            return True
+
+    @property
+    def _has_rules_file(self) -> bool:
+        # The file is hidden, so it may remain in a folder that the user has emptied.
+        return (self.has_settings or self.has_progress) and (self.folder / RULES_FILE).exists()
 
     def _runs_of_same_row(self) -> list[StoredRun]:
         """Return the stored runs of a sweep that differ from this one only in their seed and learning rate."""

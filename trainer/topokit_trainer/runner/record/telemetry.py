@@ -13,7 +13,7 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.text.files import write_bytes, write_text
 from topokit.text.tables import to_csv
-from topokit_trainer.compat.stored_runs import RULES_FILE, version_entries
+from topokit_trainer.compat.stored_runs import RULES_FILE, Rules, version_entries
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_file import write_run_settings
 from topokit_trainer.runner.given_partition import save_partition
@@ -135,10 +135,13 @@ class RunFolder:
             return
         make_folder(self.path)
         rules = rules_of_run(self.path, config.overwrite)  # first, because the old settings may be what shows them
-        if config.partition not in PARTITIONS:
+        recorded_rules: Rules | None = rules
+        if not config.overwrite and StoredRun(self.path).has_lost_rules:
+            recorded_rules = None  # the next resume infers them from the new settings and the checkpoints
+        if config.partition not in PARTITIONS:  # even a guess, because the split must stay the same from now on
             write_bytes(self.path / RULES_FILE, rules.release.encode())
         config = config.canonical()
-        settings = config.to_dict() | version_entries(rules) | {"engine": engine, CODE_KEY: self.code}
+        settings = config.to_dict() | version_entries(recorded_rules) | {"engine": engine, CODE_KEY: self.code}
         if given:
             settings["given"] = dict(given)
         if not config.checkpoint_every:
