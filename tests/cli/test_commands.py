@@ -11,6 +11,7 @@ import pytest
 from scipy import sparse
 
 import topokit
+from topokit.analysis import rates
 from topokit.designer import design
 from topokit.network import Network
 from topokit.pictures import caption
@@ -61,6 +62,15 @@ def test_require_exact_passes_exact_schedules_and_gives_a_counterexample_for_oth
         assert outcome.status == status
     assert "contraction             0.2091 per period" in outcome.stdout  # the results are printed all the same
     assert outcome.stderr.startswith("error: one-peer-exponential-12: not exact after 4 rounds: node 0 holds 1/8")
+
+
+def test_require_exact_computes_no_further_metrics_to_say_why_it_is_not_known(run, monkeypatch):
+    monkeypatch.setattr(rates, "MAX_PROOF_WORK", 10)
+    monkeypatch.setattr("topokit.analysis.report._compute_all_notes", lambda *_: ("an unrelated note",))
+    outcome = run("analyze", "base-2", "-n", 6, "--require", "exact")
+    assert outcome.status == 3
+    assert "exact averaging is not known" in outcome.stderr
+    assert "unrelated" not in outcome.stderr
 
 
 @pytest.mark.parametrize(

@@ -412,6 +412,8 @@ def _why_property_fails(report: topokit.Report, wanted: RequiredProperty) -> str
 
 def _why_not_exact(report: topokit.Report) -> str | None:
     """Return why a schedule fails ``--require exact``, or None if it passes."""
+    from topokit.analysis.fields import notes_so_far
+
     if report.exact_after is not None:
         return None
     if report.push_pull is not None:
@@ -421,7 +423,7 @@ def _why_not_exact(report: topokit.Report) -> str | None:
     if report.exact_averaging is None:
         if report.period is None:
             return "exact averaging is not known: random rounds have no period"
-        return f"exact averaging is not known: {'; '.join(report.notes)}"
+        return f"exact averaging is not known: {'; '.join(notes_so_far(report))}"
     if report.exact_averaging.status == "false":
         return report.exact_averaging.sentence()
     return None
