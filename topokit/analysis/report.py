@@ -124,7 +124,10 @@ class Report(ReportFields):
         return {each.name: getattr(self, each.name) for each in fields(self)}
 
     def having(self, **figures: Any) -> Self:
-        """Return a copy with some metrics replaced. Unlike `dataclasses.replace`, this computes no other metrics."""
+        """Return a copy with some metrics replaced.
+
+        Unlike `dataclasses.replace`, this computes no other metrics, and keeps the memory and the rounds per step.
+        """
         values = self._known_fields() | figures
         if isinstance(self._source, Metrics):
             return self.of(self._source, **values)
