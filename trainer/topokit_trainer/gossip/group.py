@@ -98,6 +98,9 @@ class GossipGroup(FixedGroup):
     `TeleportGroup` replaces all of `run_round`. While it averages gradients, `SplitGroup` replaces `count_step`,
     `run_round` and `end_step`; of the above, it then calls only `_handle_model_changes` and `_copy_followed_state`.
 
+    If weights were loaded while an outer exchange is in progress, `_adopt_loaded_weights` also finishes that exchange
+    with the peers, and discards its result.
+
     **A step with** `GossipMixer.start` **and** `GossipMixer.finish`::
 
         start                          calls these only if no round is in progress
@@ -122,6 +125,10 @@ class GossipGroup(FixedGroup):
             _count_step_and_check_due  count_started_step if a round is in progress
             run_round                  if due; finish_round if a round is in progress
             end_step
+
+    `shadow_others` also runs the steps of an open round outside its meeting: one before it if a `finish` is
+    outstanding, and afterwards as many as it takes until no round is open. Each calls `count_started_step`, then
+    `finish_round` (peers) if it is due, and `end_step`.
 
     **The averaged model.** After the meeting, `mean` enters `_mean_of_all`, which is collective. So does
     `shadow_others` if another rank has asked for the mean. Only one rank calls `_round_gives_consensus` there, so that
