@@ -8,7 +8,7 @@ from typing import Any
 
 from topokit.kinds import Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
 from topokit.kinds.draws import MAX_SEED, Words, thresholds
-from topokit.kinds.kind import serialize_round
+from topokit.kinds.kind import round_content
 from topokit.matrix import MixingMatrix
 
 FILE = Path(__file__).parents[1] / "topokit" / "schedule" / "draw-vectors.v1.json"
@@ -89,11 +89,11 @@ def vectors() -> dict[str, list[dict[str, Any]]]:
     for number, (nodes, name, parameters) in enumerate(SAMPLED):
         drawn = Drawn(nodes, name, parameters, seed=number)
         head = {"name": name, "parameters": parameters, "nodes": nodes, "seed": str(number)}
-        rounds = [{"t": str(t), **serialize_round(drawn.round(t))} for t in ROUNDS]
+        rounds = [{"t": str(t), **round_content(drawn.round(t))} for t in ROUNDS]
         result["samplers"].append({**head, "rounds": rounds})
     for kind, decided in _kinds(seed=3):
         schedule = {"kind": kind.name, "nodes": kind.nodes, **kind.content()}
-        rounds = [{"t": str(t), "drawn": decided(t), **serialize_round(kind.round(t))} for t in ROUNDS]
+        rounds = [{"t": str(t), "drawn": decided(t), **round_content(kind.round(t))} for t in ROUNDS]
         result["kinds"].append({"schedule": schedule, "rounds": rounds})
     return result
 

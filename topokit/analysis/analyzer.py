@@ -26,7 +26,7 @@ from topokit.graphs.edge_weights import warn_of_edge_weights
 from topokit.graphs.links import Links
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds.failing import Failing
-from topokit.kinds.kind import is_single_matrix
+from topokit.kinds.kind import is_matrix
 from topokit.kinds.rounding import undo_rounding
 from topokit.kinds.steps import check_rounds_per_step
 from topokit.names import ScheduleLike, Source
@@ -193,7 +193,7 @@ def analyze(
     rounds_per_step = check_rounds_per_step(rounds_per_step)
     if goal is None and rounds_per_step > 1:
         goal = "training"
-    is_one_matrix = are_matrices(what) and is_single_matrix(what)
+    is_one_matrix = are_matrices(what) and is_matrix(what)
     inputs = Inputs.of(keywords, label_counts)
     (source,) = postpone_node_removal([_read_source(what, inputs, weights)])
     schedule, facts = source.design(nodes, None, weights)

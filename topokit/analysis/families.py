@@ -17,7 +17,7 @@ from topokit.designer import raise_if_interrupted
 from topokit.errors import GraphError, InputError, count
 from topokit.facts import Facts
 from topokit.inputs import Inputs
-from topokit.kinds.kind import is_single_matrix
+from topokit.kinds.kind import is_matrix
 from topokit.names import Name, ScheduleLike, Source, is_name, name_in_words, parameters_in_words, reconcile_sources
 from topokit.readers.objects import is_table_or_edge_data
 from topokit.registry import WeightsLike
@@ -76,7 +76,7 @@ def _as_labelled_items(what: Any) -> list[tuple[str | None, ScheduleLike]]:
         return [(None, what)]
     if isinstance(what, Mapping):
         return list(what.items())
-    if is_single_matrix(what):
+    if is_matrix(what):
         return [(None, what)]
     return [(None, item) for item in what]
 

@@ -16,7 +16,7 @@ import topokit.weights  # noqa: F401  # fills the registry
 from topokit.building.find_topology import IMPORT_PATH_PATTERN, name_of
 from topokit.errors import GraphError, InputError, prefixing_errors
 from topokit.kinds import Mixing
-from topokit.kinds.kind import as_rounds, is_single_matrix, short_repr
+from topokit.kinds.kind import found_value, is_matrix, rounds_of
 from topokit.kinds.rounding import detect_mixing, undo_rounding
 from topokit.matrix import Graph, MixingMatrix
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
@@ -59,7 +59,7 @@ def find_weighting(weights: WeightsLike) -> Weighting:
         function = weights
     else:
         advice = ""
-        if is_single_matrix(weights):
+        if is_matrix(weights):
             advice = "; a matrix is a schedule, so pass it instead of the graph"
         raise InputError(
             f"weights must be the name of a weighting, or a function from a networkx graph to a matrix; got "
@@ -145,10 +145,10 @@ def _repair_rounding_errors(computed: MixingMatrix, mixing: Mixing) -> MixingMat
 
 def _validate_user_matrix(name: str, result: Any, graph: Graph) -> MixingMatrix:
     """Read a function's result like a given matrix, and check that it has weights only on the graph's edges."""
-    if result is None or isinstance(result, nx.Graph) or not is_single_matrix(result):
-        raise InputError(f"the weighting {name} returned {short_repr(result)}; {EXPECTED_MATRIX_MESSAGE}")
+    if result is None or isinstance(result, nx.Graph) or not is_matrix(result):
+        raise InputError(f"the weighting {name} returned {found_value(result)}; {EXPECTED_MATRIX_MESSAGE}")
     with prefixing_errors(f"the weighting {name}"):
-        (matrix,) = as_rounds([result])
+        (matrix,) = rounds_of([result])
     if matrix.nodes != len(graph):
         raise GraphError(f"the weighting {name} returned a matrix for {matrix.nodes} nodes, but got {len(graph)} nodes")
     mixing = detect_mixing([matrix])

@@ -21,7 +21,7 @@ from topokit.graphs.strays import advice_on_strays
 from topokit.inputs import Inputs
 from topokit.kinds import Cyclic, Kind, Mixing, Trees
 from topokit.kinds.faults import find_property_violation
-from topokit.kinds.kind import as_rounds
+from topokit.kinds.kind import rounds_of
 from topokit.kinds.rounding import detect_mixing, notes_on_sums
 from topokit.matrix import Graph, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace
@@ -231,7 +231,7 @@ def apply_weights(
 
 def make_cyclic_schedule(rounds: Sequence[MatrixLike], rule: Weighting, provenance: dict[str, Any]) -> Schedule:
     """Create the schedule that repeats the rounds that a rule has weighted."""
-    mixing = stochasticity_of_rule(rule, rounds if isinstance(rounds, Trace) else as_rounds(rounds))
+    mixing = stochasticity_of_rule(rule, rounds if isinstance(rounds, Trace) else rounds_of(rounds))
     if _has_user_supplied_weights(rule) and (notes := notes_on_sums(mixing)):
         provenance["notes"] = [*provenance.get("notes", ()), *notes]
     return Schedule.cyclic(rounds, mixing=mixing, provenance=with_topokit_version(provenance))

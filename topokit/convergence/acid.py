@@ -27,7 +27,7 @@ from topokit.graphs.adjacency import as_csr, weighted_laplacian
 from topokit.graphs.edge_weights import warn_if_weighted
 from topokit.graphs.messages import require_connected
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled
-from topokit.kinds.kind import HasRule, validate_number
+from topokit.kinds.kind import HasRule, number
 from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
 from topokit.spectral.groups import laplacian_fourier_eigenvalues, translation_group_shape
 from topokit.spectral.lanczos import LanczosSettings
@@ -350,4 +350,4 @@ def _rates_as_floats(rates: Any) -> FloatArray:
     try:
         return np.asarray(rates, dtype=np.float64).ravel()
     except (TypeError, ValueError):
-        return np.array([float(validate_number(rate, f"rates[{k}]")) for k, rate in enumerate(rates)])
+        return np.array([float(number(rate, f"rates[{k}]")) for k, rate in enumerate(rates)])

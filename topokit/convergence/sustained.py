@@ -18,7 +18,7 @@ from topokit.errors import ConvergenceError
 from topokit.spectral.periods import NEGLIGIBLE_NORM, Rounds, centred
 from topokit.spectral.products import MIN_UNSCALED_ERROR
 
-MAX_WORK = 3e7  # limit on the multiplications of one pass through the periods
+MAX_WORK_PER_PASS = 3e7  # limit on the multiplications of one pass through the periods
 MAX_PASSES_PER_NORM = 200  # limit on the passes for one norm, which usually takes half as many
 WORK_PER_ROUND = 5000  # fixed cost of a round, in multiplications
 
@@ -37,7 +37,7 @@ def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
     """
     nodes = rounds[0].nodes
     limit = ROUNDING_SLACK / factor
-    affordable_periods = int(MAX_WORK / sum(W.nonzeros + WORK_PER_ROUND for W in rounds))
+    affordable_periods = int(MAX_WORK_PER_PASS / sum(W.nonzeros + WORK_PER_ROUND for W in rounds))
     max_periods = max(
         affordable_periods, nodes.bit_length() // len(rounds) + 1
     )  # with one peer, a value spreads in log2(n) rounds
@@ -69,7 +69,7 @@ def contraction_per_round_over_periods(rounds: Rounds, periods: int, norm: float
     if norm > MIN_UNSCALED_ERROR:
         return float(norm ** (1 / periods / len(rounds)))
     # The last period has either removed the error, or made it so small that `norm` may be a rounding error.
-    proof = prove_exact_averaging(list(rounds) * periods, max_work=MAX_PASSES_PER_NORM * MAX_WORK)
+    proof = prove_exact_averaging(list(rounds) * periods, max_work=MAX_PASSES_PER_NORM * MAX_WORK_PER_PASS)
     if proof:
         return 0.0
     if proof.norm is None or not proof.norm.accurate:

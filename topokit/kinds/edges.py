@@ -14,14 +14,14 @@ from topokit.kinds.kind import (
     Kind,
     Number,
     RoundEncoder,
-    check_equal_lengths,
-    laplacian_mixing_matrix,
+    edge_array,
+    number,
+    number_content,
+    one_each,
+    pair_averages,
+    probabilities_of,
     require_enough_edges,
-    serialize_number,
-    serialize_round,
-    validate_edges,
-    validate_number,
-    validate_probabilities,
+    round_content,
 )
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.system.integers import to_python_number
@@ -61,13 +61,13 @@ class Matchings(Kind):
         self.nodes = to_python_number(nodes)
         self.seed = check_seed(seed)
         self.matchings: tuple[IntArray, ...] = tuple(
-            validate_edges(nodes, edges, f"matchings[{m}]") for m, edges in enumerate(matchings)
+            edge_array(nodes, edges, f"matchings[{m}]") for m, edges in enumerate(matchings)
         )
-        self.probabilities = validate_probabilities(probabilities)
-        self.weight = validate_number(weight, "weight")
+        self.probabilities = probabilities_of(probabilities)
+        self.weight = number(weight, "weight")
         if self.weight <= 0:
-            raise ScheduleError(f"weight is {serialize_number(self.weight)}; expected a positive weight")
-        check_equal_lengths(matchings=self.matchings, probabilities=self.probabilities)
+            raise ScheduleError(f"weight is {number_content(self.weight)}; expected a positive weight")
+        one_each(matchings=self.matchings, probabilities=self.probabilities)
         self.edges = np.concatenate(self.matchings)
         sizes = [len(edges) for edges in self.matchings]
         # The probability with which each edge is active in a round.
@@ -101,14 +101,14 @@ class Matchings(Kind):
         active = [self.matchings[m] for m in self.active(t)]
         no_edges = np.zeros((0, 2), dtype=np.int64)
         edges = np.concatenate(active) if active else no_edges
-        return laplacian_mixing_matrix(self.nodes, edges, self.weight)
+        return pair_averages(self.nodes, edges, self.weight)
 
-    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = round_content) -> dict[str, Any]:
         """Return the matchings, probabilities, weight and seed as JSON values."""
         return {
             "matchings": [edges.tolist() for edges in self.matchings],
-            "probabilities": [serialize_number(p) for p in self.probabilities],
-            "weight": serialize_number(self.weight),
+            "probabilities": [number_content(p) for p in self.probabilities],
+            "weight": number_content(self.weight),
             "seed": self.seed,
         }
 
@@ -116,7 +116,7 @@ class Matchings(Kind):
         """Return the matrix in which every matching of positive probability is active."""
         edges = self.edges[self.chances > 0]
         require_enough_edges(self.nodes, len(edges))
-        return [laplacian_mixing_matrix(self.nodes, edges, self.weight)]
+        return [pair_averages(self.nodes, edges, self.weight)]
 
 
 class Pairwise(Kind):
@@ -148,12 +148,12 @@ class Pairwise(Kind):
     def __init__(self, nodes: int, edges: Iterable[Any], rates: Iterable[Any], seed: int) -> None:
         self.nodes = to_python_number(nodes)
         self.seed = check_seed(seed)
-        self.edges = validate_edges(nodes, edges, "edges")
-        self.rates: tuple[Number, ...] = tuple(validate_number(rate, f"rates[{k}]") for k, rate in enumerate(rates))
-        check_equal_lengths(edges=self.edges.tolist(), rates=self.rates)
+        self.edges = edge_array(nodes, edges, "edges")
+        self.rates: tuple[Number, ...] = tuple(number(rate, f"rates[{k}]") for k, rate in enumerate(rates))
+        one_each(edges=self.edges.tolist(), rates=self.rates)
         for k, rate in enumerate(self.rates):
             if rate <= 0:
-                raise ScheduleError(f"rates[{k}] is {serialize_number(rate)}; expected a positive rate")
+                raise ScheduleError(f"rates[{k}] is {number_content(rate)}; expected a positive rate")
         rates = [Fraction(rate) for rate in self.rates]
         total = sum(rates)
         shares = [rate / total for rate in rates]
@@ -167,17 +167,17 @@ class Pairwise(Kind):
 
     def round(self, t: int) -> MixingMatrix:
         """Return the matrix of event t: two nodes take their mean, the others keep their values."""
-        return laplacian_mixing_matrix(self.nodes, np.array([self.edge(t)]), Fraction(1, 2))
+        return pair_averages(self.nodes, np.array([self.edge(t)]), Fraction(1, 2))
 
-    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = round_content) -> dict[str, Any]:
         """Return edges, rates and seed as JSON values."""
         return {
             "edges": self.edges.tolist(),
-            "rates": [serialize_number(rate) for rate in self.rates],
+            "rates": [number_content(rate) for rate in self.rates],
             "seed": self.seed,
         }
 
     def connections(self) -> Sequence[MixingMatrix]:
         """Return one mixing matrix that uses all edges, for checking connectivity."""
         require_enough_edges(self.nodes, len(self.edges))
-        return [laplacian_mixing_matrix(self.nodes, self.edges, Fraction(1, 2 * self.nodes))]
+        return [pair_averages(self.nodes, self.edges, Fraction(1, 2 * self.nodes))]

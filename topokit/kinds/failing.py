@@ -12,7 +12,7 @@ from topokit.errors import InputError
 from topokit.kinds.draws import Words, check_seed
 from topokit.kinds.edges import Pairwise
 from topokit.kinds.faults import find_property_violation
-from topokit.kinds.kind import Kind, RoundEncoder, serialize_round, short_repr
+from topokit.kinds.kind import Kind, RoundEncoder, found_value, round_content
 from topokit.kinds.link_losses import LinkLosses, loss_rates, serialize_link_failures
 from topokit.kinds.sequences import Drawn
 from topokit.kinds.teleport import Teleport
@@ -83,7 +83,7 @@ class Failing(Kind):
         """Return the messages of round t, including those that are lost."""
         return self.base.phases(t)
 
-    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = round_content) -> dict[str, Any]:
         """Return the base, the probabilities and the seed as JSON values."""
         base = {"format": "topokit-schedule", "version": 1, "kind": self.base.name, "nodes": self.nodes}
         return {
@@ -123,7 +123,7 @@ def check_failure_probability(value: Any, what: str) -> float:
         consequence = ", with which no message would ever arrive"
     raise InputError(
         f"the probability of {what} failures must be at least 0 and below 1, such as 0.1 for 10%; got "
-        f"{short_repr(value)}{consequence}"
+        f"{found_value(value)}{consequence}"
     )
 
 

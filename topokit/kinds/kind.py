@@ -41,16 +41,16 @@ ROUND_FIELD_SERIALIZERS: dict[str, Callable[[MixingMatrix, slice], list[Any]]] =
 }
 
 
-def round_filter_fields(W: MixingMatrix) -> dict[str, Any]:
+def round_definition(W: MixingMatrix) -> dict[str, Any]:
     """Return the file fields of a round other than its entries: its null filter if it has one, otherwise nothing."""
     if W.filter is None:
         return {}
     return {"filter": {"shift": W.filter.shift, "turn": str(W.filter.turn)}}
 
 
-def serialize_round(W: MixingMatrix) -> dict[str, Any]:
+def round_content(W: MixingMatrix) -> dict[str, Any]:
     """Return a round as it is stored in a schedule file."""
-    return {name: values(W, slice(None)) for name, values in ROUND_FIELD_SERIALIZERS.items()} | round_filter_fields(W)
+    return {name: values(W, slice(None)) for name, values in ROUND_FIELD_SERIALIZERS.items()} | round_definition(W)
 
 
 RoundEncoder: TypeAlias = Callable[[MixingMatrix], dict[str, Any]]
@@ -106,7 +106,7 @@ class Kind(ABC):
         return count_traffic(self.round(t), self.copies)
 
     @abstractmethod
-    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = round_content) -> dict[str, Any]:
         """Return the file fields specific to this kind as JSON values. `encode` serializes each round."""
 
     @abstractmethod
@@ -125,22 +125,22 @@ class HasRule(Protocol):
         """The rule that generates the rounds."""
 
 
-def truncate_text(text: str) -> str:
+def shortened(text: str) -> str:
     """Truncate a text for a message to at most 60 characters."""
     if len(text) <= 60:
         return text
     return text[:57] + "..."
 
 
-def short_repr(value: Any) -> str:
+def found_value(value: Any) -> str:
     """Return the truncated repr of a value, for an error message."""
     try:
-        return truncate_text(repr(value))
+        return shortened(repr(value))
     except ValueError:  # Python does not write out integers of more than 4300 digits
         return "a number of thousands of digits"
 
 
-def parse_fraction(text: str) -> Fraction:
+def fraction_of_text(text: str) -> Fraction:
     """Parse a fraction ("1/3") or a decimal number ("0.5", "5e-1") exactly. Raise `ValueError` if it is too long."""
     if not NUMBER_PATTERN.fullmatch(text):  # Fraction would expand "1e-99999999" to all its digits
         raise ValueError("not a number, or too many digits")
@@ -150,11 +150,11 @@ def parse_fraction(text: str) -> Fraction:
         raise ValueError("division by zero") from error
 
 
-def validate_number(value: Any, what: str) -> Number:
+def number(value: Any, what: str) -> Number:
     """Validate and return a finite number. A `Fraction` or a string such as "1/3" stays exact."""
     try:
         if isinstance(value, str):
-            result: Number = parse_fraction(value)
+            result: Number = fraction_of_text(value)
         elif isinstance(value, Fraction):
             result = Fraction(value)
         elif isinstance(value, (int, np.integer)):
@@ -166,20 +166,20 @@ def validate_number(value: Any, what: str) -> Number:
     except (TypeError, ValueError, OverflowError):
         pass
     raise ScheduleError(
-        f'{what} is {short_repr(value)}; expected a number (of magnitude 1e-100 to 1e100) or a fraction such as "1/3"'
+        f'{what} is {found_value(value)}; expected a number (of magnitude 1e-100 to 1e100) or a fraction such as "1/3"'
     )
 
 
-def validate_probabilities(values: Iterable[Any]) -> tuple[Number, ...]:
+def probabilities_of(values: Iterable[Any]) -> tuple[Number, ...]:
     """Validate and return numbers from 0 to 1."""
-    probabilities = tuple(validate_number(value, f"probabilities[{k}]") for k, value in enumerate(values))
+    probabilities = tuple(number(value, f"probabilities[{k}]") for k, value in enumerate(values))
     for k, p in enumerate(probabilities):
         if not 0 <= p <= 1:
-            raise ScheduleError(f"probabilities[{k}] is {truncate_text(str(p))}; expected a probability, 0 to 1")
+            raise ScheduleError(f"probabilities[{k}] is {shortened(str(p))}; expected a probability, 0 to 1")
     return probabilities
 
 
-def check_equal_lengths(**lists: Sequence[Any]) -> None:
+def one_each(**lists: Sequence[Any]) -> None:
     """Raise `ScheduleError` if the lists are empty or differ in length."""
     lengths = {len(values) for values in lists.values()}
     if len(lengths) > 1 or 0 in lengths:
@@ -187,12 +187,12 @@ def check_equal_lengths(**lists: Sequence[Any]) -> None:
         raise ScheduleError(f"there are {counts}; expected equally many of each, and at least one")
 
 
-def serialize_number(value: Number) -> str | float:
+def number_content(value: Number) -> str | float:
     """Return a number as it is stored in a file: a fraction becomes a string in lowest terms."""
     return str(value) if isinstance(value, Fraction) else value
 
 
-def is_single_matrix(what: Any) -> bool:
+def is_matrix(what: Any) -> bool:
     """Return whether `what` is a single matrix, which may be a list of rows, and not a sequence of matrices."""
     if isinstance(what, list | tuple):
         if not what:
@@ -207,9 +207,9 @@ def is_single_matrix(what: Any) -> bool:
     return not isinstance(what, Iterable) or getattr(what, "ndim", 3) != 3
 
 
-def as_rounds(rounds: Any, what: str = "") -> tuple[MixingMatrix, ...]:
+def rounds_of(rounds: Any, what: str = "") -> tuple[MixingMatrix, ...]:
     """Validate and return rounds of equal size; a single matrix is one round. `what` is the prefix of errors."""
-    items: Any = [rounds] if is_single_matrix(rounds) else rounds
+    items: Any = [rounds] if is_matrix(rounds) else rounds
     matrices = tuple(map(MixingMatrix.from_matrix, align_frames_by_name(list(items))))
     if not matrices:
         raise ScheduleError(f"{what}a schedule needs at least one round, found none")
@@ -230,7 +230,7 @@ def require_enough_edges(nodes: int, edges: int) -> None:
         )
 
 
-def validate_edges(nodes: int, edges: Iterable[Any], what: str) -> IntArray:
+def edge_array(nodes: int, edges: Iterable[Any], what: str) -> IntArray:
     """Validate undirected edges, and return them in the given order as shape (m, 2), with the smaller node first."""
     seen: dict[tuple[int, int], int] = {}
     for k, edge in enumerate(edges):
@@ -239,7 +239,7 @@ def validate_edges(nodes: int, edges: Iterable[Any], what: str) -> IntArray:
         except (TypeError, ValueError):
             u = v = -1
         if not 0 <= u < v < nodes:
-            raise ScheduleError(f"{what}[{k}] is {short_repr(edge)}; expected two different nodes of 0 to {nodes - 1}")
+            raise ScheduleError(f"{what}[{k}] is {found_value(edge)}; expected two different nodes of 0 to {nodes - 1}")
         if seen.setdefault((u, v), k) != k:
             raise ScheduleError(f"{what}[{k}] joins {u} and {v}, which are already joined; expected each edge once")
     return np.array(list(seen), dtype=np.int64).reshape(-1, 2)
@@ -255,7 +255,7 @@ def matrix_of_entries(nodes: int, entries: dict[tuple[int, int], Fraction | floa
     return MixingMatrix.from_entries(nodes, target, source, [float(w) for w in entries.values()])
 
 
-def laplacian_mixing_matrix(nodes: int, edges: IntArray, weight: Number) -> MixingMatrix:
+def pair_averages(nodes: int, edges: IntArray, weight: Number) -> MixingMatrix:
     """Return the mixing matrix I - weight L, where L is the Laplacian of the edges.
 
     Each node moves the fraction `weight` of the way towards each of its neighbours.
@@ -279,8 +279,8 @@ EntryBlock: TypeAlias = tuple[
 ]  # target nodes, their source nodes, and the weight of all these entries
 
 
-def group_mean_blocks(groups: IntArray) -> list[EntryBlock]:
-    """Return the entries with which each group of nodes averages exactly, as input for `matrix_from_blocks`.
+def means_within(groups: IntArray) -> list[EntryBlock]:
+    """Return the entries with which each group of nodes averages exactly, as input for `round_of_parts`.
 
     Each row of `groups` lists the nodes of one group.
     """
@@ -289,7 +289,7 @@ def group_mean_blocks(groups: IntArray) -> list[EntryBlock]:
     return [(groups[:, :, None], groups[:, None, :], Fraction(1, groups.shape[1]))]
 
 
-def matrix_from_blocks(nodes: int, parts: Iterable[EntryBlock]) -> MixingMatrix:
+def round_of_parts(nodes: int, parts: Iterable[EntryBlock]) -> MixingMatrix:
     """Build an exact mixing matrix from (targets, sources, weight) triples.
 
     Nodes that are not a target in any triple keep their value.

@@ -18,7 +18,7 @@ from scipy.sparse import csgraph
 from scipy.sparse.linalg import cg
 
 from topokit.kinds.faults import find_mixing_violation
-from topokit.kinds.kind import Mixing, as_rounds, is_single_matrix
+from topokit.kinds.kind import Mixing, is_matrix, rounds_of
 from topokit.matrix import MixingMatrix
 from topokit.matrix.trace import Trace
 
@@ -96,9 +96,9 @@ def convert_user_rounds(
     """Convert one matrix or several to rounds, and apply `change` to the arrays. A `MixingMatrix` is used as it is."""
     if isinstance(rounds, Trace):
         return rounds
-    given = [rounds] if is_single_matrix(rounds) else list(rounds)
+    given = [rounds] if is_matrix(rounds) else list(rounds)
     matrices = []
-    for original, W in zip(given, as_rounds(given), strict=True):
+    for original, W in zip(given, rounds_of(given), strict=True):
         if W is original:
             matrices.append(W)
         else:

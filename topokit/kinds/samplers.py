@@ -16,7 +16,7 @@ import numpy as np
 
 from topokit.errors import ScheduleError, prefixing_errors
 from topokit.kinds.draws import Words
-from topokit.kinds.kind import Mixing, group_mean_blocks, matrix_from_blocks, parse_fraction, short_repr, truncate_text
+from topokit.kinds.kind import Mixing, found_value, fraction_of_text, means_within, round_of_parts, shortened
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
 
 
@@ -73,13 +73,13 @@ def decimal_to_fraction(value: Any) -> Fraction:
     """Convert a number to the exact value of its shortest decimal form: 0.53 is 53/100. Strings may be fractions."""
     if isinstance(value, bool) or not isinstance(value, (int, float, str)):
         raise ValueError("not a number")
-    return parse_fraction(str(value))
+    return fraction_of_text(str(value))
 
 
 def _check_integer_range(name: str, value: Any, low: int, high: int, nodes: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
         wanted = f"{low}" if low == high else f"an integer from {low} to {high}"
-        raise ScheduleError(f"{name} is {short_repr(value)}; expected {wanted}, for {nodes} nodes")
+        raise ScheduleError(f"{name} is {found_value(value)}; expected {wanted}, for {nodes} nodes")
 
 
 def _check_peers(nodes: int, peers: Any) -> None:
@@ -94,18 +94,18 @@ def _check_shift(nodes: int, eta: Any, shifts: Any) -> None:
     try:
         share = decimal_to_fraction(eta)
     except ValueError:
-        raise ScheduleError(f'eta is {short_repr(eta)}; expected a number or a fraction such as "1/2"') from None
+        raise ScheduleError(f'eta is {found_value(eta)}; expected a number or a fraction such as "1/2"') from None
     if not 0 < share <= 1:
-        raise ScheduleError(f"eta is {truncate_text(str(share))}; expected a number above 0 and at most 1")
+        raise ScheduleError(f"eta is {shortened(str(share))}; expected a number above 0 and at most 1")
     if share.denominator * nodes > INT64_MAX:
         raise ScheduleError(
-            f"eta is {truncate_text(str(share))}; expected a fraction with a smaller denominator, so that the exact "
+            f"eta is {shortened(str(share))}; expected a fraction with a smaller denominator, so that the exact "
             f"weights for {nodes} nodes fit into 64 bits"
         )
     if shifts is None:
         return
     if not isinstance(shifts, list) or not shifts:
-        raise ScheduleError(f"shifts is {short_repr(shifts)}; expected a list of integers, or none for all shifts")
+        raise ScheduleError(f"shifts is {found_value(shifts)}; expected a list of integers, or none for all shifts")
     for k, shift in enumerate(shifts):
         _check_integer_range(f"shifts[{k}]", shift, 1, nodes - 1, nodes)
 
@@ -130,10 +130,9 @@ def groups(nodes: int, words: Words, size: int = 2) -> MixingMatrix:
     """Draw a round in which random groups of `size` nodes average exactly. The last group may be smaller."""
     order = words.permutation(nodes)
     nodes_in_full_groups = nodes - nodes % size
-    return matrix_from_blocks(
+    return round_of_parts(
         nodes,
-        group_mean_blocks(order[:nodes_in_full_groups].reshape(-1, size))
-        + group_mean_blocks(order[None, nodes_in_full_groups:]),
+        means_within(order[:nodes_in_full_groups].reshape(-1, size)) + means_within(order[None, nodes_in_full_groups:]),
     )
 
 
@@ -151,7 +150,7 @@ def equidyn_peer_weight(nodes: int, eta: Any) -> Fraction:
 def _equidyn_round(nodes: int, target: IntArray, source: IntArray, eta: Any) -> MixingMatrix:
     """Return the round in which each target mixes its own value with its source's, using EquiDyn's peer weight."""
     share = equidyn_peer_weight(nodes, eta)
-    return matrix_from_blocks(nodes, [(target, source, share), (target, target, 1 - share)])
+    return round_of_parts(nodes, [(target, source, share), (target, target, 1 - share)])
 
 
 def shift(nodes: int, words: Words, eta: str | float = "1/2", shifts: Sequence[int] | None = None) -> MixingMatrix:

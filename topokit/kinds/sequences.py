@@ -16,11 +16,11 @@ from topokit.kinds.kind import (
     Kind,
     Mixing,
     RoundEncoder,
-    as_rounds,
-    check_equal_lengths,
-    serialize_number,
-    serialize_round,
-    validate_probabilities,
+    number_content,
+    one_each,
+    probabilities_of,
+    round_content,
+    rounds_of,
 )
 from topokit.kinds.samplers import SAMPLERS
 from topokit.matrix import MatrixLike, MixingMatrix
@@ -50,7 +50,7 @@ class Cyclic(Kind):
     name: ClassVar[str] = "cyclic"
 
     def __init__(self, rounds: Iterable[MatrixLike], *, copies: int = 1, mixing: Mixing = "doubly-stochastic") -> None:
-        self.rounds: Sequence[MixingMatrix] = rounds if isinstance(rounds, Trace) else as_rounds(rounds)
+        self.rounds: Sequence[MixingMatrix] = rounds if isinstance(rounds, Trace) else rounds_of(rounds)
         self.copies = copies
         self.mixing = mixing
         if copies not in (1, 2):
@@ -69,7 +69,7 @@ class Cyclic(Kind):
         """Return the mixing matrix of round t."""
         return self.rounds[t % len(self.rounds)]
 
-    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = round_content) -> dict[str, Any]:
         """Return copies, mixing and rounds as JSON values."""
         return {"copies": self.copies, "mixing": self.mixing, "rounds": [encode(W) for W in self.rounds]}
 
@@ -112,30 +112,30 @@ class Sampled(Kind):
         seed: int,
         mixing: Mixing = "doubly-stochastic",
     ) -> None:
-        self.rounds = as_rounds(rounds)
-        self.probabilities = validate_probabilities(probabilities)
+        self.rounds = rounds_of(rounds)
+        self.probabilities = probabilities_of(probabilities)
         self.seed = check_seed(seed)
         self.mixing = mixing
-        check_equal_lengths(rounds=self.rounds, probabilities=self.probabilities)
+        one_each(rounds=self.rounds, probabilities=self.probabilities)
         self.nodes = self.rounds[0].nodes
         chances = [Fraction(p) for p in self.probabilities]
         total = sum(chances, Fraction(0))
         has_floats = any(isinstance(p, float) for p in self.probabilities)
         tolerance = SUM_TOLERANCE if has_floats else 0.0
         if abs(total - 1) > tolerance:
-            raise ScheduleError(f"the probabilities sum to {serialize_number(total)}; expected 1")
+            raise ScheduleError(f"the probabilities sum to {number_content(total)}; expected 1")
         self._bounds = thresholds(chances)
 
     def round(self, t: int) -> MixingMatrix:
         """Draw round t."""
         return self.rounds[Words(self.seed, t).pick(self._bounds)]
 
-    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = round_content) -> dict[str, Any]:
         """Return mixing, rounds, probabilities and seed as JSON values."""
         return {
             "mixing": self.mixing,
             "rounds": [encode(W) for W in self.rounds],
-            "probabilities": [serialize_number(p) for p in self.probabilities],
+            "probabilities": [number_content(p) for p in self.probabilities],
             "seed": self.seed,
         }
 
@@ -181,7 +181,7 @@ class Drawn(Kind):
         """Draw round t."""
         return self.sampler.sample(self.nodes, Words(self.seed, t), **self.parameters)
 
-    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = round_content) -> dict[str, Any]:
         """Return mixing, sampler, parameters and seed as JSON values."""
         return {
             "mixing": self.mixing,

@@ -9,7 +9,7 @@ from numbers import Integral
 from typing import Any
 
 from topokit.errors import InputError
-from topokit.kinds.kind import short_repr
+from topokit.kinds.kind import found_value
 
 MAX_ROUNDS_PER_STEP = 64  # the time of the analysis grows with them, and an exact mean along a tree seldom needs more
 
@@ -23,7 +23,7 @@ def check_rounds_per_step(value: Any, option: str = "rounds_per_step") -> int:
     4
     """
     if isinstance(value, bool) or not isinstance(value, Integral) or not 1 <= int(value) <= MAX_ROUNDS_PER_STEP:
-        raise InputError(f"{option} must be a whole number from 1 to {MAX_ROUNDS_PER_STEP}, got {short_repr(value)}")
+        raise InputError(f"{option} must be a whole number from 1 to {MAX_ROUNDS_PER_STEP}, got {found_value(value)}")
     return int(value)
 
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from topokit.errors import ScheduleError
 from topokit.kinds.draws import Words, check_seed
-from topokit.kinds.kind import Kind, RoundEncoder, as_rounds, serialize_round
+from topokit.kinds.kind import Kind, RoundEncoder, round_content, rounds_of
 from topokit.matrix import IntArray, MatrixLike, MixingMatrix
 from topokit.matrix.traffic import MessageList
 from topokit.system.integers import to_python_number
@@ -70,7 +70,7 @@ class Teleport(Kind):
     def __init__(self, nodes: int, teams: Iterable[Iterable[MatrixLike]], seed: int) -> None:
         self.nodes = to_python_number(nodes)
         self.seed = check_seed(seed)
-        self.teams = tuple(Team(as_rounds(rounds, f"teams[{k}]: ")) for k, rounds in enumerate(teams))
+        self.teams = tuple(Team(rounds_of(rounds, f"teams[{k}]: ")) for k, rounds in enumerate(teams))
         if not self.teams:
             raise ScheduleError(
                 "a teleport schedule needs at least one team, found none (a team is a group of active nodes that "
@@ -140,7 +140,7 @@ class Teleport(Kind):
             denominator=denominator,
         )
 
-    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = round_content) -> dict[str, Any]:
         """Return teams and seed as JSON values."""
         return {
             "teams": [{"active": team.active, "rounds": [encode(W) for W in team.rounds]} for team in self.teams],

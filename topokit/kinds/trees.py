@@ -14,11 +14,11 @@ import numpy as np
 from topokit.errors import ScheduleError
 from topokit.kinds.kind import (
     RoundEncoder,
-    group_mean_blocks,
-    matrix_from_blocks,
-    serialize_round,
-    short_repr,
-    truncate_text,
+    found_value,
+    means_within,
+    round_content,
+    round_of_parts,
+    shortened,
 )
 from topokit.kinds.sequences import Cyclic
 from topokit.matrix import FloatArray
@@ -58,7 +58,7 @@ class Tree:
 
     def __post_init__(self) -> None:
         if not isinstance(self.share, Fraction | int) or not 0 < self.share <= 1:
-            share_text = truncate_text(str(self.share))
+            share_text = shortened(str(self.share))
             raise ScheduleError(f"the share is {share_text}; expected an exact fraction above 0 and at most 1")
         object.__setattr__(self, "share", Fraction(self.share))
         object.__setattr__(self, "parents", _validate_parents(self.parents))
@@ -105,13 +105,13 @@ def _validate_parents(given: Iterable[int]) -> tuple[int, ...]:
     try:
         parents = tuple(map(operator.index, given))
     except TypeError:
-        raise ScheduleError(f"the parents are {short_repr(given)}; expected one integer per node") from None
+        raise ScheduleError(f"the parents are {found_value(given)}; expected one integer per node") from None
     if parents.count(-1) != 1:
         raise ScheduleError(f"{parents.count(-1)} nodes have the parent -1; expected exactly one root")
     if min(parents) < -1 or max(parents) >= len(parents):
         node = next(node for node, parent in enumerate(parents) if not -1 <= parent < len(parents))
         raise ScheduleError(
-            f"the parent of node {node} is {short_repr(parents[node])}; expected 0 to {len(parents) - 1}, or -1"
+            f"the parent of node {node} is {found_value(parents[node])}; expected 0 to {len(parents) - 1}, or -1"
         )
     return parents
 
@@ -183,7 +183,7 @@ class Trees(Cyclic):
     def __init__(self, trees: Iterable[Tree]) -> None:
         self.trees = tuple(trees)
         self.nodes = check_trees(self.trees)
-        mean = matrix_from_blocks(self.nodes, group_mean_blocks(np.arange(self.nodes)[None]))
+        mean = round_of_parts(self.nodes, means_within(np.arange(self.nodes)[None]))
         super().__init__([mean])
 
     def phases(self, t: int) -> list[MessageList]:
@@ -217,6 +217,6 @@ class Trees(Cyclic):
         peers = np.bincount(self.phases(t)[0].source, minlength=self.nodes)
         return Traffic(peers, peers, np.ceil(self.vectors_sent().round(9)).astype(np.int64))
 
-    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = round_content) -> dict[str, Any]:
         """Return the trees as JSON values."""
         return {"trees": [{"share": str(tree.share), "parents": list(tree.parents)} for tree in self.trees]}

@@ -25,7 +25,7 @@ from scipy.spatial.distance import cdist
 
 from topokit.errors import InputError
 from topokit.graphs.adjacency import adjacency_of_edges, sorted_edges, weighted_laplacian
-from topokit.kinds.kind import validate_edges
+from topokit.kinds.kind import edge_array
 from topokit.learned.limits import Limits
 from topokit.learned.moves import EdgeListGraph
 from topokit.matrix import BoolArray, FloatArray, IntArray
@@ -311,7 +311,7 @@ class _EdgeAdditionProblem:
         limits = Limits(nodes, max_degree=max_degree, allowed=mask)
         self.nodes = nodes
         self.k = k
-        self.edges = validate_edges(nodes, np.asarray(edges, dtype=np.int64).reshape(-1, 2).tolist(), "edges")
+        self.edges = edge_array(nodes, np.asarray(edges, dtype=np.int64).reshape(-1, 2).tolist(), "edges")
         degree = np.bincount(self.edges.reshape(-1), minlength=nodes)
         self.spare_degree = limits.degrees - degree
         if (self.spare_degree < 0).any():

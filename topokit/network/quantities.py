@@ -15,7 +15,7 @@ from decimal import Decimal
 from typing import Any
 
 from topokit.errors import InputError
-from topokit.kinds.kind import short_repr
+from topokit.kinds.kind import found_value
 
 # The factors are Decimals, so that a number is parsed exactly and formatted again without extra digits.
 DECIMAL_PREFIXES = {prefix: Decimal(10) ** power for prefix, power in {"": 0, "k": 3, "M": 6, "G": 9, "T": 12}.items()}
@@ -174,7 +174,7 @@ def _parse_quantity(value: Any, units: Mapping[str, Decimal], what: str, expecte
         with suppress(TypeError, ValueError, OverflowError):
             result = float(value)
     if not 0 <= result <= MAX_QUANTITY:  # NaN fails this comparison too
-        raise InputError(f"{what} is {short_repr(value)}; expected {expected}")
+        raise InputError(f"{what} is {found_value(value)}; expected {expected}")
     return result
 
 

@@ -18,7 +18,7 @@ from topokit.convergence.messages import max_messages_per_round
 from topokit.designer import design, design_graph
 from topokit.errors import InputError, LinkError
 from topokit.graphs.edge_colouring import decompose_into_matchings
-from topokit.kinds.kind import laplacian_mixing_matrix
+from topokit.kinds.kind import pair_averages
 from topokit.kinds.trees import MAX_TREE_NODES
 from topokit.matrix import FloatArray
 from topokit.network import Network, parse_seconds, parse_size
@@ -361,8 +361,5 @@ class Cluster:
             return
         yield design_graph(graph, name="links")
         if self.replicas <= MOST_COMPLETE:
-            rounds = [
-                laplacian_mixing_matrix(self.replicas, pairs, Fraction(1, 2))
-                for pairs in decompose_into_matchings(graph)
-            ]
+            rounds = [pair_averages(self.replicas, pairs, Fraction(1, 2)) for pairs in decompose_into_matchings(graph)]
             yield Schedule.cyclic(rounds, provenance={"topology": "one-peer-links"})

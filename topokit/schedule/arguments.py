@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 import networkx as nx
 
 from topokit.errors import InputError
-from topokit.kinds.kind import short_repr
+from topokit.kinds.kind import found_value
 from topokit.registry import WEIGHTS
 from topokit.schedule.model import Schedule
 from topokit.system.integers import to_python_number
@@ -81,7 +81,7 @@ def checks_argument_types(function: Callable[P, ResultT]) -> Callable[P, ResultT
                 continue
             value_text = type(value).__name__
             if isinstance(value, str | Real):
-                value_text = short_repr(value)
+                value_text = found_value(value)
             advice = _suggest_argument(value, parameters, name, annotations[name])
             raise InputError(f"{call}: {ARGUMENT_DESCRIPTIONS.get(name, name)} {fault}, got {value_text}{advice}")
         return function(*args, **kwargs)

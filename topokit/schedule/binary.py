@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from topokit.errors import ScheduleError
-from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, RoundEncoder, round_filter_fields, truncate_text
+from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, RoundEncoder, round_definition, shortened
 from topokit.matrix import MixingMatrix
 from topokit.schedule.formats import ScheduleFile, validate_document
 from topokit.text.files import read_json
@@ -36,7 +36,7 @@ def encode_npz(content: ContentGetter) -> bytes:
 
     def collect_round(W: MixingMatrix) -> dict[str, Any]:
         rounds.append(W)
-        return round_filter_fields(W)
+        return round_definition(W)
 
     header = json.dumps(content(collect_round), sort_keys=True, allow_nan=False)
     arrays: dict[str, NDArray[Any]] = {"header": np.array(header)}
@@ -79,7 +79,7 @@ def decode_npz(data: bytes) -> tuple[ScheduleFile, RoundLoader]:
         header = str(arrays.pop("header"))
         arrays.pop("allow_pickle", None)  # topokit 0.1.0 stored this extra array when run with NumPy before 2.2
     except Exception as error:  # zipfile, its decompressors and NumPy raise many different exceptions on damaged data
-        reason = truncate_text(" ".join(str(error).split())) or type(error).__name__
+        reason = shortened(" ".join(str(error).split())) or type(error).__name__
         raise ScheduleError(f"the .npz archive is damaged, or is not a schedule: {reason}") from None
     document = read_json(header)
     rounds = _find_rounds_in_header(document)
@@ -141,6 +141,4 @@ def _check_arrays(arrays: dict[str, NDArray[Any]], num_rounds: int) -> None:
             )
     offsets = arrays["offsets"].tolist()
     if offsets[0] != 0 or offsets[-1] != arrays["target"].size or offsets != sorted(offsets):
-        raise ScheduleError(
-            f"offsets should rise from 0 to {arrays['target'].size}, found {truncate_text(str(offsets))}"
-        )
+        raise ScheduleError(f"offsets should rise from 0 to {arrays['target'].size}, found {shortened(str(offsets))}")

@@ -22,7 +22,7 @@ import numpy as np
 from topokit.errors import InputError, ScheduleError, prefixing_errors
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing
-from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, round_filter_fields, serialize_round
+from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, round_content, round_definition
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.null_filter import NullFilter
@@ -73,7 +73,7 @@ def write(path: Path, content: ContentGetter) -> None:
 
 def format_schedule_text(content: ContentGetter) -> str:
     """Return the text of a schedule file: sorted keys, one per line, arrays on one line."""
-    return _format_indented_json(content(serialize_round), "") + "\n"
+    return _format_indented_json(content(round_content), "") + "\n"
 
 
 def _format_indented_json(value: Any, indent: str) -> str:
@@ -260,7 +260,7 @@ def canonical_text(content: ContentGetter) -> Iterator[str]:
 
     def insert_placeholders(W: MixingMatrix) -> dict[str, Any]:
         arrays.extend((W, name) for name in sorted(ROUND_FIELD_SERIALIZERS))
-        return round_filter_fields(W) | dict.fromkeys(ROUND_FIELD_SERIALIZERS, ARRAY_PLACEHOLDER)
+        return round_definition(W) | dict.fromkeys(ROUND_FIELD_SERIALIZERS, ARRAY_PLACEHOLDER)
 
     *texts, end = _to_compact_json(content(insert_placeholders)).split(_to_compact_json(ARRAY_PLACEHOLDER))
     for text, (W, name) in zip(texts, arrays, strict=False):

@@ -15,7 +15,7 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError
 
 from topokit.errors import ScheduleError, prefixing_errors
-from topokit.kinds.kind import truncate_text
+from topokit.kinds.kind import shortened
 
 # Maximum number of nodes: far more than any training run has, and a product of two such numbers fits into 64 bits.
 MAX_NODES = 2**31 - 1
@@ -420,7 +420,7 @@ def _format_location(loc: Any) -> str:
             path += f"[{part}]"
         else:
             without_quotes = ascii(part)[1:-1]
-            path += f".{truncate_text(without_quotes)}"
+            path += f".{shortened(without_quotes)}"
     return f"{path.removeprefix('.')}: "
 
 
@@ -430,4 +430,4 @@ def _format_json_value(value: Any) -> str:
         return "an object"
     if isinstance(value, list):
         return f"a list of {len(value)}"
-    return truncate_text(json.dumps(value))
+    return shortened(json.dumps(value))

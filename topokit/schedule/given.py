@@ -28,7 +28,7 @@ from topokit.graphs.links import (
 from topokit.graphs.provenance import node_order_provenance
 from topokit.kinds import Cyclic
 from topokit.kinds.faults import find_asymmetry, find_mixing_violation
-from topokit.kinds.kind import as_rounds, is_single_matrix
+from topokit.kinds.kind import is_matrix, rounds_of
 from topokit.kinds.rounding import detect_mixing, notes_on_rounding, notes_on_sums, undo_rounding
 from topokit.matrix import Graph, MixingMatrix
 from topokit.node_names import name_as_integer
@@ -158,7 +158,7 @@ def _read_collection(what: Any, reading: ReadOptions, weights: WeightsLike | Non
         )
     if reading.is_graph:  # otherwise, its sums decide
         refuse_ambiguous_small_matrix(what)
-    items = [what] if is_single_matrix(what) else list(what)
+    items = [what] if is_matrix(what) else list(what)
     if is_list_of_graphs(items):
         links = links_of_graphs(items)
         return replace(links, provenance=node_order_provenance(links.graph))
@@ -280,7 +280,7 @@ def _holds_json_graph(data: bytes) -> bool:
 def _read_matrices(
     matrices: Matrices, name: str, reading: ReadOptions, weights: WeightsLike | None, is_file: bool = False
 ) -> Schedule | Links:
-    rounds = as_rounds(matrices.rounds)
+    rounds = rounds_of(matrices.rounds)
     first = matrices.rounds[0]
     is_links = is_adjacency(rounds, has_rule=reading.is_graph, as_weights=weights == "given")
     if isinstance(first, MixingMatrix) or not is_links:
@@ -318,7 +318,7 @@ def is_adjacency(matrices: Any, *, has_rule: bool = False, as_weights: bool = Fa
     `has_rule` says that the user named a rule for the weights; the values then need not be 0 and 1. With `as_weights`,
     all matrices with sums of 1 are mixing matrices.
     """
-    rounds = as_rounds(matrices)
+    rounds = rounds_of(matrices)
     only_ones = all((W.weight == 1).all() for W in rounds)
     if not (only_ones or has_rule) or not any(W.messages for W in rounds):
         return False

@@ -26,7 +26,7 @@ from topokit.graphs.provenance import read_stored_links, read_stored_positions
 from topokit.kinds import Cyclic, Kind, Mixing, Sampled, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing, describe_failures
 from topokit.kinds.faults import check_connected, find_mixing_violation
-from topokit.kinds.kind import RoundEncoder, serialize_round
+from topokit.kinds.kind import RoundEncoder, round_content
 from topokit.kinds.rounding import convert_user_rounds, notes_on_rounding, repair_if_sums_differ
 from topokit.matrix import FloatArray, IntArray, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace, stored_matrices
@@ -438,7 +438,7 @@ class Schedule:
             return ()
         return tuple(map(str, notes))
 
-    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = round_content) -> dict[str, Any]:
         """Return all fields except the hash as JSON values, including defaults. `encode` serializes each round."""
         content: dict[str, Any] = {
             "format": self.FORMAT,

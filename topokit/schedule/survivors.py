@@ -25,7 +25,7 @@ from topokit.errors import InputError, ScheduleError, count, join_with_and
 from topokit.graphs.provenance import provenance_for_node_subset
 from topokit.kinds import Cyclic, Matchings, Pairwise, Sampled
 from topokit.kinds.faults import find_mixing_violation
-from topokit.kinds.kind import laplacian_mixing_matrix, matrix_of_entries
+from topokit.kinds.kind import matrix_of_entries, pair_averages
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule.model import Schedule
 
@@ -160,7 +160,7 @@ class SurvivorRounds:
     def _connectivity_matrices(self) -> Iterator[MixingMatrix]:
         rule = self.schedule.rule
         if isinstance(rule, Pairwise):
-            yield laplacian_mixing_matrix(self.nodes, self._surviving_edges(rule), Fraction(1, 2 * self.nodes))
+            yield pair_averages(self.nodes, self._surviving_edges(rule), Fraction(1, 2 * self.nodes))
         elif isinstance(rule, Sampled | Matchings):
             # For matchings, the round with all of them active is enough: it contains every path of any other round.
             yield from (stochastic_complement(matrix, self.lost) for matrix in rule.connections())

@@ -15,7 +15,7 @@ from math import prod
 
 import numpy as np
 
-from topokit.kinds.kind import EntryBlock, group_mean_blocks, matrix_from_blocks
+from topokit.kinds.kind import EntryBlock, means_within, round_of_parts
 from topokit.matrix import MixingMatrix
 from topokit.matrix.factors import floor_log, largest_smooth_divisor, shortest_factorisation
 from topokit.registry import Numbered, Promise, topology
@@ -53,7 +53,7 @@ def _hypercube_round_parts(node_set: _DigitNodeSet, factors: Sequence[int], t: i
     if not factors:
         return []
     t %= len(factors)
-    return group_mean_blocks(node_set.start + cliques_along_digit(node_set.size, factors[t], prod(factors[:t])))
+    return means_within(node_set.start + cliques_along_digit(node_set.size, factors[t], prod(factors[:t])))
 
 
 def _hub_exchange_parts(nodes: int, hub: _DigitNodeSet, base: int) -> list[EntryBlock]:
@@ -73,7 +73,7 @@ def _hub_exchange_parts(nodes: int, hub: _DigitNodeSet, base: int) -> list[Entry
     num_in_full_groups = unlinked.size // base * base
     full_groups = unlinked[:num_in_full_groups].reshape(-1, base)
     last_group = unlinked[None, num_in_full_groups:]
-    return [*exchanges, *self_weights, *group_mean_blocks(full_groups), *group_mean_blocks(last_group)]
+    return [*exchanges, *self_weights, *means_within(full_groups), *means_within(last_group)]
 
 
 def _simple_base_rounds(nodes: int, peers: int) -> list[MixingMatrix]:
@@ -104,7 +104,7 @@ def _simple_base_rounds(nodes: int, peers: int) -> list[MixingMatrix]:
             elif t == number:
                 parts += _hub_exchange_parts(nodes, node_set, base)
         rounds.append(parts)
-    return [matrix_from_blocks(nodes, parts) for parts in rounds]
+    return [round_of_parts(nodes, parts) for parts in rounds]
 
 
 def _period_length(nodes: int, peers: int, hypercube_size: int) -> int:

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from topokit.kinds.kind import laplacian_mixing_matrix
+from topokit.kinds.kind import pair_averages
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.registry import Promise, topology
 
@@ -54,9 +54,7 @@ def euclid_sequence(nodes: int) -> tuple[MixingMatrix, ...]:
     The period has log2 n rounds for powers of two, and up to about 1.44 log2 n rounds otherwise. In comparison, base-2
     needs up to 2 log2 n rounds: 11 instead of 8 for 100 nodes.
     """
-    return tuple(
-        laplacian_mixing_matrix(nodes, _pairs_for_shift(nodes, shift), weight) for shift, weight in _plan_rounds(nodes)
-    )
+    return tuple(pair_averages(nodes, _pairs_for_shift(nodes, shift), weight) for shift, weight in _plan_rounds(nodes))
 
 
 def _plan_rounds(nodes: int) -> list[_PairingRound]:

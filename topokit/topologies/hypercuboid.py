@@ -11,7 +11,7 @@ from math import prod
 import numpy as np
 
 from topokit.errors import InputError, count
-from topokit.kinds.kind import group_mean_blocks, matrix_from_blocks
+from topokit.kinds.kind import means_within, round_of_parts
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.factors import prime_factors, shortest_factorisation
 from topokit.registry import Promise, topology
@@ -34,7 +34,7 @@ def hyper_cuboid_rounds(sides: Sequence[int], stride: int = 1) -> tuple[MixingMa
     rounds = []
     for t, side in enumerate(sides):
         groups = cliques_along_digit(nodes, side, stride * prod(sides[:t]))
-        rounds.append(matrix_from_blocks(nodes, group_mean_blocks(groups)))
+        rounds.append(round_of_parts(nodes, means_within(groups)))
     return tuple(rounds)
 
 

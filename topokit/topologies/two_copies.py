@@ -17,7 +17,7 @@ from fractions import Fraction
 import numpy as np
 
 from topokit.kinds import Cyclic
-from topokit.kinds.kind import matrix_from_blocks
+from topokit.kinds.kind import round_of_parts
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.registry import Promise, topology
 from topokit.topologies.common import max_tree_degree
@@ -52,7 +52,7 @@ def _ceca_round(senders: IntArray, others: int, digit: int) -> MixingMatrix:
         total = num_covered + num_received
         parts.append((rows, rows, Fraction(num_covered, total)))
         parts.append((rows, sent_rows, Fraction(num_received, total)))
-    return matrix_from_blocks(2 * nodes, parts)
+    return round_of_parts(2 * nodes, parts)
 
 
 def _ceca_schedule(nodes: int, senders: Callable[[int, int], IntArray]) -> Cyclic:

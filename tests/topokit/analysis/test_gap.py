@@ -68,7 +68,7 @@ def test_de_bruijn_has_the_gap_one_at_every_size(nodes):
 
 def test_a_gap_that_takes_too_long_is_a_lower_bound_and_says_so(monkeypatch):
     monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", 10)
-    monkeypatch.setattr(sustained, "MAX_WORK", 1)
+    monkeypatch.setattr(sustained, "MAX_WORK_PER_PASS", 1)
     schedule = directed(50, 1)
     with pytest.warns(RuntimeWarning, match="may be larger"):
         assert 1 - topokit.beta(schedule) < topokit.spectral_gap(schedule) < by_definition(schedule)

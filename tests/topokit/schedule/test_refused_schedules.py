@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topokit.errors import InputError, ScheduleError
-from topokit.kinds.kind import parse_fraction, validate_number
+from topokit.kinds.kind import fraction_of_text, number
 from topokit.schedule import Schedule
 from topokit.topologies import one_peer_exponential
 
@@ -175,9 +175,9 @@ def test_text_that_is_not_a_schedule_is_refused(text, words):
 )
 def test_invalid_or_overlong_numbers_are_refused(text):
     with pytest.raises(ValueError, match=r"number|zero|Invalid"):
-        parse_fraction(text)
+        fraction_of_text(text)
     with pytest.raises(ScheduleError, match=r"^x is '.*'; expected a number "):
-        validate_number(text, "x")
+        number(text, "x")
 
 
 @given(st.integers(0, len(TEXT) - 1), st.integers(0, 20), st.sampled_from([*'"{}[],:-1', "NaN", "1e999", "null", "x"]))

@@ -11,7 +11,7 @@ from topokit import design
 from topokit.errors import InputError, ScheduleError
 from topokit.kinds import Sampled
 from topokit.kinds.faults import find_mixing_violation
-from topokit.kinds.kind import laplacian_mixing_matrix
+from topokit.kinds.kind import pair_averages
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds, remove_lost_nodes, stochastic_complement
@@ -110,7 +110,7 @@ def test_connectivity_of_the_survivors():
     around = SurvivorRounds(design("ring", 6), [1, 4])
     assert around.connected_components() == [(0, 2, 3, 5)]
     assert around.sentence() == "without nodes 1 and 4 the new weights connect the survivors"
-    pairs = [laplacian_mixing_matrix(5, np.array(edges), HALF) for edges in ([[0, 1], [2, 3]], [[1, 2], [3, 4]])]
+    pairs = [pair_averages(5, np.array(edges), HALF) for edges in ([[0, 1], [2, 3]], [[1, 2], [3, 4]])]
     left = SurvivorRounds(Schedule.cyclic(pairs), [2])
     assert left.connected_components() == [(0, 1), (3, 4)]  # 2 met 1 and 3 in different rounds: nothing joins them now
     assert left.sentence() == "without node 2 the survivors are no longer connected: 0 and 1 | 3 and 4"

@@ -21,7 +21,7 @@ from topokit.convergence.proofs.exact import NUM_PROBE_VECTORS, ExactProducts, a
 from topokit.convergence.proofs.numerical import EXACT_AVERAGING_TOLERANCE, rounds_until_error_vanishes
 from topokit.errors import count
 from topokit.kinds.faults import push_pull_block
-from topokit.kinds.kind import Number, serialize_number
+from topokit.kinds.kind import Number, number_content
 from topokit.matrix import MixingMatrix
 
 PullOrPush = Literal["pull", "push"]
@@ -122,7 +122,7 @@ class PushPullProof:
         for name in ("pull_weights", "push_shares"):
             weights = values[name]
             if weights is not None:
-                values[name] = {str(i): serialize_number(w) for i, w in weights.items()}
+                values[name] = {str(i): number_content(w) for i, w in weights.items()}
         return {**values, "sentence": self.sentence()}
 
 

@@ -10,7 +10,7 @@ from fractions import Fraction
 import numpy as np
 
 from topokit.errors import ConvergenceError, GraphError
-from topokit.kinds.kind import laplacian_mixing_matrix
+from topokit.kinds.kind import pair_averages
 from topokit.learned.rounds.baselines import edge_colouring_links
 from topokit.learned.sequences.anneal import DirectedPeriods, UndirectedPeriods, anneal_chains
 from topokit.learned.sequences.learned_sequence import BestSequenceTracker, LearnedSequence, least_rounds
@@ -185,5 +185,5 @@ def edge_colouring_rounds(allowed: BoolArray, degree: int, period: int | None) -
     groups = edge_colouring_links(len(allowed), np.argwhere(np.triu(allowed)), degree)
     if period is not None and period < len(groups):
         return None
-    rounds = [laplacian_mixing_matrix(len(allowed), edges, Fraction(1, degree + 1)) for edges in groups]
+    rounds = [pair_averages(len(allowed), edges, Fraction(1, degree + 1)) for edges in groups]
     return tuple(rounds[k % len(rounds)] for k in range(period or len(rounds)))

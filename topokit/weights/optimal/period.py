@@ -25,7 +25,7 @@ from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import GraphLike, adjacency_of_edges
 from topokit.graphs.messages import messages_of, require_connected
 from topokit.kinds import Cyclic
-from topokit.kinds.kind import as_rounds
+from topokit.kinds.kind import rounds_of
 from topokit.matrix import EPS, BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.schedule import Schedule
 from topokit.spectral import period_product
@@ -198,7 +198,7 @@ def _initial_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None)
     if nodes is None:
         arrays = [r for r in given if isinstance(r, np.ndarray) and r.dtype.kind in "iu"]
         nodes = 1 + max((int(edges.max(initial=0)) for edges in arrays), default=0)
-    return as_rounds(
+    return rounds_of(
         W if isinstance(W, MixingMatrix) else _matrix_with_equal_weights(W, t, nodes) for t, W in enumerate(given)
     )
 

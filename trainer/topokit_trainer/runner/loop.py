@@ -53,7 +53,7 @@ from topokit_trainer.runner.local.models import ModelFactory
 from topokit_trainer.runner.local.optimizers import OptimizerFactory, SchedulerFactory
 from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.local.stacks import LossFunction
-from topokit_trainer.runner.nodes import LossTotals
+from topokit_trainer.runner.nodes import Losses
 from topokit_trainer.runner.own_draws import SeededAlgorithm
 from topokit_trainer.runner.problems.default_rate import with_default_lr
 from topokit_trainer.runner.problems.loading import ProblemLike
@@ -458,7 +458,7 @@ class Trainer:
 
     def _evaluate_and_report(self) -> None:
         row = self._run_collective(self._record_evaluation)
-        self.nodes.losses = LossTotals()
+        self.nodes.losses = Losses()
         self.nodes.contraction = None
         if self.world.process == 0:
             self.report(telemetry.format_evaluation_line(row))

@@ -45,16 +45,16 @@ from topokit_trainer.runner.ranks.recovery import Recovery
 
 
 @dataclass(frozen=True)
-class LossTotals:
+class Losses:
     """The sum (in float64) and the count of the training losses since the last evaluation."""
 
     total: Tensor | float = 0.0
     count: int = 0
 
-    def __add__(self, losses: Tensor) -> LossTotals:
+    def __add__(self, losses: Tensor) -> Losses:
         if not losses.numel():
             return self
-        return LossTotals(self.total + losses.sum(dtype=torch.float64), self.count + losses.numel())
+        return Losses(self.total + losses.sum(dtype=torch.float64), self.count + losses.numel())
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,7 @@ class Nodes(RoundEngine):
         self.batches = batches
         self.schedule = schedule  # it covers all nodes, whereas `self.rounds` omits lost nodes
         self.clip = clip
-        self.losses = LossTotals()
+        self.losses = Losses()
         self.measure = False  # whether the next round measures its contraction
         # The consensus error after the last measured round, divided by the error before it.
         self.contraction: float | None = None

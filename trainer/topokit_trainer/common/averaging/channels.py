@@ -17,7 +17,7 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.kinds import Matchings
 from topokit.kinds.failing import Failing
-from topokit.kinds.kind import laplacian_mixing_matrix
+from topokit.kinds.kind import pair_averages
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule import Schedule
 from topokit.spectral import is_symmetric
@@ -248,7 +248,7 @@ def _edge_group_matrices(schedule: Schedule) -> Sequence[MixingMatrix]:
         always_used = [edges for edges, p in chances if p == 1]
         groups = [np.concatenate([np.zeros((0, 2), dtype=np.int64), *always_used])]
         groups += [edges for edges, p in chances if 0 < p < 1]
-        return [laplacian_mixing_matrix(rule.nodes, edges, rule.weight) for edges in groups]
+        return [pair_averages(rule.nodes, edges, rule.weight) for edges in groups]
     return rule.connections() or ()
 
 

@@ -15,7 +15,7 @@ from topokit_trainer.common.timing import synchronized_time
 from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
 from topokit_trainer.runner.assembly import Assembly
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
-from topokit_trainer.runner.nodes import LossTotals
+from topokit_trainer.runner.nodes import Losses
 from topokit_trainer.runner.record.checkpoint import load_node_states, state_of_node
 from topokit_trainer.runner.record.evaluation import MEASURED_METRICS, Evaluator
 
@@ -107,7 +107,7 @@ class Learner:
         self._load_fast_weights(x)
         metrics = self.evaluator.measure(self.evaluator.nodes, size=samples).flatten()
         losses = nodes.losses
-        nodes.losses = LossTotals()
+        nodes.losses = Losses()
         saved = state_of_node(nodes, 0) | {
             "count": self.count,
             "x": [values.to("cpu", own.dtype) for values, own in zip(x, fast, strict=True)],

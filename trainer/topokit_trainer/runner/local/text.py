@@ -49,7 +49,7 @@ def read_texts(folder: Path, length: int) -> tuple[Texts, Texts]:
     windows: dict[str, list[NDArray[np.uint32]]] = {"train": [], "test": []}
     labels: dict[str, list[IntArray]] = {"train": [], "test": []}
     for path, label in zip(paths, np.unique(groups, return_inverse=True)[1], strict=True):
-        codes = np.frombuffer(decode_text(read_bytes(path)).encode("utf-32-le", "replace"), dtype=np.uint32)
+        codes = np.frombuffer(decoded(read_bytes(path)).encode("utf-32-le", "replace"), dtype=np.uint32)
         end = len(codes) - len(codes) // 10
         for name, part in (("train", codes[:end]), ("test", codes[end:])):
             if len(part) > length:
@@ -75,7 +75,7 @@ def read_texts(folder: Path, length: int) -> tuple[Texts, Texts]:
     )
 
 
-def decode_text(data: bytes) -> str:
+def decoded(data: bytes) -> str:
     """Decode UTF-8 or UTF-16, falling back to Latin-1, and normalize the newlines."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         text = data.decode("utf-16", "replace")

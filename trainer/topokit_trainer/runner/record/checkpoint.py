@@ -32,7 +32,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.compat.stored_runs import unsaved_link_groups
 from topokit_trainer.runner.config import TrainConfig, drop_unused_slowmo_defaults
 from topokit_trainer.runner.local.fingerprint import Fingerprint
-from topokit_trainer.runner.nodes import LossTotals, Nodes
+from topokit_trainer.runner.nodes import Losses, Nodes
 from topokit_trainer.runner.record.seed_draws import matching_stored_schedule
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
 from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, StoredRun
@@ -274,7 +274,7 @@ def _load_counters(nodes: Nodes, contents: list[dict[str, Any]]) -> None:
     nodes.counts = TrafficCounts(**counts)
     loss_total = sum(float(content["loss_total"] or 0) for content in contents)
     loss_count = sum(content["loss_count"] for content in contents)
-    nodes.losses = LossTotals(loss_total, loss_count)
+    nodes.losses = Losses(loss_total, loss_count)
 
 
 def _average_states(values: list[Any]) -> Any:
