@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +27,7 @@ from topokit_trainer.compat.stored_runs import (
 )
 
 SETTINGS_FILE = "config.json"
+RUN_FILE = "run.toml"  # the settings again, as `topokit train` accepts them
 SCHEDULE_FILE = "schedule.json"
 DESIGNED_FILE = "designed-schedule.json"  # the schedule that --for-data made from schedule.json
 METRICS_FILE = "metrics.jsonl"
@@ -213,6 +214,38 @@ def rules_of_run(out: Path | None, overwrite: bool) -> Rules:
     """Return the rules of the run that is, or will be, stored in `out`."""
     stored = StoredRun.to_resume(out, overwrite)
     return CURRENT_RULES if stored is None else stored.rules()
+
+
+def resolve_run_paths(settings: Mapping[str, Any], file: str | Path) -> dict[str, Any]:
+    """Return the settings of `file`. If it is a run's own run.toml, they point to the folder that it lies in.
+
+    A run writes its paths as they were passed. They are wrong in another working directory, and after the folder was
+    moved. In a copy of the folder, they would continue the original.
+    """
+    resolved = dict(settings)
+    folder = Path(file).parent
+    stored = StoredRun(folder)
+    is_run_folder = stored.has_settings or stored.has_progress
+    if Path(file).name != RUN_FILE or not is_run_folder or "out" not in settings:
+        return resolved
+    written_folder = Path(settings["out"])
+    if written_folder.resolve() == folder.resolve():  # the paths are still right
+        return resolved
+    # A path that the user has edited stays as it is.
+    has_own_schedule = settings.get("schedule") == str(written_folder / SCHEDULE_FILE)
+    recorded_out = stored.salvaged_settings().get("out")
+    if recorded_out is None:  # config.json is lost, but a run writes the two paths so that they match
+        has_own_out = has_own_schedule
+    else:
+        has_own_out = settings["out"] == recorded_out
+    if not has_own_out:
+        return resolved
+    if folder.name in ("", ".."):  # tables show the folder's name
+        folder = folder.resolve()
+    resolved["out"] = str(folder)
+    if has_own_schedule:
+        resolved["schedule"] = str(folder / SCHEDULE_FILE)
+    return resolved
 
 
 def read_metrics(folder: Path) -> list[dict[str, Any]]:

@@ -225,7 +225,9 @@ def _load_settings_file(context: typer.Context, file: str | None) -> None:
     """Store a settings file's run settings in the context, and use its other entries as defaults of the options."""
     if file is None or context.resilient_parsing:
         return
-    settings = read_settings(file)
+    from topokit_trainer.runner.stored_run import resolve_run_paths  # not at the top, so that --help needs no NumPy
+
+    settings = resolve_run_paths(read_settings(file), file)
     if "race" in settings:
         settings = resolve_race_paths(settings, file)
     context.default_map = {name: settings.pop(name) for name in COMMAND_OPTIONS if name in settings}
@@ -256,7 +258,8 @@ def train(
         None,
         "--config",
         "Settings file (.toml) to use with the schedules on the command line. Command-line options override it, "
-        "but cannot turn off a switch. Except in a race, paths start in the current folder.",
+        "but cannot turn off a switch. Its paths are relative to the current folder, but a run's own run.toml and a "
+        "race.toml from `topokit design` work from anywhere.",
         "FILE",
         "Run",
         callback=_load_settings_file,

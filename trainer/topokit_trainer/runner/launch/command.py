@@ -21,7 +21,7 @@ from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, is_settings_fil
 from topokit_trainer.runner.launch.forked import exit_when_parent_exits
 from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
 from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
-from topokit_trainer.runner.stored_run import StoredRun
+from topokit_trainer.runner.stored_run import StoredRun, resolve_run_paths
 
 # Exit statuses
 FAILED = 1
@@ -116,7 +116,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             schedule = parsed.schedule
             settings: dict[str, Any] = {}
             if is_settings_file(schedule):
-                schedule, settings = read_run_settings(schedule)
+                _, settings = read_run_settings(schedule)
+                settings = resolve_run_paths(settings, schedule)
+                schedule = settings["schedule"]
             # Parse again without defaults, so that only the options that were typed override the file.
             parser.set_defaults(**dict.fromkeys(SETTING_TYPES))
             typed = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}

@@ -24,6 +24,7 @@ from topokit_trainer.runner.stored_run import (
     FINGERPRINT_KEY,
     METHOD_FILE,
     METRICS_FILE,
+    RUN_FILE,
     SCHEDULE_FILE,
     SETTINGS_FILE,
     SUMMARY_FILE,
@@ -149,7 +150,7 @@ class RunFolder:
         write_json(self.path / SETTINGS_FILE, settings)
         schedule.save(self.path / SCHEDULE_FILE)
         save_partition(config.partition, self.path)
-        write_run_settings(self.path / "run.toml", config, self.path / SCHEDULE_FILE, ranks)
+        write_run_settings(self.path / RUN_FILE, config, self.path / SCHEDULE_FILE, ranks)
         if step < config.steps:
             (self.path / SUMMARY_FILE).unlink(missing_ok=True)  # the run is being extended or replaced
         if step == 0:
