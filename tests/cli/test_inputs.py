@@ -225,6 +225,24 @@ def test_the_module_for_torchrun_reads_direction_and_failures(tmp_path, monkeypa
     assert "read as an undirected edge list" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("direction", ["--undirected", "--directed"])
+def test_a_schedule_file_is_not_said_to_be_an_edge_list(run, monkeypatch, direction):
+    leave_unpainted(monkeypatch)
+    Path("own.csv").write_text(csv("source,target", CYCLE))
+    assert "edge list of 4 nodes" in run("design", "own.csv", direction, "-o", "own.json").stderr
+    saved = Path("own.json").read_text()
+    for command in ("plot own.json -o a.png", "export own.json --to csv", "export - --to csv", "analyze own.json"):
+        done = run(*command.split(), stdin=saved)
+        assert done.status == 0
+        assert "read as" not in done.stdout + done.stderr
+
+
+def test_a_schedule_file_keeps_its_other_notes(tmp_path):
+    notes = ["read as an undirected edge list of 4 nodes, with sdp weights", "a weight of 0 was read as no link"]
+    topokit.design("ring", 4).recording(notes=notes).save(tmp_path / "own.json")
+    assert topokit.as_schedule(tmp_path / "own.json").notes == (notes[1],)
+
+
 def test_export_needs_only_a_format_or_a_suffix(run):
     pair = ("export", "complete", "-n", 2)
     assert run(*pair, "-o", "weights.csv").status == 0

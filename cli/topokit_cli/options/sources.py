@@ -73,10 +73,12 @@ def solver_options(weights: str | None, **options: Any) -> dict[str, Any]:
 
 def read_schedule(source: str) -> topokit.Schedule:
     """Read a schedule file or a file of matrices, or read a schedule from standard input if `source` is ``-``."""
+    from topokit.schedule.given import without_reading_note
+
     if source == "-":
         with spinner.paused():  # the command that writes to the pipe shows its own progress
             data = sys.stdin.buffer.read()
-        return topokit.Schedule.loads(data, origin="standard input")
+        return without_reading_note(topokit.Schedule.loads(data, origin="standard input"))
     return print_input_notes(topokit.as_schedule(Path(source)), source)
 
 
