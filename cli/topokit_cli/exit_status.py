@@ -90,6 +90,8 @@ def _with_suggestion(message: str, context: Any) -> str:
     elif (match := re.match(r"No such command '(.*?)'", message)) and match[1] in COMMAND_SUGGESTIONS:
         message = match[0]
         hint = f"did you mean {COMMAND_SUGGESTIONS[match[1]]!r}?"
+    elif context is not None and context.command.name == "analyze" and "'-n': expected a whole number" in message:
+        hint = "for several node counts, use `topokit compare`"
     if not hint:
         return message
     return f"{message.removesuffix('.')}; {hint}"

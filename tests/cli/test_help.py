@@ -169,3 +169,9 @@ def test_cli_reference_matches_the_help_texts(monkeypatch):
     monkeypatch.setenv("TERM", "dumb")
     page = runpy.run_path(str(ROOT / "docs" / "generate_cli.py"))["page"]()
     assert page == (ROOT / "docs" / "cli.md").read_text(encoding="utf-8"), "run python docs/generate_cli.py"
+
+
+def test_the_help_of_compare_says_how_to_get_exactness_for_several_node_counts(run):
+    text = " ".join(run("compare", "--help").stdout.split())
+    assert "only the gap or the goal's measure is computed, unless you pass --columns" in text
+    assert "-n 10,20,64 --columns nodes,exact" in text

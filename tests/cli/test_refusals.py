@@ -94,6 +94,7 @@ REFUSED = """
 2 | analyze | pass topology names, schedule files or --graph
 2 | analyze ring.json --require exakt | not one of 'exact', 'symmetric'
 2 | analyze ring.json --min-gap 1.5 | expected at most 1
+2 | analyze ring -n 10,20,64 | such as 16; for several node counts, use `topokit compare`
 2 | analyze ring | pass the number of nodes for ring
 1 | analyze rign -n 4 | 'ring'
 1 | analyze ring.json -n 4 | ring.json has 10 nodes, but --nodes asks for 4

@@ -99,18 +99,19 @@ def compare(
       topokit compare ring random-regular:degree=4 -n 8:64 --seeds 10 --plot a.pdf
       topokit compare grid -n 16 --weights metropolis,laplacian,sdp
       topokit compare ring learned:degree=3 -n 8 --weights laplacian
+      topokit compare one-peer-exponential -n 10,20,64 --columns nodes,exact
 
     The table shows each schedule's spectral gap, its rounds and messages to reduce the consensus error 1000-fold, and
-    whether it averages exactly. The first sentence names the schedule with the largest gap, or the best one for the
-    goal of --for. With label counts, the default goal is 'training'.
+    whether it averages exactly. With several node counts or seeds, only the gap or the goal's measure is computed,
+    unless you pass --columns. The first sentence names the schedule with the largest gap, or the best one for the goal
+    of --for. With label counts, the default goal is 'training'.
 
     With a network (--bandwidth or --links), the table shows predicted seconds, and adds all-reduce algorithms as
     baselines. --plot draws the consensus error and the spectra, or for training, the steady distance against
     the messages.
 
-    With several node counts (--nodes 8:1024) or seeds, only the gap or the goal's measure is computed, unless you pass
-    --columns. The table, --latex and the plot show the mean, minimum and maximum over the seeds. --csv and --json have
-    one row per seed.
+    With several seeds, the table, --latex and the plot show the mean, minimum and maximum over them. --csv and --json
+    have one row per seed.
 
     With --link-failures or --node-failures, the table and the plot show the rounds that reduce the expected error
     1000-fold at each probability, and how far the mean drifts.
