@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeGuard
@@ -25,10 +26,12 @@ from topokit.kinds.kind import rounds_of
 from topokit.kinds.rounding import detect_mixing, notes_on_sums
 from topokit.matrix import Graph, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace
+from topokit.readers.matrix_files import is_matrix_file
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule import Schedule
 from topokit.system.search import make_value_reporter
 from topokit.system.sizes import TRACE_NODE_ROUNDS_LIMIT
+from topokit.text.files import read_bytes
 from topokit.weights import optimal
 from topokit.weights.by_round import weighted_rounds
 from topokit.weights.smallest_slem import check_option_names, refuse_unknown_options
@@ -46,6 +49,11 @@ def read_links(what: Any, nodes: int | None, weights: WeightsLike | None, inputs
         links = Links(what)
     elif not isinstance(what, int | None):
         links = inputs.read(what, weights)
+    if isinstance(links, Schedule) and _is_schedule_file(what):
+        path = os.fspath(what)
+        raise InputError(
+            f"{path} is a schedule file, which already has weights; open it with topokit.as_schedule({path!r})"
+        )
     if not isinstance(links, Links):
         raise InputError(
             f"expected the name of a topology or a graph, as in design('ring', 8), got {type(what).__name__}; "
@@ -55,6 +63,13 @@ def read_links(what: Any, nodes: int | None, weights: WeightsLike | None, inputs
     if nodes not in (None, links.nodes):
         raise InputError(f"the graph has {links.nodes} nodes, but the argument nodes is {nodes!r}; omit it")
     return links
+
+
+def _is_schedule_file(what: Any) -> bool:
+    """Return whether an input that was read as a schedule is a saved one, and not matrices or an object."""
+    if not isinstance(what, str | os.PathLike) or not os.path.isfile(what):  # a pipe cannot be read again
+        return False
+    return not is_matrix_file(os.fspath(what), read_bytes(os.fspath(what)))
 
 
 def design_links(

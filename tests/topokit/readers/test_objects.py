@@ -221,3 +221,18 @@ def test_analyze_names_the_fault_of_a_function(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(InputError, match="sums to 2"):
         topokit.analyze("wrong_sums:halves", 4)
+
+
+@pytest.mark.parametrize("name", ["saved.json", "saved.json.gz", "saved.npz"])
+def test_design_says_how_to_open_a_schedule_file(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    topokit.design("ring", 4).save(name)
+    for path in (name, tmp_path / name):
+        with pytest.raises(InputError, match=rf"{name} is a schedule file.*topokit.as_schedule\('.*{name}'\)"):
+            topokit.design(path)
+
+
+def test_design_does_not_call_a_matrix_a_schedule_file(tmp_path):
+    np.save(tmp_path / "weights.npy", W)
+    with pytest.raises(InputError, match="as_schedule converts mixing matrices"):
+        topokit.design(tmp_path / "weights.npy")
