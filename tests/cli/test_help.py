@@ -175,3 +175,7 @@ def test_the_help_of_compare_says_how_to_get_exactness_for_several_node_counts(r
     text = " ".join(run("compare", "--help").stdout.split())
     assert "only the gap or the goal's measure is computed, unless you pass --columns" in text
     assert "-n 10,20,64 --columns nodes,exact" in text
+
+
+def test_the_help_of_compare_says_which_command_writes_the_page(run):
+    assert "`topokit analyze A B --html FILE`" in " ".join(run("compare", "--help").stdout.split())

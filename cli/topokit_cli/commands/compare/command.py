@@ -104,7 +104,8 @@ def compare(
     The table shows each schedule's spectral gap, its rounds and messages to reduce the consensus error 1000-fold, and
     whether it averages exactly. With several node counts or seeds, only the gap or the goal's measure is computed,
     unless you pass --columns. The first sentence names the schedule with the largest gap, or the best one for the goal
-    of --for. With label counts, the default goal is 'training'.
+    of --for. With label counts, the default goal is 'training'. For an HTML page of the comparison, run
+    `topokit analyze A B --html FILE`.
 
     With a network (--bandwidth or --links), the table shows predicted seconds, and adds all-reduce algorithms as
     baselines. --plot draws the consensus error and the spectra, or for training, the steady distance against
