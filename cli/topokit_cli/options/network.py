@@ -206,7 +206,8 @@ class TimingOptions:
     waiting: Literal["mixer", "warm", "published"] = option(
         "mixer",
         "--waiting",
-        "Nodes wait as the mixer does, as it does without TCP's slow start, or as in Marfoq et al. (2020).",
+        "When a message leaves, for predicted seconds: 'mixer' once its receiver has asked for it, 'warm' likewise but "
+        "without TCP's slow start after a pause, and 'published' at once, as in Marfoq et al. (2020).",
     )
 
     def check(self, against: str | None) -> None:

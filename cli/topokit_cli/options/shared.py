@@ -50,15 +50,15 @@ def option(
 
 SOURCES = argument(
     "Topology names (such as 'ring', 'random-regular:degree=6' or 'learned'), 'mine:ladder' for your function "
-    "ladder(nodes) in mine.py, or files: schedules, matrices, graphs, or edge lists, which may have rounds or times. "
-    "'-' reads standard input.",
+    "ladder(nodes) in mine.py, or files: schedules, matrices, graphs, or edge lists (also with a round or a time "
+    "for each link). '-' reads standard input.",
     "NAME|FILE...",
     [],
 )
 NODES = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", min=2)
 WEIGHTS_HELP = (
-    "'metropolis', 'laplacian', 'sdp' (optimal), another from `topokit list weights`, or your module:function "
-    "that maps a networkx graph to a matrix"
+    "'metropolis', 'laplacian', 'sdp' or the faster 'fdla' (both optimal), another from `topokit list weights`, or "
+    "your module:function that maps a networkx graph to a matrix"
 )
 WEIGHTS = option(None, "--weights", f"Edge weights of a graph: {WEIGHTS_HELP}.", "NAME")
 SEVERAL_WEIGHTS = option([], "--weights", f"One or more edge weightings: {WEIGHTS_HELP}.", "NAME,...")

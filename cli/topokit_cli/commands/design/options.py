@@ -70,7 +70,8 @@ class DesignOptions:
     goal: Literal["agreement", "training", "exact-mean"] | None = option(
         None,
         "--for",
-        "Rank for fast 'agreement' (the default), for a low loss in 'training', or for the 'exact-mean' in few rounds.",
+        "Rank for fast 'agreement' (the default), for a low loss of the nodes' own models in 'training', or for the "
+        "'exact-mean' in few rounds.",
         "GOAL",
     )
     rounds_per_step: int = ROUNDS_PER_STEP
