@@ -211,7 +211,7 @@ def small_race(run, monkeypatch):
 def test_an_interrupted_race_on_several_processes_says_how_to_resume(run, monkeypatch, small_race):
     launcher = SimpleNamespace(run=lambda: INTERRUPTED)
     monkeypatch.setattr("topokit_trainer.runner.launch.launcher.Launcher", lambda *_: launcher)
-    monkeypatch.setattr("topokit_trainer.runner.launch.forked.start_fork_server", lambda: None)
+    monkeypatch.setattr("topokit_trainer.runner.launch.forked.start_server", lambda: None)
     outcome = run(*small_race.split(), "--processes", 2)
     assert outcome.status == INTERRUPTED
     assert outcome.stderr.count("to resume the race, repeat the command") == 1

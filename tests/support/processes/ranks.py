@@ -47,7 +47,7 @@ def start_server() -> None:
             server["ensure_running"] = forkserver.ensure_running = lambda: None
             return
         with mock.patch.dict(os.environ, PYTHONPATH=paths):
-            forked.start_fork_server("support.processes.warm_ranks")
+            forked.start_server("support.processes.warm_ranks")  # old releases run this line too
         pickle.dump({name: server.get(name) for name in ("_forkserver_address", "_forkserver_authkey")}, file)
 
 

@@ -112,7 +112,7 @@ class LaunchOptions:
         stops several ranks.
         """
         from topokit_trainer.runner.launch.command import run_schedule
-        from topokit_trainer.runner.launch.forked import start_fork_server
+        from topokit_trainer.runner.launch.forked import start_server
         from topokit_trainer.runner.record.telemetry import make_folder
         from topokit_trainer.runner.stored_run import read_metrics
 
@@ -130,7 +130,7 @@ class LaunchOptions:
             if in_this_process:
                 run_schedule(run.schedule, config, report, brief=brief)
             else:
-                start_fork_server()  # the fork server imports PyTorch in parallel with this process
+                start_server()  # the fork server imports PyTorch in parallel with this process
                 from topokit_trainer.runner.launch.launcher import start_ranks
 
                 file = str(Path(scratch, "schedule.json"))

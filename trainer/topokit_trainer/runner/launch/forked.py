@@ -25,7 +25,7 @@ LINUX = sys.platform == "linux"  # on other systems, no fork server is used, and
 
 def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseProcess:
     """Start ``python WORDS``: a file or ``-m MODULE``, with arguments. The program exits when this process does."""
-    start_fork_server()
+    start_server()
     context = multiprocessing.get_context("forkserver") if LINUX else multiprocessing.get_context("spawn")
     process = context.Process(target=_run_program_in_child, args=(words, dict(environment), os.getpid()))
     # Hide the main script: multiprocessing would run it again in the child, which must only run its own program.
@@ -38,7 +38,7 @@ def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseP
     return process
 
 
-def start_fork_server(*modules: str) -> None:
+def start_server(*modules: str) -> None:
     """Start the fork server, which loads PyTorch and `modules` in the background.
 
     The server exits when the calling thread does.
