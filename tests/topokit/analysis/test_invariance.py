@@ -157,7 +157,9 @@ def test_metrics_are_unchanged_after_saving_and_loading(case, seed, tmp_path):
     schedule, report = analysed(case, seed)
     path = tmp_path / ("schedule.json", "schedule.npz", "schedule.json.gz")[seed % 3]
     schedule.save(path)
-    assert str(topokit.analyze(path)) == str(report)
+    # The note on how a graph was read does not describe the saved file, so that file's report omits it.
+    notes = tuple(note for note in report.notes if not note.startswith("read as an undirected list of graphs"))
+    assert str(topokit.analyze(path)) == str(report.having(notes=notes))
     if schedule.kind == "cyclic" and schedule.copies == 1:
         np.save(tmp_path / "weights.npy", [W.to_dense() for W in schedule.rounds])
         assert_same(report, topokit.analyze(tmp_path / "weights.npy"), OF_SEQUENCE + OF_PERIOD + OF_DRAWS)
