@@ -51,13 +51,21 @@ def test_a_copied_or_moved_run_resumes_in_its_own_folder(front, tmp_path, monkey
 
 
 @pytest.mark.integration
-def test_a_moved_run_finds_the_split_that_it_stored(monkeypatch):
+@pytest.mark.parametrize("front", [lambda words: main(["train", *words]), rank_main], ids=["command", "module"])
+def test_a_moved_or_repeated_run_finds_the_split_that_it_stored(front, monkeypatch):
     monkeypatch.setattr(plots, "plot_run", lambda folder, report: None)
     split = {node: {node: 20, node + 1: 20} for node in range(3)}
     train("ring", TrainConfig(steps=1, batch_size=4, partition=split, out="first"), nodes=3)
     Path("first").rename("moved")
-    assert main(["train", "moved/run.toml", "--steps", "2"]) == 0
+    assert front(["moved/run.toml", "--steps", "2"]) == 0
     assert last_step("moved") == 2
+
+    assert front(["moved/run.toml", "--out", "again"]) == 0
+    resumed, repeated = (read_metrics(Path(folder))[-1]["loss"] for folder in ("moved", "again"))
+    assert repeated == pytest.approx(resumed, rel=1e-4)
+    shutil.rmtree("moved")
+    assert front(["again/run.toml", "--steps", "3"]) == 0
+    assert last_step("again") == 3
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
-from topokit.text.files import write_bytes
+from topokit.text.files import read_bytes, write_bytes
 from topokit.text.frames import is_frame
 
 if TYPE_CHECKING:
@@ -68,6 +68,15 @@ def save_partition(partition: str, folder: Path) -> None:
     """Write the file of a split that a script has passed."""
     if isinstance(partition, GivenPartition):
         write_bytes(folder / partition, partition.content)
+
+
+def load_partition(partition: str, folder: Path) -> str:
+    """Return the setting of a stored run. A split that `save_partition` wrote to `folder` carries its content again."""
+    if not PARTITION_FILE_PATTERN.fullmatch(partition) or not (folder / partition).is_file():
+        return partition
+    name = GivenPartition(partition)
+    name.content = read_bytes(folder / partition)
+    return name
 
 
 def is_given_partition(partition: str) -> bool:

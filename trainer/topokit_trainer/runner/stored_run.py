@@ -25,6 +25,7 @@ from topokit_trainer.compat.stored_runs import (
     oldest_rules,
     rules_of_stored_run,
 )
+from topokit_trainer.runner.given_partition import load_partition
 
 SETTINGS_FILE = "config.json"
 RUN_FILE = "run.toml"  # the settings again, as `topokit train` accepts them
@@ -228,6 +229,8 @@ def resolve_run_paths(settings: Mapping[str, Any], file: str | Path) -> dict[str
     is_run_folder = stored.has_settings or stored.has_progress
     if Path(file).name != RUN_FILE or not is_run_folder or "out" not in settings:
         return resolved
+    if isinstance(settings.get("partition"), str):  # with another --out, the split is not in the new folder yet
+        resolved["partition"] = load_partition(settings["partition"], folder)
     written_folder = Path(settings["out"])
     if written_folder.resolve() == folder.resolve():  # the paths are still right
         return resolved
