@@ -263,31 +263,42 @@ class Comparison:
     ) -> tuple[list[str], list[list[Cell | Mean]]]:
         """Return the headings and rows of the table, with rows that differ only in their seed merged."""
         columns = [column for column in shown if column.key != "seed"]
-        groups: dict[Any, list[dict[str, Any]]] = {}
+        table = []
+        for group in _group_by_all_but_seed(self._rows_as_shown(columns, latex=latex)):
+            table.append([_merge_seed_cells([row[column.key] for row in group]) for column in columns])
+        headings = [column.latex if latex else column.heading for column in columns]
+        return headings, table
+
+    def _rows_as_shown(self, columns: Sequence[Column], *, latex: bool) -> list[dict[str, Any]]:
+        """Return the rows with the names and the cells that a table with these columns shows."""
         names = [row.name for row in self.compared]
         if latex:
             names = [row.label or row.name for row in self.compared]
         if WEIGHTS_COLUMN not in columns:
             names = add_weightings_to_labels(names, [row.weights for row in self.compared])
-        identifying_keys = [
-            column.key for column in (NAME_COLUMN, *SWEEP_COLUMNS, *FAILURE_COLUMNS) if column.key != "seed"
-        ]
+        rows = []
         for place, compared in enumerate(self.compared):
             row: dict[str, Any] = self.rows[place] | {"name": names[place]}
             if compared.report is not None:
                 row |= {column.key: column.shown(compared.report) for column in columns if column.marked}
             if not compared.shows_transient:
                 row = row | {column.key: None for column in columns if is_transient_column(column)}
-            if row.get("seed") is None:
-                groups[place] = [row]
-            else:
-                identity = tuple(row.get(key) for key in identifying_keys)
-                groups.setdefault(identity, []).append(row)
-        table = [
-            [_merge_seed_cells([row[column.key] for row in group]) for column in columns] for group in groups.values()
-        ]
-        headings = [column.latex if latex else column.heading for column in columns]
-        return headings, table
+            rows.append(row)
+        return rows
+
+
+def _group_by_all_but_seed(rows: Sequence[dict[str, Any]]) -> list[list[dict[str, Any]]]:
+    """Group the rows that differ only in their seed. A row without a seed is a group of its own."""
+    identifying_columns = (NAME_COLUMN, *SWEEP_COLUMNS, *FAILURE_COLUMNS)
+    identifying_keys = [column.key for column in identifying_columns if column.key != "seed"]
+    groups: dict[Any, list[dict[str, Any]]] = {}
+    for place, row in enumerate(rows):
+        if row.get("seed") is None:
+            groups[place] = [row]
+        else:
+            identity = tuple(row.get(key) for key in identifying_keys)
+            groups.setdefault(identity, []).append(row)
+    return list(groups.values())
 
 
 def _sizes_as_columns(rows: Sequence[Sequence[Any]]) -> tuple[list[str], list[list[Any]]] | None:

@@ -34,10 +34,7 @@ def drop_counts_line(rows: list[Row], notes: list[str]) -> list[Row]:
         return edges
     repeats_nodes = len(numbers) == 3 and numbers[0] == numbers[1]  # rows, columns and entries, as in MatrixMarket
     counts = numbers[1:] if repeats_nodes else numbers[:2]
-    num_distinct_edges = len(
-        {frozenset(_endpoint_names(row)) for _, row in edges}
-    )  # a file may list both directions of an edge
-    edge_counts = (len(edges), num_distinct_edges)
+    edge_counts = (len(edges), _count_distinct_edges(edges))
     counts_match = any(sorted(counts) == sorted((len(names), size)) for size in edge_counts)
     if counts_match and _cannot_be_edge(cells, edges, names):
         notes.append(
@@ -46,9 +43,8 @@ def drop_counts_line(rows: list[Row], notes: list[str]) -> list[Row]:
             "columns source and target"
         )
         return edges
-    if counts_match and not names.issuperset(
-        _endpoint_names(cells)
-    ):  # the two readings differ even in the number of nodes
+    adds_a_node = not names.issuperset(_endpoint_names(cells))
+    if counts_match and adds_a_node:  # the two readings differ even in the number of nodes
         raise GraphError(
             f"line {line}: {' '.join(cells)} may count the nodes and edges, or be an edge; {COUNTS_OR_EDGE_ADVICE}"
         )
@@ -59,6 +55,11 @@ def drop_counts_line(rows: list[Row], notes: list[str]) -> list[Row]:
             f"{COUNTS_OR_EDGE_ADVICE}"
         )
     return rows
+
+
+def _count_distinct_edges(edges: list[Row]) -> int:
+    """Count the edges without their direction, because a file may list both directions of an edge."""
+    return len({frozenset(_endpoint_names(row)) for _, row in edges})
 
 
 def _refuse_matrix_size_line(line: int, numbers: list[int], rows: list[Row]) -> None:

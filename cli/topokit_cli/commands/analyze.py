@@ -157,10 +157,8 @@ def analyze(
     form.show(ReportsResult(reports, schedules))
     _save_plot_and_html(by_label, reports, plot, html)
     _check_requirements(reports, require, min_gap, max_contraction)
-    if form.on_terminal and not (plot or html or "-" in source_options.sources):
-        _advise_plot(reports)
-    if form.on_terminal and len(reports) == 1 and _can_design_exact_mean(reports[0], variants[0], source_options):
-        _advise_exact_mean(variants[0], source_options)
+    if form.on_terminal:
+        _advise_next_commands(reports, variants, source_options, has_figures=bool(plot or html))
 
 
 def _compute_report(
@@ -277,6 +275,15 @@ def _place_on_remaining_hosts(
     # Node k now runs on node k of the network, so the names must not be matched again.
     provenance = {key: value for key, value in schedule.provenance.items() if key != "labels"}
     return ScheduleOnNetwork(replace(schedule, provenance=provenance), hosts)
+
+
+def _advise_next_commands(
+    reports: list[topokit.Report], variants: list[DesignedSchedule], source_options: SourceOptions, *, has_figures: bool
+) -> None:
+    if not has_figures and "-" not in source_options.sources:
+        _advise_plot(reports)
+    if len(reports) == 1 and _can_design_exact_mean(reports[0], variants[0], source_options):
+        _advise_exact_mean(variants[0], source_options)
 
 
 def _advise_plot(reports: list[topokit.Report]) -> None:
