@@ -280,10 +280,17 @@ def _place_on_remaining_hosts(
 def _advise_next_commands(
     reports: list[topokit.Report], variants: list[DesignedSchedule], source_options: SourceOptions, *, has_figures: bool
 ) -> None:
+    from topokit.names import Name
+
     if not has_figures and "-" not in source_options.sources:
         _advise_plot(reports)
-    if len(reports) == 1 and _can_design_exact_mean(reports[0], variants[0], source_options):
-        _advise_exact_mean(variants[0], source_options)
+    if len(reports) > 1 or not _can_design_exact_mean(reports[0], source_options):
+        return
+    report, designed = reports[0], variants[0]
+    if designed.source.is_graph and report.period == 1 and report.symmetric:
+        _advise_exact_mean_on_graph(designed, source_options)
+    elif isinstance(designed.source.content, Name) and report.period != 1:
+        _advise_exact_sequence(report)
 
 
 def _advise_plot(reports: list[topokit.Report]) -> None:
@@ -291,25 +298,30 @@ def _advise_plot(reports: list[topokit.Report]) -> None:
         out.advise("Plot the spectrum", f"{out.command} --plot spectrum.png")
 
 
-def _can_design_exact_mean(report: topokit.Report, designed: DesignedSchedule, source_options: SourceOptions) -> bool:
-    """Return whether a report refutes exact averaging on a graph with reliable two-way links."""
+def _can_design_exact_mean(report: topokit.Report, source_options: SourceOptions) -> bool:
+    """Return whether a report refutes exact averaging, and `design` could find it for the same nodes."""
     from topokit.system.sizes import EXACT_MEAN_SIZE_LIMIT
 
     proof = report.exact_averaging
     if proof is None or proof.status != "false" or report.exact_after is not None:
         return False
-    if (
-        source_options.links.failures or source_options.links.without
-    ):  # the command would design for other links than these
+    links = source_options.links
+    if links.failures or links.without:  # the command would design for other links than these
         return False
-    if source_options.links.directed is False:  # in `design`, --undirected also rules out the rounds of a tree
+    if links.directed is False:  # in `design`, --undirected also rules out the rounds of a tree
         return False
-    is_two_way_graph = designed.source.is_graph and report.period == 1 and report.symmetric is True
     max_rounds = 2 * report.nodes  # along a path to the root and back
-    return is_two_way_graph and report.connected and max_rounds * report.nodes <= EXACT_MEAN_SIZE_LIMIT.most
+    return report.connected and max_rounds * report.nodes <= EXACT_MEAN_SIZE_LIMIT.most
 
 
-def _advise_exact_mean(designed: DesignedSchedule, source_options: SourceOptions) -> None:
+def _advise_exact_sequence(report: topokit.Report) -> None:
+    """Print the command that designs an exact sequence with as many peers per round."""
+    peers = max(report.in_degree.max, report.out_degree.max)
+    command = f"topokit design -n {report.nodes} --for exact-mean --max-degree {peers} -o exact-mean.json"
+    out.advise("Design the exact mean for nodes that can all connect", command)
+
+
+def _advise_exact_mean_on_graph(designed: DesignedSchedule, source_options: SourceOptions) -> None:
     """Print the command that designs the exact mean on the same graph."""
     from topokit.names import Name
 
