@@ -103,6 +103,8 @@ def _hint_for_unknown_option(name: str, command: Any) -> str:
         return EXACT_FLAG_HINTS[command.name]
     if name == "seeds" and command.name == "train":
         return "to train with several seeds, list them, as in --seed 0,1,2"
+    if name == "active" and command.name in ("analyze", "compare", "train"):
+        return "pass the number with the name, as in teleportation:active=8:inner=ring"
     if name == "matrix" and command.name in ("design", "analyze"):
         return "on a terminal, --all shows the matrix of a small static schedule"
     # Compare the names without their dashes, which would make all short names look alike.

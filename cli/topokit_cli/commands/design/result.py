@@ -49,6 +49,7 @@ class ScheduleResult(Result):
 
     def _facts_by_label(self, everything: bool) -> dict[str, str | None]:
         """Return the lines below the answer. Those without a text keep their place, in case the analysis has one."""
+        from topokit.kinds import Teleport
         from topokit.request.ranking import SAMPLED_ROUNDS, max_peers_per_round
 
         schedule = self.schedule
@@ -59,7 +60,10 @@ class ScheduleResult(Result):
         else:
             facts["period"] = count(schedule.period, "round")
             when = "and round"
-        if schedule.kind != "teleport":
+        if isinstance(schedule.rule, Teleport):
+            team_sizes = " + ".join(str(team.active) for team in schedule.rule.teams)
+            facts["active nodes"] = f"{team_sizes} of {schedule.nodes} in each round"
+        else:
             facts["peers"] = f"at most {max_peers_per_round(schedule)} per node {when}"
         facts["weights"] = schedule.origin.weights
         if schedule.mixing != "doubly-stochastic":
