@@ -349,4 +349,4 @@ class BoundsResult(Result):
                 "nodes, which counts as equal because the bound omits constant factors."
             )
         if any(optimum.inner == "complete" and optimum.bound < best.bound for optimum in optima):
-            out.note("The complete graph is not chosen, because an all-reduce is cheaper.")
+            out.note("The complete graph is not chosen: an all-reduce gives the same mean with fewer bytes.")

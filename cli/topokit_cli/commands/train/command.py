@@ -258,8 +258,8 @@ def train(
         None,
         "--config",
         "Settings file (.toml) to use with the schedules on the command line. Command-line options override it, "
-        "but cannot turn off a switch. Its paths are relative to the current folder, but a run's own run.toml and a "
-        "race.toml from `topokit design` work from anywhere.",
+        "but cannot turn off a switch. Its paths are relative to the current folder, but a run's own run.toml "
+        "continues the folder that it lies in, and a race.toml from `topokit design` works from anywhere.",
         "FILE",
         "Run",
         callback=_load_settings_file,
