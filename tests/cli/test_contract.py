@@ -84,8 +84,8 @@ NEED_NO_RATES = {
 
 
 def case(entry, kind):
-    """`make test` tries each entry point with one kind of input, and three of them with all kinds."""
-    is_quick = kind is table or entry in ("analyze", "design_graph", "topokit train")
+    """`make test` tries `analyze` with all kinds of input, and `topokit train` with a table."""
+    is_quick = entry == "analyze" or (kind is table and entry == "topokit train")
     return pytest.param(entry, kind, marks=[] if is_quick else [pytest.mark.integration])
 
 

@@ -43,9 +43,9 @@ def stored(run, line):
     return json.loads(Path("run/config.json").read_text())
 
 
-@pytest.mark.parametrize("is_whole", [False, pytest.param(True, marks=integration)])
-def test_the_path_of_the_readme_ends_with_a_race(screen, is_whole):
-    graph = nx.read_gml(ROOT / "docs/examples/sensors.gml") if is_whole else nx.path_graph(3)
+@integration
+def test_a_design_for_given_links_leads_to_a_race(screen):
+    graph = nx.read_gml(ROOT / "docs/examples/sensors.gml")
     nx.write_gml(graph, "sensors.gml")
     labels = (ROOT / "docs/examples/sensor-labels.csv").read_text().splitlines()
     Path("my labels.csv").write_text("\n".join(labels[: 1 + len(graph)]))

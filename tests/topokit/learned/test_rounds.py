@@ -127,6 +127,7 @@ def test_the_rounds_keep_all_limits_and_connect_the_nodes(graph, peers):
     assert nx.is_connected(nx.from_numpy_array(rounds.sum(axis=0)))
 
 
+@pytest.mark.integration
 def test_the_search_beats_the_simple_rules_and_depends_only_on_its_seed():
     edges = edges_of(sensors())
     counts = as_label_counts(np.eye(4)[np.arange(20) % 4] * 50)

@@ -79,7 +79,7 @@ def every_exact_schedule(nodes):
                 yield schedule
 
 
-@pytest.mark.parametrize("nodes", [12, *(pytest.param(n, marks=pytest.mark.slow) for n in (7, 25, 60, 64))])
+@pytest.mark.parametrize("nodes", [7, *(pytest.param(n, marks=pytest.mark.slow) for n in (12, 25, 60, 64))])
 def test_no_named_schedule_needs_fewer_messages_than_the_recommended_one(periodic, nodes):
     counts = [(s.rounds, count_by_brute_force(s)) for s in every_exact_schedule(nodes)]
     peers = [

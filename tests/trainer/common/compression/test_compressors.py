@@ -104,6 +104,7 @@ def test_the_contraction_holds_for_worst_case_inputs(text, name):
     assert_contracts(text, ADVERSARIAL[name])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("text", RANDOM)
 def test_the_contraction_holds_on_average(text):
     compressor, draws = make_compressor(text)(SHAPE, torch.float64), 100

@@ -106,6 +106,7 @@ def test_an_interrupted_run_resumes_bit_for_bit(tmp_path, variant, options):
         assert all(map(torch.equal, state.tensors, again.nodes.states[name].tensors)), name
 
 
+@pytest.mark.integration
 @pytest.mark.dist
 def test_a_run_resumes_with_another_number_of_ranks(on_ranks):
     again, whole = made(on_ranks[0]), made(config_of("acid"))
