@@ -23,13 +23,16 @@ from topokit_trainer.mixer.state_keys import unpacked
 
 from support.gossip.workers import upgraded
 from support.processes.ranks import run_ranks
-from support.released.runs import RELEASES
+from support.released.commits import LAST_RELEASE, ROOT, code_of
+from support.released.members import lost_members
 from support.released.surface import entry, options_of, public_names
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")]
 
 RELEASED = Path(__file__).parents[1] / "data" / "released"
-SURFACES = {release: json.loads((RELEASED / f"surface-{release}.json").read_text()) for release in RELEASES}
+SURFACES = {
+    file.stem.removeprefix("surface-"): json.loads(file.read_text()) for file in sorted(RELEASED.glob("surface-*.json"))
+}
 FILES = json.loads((RELEASED / "rounds.json").read_text())
 
 
@@ -44,6 +47,8 @@ BY_DEVICE = {"timeout=60.0": "timeout=None"}
 def broken(before, now):
     """What someone who calls by the old signature would miss."""
     before = [BY_METHOD.get(word, word) for word in before]
+    before = ["**" if word.startswith("**") else word for word in before]  # no caller writes its name
+    now = ["**" if word.startswith("**") else word for word in now]
     if "split_batch=False" in now and "split_batch=False" not in before:
         before = [BY_SPLIT.get(word, word) for word in before]
     if "loader_workers=0" in now:
@@ -52,13 +57,18 @@ def broken(before, now):
     split = [[word.partition("=") for word in words] for words in (before, now)]
     old, new = ({name: default for name, _, default in words} for words in split)
     places = {name: place for place, (name, _, _) in enumerate(split[1])}
-    any_name = any(word.startswith("**") for word in now)
-    missing = [name for name in old if name not in new and name != "*" and not any_name]
+    missing = [name for name in old if name not in new and name != "*"]
     changed = [name for name in old if name in new and old[name] and old[name] != new[name]]
     by_place = takewhile(lambda name: not name.startswith("*"), old)
     moved = [name for place, name in enumerate(by_place) if places.get(name, place) != place]
     needed = [name for name, sign, _ in split[1] if name not in old and not sign and not name.startswith("*")]
     return missing + changed + moved + needed
+
+
+def test_a_removed_argument_is_found_beside_other_keywords():
+    assert broken(["graph", "*", "seed=0", "**keywords"], ["graph", "*", "**options"]) == ["seed"]
+    takes = entry(analyze)["takes"]
+    assert broken(takes, [word for word in takes if word != "header=None"]) == ["header"]
 
 
 # Their trainers take seconds to import, and their hooks depend on the version of the trainer.
@@ -98,6 +108,21 @@ def test_names_and_arguments(release, path):
                 assert broken(takes, now["has"][attribute]) == [], f"{path}.{name}.{attribute}"
 
 
+def test_returned_objects_keep_their_members(tmp_path):
+    modules = SURFACES[LAST_RELEASE]["modules"]
+    names = [f"{path}.{name}" for path in modules for name in modules[path]]
+    assert lost_members(code_of(LAST_RELEASE, tmp_path), ROOT, names) == []
+
+
+@pytest.mark.slow
+def test_the_members_that_0_12_0_lost_are_found_and_are_back(tmp_path):
+    old = code_of("bda09d5e", tmp_path)
+    names = ["topokit.analyze", "topokit.design", "topokit_trainer.Trainer"]
+    lost = lost_members(old, code_of("2c6eb0be", tmp_path), names)
+    assert {"topokit.analyze.failures.pace", "topokit.design.names.spellings"} <= set(lost)
+    assert lost_members(old, ROOT, names) == []
+
+
 @pytest.mark.parametrize(
     ("old", "new"),
     [
@@ -119,7 +144,7 @@ def test_superseded_names_and_keywords_warn_at_the_line_of_the_caller():
     assert [warning.filename for warning in caught] == [__file__] * 3
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", SURFACES)
 def test_options(release):
     now = options_of(app)
     for command, before in SURFACES[release]["commands"].items():

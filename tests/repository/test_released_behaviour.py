@@ -1,50 +1,36 @@
 """The corpus of `support.released.behaviour` gives the results of the last release, apart from intended differences.
 
-After a release, update `LAST_RELEASE`, and empty `INTENDED`. To list the differences between any two commits, run
-``python tests/repository/test_released_behaviour.py OLD NEW``.
+After a release, empty `INTENDED`. To list the differences between any two commits, run
+``PYTHONPATH=tests python tests/repository/test_released_behaviour.py OLD NEW``.
 """
 
 import json
 import os
-import shutil
 import subprocess
 import sys
-from fnmatch import fnmatchcase
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.dist, pytest.mark.timeout(900)]
+from support.released.commits import LAST_RELEASE, ROOT, code_of, import_paths
 
-ROOT = Path(__file__).resolve().parents[2]
-LAST_RELEASE = "bda09d5e"  # 0.11.0
-# A failure lists places, as "case/key/key". Copy them here, each with its reason; * matches any text.
-INTENDED = {
-    "periodic average/*": "loading only the weights keeps the drift correction",
-    "other weights after clamping/*": "weights that are swapped back are no rollback",
-    "torchscript": "TorchScript models correct their drift again",
-    "arrays in the order of a graph": "the order of a graph object decides for rows without names",
-    "names of curves": "only the label of a row says that it has its own loss rates",
-    "quiet *": "right results do not warn",
-    "saved batch size": "the default batch size is a plain int",
-}
+pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(900)]
+
+# A failure lists places, as "case/key/index". Copy each here with its right value, below a comment with the reason.
+INTENDED = {}
 UNSTABLE = {"topokit", "error"}  # keys whose values are the version, or the wording of an error
 
 
-def code_of(commit, folder):
-    """Extract the packages of a commit into a new folder."""
-    archive = ["git", "-C", ROOT, "archive", "-o", folder / "code.zip", commit, "topokit", "trainer", "cli"]
-    if not shutil.which("git") or subprocess.run(archive, check=False).returncode:
-        pytest.skip(f"needs the commit {commit}; use a git clone with its history (git fetch --unshallow)")
-    shutil.unpack_archive(folder / "code.zip", folder / commit)
-    return folder / commit
+def releases(*older):
+    """Return the last release, which CI tests, and older ones for the slow tests."""
+    return [LAST_RELEASE, *(pytest.param(commit, marks=pytest.mark.slow) for commit in older)]
 
 
 def results(code, task, folder):
     """Run a function of the corpus in `folder`, with the packages in `code`."""
     folder.mkdir(exist_ok=True)
-    paths = os.pathsep.join(map(str, [code, code / "trainer", code / "cli", ROOT / "tests"]))
+    paths = os.pathsep.join(map(str, [*import_paths(code), ROOT / "tests"]))
     # glibc then overwrites freed memory, so that its use does not go unnoticed.
     variables = {"PYTHONPATH": paths, "OMP_NUM_THREADS": "1", "FORK_SERVER_FILE": "", "MALLOC_PERTURB_": "165"}
     command = [sys.executable, "-m", "support.released.behaviour", code, task]
@@ -63,19 +49,35 @@ def differences(old, new, *place):
         for key in sorted(old.keys() - UNSTABLE):
             yield from differences(old[key], new.get(key, "(missing)"), *place, key)
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        for pair in zip(old, new, strict=True):
-            yield from differences(*pair, *place)
+        for index, pair in enumerate(zip(old, new, strict=True)):
+            yield from differences(*pair, *place, str(index))
     elif new != (pytest.approx(old, rel=1e-6, abs=1e-9, nan_ok=True) if isinstance(old, float) else old):
-        yield "/".join(place), f"{old!r:.150} -> {new!r:.150}"
+        yield "/".join(place), (old, new)
+
+
+def unintended_changes(old, new, intended):
+    """Describe each difference that is not listed with its new value, and each listed one that does not exist."""
+    found = dict(differences(old, new))
+    faults = [f"{place}: listed as intended, but has not changed" for place in intended if place not in found]
+    for place, (old_value, new_value) in found.items():
+        if place not in intended or any(differences(intended[place], new_value)):
+            faults.append(f"{place}: {old_value!r:.300} -> {new_value!r:.300}")
+    return faults
+
+
+def test_an_intended_change_allows_only_its_value():
+    old = {"ring": {"gaps": [0.1, 0.2]}}
+    intended = {"ring/gaps/1": 0.3}
+    assert unintended_changes(old, {"ring": {"gaps": [0.1, 0.3]}}, intended) == []
+    assert unintended_changes(old, {"ring": {"gaps": [0.1, 0.4]}}, intended) == ["ring/gaps/1: 0.2 -> 0.4"]
+    assert unintended_changes(old, {"ring": {"gaps": [0.3, 0.3]}}, intended) == ["ring/gaps/0: 0.1 -> 0.3"]
+    assert unintended_changes(old, old, intended) == ["ring/gaps/1: listed as intended, but has not changed"]
 
 
 def test_only_the_intended_results_have_changed(tmp_path):
     old = results(code_of(LAST_RELEASE, tmp_path), "corpus", tmp_path / "old")
     new = results(ROOT, "corpus", tmp_path / "new")
-    found = dict(differences(old, new))
-    matches = {pattern: {place for place in found if fnmatchcase(place, pattern)} for pattern in INTENDED}
-    faults = [f"{place}: {found[place]}" for place in sorted(set(found).difference(*matches.values()))]
-    faults += [f"{pattern}: listed as intended, but has not changed" for pattern in INTENDED if not matches[pattern]]
+    faults = unintended_changes(old, new, INTENDED)
     faults += [f"{name}: fails with {result['error']}" for name, result in new.items() if has_failed(result)]
     if faults:
         pytest.fail("\n".join(faults), pytrace=False)
@@ -83,19 +85,20 @@ def test_only_the_intended_results_have_changed(tmp_path):
         assert new[name] == pytest.approx(new[name.replace("ranks", "simulated")], rel=1e-7), name
 
 
+@pytest.mark.slow
 def test_what_0_11_0_broke_gives_the_results_of_0_10_0(tmp_path):
     old = results(code_of("09cd827", tmp_path), "regressions", tmp_path / "old")
     assert not any(map(has_failed, old.values()))
     assert not dict(differences(old, results(ROOT, "regressions", tmp_path / "new")))
 
 
-@pytest.mark.parametrize("commit", ["09cd827", "bda09d5e"], ids=["0.10.0", "0.11.0"])
+@pytest.mark.parametrize("commit", releases("09cd827", "bda09d5e"))
 def test_further_seeds_of_a_stored_sweep_train_like_its_others(commit, tmp_path):
     whole = results(code_of(commit, tmp_path), "store_sweep", tmp_path / "runs")
     assert not dict(differences(whole, results(ROOT, "extend_sweep", tmp_path / "runs")))
 
 
-@pytest.mark.parametrize("commit", ["6e8b859", "09cd827", "bda09d5e"], ids=["0.9.0", "0.10.0", "0.11.0"])
+@pytest.mark.parametrize("commit", releases("6e8b859", "09cd827", "bda09d5e"))
 def test_compressed_diloco_on_a_graph_resumes_as_it_began(commit, tmp_path):
     whole = results(code_of(commit, tmp_path), "store", tmp_path / "runs")
     assert not dict(differences(whole, results(ROOT, "resume", tmp_path / "runs")))
@@ -104,4 +107,4 @@ def test_compressed_diloco_on_a_graph_resumes_as_it_began(commit, tmp_path):
 if __name__ == "__main__":
     with TemporaryDirectory() as top:
         both = [results(code_of(commit, Path(top)), "corpus", Path(top, f"run-{commit}")) for commit in sys.argv[1:]]
-    print(*map(": ".join, dict(differences(*both)).items()), sep="\n")
+    print(*unintended_changes(*both, {}), sep="\n")

@@ -1,17 +1,27 @@
 """What users can call: names, arguments and options, as plain data that can be kept and compared.
 
-python tests/support/released/surface.py MODULE... > tests/data/released/surface-COMMIT.json
+python tests/support/released/surface.py > tests/data/released/surface-COMMIT.json
 """
 
 import dataclasses
 import inspect
 import json
-import sys
+import re
 from importlib import import_module
+from pathlib import Path
+from pkgutil import resolve_name
 
 from typer.main import get_command
 
 PLAIN = (bool, int, float, str, tuple, type(None))
+
+
+def unpacked_keywords(function, parameter):
+    """The names that ``**keywords: Unpack[Keywords]`` stands for."""
+    unpacked = re.fullmatch(r"Unpack\[(\w+)\]", str(parameter.annotation))
+    if not unpacked:
+        return []
+    return list(getattr(inspect.getmodule(function), unpacked[1]).__annotations__)
 
 
 def parameters_of(function):
@@ -24,13 +34,14 @@ def parameters_of(function):
     made = {field.name: field.default_factory() for field in fields if callable(field.default_factory)}
     words, named = [], False
     for p in parameters:
-        if p.kind is p.KEYWORD_ONLY and not named:
+        if p.kind in (p.KEYWORD_ONLY, p.VAR_KEYWORD) and not named:
             words.append("*")
             named = True
         stars = {p.VAR_POSITIONAL: "*", p.VAR_KEYWORD: "**"}.get(p.kind, "")
         named |= stars == "*"
         default = made.get(p.name, p.default)
         default = default if isinstance(default, PLAIN) else ...
+        words += [f"{name}=None" for name in unpacked_keywords(function, p)]
         words.append(stars + p.name + ("" if p.default is p.empty else f"={default!r}"))
     return words
 
@@ -66,7 +77,22 @@ def options_of(app):
     return found
 
 
-def surface_as_text(paths):
+def documented_names():
+    """The names in the API reference of the imported topokit, by module."""
+    reference = Path(import_module("topokit").__file__).parents[1] / "docs" / "api"
+    names = {}
+    for page in sorted(reference.glob("*.md")):
+        for path in re.findall(r"^::: (\S+)", page.read_text(encoding="utf-8"), re.MULTILINE):
+            documented = resolve_name(path)
+            if inspect.ismodule(documented):
+                names.setdefault(path, set()).update(public_names(documented))
+            else:
+                module, _, name = path.rpartition(".")
+                names.setdefault(module, set()).add(name)
+    return names
+
+
+def surface_as_text():
     """Return JSON with one line for each name and each command."""
     from topokit_cli.main import app
 
@@ -74,12 +100,12 @@ def surface_as_text(paths):
         return ",\n".join(f"  {json.dumps(name)}: {json.dumps(value)}" for name, value in entries.items())
 
     modules = []
-    for path in paths:
+    for path, names in sorted(documented_names().items()):
         module = import_module(path)
-        entries = {name: entry(getattr(module, name)) for name in sorted(public_names(module))}
+        entries = {name: entry(getattr(module, name)) for name in sorted(names)}
         modules.append(f' "{path}": {{\n{lines(entries)}\n }}')
     return '{"modules": {\n' + ",\n".join(modules) + '\n}, "commands": {\n' + lines(options_of(app)) + "\n}}"
 
 
 if __name__ == "__main__":
-    print(surface_as_text(sys.argv[1:]))
+    print(surface_as_text())

@@ -1,0 +1,98 @@
+"""The last release's own tests pass on today's code, apart from those in `expected_failures.toml`.
+
+They run unchanged, with today's fixtures. A file that has not changed since the release is left out, because it runs
+as one of today's tests.
+"""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from support.released.commits import LAST_RELEASE, PACKAGES, ROOT, code_of, import_paths
+
+pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(3600)]
+
+# The tests of the commands and of the public functions.
+GUARDED = [
+    "tests/cli/test_*.py",
+    "tests/topokit/**/test_*.py",
+    "tests/trainer/gossip/test_*.py",
+    "tests/trainer/runner/test_*.py",
+]
+EXPECTED_FAILURES = Path(__file__).with_name("expected_failures.toml")
+KINDS_OF_REASONS = {"corrected-result", "private-name", "wording"}
+
+
+def copy_of_checkout(folder):
+    """Copy what tests read. They find the packages and the manual relative to their own files."""
+    for name in (*PACKAGES, "tests", "docs"):
+        shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("*.pyc"))
+    for name in ("pyproject.toml", "README.md"):
+        shutil.copy(ROOT / name, folder)
+    (folder / ".venv").symlink_to(sys.prefix)
+    return folder
+
+
+def restore_changed_tests(release, checkout, patterns):
+    """Put back the release's test files that were edited or removed in `checkout`, and return their names."""
+    restored = []
+    for pattern in patterns:
+        for file in sorted(release.glob(pattern)):
+            name = file.relative_to(release)
+            current = checkout / name
+            if current.exists() and current.read_bytes() == file.read_bytes():
+                continue
+            current.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, current)
+            restored.append(name)
+    return restored
+
+
+def run_tests(checkout, files):
+    """Return the ids of the fast tests that fail, and pytest's output. A file that fails to import is one id."""
+    if not files:
+        return set(), ""
+    # The server of today's ranks has imported the packages from another folder.
+    variables = {"PYTHONPATH": os.pathsep.join(map(str, import_paths(checkout))), "FORK_SERVER_FILE": ""}
+    options = ["-q", "-m", "not slow and not gpu", "--tb=short", "--continue-on-collection-errors"]
+    command = [sys.executable, "-m", "pytest", *options, f"--basetemp={checkout.parent / 'tmp'}", *files]
+    done = subprocess.run(command, cwd=checkout, env=os.environ | variables, capture_output=True, text=True)
+    output = done.stdout + done.stderr
+    if done.returncode in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
+        return set(), output
+    assert done.returncode == pytest.ExitCode.TESTS_FAILED, output
+    return set(json.loads((checkout / ".pytest_cache/v/cache/lastfailed").read_text())), output
+
+
+def expected_failures():
+    reasons_by_kind = tomllib.loads(EXPECTED_FAILURES.read_text(encoding="utf-8"))
+    assert reasons_by_kind.keys() == KINDS_OF_REASONS
+    return {test for reasons in reasons_by_kind.values() for test, reason in reasons.items() if reason}
+
+
+def test_only_the_expected_tests_of_the_last_release_fail(tmp_path):
+    expected = expected_failures()
+    release = code_of(LAST_RELEASE, tmp_path, ["tests"])
+    checkout = copy_of_checkout(tmp_path / "today")
+    failed, output = run_tests(checkout, restore_changed_tests(release, checkout, GUARDED))
+    print(output)
+    faults = [f"fails, but is not in {EXPECTED_FAILURES.name}: {test}" for test in sorted(failed - expected)]
+    faults += [f"is in {EXPECTED_FAILURES.name}, but does not fail: {test}" for test in sorted(expected - failed)]
+    if faults:
+        pytest.fail("\n".join(faults), pytrace=False)
+
+
+@pytest.mark.slow
+def test_the_tests_of_0_11_0_find_that_0_12_0_lost_the_override_of_options(tmp_path):
+    release = code_of("bda09d5e", tmp_path, ["tests"])
+    checkout = code_of("2c6eb0be", tmp_path, ["."])
+    files = restore_changed_tests(release, checkout, ["tests/cli/test_measured_tables.py"])
+    failed, output = run_tests(checkout, files)
+    assert "tests/cli/test_measured_tables.py::test_a_run_that_ignored_the_rates_resumes_without_them" in failed
+    assert "pass a different --out for a sweep" in output
