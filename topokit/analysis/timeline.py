@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from topokit.compat import deprecated_property
 from topokit.errors import count
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
@@ -79,6 +80,9 @@ class Timeline:
         if self.seconds:
             return f"{format_duration(self.seconds)}, {words}"
         return words
+
+    needing = deprecated_property("needing", "with_rounds_to_agree")
+    verdict = deprecated_property("verdict", "time_to_agree_text")
 
 
 def best_time_unit(seconds: float) -> str:

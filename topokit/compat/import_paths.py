@@ -13,6 +13,7 @@ from types import ModuleType
 import lazy_loader
 
 MOVED = {
+    "topokit.analysis.shortcuts": "topokit.analysis.single_metrics",
     "topokit.answers": "topokit.text.answers",
     "topokit.averaging": "topokit.convergence.averaging",
     "topokit.columns": "topokit.text.columns",
