@@ -1,14 +1,18 @@
-"""An option that takes a list adds to it when it is repeated."""
+"""Repeating an option adds to its list. Other options, and the settings of train, take the last."""
 
 import json
+import shlex
+import shutil
 from pathlib import Path
 
 import pytest
 import typer.main
 
 import topokit
+from topokit_cli.commands.train.repeated import resolve_repeated_options
 from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.main import app
+from topokit_cli.options.help import REPEATED_OPTIONS_KEY
 from topokit_trainer.runner.config import SETTING_CHOICES, SETTING_TYPES
 
 COMMANDS = typer.main.get_command(app).commands
@@ -21,13 +25,14 @@ ONE_VALUE = {
     *("--objective", "--period", "--method"),
 }
 ONE_TASK = {"--data", "--optimizer", "--model", "--device"}  # only a sweep of train has several
+FAILURES = {"--link-failures", "--node-failures"}
 ONE_VALUE_IN = {
-    "design": {"--topology", "--weights", "--active", "--round-length", "--device"},
+    "design": {"--topology", "--weights", "--active", "--round-length", "--device", *FAILURES},
     "analyze": {"--round-length"},
     "compare": {"--round-length"},
     "plot": {"--round-length"},
     "export": {"--weights", "--round-length"},
-    "active-nodes": {*ONE_TASK, "--problem", "--loss", "--partition", "--weights"},
+    "active-nodes": {*ONE_TASK, "--problem", "--loss", "--partition", "--weights", "--seed", "--lr"},
     "measure": ONE_TASK,
     "plan": {"--device"},
 }
@@ -46,7 +51,7 @@ def repeated_text_options(command):
     return {option: str(values[option.name]) for option in options if "second" in str(values[option.name])}
 
 
-@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("command", [name for name in COMMANDS if name != "train"])
 def test_each_option_keeps_all_values_or_takes_only_one(command):
     dropping = {option.opts[0] for option, value in repeated_text_options(command).items() if "first" not in value}
     assert dropping - ONE_VALUE == ONE_VALUE_IN.get(command, set())
@@ -65,14 +70,19 @@ TWO_VALUES = {
 }
 
 
-def test_the_repeated_settings_of_train_are_the_values_of_a_sweep():
+def test_each_setting_of_train_takes_its_last_value_and_the_note_has_the_sweep(capsys, monkeypatch):
     swept = [each for each in repeated_text_options("train") if not each.multiple and each.opts[0] not in ONE_VALUE]
     expected, words = {}, []
     for option in swept:
         plain = [2, 3] if SETTING_TYPES.get(option.name) in (int, float) else ["first", "second"]
         expected[option.name] = TWO_VALUES.get(option.name) or list(SETTING_CHOICES.get(option.name, plain))[:2]
         words += [word for value in expected[option.name] for word in (option.opts[0], str(value))]
-    texts = parsed("train", words)
+    context = COMMANDS["train"].make_context("train", words, resilient_parsing=True)
+    monkeypatch.setattr("topokit_cli.printing.output.out.quiet", False)
+    given = resolve_repeated_options(context.params, context.meta[REPEATED_OPTIONS_KEY], None, None)
+    assert {name: given[name] for name in expected} == {name: str(values[-1]) for name, values in expected.items()}
+    advised = [line.partition("for a sweep, pass ")[2] for line in capsys.readouterr().err.splitlines()]
+    texts = parsed("train", shlex.split(" ".join(advised)))
     assert {"lr", "seed", "weights", *TWO_VALUES} <= expected.keys()
     assert {name: parse_sweep_values(name, texts[name]) for name in expected} == expected
 
@@ -80,8 +90,9 @@ def test_the_repeated_settings_of_train_are_the_values_of_a_sweep():
 @pytest.mark.parametrize(
     "words", ["-n 8 -n 16,32", "-n8 -n16,32", "--nodes=8 ring -n 16 --nodes 32", "-n 8 -n 16 -n 8 -n 32"]
 )
-def test_all_spellings_add_to_the_list(words):
-    assert parsed("train", words.split())["nodes"] == "8,16,32"
+def test_all_spellings_count_as_one_option(words):
+    context = COMMANDS["train"].make_context("train", words.split(), resilient_parsing=True)
+    assert ",".join(context.meta[REPEATED_OPTIONS_KEY]["nodes"]) == "8,16,32"
 
 
 @pytest.fixture
@@ -107,14 +118,68 @@ def test_analyze_and_compare_remove_all_nodes(run, lab):
 def test_each_probability_of_failures_gets_its_report(run):
     lines = run("analyze", "ring", "-n", 4, "--link-failures", 0.1, "--link-failures", 0.2, "--json").stdout
     assert [json.loads(line)["failures"]["link_failures"] for line in lines.splitlines()] == [0.1, 0.2]
-    refused = run("design", "ring", "-n", 4, "--link-failures", 0.1, "--link-failures", 0.2)
+    refused = run("design", "ring", "-n", 4, "--link-failures", "0.1,0.2")
     assert (refused.status, "a design is for one probability" in refused.stderr) == (2, True)
 
 
 @pytest.mark.integration
 def test_train_removes_all_nodes_in_each_run_of_a_sweep(run, lab):
-    done = run(
-        "train", "lab.csv", *WITHOUT, "--seed", 0, "--seed", 1, "--steps", 1, "--gradients", "loop", "-o", "runs"
-    )
+    done = run("train", "lab.csv", *WITHOUT, "--seed", "0,1", "--steps", 1, "--gradients", "loop", "-o", "runs")
     assert done.status == 0, done.stderr
     assert [topokit.Schedule.load(file).labels for file in Path("runs").glob("*/schedule.json")] == [tuple("bcef")] * 2
+
+
+def test_only_a_search_for_active_nodes_adds_seeds():
+    words = ["--seed", "0", "--seed", "1"]
+    assert parsed("active-nodes", words)["seed"] == "1"
+    assert parsed("active-nodes", [*words, "--search"])["seed"] == "0,1"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("first", "second", "meant"),
+    [("1,0:0.2", "1,1:0.5", "1,1:0.5"), ("2,0:0.2", "1:0.5", "2,0:0.2,1:0.5"), ("1:0.2", "1:0.5", "1:0.5")],
+)
+def test_later_speeds_add_nodes_unless_they_have_a_default(run, first, second, meant):
+    plan = shlex.split("plan -n 3 --step-time 1s --model-size 1MB --bandwidth 1Gbit/s --json")
+    expected = json.loads(run(*plan, "--speeds", meant).stdout)
+    assert json.loads(run(*plan, "--speeds", first, "--speeds", second).stdout) == expected
+
+
+TRAIN = "train ring -n 4 --problem quadratic:dimension=2 --steps 2 --lr 0.001 --json -o runs"
+
+
+def trained(run, options):
+    done = run(*TRAIN.split(), *options.split())
+    assert done.status == 0, done.stderr
+    return done
+
+
+def stored_rates():
+    return {file.parent.name: json.loads(file.read_text())["lr"] for file in Path("runs").rglob("config.json")}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("options", "folders"),
+    [
+        ("", ["runs"]),
+        ("--seed 0,1", ["ring-seed0", "ring-seed1"]),
+        ("--seed 0 --seed 1,2", ["ring-seed1", "ring-seed2"]),
+        ("--seed none --seed 1,2", ["ring-seed1", "ring-seed2"]),
+    ],
+)
+def test_a_later_option_overrides_the_defaults_also_when_resuming(run, options, folders):
+    for _ in range(2):
+        assert "for a sweep, pass --lr 0.001,0.003" in trained(run, f"--lr 0.003 {options}").stderr
+        assert stored_rates() == dict.fromkeys(folders, 0.003)
+
+
+@pytest.mark.integration
+def test_an_interrupted_sweep_over_repeated_options_continues(run):
+    trained(run, "--lr 0.001,0.003")  # 0.12.0 joined repeated values like this
+    shutil.rmtree("runs/ring-lr0.003-seed0")
+    done = trained(run, "--lr 0.003")
+    assert "runs holds a sweep, which continues with --lr 0.001,0.003" in done.stderr
+    assert len(json.loads(done.stdout)) == 2
+    assert stored_rates() == {"ring-lr0.001-seed0": 0.001, "ring-lr0.003-seed0": 0.003}

@@ -48,9 +48,7 @@ COMMANDS = {
     "plot": CommandEntry("plot", "plot", WORKFLOW_HEADING),
     "active-nodes": CommandEntry("active_nodes.command", "active_nodes", WORKFLOW_HEADING),
     "export": CommandEntry("export", "export", WORKFLOW_HEADING),
-    "train": CommandEntry(
-        "train.command", "train", WORKFLOW_HEADING, "Train a model with a decentralized algorithm.", "TrainCommand"
-    ),
+    "train": CommandEntry("train.command", "train", WORKFLOW_HEADING, "Train a model with a decentralized algorithm."),
     "compare-runs": CommandEntry(
         "compare_runs", "compare_runs", WORKFLOW_HEADING, "Compare finished or running training runs."
     ),

@@ -15,7 +15,12 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from topokit.text.tables import is_terminal
-from topokit_cli.options.spellings import ListOption, merge_repeated_options, normalize_flags
+from topokit_cli.options.spellings import (
+    ListOption,
+    merge_repeated_options,
+    normalize_flags,
+    values_of_repeated_options,
+)
 from topokit_cli.printing.output import out, spinner
 
 
@@ -89,8 +94,14 @@ COMMANDS_WITHOUT_SPINNER = ("lighthouse", "sites")  # commands that wait for oth
 MAX_NAME_WIDTH = 30  # after a name that is longer than this, the explanation starts on the next line
 FIRST_HEADINGS = ("Arguments", "Common options")
 # The parameters whose text lists several values, with the character between them. Repeating one adds to its list.
-SHARED_LIST_SEPARATORS = {"link_failures": ",", "node_failures": ",", "speeds": ",", "train_options": " "}
-LIST_SEPARATORS_BY_COMMAND = {"active-nodes": {"seed": ",", "lr": ","}, "compare-runs": {"columns": ","}}
+# Any other parameter that is not declared as a list takes its last value.
+LIST_SEPARATORS_BY_COMMAND = {
+    **{command: {"link_failures": ",", "node_failures": ","} for command in ("analyze", "compare", "plot")},
+    **{command: {"train_options": " "} for command in ("design", "plan")},
+    "active-nodes": {"seed": ",", "lr": ","},
+    "compare-runs": {"columns": ","},
+}
+REPEATED_OPTIONS_KEY = "topokit.repeated"  # key in the context of a command: all values of each repeated option
 EXAMPLES_PATTERN = re.compile(r"Examples:\n(?:  .*\n?)+")
 # Typer appends bounds such as x>=2 to the help of a number. They are removed, because the error for an out-of-range
 # value states the bounds.
@@ -118,13 +129,17 @@ class Command(TyperCommand):
         flags = {flag: not option.is_flag for option in options for flag in option.opts}
         has_sources = "--param" not in flags and any("NAME|FILE" in (p.metavar or "") for p in self.params)
         words = normalize_flags(args, flags, has_sources=has_sources)
-        separators = self.list_separators()
+        names = {flag: option.name for option in options for flag in option.opts}
+        ctx.meta[REPEATED_OPTIONS_KEY] = values_of_repeated_options(words, flags, names)
+        separators = self.list_separators(words)
         lists = [ListOption(option.opts, separators[option.name]) for option in options if option.name in separators]
         return super().parse_args(ctx, merge_repeated_options(words, flags, lists))
 
-    def list_separators(self) -> dict[str, str]:
+    def list_separators(self, words: Collection[str]) -> dict[str, str]:
         """Return the parameters whose text lists several values, each with the character between them."""
-        return SHARED_LIST_SEPARATORS | LIST_SEPARATORS_BY_COMMAND.get(self.name or "", {})
+        if self.name == "active-nodes" and "--search" not in words:  # only a search takes several values
+            return {}
+        return LIST_SEPARATORS_BY_COMMAND.get(self.name or "", {})
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command, with a progress line on a terminal. Under torchrun, only rank 0 shows the line."""

@@ -80,6 +80,23 @@ def merge_repeated_options(
     return [word for group in groups for word in group]
 
 
+def values_of_repeated_options(
+    words: Sequence[str], takes_value: Mapping[str, bool], names: Mapping[str, str]
+) -> dict[str, list[str]]:
+    """Return the distinct values of each option that has several. `names` maps each flag to its option.
+
+    Examples
+    --------
+    >>> values_of_repeated_options(["-n8", "ring", "-n", "16"], {"-n": True}, {"-n": "nodes"})
+    {'nodes': ['8', '16']}
+    """
+    values: dict[str, dict[str, None]] = {}
+    for flag, *rest in _group_flags_with_values(words, takes_value, {}):
+        if flag in names and rest:
+            values.setdefault(names[flag], {})[rest[0]] = None
+    return {name: list(distinct) for name, distinct in values.items() if len(distinct) > 1}
+
+
 def _group_flags_with_values(
     words: Sequence[str], takes_value: Mapping[str, bool], synonyms: Mapping[str, str]
 ) -> Iterator[list[str]]:

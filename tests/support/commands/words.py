@@ -1,4 +1,4 @@
-"""Change the options of a command. Appending one that `topokit train` already has would make a sweep."""
+"""Change the options of a command."""
 
 
 def with_options(words, *options):

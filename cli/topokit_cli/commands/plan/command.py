@@ -114,7 +114,7 @@ def _plans(options: PlanOptions, note: Callable[[str], None]) -> Plans:
     nodes = network.nodes
     if asked.avoid:
         note(f"node numbers in the plans: {format_node_numbers(node_names(network))}")
-    common, own = parse_speeds(options.task.speeds)
+    common, own = _merge_speeds(options.task.speeds)
     if strange := [node for node in own if node >= nodes]:
         refuse("--speeds", f"there is no node {strange[0]}; the last is {nodes - 1}")
     return topokit.plan(
@@ -124,7 +124,7 @@ def _plans(options: PlanOptions, note: Callable[[str], None]) -> Plans:
         step_seconds=options.task.step_time or "",
         optimizer=options.task.optimizer,
         heterogeneity=options.task.heterogeneity,
-        speeds=None if options.task.speeds == "1" else [own.get(node, common) for node in range(nodes)],
+        speeds=None if common == 1 and not own else [own.get(node, common) for node in range(nodes)],
         noise_scale=NOISE_SCALE if options.task.noise_scale is None else options.task.noise_scale,
         iterations=options.iterations,
         memory=options.task.memory or inf,
@@ -138,3 +138,17 @@ def _plans(options: PlanOptions, note: Callable[[str], None]) -> Plans:
         batch_size=options.task.batch_size,
         elastic=options.task.invite is not None,
     )
+
+
+def _merge_speeds(texts: list[str]) -> tuple[float, dict[int, float]]:
+    """Return the default speed and the nodes' own. A later ``--speeds`` adds nodes, unless it has its own default."""
+    common = 1.0
+    own: dict[int, float] = {}
+    for text in texts:
+        default_speed, node_speeds = parse_speeds(text)
+        first_word, _, _ = text.partition(",")
+        if ":" not in first_word:  # the text describes all nodes
+            common = default_speed
+            own = {}
+        own |= node_speeds
+    return common, own

@@ -152,7 +152,7 @@ def _planned_steps(plan: Plan) -> int | None:
 
 def train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str | None:
     """Return the plan's command with its steps and the user's settings; None if the plan needs a script."""
-    # The user's options replace the plan's, because `topokit train` would sweep over both values.
+    # The user's options replace the plan's, so that the command has each option once.
     flags = [word.partition("=")[0] if word.startswith("--") else word[:2] for word in settings if word.startswith("-")]
     flags = [LONG_FLAGS.get(flag, flag) for flag in flags if flag.startswith("--") or flag in LONG_FLAGS]
     replaced = dict.fromkeys(flag.removeprefix("--").replace("-", "_") for flag in flags)

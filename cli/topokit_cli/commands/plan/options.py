@@ -28,8 +28,8 @@ class TaskOptions:
         min=0,
         max=1,
     )
-    speeds: str = option(
-        "1",
+    speeds: list[str] = option(
+        [],
         "--speeds",
         "Relative compute speeds: a default, then NODE:SPEED pairs. With '1,3:0.5', all nodes have speed 1, except "
         "that node 3 has 0.5.",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import partial
@@ -26,11 +26,11 @@ from topokit_cli.commands.train.race import (
     resolve_race_paths,
     tune_lr_and_repeat_seeds,
 )
-from topokit_cli.commands.train.sweep import merge_method_settings, plan_runs
-from topokit_cli.commands.train.sweep_values import sweep_separators
+from topokit_cli.commands.train.repeated import resolve_repeated_options
+from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_settings, plan_runs
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain_error
 from topokit_cli.options.formats import Format, LatexFormat
-from topokit_cli.options.help import Command, show_full_help
+from topokit_cli.options.help import REPEATED_OPTIONS_KEY, show_full_help
 from topokit_cli.options.network import TimingOptions
 from topokit_cli.options.shared import (
     FIGURE_WIDTH,
@@ -60,7 +60,7 @@ from topokit_trainer.runner.given_partition import is_given_partition, save_part
 from topokit_trainer.runner.record.criteria import MIXING_METRICS, MODEL_METRICS, PREDICTED_SECONDS, PROBLEM_METRICS
 from topokit_trainer.runner.settings import option_flag
 from topokit_trainer.runner.sweeps.execution import Evaluations, check_sweep_runs, record_of_run, train_unfinished_runs
-from topokit_trainer.runner.sweeps.planning import SweepRun
+from topokit_trainer.runner.sweeps.planning import NoteCallback, SweepRun
 
 if TYPE_CHECKING:
     from topokit.network import Network
@@ -199,14 +199,6 @@ class CurveOptions:
             write_figure(plot_runs(table, self.metric, against, width=self.figure_width or 7.2), self.plot)
 
 
-class TrainCommand(Command):
-    """The train command, in which a repeated option adds values to a sweep."""
-
-    def list_separators(self) -> dict[str, str]:
-        """Return the options that a sweep can vary."""
-        return sweep_separators()
-
-
 def _load_settings_argument(context: typer.Context, sources: list[str]) -> list[str]:
     """Read the settings file, if one was passed instead of schedules. Return the arguments unchanged."""
     file = next((source for source in sources if is_settings_file(source)), None)
@@ -288,8 +280,8 @@ def train(
     With several values, as in the last example, each combination is one run. To resume an interrupted run, repeat the
     command, or pass its run.toml.
 
-    To run a sweep, pass several schedules, or comma-separated or repeated values for any option. Each combination is
-    one run. The table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest
+    To run a sweep, pass several schedules, or comma-separated values. A repeated option takes its last value.
+    The table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest
     validation loss. With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run
     ends. With a network and a step time, the table also predicts seconds.
 
@@ -308,12 +300,8 @@ def train(
     given = _command_line_settings(context, schedules, options, vary)
     if len(schedules) == 1 and SETTINGS_FILE_KEY not in context.meta:
         refuse_misnamed_method(schedules[0], _command_line_options(context))
-    file = context.meta.get(SETTINGS_FILE_KEY, {})
     race = (context.default_map or {}).get("race")
-    if race:
-        runs = plan_race(file, given, race)
-    else:
-        runs = plan_runs(merge_method_settings(file, given), plotted=curves.plot is not None)
+    runs = _plan_command(context, given, race, plotted=curves.plot is not None)
     if runs[0].config.search_active and (curves.plot or form.latex or timing.step_time):
         refuse("--search-active", "it only supports --plot, --latex and a network in a sweep, such as one over seeds")
     add_seconds = partial(timing.add_predicted_seconds, network=_read_network_for_runs(runs, timing, edges.header))
@@ -323,6 +311,26 @@ def train(
         _train_one(runs[0], launch, curves, form, add_seconds)
     else:
         _train_sweep(runs, launch, curves, form, add_seconds)
+
+
+def _plan_command(
+    context: typer.Context, given: Mapping[str, Any], race: Path | None, *, plotted: bool
+) -> list[SweepRun]:
+    """Return the runs for the settings on the command line and in its settings file."""
+    file = context.meta.get(SETTINGS_FILE_KEY, {})
+    schedules = CommandSchedules(out.note)  # all plans share it, because standard input can be read only once
+
+    def plan(settings: Mapping[str, Any], note: NoteCallback) -> list[SweepRun]:
+        if race:
+            return plan_race(file, settings, race, schedules, note)
+        return plan_runs(merge_method_settings(file, settings), schedules, note, plotted=plotted)
+
+    folder = None
+    if out_option := given.get("out", file.get("out")):
+        folder = Path(out_option)
+    elif race:
+        folder = race / "runs"
+    return plan(resolve_repeated_options(given, context.meta[REPEATED_OPTIONS_KEY], plan, folder), out.note)
 
 
 def _refuse_ineffective_options(context: typer.Context, launch: LaunchOptions, curves: CurveOptions) -> None:

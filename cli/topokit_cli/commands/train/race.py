@@ -20,6 +20,7 @@ from topokit_trainer.runner.sweeps.execution import Evaluations, record_of_run
 from topokit_trainer.runner.sweeps.planning import (
     OWN_LOSS_RATES_SUFFIX,
     MethodSweep,
+    NoteCallback,
     SweepRun,
     expand_to_runs,
     place_in_sweep_folders,
@@ -74,7 +75,13 @@ def _prefix_paths(root: Path, settings: Mapping[str, Any]) -> dict[str, Any]:
     return {name: prefix_value(name, value) for name, value in settings.items()}
 
 
-def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -> list[SweepRun]:
+def plan_race(
+    file: Mapping[str, Any],
+    given: Mapping[str, Any],
+    folder: Path,
+    schedules: CommandSchedules | None = None,
+    note: NoteCallback = out.note,
+) -> list[SweepRun]:
     """Return the runs of a race. Without ``--out``, each design and task has its own folder below `folder`."""
     from topokit_trainer.runner.record.telemetry import folder_to_resume
 
@@ -87,14 +94,14 @@ def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -
     methods = merge_method_settings({"seed": DEFAULT_SEEDS, **defaults, **file}, given)
     if "warmup" not in given:
         methods = [_clamp_warmup_to_steps(method) for method in methods]
-    runs = expand_to_runs(methods, CommandSchedules(out.note), out.note, plotted=True)
+    runs = expand_to_runs(methods, schedules or CommandSchedules(note), note, plotted=True)
     if has_out:
-        return place_in_sweep_folders(runs, out.note)
+        return place_in_sweep_folders(runs, note)
     settings_in_names = {"seed"}
     if all(method.varies("lr") for method in methods):
         settings_in_names.add("lr")
     runs_folder = folder / "runs" / _hash_runs(runs, settings_in_names)
-    runs = place_in_sweep_folders([replace(run, config=replace(run.config, out=runs_folder)) for run in runs], out.note)
+    runs = place_in_sweep_folders([replace(run, config=replace(run.config, out=runs_folder)) for run in runs], note)
     planned = []
     for run in runs:
         if folder_to_resume(run.config):

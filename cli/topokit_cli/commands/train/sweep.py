@@ -12,6 +12,7 @@ from topokit_cli.printing.output import out
 from topokit_trainer.runner.schedules import ScheduleCache
 from topokit_trainer.runner.sweeps.planning import (
     MethodSweep,
+    NoteCallback,
     SweepRun,
     expand_to_runs,
     merge_methods,
@@ -30,12 +31,18 @@ def merge_method_settings(file: Mapping[str, Any], given: Mapping[str, Any]) -> 
     return merge_methods(file, given, parse_sweep_values)
 
 
-def plan_runs(methods: Sequence[MethodSweep], *, plotted: bool = False) -> list[SweepRun]:
+def plan_runs(
+    methods: Sequence[MethodSweep],
+    schedules: ScheduleCache | None = None,
+    note: NoteCallback = out.note,
+    *,
+    plotted: bool = False,
+) -> list[SweepRun]:
     """Return the runs of a command. A single run writes directly into ``--out``."""
-    runs = expand_to_runs(methods, CommandSchedules(out.note), out.note, plotted=plotted)
+    runs = expand_to_runs(methods, schedules or CommandSchedules(note), note, plotted=plotted)
     if len(runs) == 1:
         return [runs[0].with_schedule_of_seed()]
-    return place_in_sweep_folders(runs, out.note)
+    return place_in_sweep_folders(runs, note)
 
 
 class CommandSchedules(ScheduleCache):
