@@ -12,6 +12,7 @@ import networkx as nx
 import topokit.topologies  # fills the registry
 from topokit import readers
 from topokit.building.find_topology import Named, find_topology, is_name
+from topokit.building.find_weighting import with_seed
 from topokit.building.links import (
     default_weighting_name,
     design_links,
@@ -72,16 +73,14 @@ def design(
         Number of nodes. Required for a name or a function.
     weights : str or function, optional
         The weights of a topology that is a graph, or of TELEPORTATION's ``inner`` one; each has its own default. A name
-        from `topokit.registry.WEIGHTS`, or your own function, or its ``"package.module:function"``. ``f(graph)`` gets a
-        networkx graph with the nodes 0 to n - 1, whose names are in the attribute ``label``. It returns an n x n
-        matrix, which is checked like that of `design_matrix`. Off the diagonal, W[i, j] must be 0 unless the graph has
-        an edge from j to i. If the links change by round, the function is called for each round.
+        from `topokit.registry.WEIGHTS`, or your own function, or its ``"package.module:function"``.
+        See the notes below.
     weight_options : mapping, optional
         Options for optimal weights: ``time_limit``, ``width``, ``upper``, ``self_loops``, ``method`` and ``progress``;
         see `topokit.weights.optimal.optimal_weights`. With the options ``network`` and ``message_bytes``, the weights
         minimise the time to consensus on that network; see `topokit.weights.optimal.network_weights`.
     seed : int or numpy.random.Generator, optional
-        Seed for random topologies; other topologies ignore it. Only an integer seed is recorded in the file, so that
+        Seed for random topologies and weight functions. Only an integer seed is recorded in the file, so that
         the graph can be reproduced. Schedules with random rounds require an integer. A seed in the name, as in
         ``"erdos-renyi:seed=3"``, takes precedence.
     **parameters
@@ -105,6 +104,24 @@ def design(
     topokit.as_schedule : Convert a name, a file, a graph or matrices to a schedule.
     topokit.recommend : Rank the schedules that fit your limits.
     topokit.analyze : Compute all metrics of a schedule.
+
+    Notes
+    -----
+    A weight function ``f(graph)`` gets a networkx graph with the nodes 0 to n - 1 and without self-loops. An
+    `InputWarning` says if your numbers differ, or if self-loops were removed. Each node has your name or number in
+    ``label``, and in ``random-geometric`` its position in ``pos``. Nodes, edges and the graph keep their attributes.
+    A table's columns become edge attributes under their headings, but ``weight`` and ``loss`` are as in
+    `topokit.read_graph`. An edge that is listed with different values has a tuple of them. If the links change by
+    round, the function is called for each round, with that round's attributes.
+
+    A parameter ``seed`` gets the seed, which is the same in all rounds. The default seed, 0, does not replace a number
+    that is the parameter's own default. In commands, what the function prints goes to standard error.
+
+    The function returns an n x n matrix, which is checked like that of `design_matrix`. Off the diagonal, W[i, j] must
+    be 0 unless the graph has an edge from j to i. It may also return ``{(u, v): weight}``, or a graph with the edge
+    attribute ``weight``. The edge (u, v) sets W[v, u], and if it is undirected and (v, u) is not listed, also W[u, v].
+    Missing edges get 0, and missing self weights fill the rows up to 1. If only the rows or only the columns sum to 1,
+    list the self weights too.
 
     References
     ----------
@@ -134,7 +151,7 @@ def design(
         facts = read_facts(read_links(topology, nodes, weights, inputs), inputs)
         if parameters:
             raise InputError(f"a graph has no parameters, got {next(iter(parameters))!r}")
-        schedule = design_from_facts(facts, weights, weight_options)
+        schedule = design_from_facts(facts, with_seed(weights, seed), weight_options)
     failure_seed = seed if isinstance(seed, int) else 0
     return facts.without_measured_rates().schedules_with_failures(schedule, failure_seed)[0]
 

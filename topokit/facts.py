@@ -46,6 +46,8 @@ class Facts:
     measured : LossTable or None
         The rates that came with the links, if they are the `link_failures` because no others were passed.
     label_counts : LabelCounts or None
+    topology_links : Links or None
+        The graph of a named topology, if a user's function gave it weights.
     """
 
     names: NodeNames
@@ -55,6 +57,7 @@ class Facts:
     node_failures: tuple[float, ...]
     measured: LossTable | None
     label_counts: LabelCounts | None
+    topology_links: Links | None = None
 
     def schedules_with_failures(self, schedule: Schedule, seed: int = 0) -> list[Schedule]:
         """Return a schedule of these nodes with each combination of their failures."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Unpack
 
+from topokit.building.find_weighting import with_seed
 from topokit.inputs import Inputs, Reading
 from topokit.names import ScheduleLike, Source
 from topokit.network.losses import LinkFailuresLike
@@ -89,5 +90,5 @@ def with_failures(
     ['doubly-stochastic', 'row-stochastic']
     """
     inputs = Inputs.of({**reading, "link_failures": link_failures, "node_failures": node_failures})
-    base, facts = Source.read_single(schedule, inputs, weights).design(nodes, None, weights)
+    base, facts = Source.read_single(schedule, inputs, weights).design(nodes, None, with_seed(weights, seed))
     return facts.schedules_with_failures(base, seed)[0]

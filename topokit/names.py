@@ -17,6 +17,7 @@ from topokit.building.find_topology import (
     parse_topology_name,
     user_function_path,
 )
+from topokit.building.find_weighting import with_seed
 from topokit.building.named import BuiltTopology, design_named_topology
 from topokit.designer import design_from_facts, raise_if_interrupted
 from topokit.errors import GraphError, InputError
@@ -70,7 +71,8 @@ def as_schedule(
     weights : str or function, optional
         The rule for the weights of a named topology or a graph, as in `topokit.design`.
     seed : int, optional
-        The seed of the failures, and of a random topology, unless its name has one, as in ``"erdos-renyi:seed=3"``.
+        The seed of the failures, of a weight function, and of a random topology, unless its name has one, as in
+        ``"erdos-renyi:seed=3"``.
     **keywords
         How to read the input, and what fails. All are optional.
 
@@ -193,6 +195,7 @@ class Source:
         weight_options: Mapping[str, Any] | None = None,
     ) -> tuple[Schedule, Facts]:
         """Return the schedule, to which no failures were added yet, and the facts about its nodes."""
+        weights = with_seed(weights, seed)
         if isinstance(self.content, Name):
             if nodes is None and self.inputs.label_counts is not None:
                 nodes = self.inputs.label_counts.nodes

@@ -21,7 +21,7 @@ from scipy import sparse
 from topokit.errors import GraphError, InputError, describe_choices, did_you_mean, prefixing_errors
 from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges
 from topokit.kinds.draws import check_seed
-from topokit.matrix import Graph, IntArray, MixingMatrix
+from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
 from topokit.system.integers import converts_numpy_arguments
 from topokit.system.sizes import PERIOD_NONZEROS_LIMIT, SCHEDULE_NODES_LIMIT
 
@@ -37,13 +37,11 @@ __all__ = [
     "weighting",
 ]
 
-MAX_NODE_COUNTS_TRIED = (
-    500_000  # the most node counts that are tried in search of a valid one; trying all takes about a second
-)
+# The most node counts that are tried in search of a valid one. Trying all takes about a second.
+MAX_NODE_COUNTS_TRIED = 500_000
 PARAMETER_SEPARATOR = re.compile(r":|,(?=[^,:=]+=)")  # a comma may also separate the numbers within one value
-MAX_NODES_WITHOUT_SIZE_CHECK = (
-    1000  # up to this many nodes, a period is built without first checking its number of nonzero weights
-)
+# Up to this many nodes, a period is built without first checking its number of nonzero weights.
+MAX_NODES_WITHOUT_SIZE_CHECK = 1000
 # What papers and other libraries call our topologies and weightings. An error suggests our name.
 SYNONYMS = {
     "all-to-all": "complete",
@@ -199,6 +197,8 @@ class Topology:
         The parameter that holds another topology, such as TELEPORTATION's ``inner``; ``graph`` if it `takes_graph`.
     passes_weights : bool
         Whether a weighting applies to the `nested` topology.
+    positions : callable or None
+        ``positions(nodes, **parameters)`` returns the points from which the graph is built, shape (n, 2).
     """
 
     name: str
@@ -223,6 +223,7 @@ class Topology:
     searches: bool = False
     nested: str | None = None
     passes_weights: bool = False
+    positions: Callable[..., FloatArray] | None = None
 
     @property
     def parameters(self) -> dict[str, Any]:
@@ -398,6 +399,13 @@ class Weighting:
         Whether `build` accepts sparse adjacency matrices as well as networkx graphs, which large graphs need.
     is_own : bool
         Whether it is a user's plain function. The sums of its matrix then decide the kind of mixing.
+    scope : {"edge", "round", "graph"} or None
+        What determines the weight of an edge: its two ends and their degrees, all links of its round, or one fixed,
+        connected graph. The first two work on links that change by round, for which `build` gets `Messages`.
+    takes_seed : bool
+        Whether it is a user's function that has not been given a value for its parameter ``seed`` yet.
+    seed : int, numpy.random.Generator or None
+        The seed that `build` passes to a user's function.
     """
 
     name: str
@@ -409,6 +417,9 @@ class Weighting:
     optimise: Callable[..., Optimised] | None = None
     sparse: bool = False
     is_own: bool = False
+    scope: Literal["edge", "round", "graph"] | None = None
+    takes_seed: bool = False
+    seed: int | np.random.Generator | None = None
 
 
 # A name, ``package.module:function``, a function of the graph, or what `find_weighting` made of it.

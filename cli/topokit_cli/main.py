@@ -10,7 +10,7 @@ import typer
 
 from topokit import __version__
 from topokit.system.garbage import postpone_first_full_collection
-from topokit.system.own_code import has_imported_own_code
+from topokit.system.own_code import has_imported_own_code, reserving_stdout
 from topokit.system.pipes import discard_output, ignoring_closed_pipes
 from topokit_cli.commands.index import LazyGroup
 from topokit_cli.exit_status import BAD_INPUT, BAD_USAGE, INTERRUPTED, explain_error
@@ -100,7 +100,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _run_app(arguments: Sequence[str] | None) -> int:
     try:
-        with out.warnings_as_notes():
+        with out.warnings_as_notes(), reserving_stdout():
             status = app(arguments, prog_name="topokit", standalone_mode=False)
         sys.stdout.flush()
     except KeyboardInterrupt:

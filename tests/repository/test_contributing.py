@@ -7,13 +7,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import networkx as nx
 import numpy as np
 import pytest
 import torch
 
 from topokit import analyze
 from topokit.designer import design, design_matrix
-from topokit.registry import TOPOLOGIES
+from topokit.registry import TOPOLOGIES, WEIGHTS
+from topokit.weights import by_degree
 from topokit_trainer import Trainer
 from topokit_trainer.common.outer import OuterStep, methods
 from topokit_trainer.common.outer.methods import METHODS
@@ -45,6 +47,24 @@ def test_the_topology_has_the_spectrum_of_a_prism(monkeypatch):
     exec(CODE["prism"], {})
     # W = (I + A) / 4, and the second largest eigenvalue of A is 2 cos(2 pi / 8) + 1.
     assert analyze(design("prism", 16, weights="uniform")).slem == pytest.approx((2 + np.sqrt(2)) / 4)
+
+
+@pytest.mark.parametrize("scope", ["edge", "round"])
+def test_the_weighting_works_on_fixed_and_changing_graphs(monkeypatch, scope):
+    remove_after_the_test(monkeypatch, WEIGHTS, "degree-sum")
+    exec(CODE["by_degree"].replace('"edge"', repr(scope)), dict(vars(by_degree)))
+    path = np.array([[2, 1, 0], [1, 1, 1], [0, 1, 2]]) / 3
+    pair = np.array([[1, 0, 1], [0, 2, 0], [1, 0, 1]]) / 2
+    np.testing.assert_allclose(np.asarray(design("path", 3, weights="degree-sum")), path)
+    changing = design([nx.path_graph(3), nx.Graph(), nx.Graph([(0, 2)])], weights="degree-sum")
+    np.testing.assert_allclose([W.to_dense() for W in changing.rounds], [path, np.eye(3), pair])
+
+
+def test_a_weighting_without_a_scope_says_how_to_add_one(monkeypatch):
+    remove_after_the_test(monkeypatch, WEIGHTS, "degree-sum")
+    exec(CODE["by_degree"].replace('"edge"', "None"), dict(vars(by_degree)))
+    with pytest.raises(ValueError, match="pass scope='round'"):
+        design([nx.path_graph(3)] * 2, weights="degree-sum")
 
 
 def test_the_algorithm_is_dsgd_with_the_squared_matrix(tmp_path, monkeypatch):

@@ -17,6 +17,7 @@ from topokit.analysis.report import Report, compute_full_report, stated_rounds_t
 from topokit.analysis.single_metrics import are_matrices
 from topokit.analysis.timeline import Timeline
 from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss
+from topokit.building.find_weighting import with_seed
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures, with_worst_case
 from topokit.convergence.steps import preserves_mean_only_over_several_rounds
@@ -196,9 +197,10 @@ def analyze(
     is_one_matrix = are_matrices(what) and is_matrix(what)
     inputs = Inputs.of(keywords, label_counts)
     (source,) = postpone_node_removal([_read_source(what, inputs, weights)])
+    weights = with_seed(weights, seed)
     schedule, facts = source.design(nodes, None, weights)
     schedule = facts.schedules_with_failures(schedule, seed)[0]
-    schedule, loss = schedule_after_node_loss(schedule, source, inputs.without, weights=weights)
+    schedule, loss = schedule_after_node_loss(schedule, source, inputs.without, weights=weights, facts=facts)
     if not name:
         name = "matrix" if is_one_matrix else schedule.name
     with limit_blas_threads_for(schedule):

@@ -46,7 +46,8 @@ from topokit.analysis.table import (
     is_transient_column,
 )
 from topokit.analysis.winners import best_schedule_sentence
-from topokit.building.find_weighting import as_weighting_list
+from topokit.building.find_weighting import as_weighting_list, find_weighting
+from topokit.building.named import warn_of_unused_options
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.failures import UnderFailures, convergence_under_failures
 from topokit.convergence.transient import transient_iterations
@@ -206,6 +207,8 @@ def compare(
     items = read_compared_items(what, rules[0], inputs)
     if rules not in ([None], ["given"]) and not any(item.source.takes_weights for item in items):
         warn_user(UNUSED_WEIGHTS_WARNING)
+    if weight_options and not any(rule is not None and find_weighting(rule).optimise for rule in rules):
+        warn_of_unused_options(weight_options)
     if network:
         network = without_removed_hosts(network, removed_node_names(item.source for item in items))
     network_options = _network_options(network, model_bytes)

@@ -12,7 +12,7 @@ import networkx as nx
 from scipy import sparse
 
 from topokit.analysis.single_metrics import are_rounds_of_one_schedule
-from topokit.building.find_weighting import find_weighting, name_of_weighting
+from topokit.building.find_weighting import find_weighting, name_of_weighting, takes_seed, with_seed
 from topokit.designer import raise_if_interrupted
 from topokit.errors import GraphError, InputError, count
 from topokit.facts import Facts
@@ -115,17 +115,27 @@ def expand_to_family(
     if not source.takes_weights:
         rules = [None]
     if not isinstance(named, Name):
-        return ScheduleFamily(item.label, item.name, source, [(named.nodes, rule, 0) for rule in rules])
+        return ScheduleFamily(item.label, item.name, source, _list_points([named.nodes], rules, seeds, is_drawn=False))
     if not sizes:
         raise InputError(f"{item.name} is a topology: specify the number of nodes")
     if named.topology == TREE_PACKING:
         named = replace(named, parameters={**network_options, **named.parameters})
     if len(seeds) > 1:
         named.require_repeatable(max(sizes))
-    if not named.is_drawn:
-        seeds = seeds[:1]
-    points = product(sizes, rules, seeds)
-    return ScheduleFamily(item.label, item.name, replace(source, content=named), list(points))
+    points = _list_points(sizes, rules, seeds, is_drawn=named.is_drawn)
+    return ScheduleFamily(item.label, item.name, replace(source, content=named), points)
+
+
+def _list_points(
+    sizes: Sequence[int], rules: Sequence[WeightsLike | None], seeds: Sequence[int], *, is_drawn: bool
+) -> list[tuple[int, WeightsLike | None, int]]:
+    """Return a family's points. Further seeds count only if the graph `is_drawn`, or if the weights are."""
+    points = []
+    for nodes, rule, seed in product(sizes, rules, seeds):
+        if is_drawn or seed == seeds[0] or takes_seed(rule):
+            graph_seed = seed if is_drawn else seeds[0]
+            points.append((nodes, with_seed(rule, seed), graph_seed))
+    return points
 
 
 class FamilyMember(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import isclose
 from typing import Any
 
@@ -16,7 +16,7 @@ from scipy.sparse.csgraph import connected_components
 from topokit.building.find_weighting import find_weighting
 from topokit.building.links import design_links
 from topokit.errors import InputError, count, join_with_and
-from topokit.graphs.links import Links
+from topokit.graphs.links import Links, as_networkx
 from topokit.graphs.strays import remove_nodes
 from topokit.matrix.trace import union_adjacency
 from topokit.matrix.traffic import messages_of_matrix
@@ -170,7 +170,7 @@ def reweight_remaining_links(
     """
     union = _link_matrix(before)
     if given is not None and weights is not None and find_weighting(weights).is_own:
-        links = remove_nodes(given, lost)
+        links = remove_nodes(replace(given, graph=as_networkx(given.graph)), lost)
     elif before.period == 1:
         living = np.delete(np.arange(before.nodes), lost)
         links = Links(union[living][:, living])

@@ -14,6 +14,7 @@ from numpy.typing import ArrayLike
 import topokit
 from topokit import readers, spectral
 from topokit.analysis.metrics import Metrics
+from topokit.building.find_weighting import with_seed
 from topokit.convergence import ERROR_REDUCTION_FACTOR, averaging
 from topokit.convergence.failures import convergence_under_failures, with_worst_case
 from topokit.convergence.push_sum import as_one_sided_stochastic, worst_case_rounds_for_any_sums
@@ -273,7 +274,9 @@ def simulate_consensus(
     rule: Any = rounds
     if keywords or weights is not None or not (isinstance(rounds, Kind) or _are_raw_mixing_matrices(rounds)):
         given = Schedule(rounds) if isinstance(rounds, Kind) else rounds
-        schedule, facts = Source.read_single(given, Inputs.of(keywords), weights).design(nodes, None, weights)
+        schedule, facts = Source.read_single(given, Inputs.of(keywords), weights).design(
+            nodes, None, with_seed(weights, seed)
+        )
         warn_of_ignored_rate_columns(facts.links, keywords.get("header"))
         failure_seed = seed if isinstance(seed, int) else 0
         rule = facts.schedules_with_failures(schedule, failure_seed)[0].rule

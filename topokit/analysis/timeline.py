@@ -8,7 +8,7 @@ from topokit.compat import deprecated_property
 from topokit.errors import count
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
-from topokit.weights.by_round import PER_ROUND_WEIGHT_RULES
+from topokit.weights.by_round import rules_for_rounds
 
 MAX_PATTERN_ROUNDS = 24  # so few rounds without a length are a pattern that is meant to repeat
 SECONDS_PER_UNIT = {"years": 365.25 * 86400, "days": 86400.0, "hours": 3600.0, "minutes": 60.0, "seconds": 1.0}
@@ -42,7 +42,7 @@ class Timeline:
         if period and round_seconds > 0:
             return cls(period, round_seconds)
         weighting = schedule.origin.weights
-        has_weights_of_trace = weighting in PER_ROUND_WEIGHT_RULES and weighting != "given"
+        has_weights_of_trace = weighting in rules_for_rounds() and weighting != "given"
         if period > MAX_PATTERN_ROUNDS and has_weights_of_trace:
             return cls(period)
         return None

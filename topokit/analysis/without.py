@@ -11,7 +11,9 @@ import topokit
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import NodeLoss, reweight_remaining_links
 from topokit.analysis.report import Report
+from topokit.building.find_weighting import with_seed
 from topokit.errors import CheckError, GraphError, InputError, warn_user
+from topokit.facts import Facts
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
 from topokit.graphs.provenance import node_names_of
@@ -77,10 +79,12 @@ def schedule_after_node_loss(
     without: Sequence[Hashable],
     must_connect: bool = False,
     weights: WeightsLike | None = None,
+    facts: Facts | None = None,
 ) -> tuple[Schedule, NodeLoss | None]:
     """Return the schedule with which the trainer continues after losing nodes, and how its links differ.
 
-    If the user has chosen the schedule's `weights`, the links that remain get them too.
+    If the user has chosen the schedule's `weights`, the links that remain get them too. The `facts` have the
+    attributes of these links.
     """
     names = schedule.labels or range(schedule.nodes)
     if not without:
@@ -113,18 +117,19 @@ def schedule_after_node_loss(
     # The survivors keep their numbers as names, or the report would seem to speak of a lost node.
     after = replace(after, provenance={"labels": list(remaining.living), **after.provenance})
     loss = NodeLoss.between(schedule, after, remaining.lost)
-    return after, _with_remaining_gap(loss, schedule, remaining.lost, weights, source)
+    given = (facts.links or facts.topology_links) if facts else None
+    weights = with_seed(weights, schedule.provenance.get("weights_seed"))
+    return after, _with_remaining_gap(loss, schedule, remaining.lost, weights, given)
 
 
 def _with_remaining_gap(
-    loss: NodeLoss, before: Schedule, lost: Sequence[int], weights: WeightsLike | None, source: Source
+    loss: NodeLoss, before: Schedule, lost: Sequence[int], weights: WeightsLike | None, given: Links | None
 ) -> NodeLoss:
     """Add the spectral gap of the links that remain."""
     if not loss.connected:
         return replace(loss, remaining_gap=0.0)
     if before.kind == "cyclic" and before.nodes <= MAX_NODES_FOR_REMAINING_GAP:
         with suppress(InputError):  # one node is left, or the period exceeds the limits of a trace
-            given = source.content if isinstance(source.content, Links) else None
             remaining = reweight_remaining_links(before, lost, weights, given)
             gap = Metrics(remaining.rule).gap_per_round
             return replace(loss, remaining_gap=gap, remaining_weights=remaining.origin.weights)

@@ -17,11 +17,11 @@ import networkx as nx
 import topokit
 from topokit import readers
 from topokit.errors import GraphError, InputError
-from topokit.graphs.links import Links, relabel
+from topokit.graphs.links import Links, relabel_with_attributes
 from topokit.kinds import Kind
 from topokit.registry import PARAMETER_SEPARATOR, TOPOLOGIES, Topology, WeightsLike
 from topokit.schedule import Schedule
-from topokit.system.own_code import import_object, is_function
+from topokit.system.own_code import diverting_prints, import_object, is_function
 from topokit.system.sizes import TRACE_ROUNDS_LIMIT
 
 if TYPE_CHECKING:
@@ -158,7 +158,8 @@ def find_topology(name: Named) -> tuple[Topology, dict[str, Any]]:
             raise InputError(f"the name {head} already sets {duplicates[0]}; omit the parameter")
         return entry, preset | given
     if isinstance(name, str):
-        function = import_object(name, "the topology")
+        with diverting_prints():
+            function = import_object(name, "the topology")
         path = name
     else:
         function = name
@@ -187,7 +188,8 @@ def _topology_from_function(path: str, function: Callable[..., Any]) -> Topology
         return function(nodes, given, **arguments)  # it is an ordinary parameter, such as a degree
 
     def build(nodes: int, **arguments: Any) -> Any:
-        built = _convert_user_topology(path, call_function(nodes, arguments))
+        with diverting_prints():
+            built = _convert_user_topology(path, call_function(nodes, arguments))
         built_nodes = len(built) if isinstance(built, nx.Graph) else built.nodes
         if built_nodes != nodes:
             raise GraphError(f"{path} returned {built_nodes} nodes, but {nodes} were asked for")
@@ -250,7 +252,7 @@ def _rounds_of_period(path: str, round_name: str, period: Any) -> range:
 def _convert_user_topology(path: str, built: Any) -> Any:
     """Convert what a user's function returned to a graph with numbered nodes, to links, or to a `Kind` of rounds."""
     if isinstance(built, nx.Graph) and topokit.schedule.given.is_clean_graph(built):
-        return relabel(built)
+        return relabel_with_attributes(built)
     if isinstance(built, Schedule):
         return built.rule
     if isinstance(built, Kind):

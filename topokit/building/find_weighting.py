@@ -3,29 +3,38 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from inspect import signature
+from numbers import Integral
 from typing import Any, cast
 
 import networkx as nx
+import numpy as np
 from scipy import sparse
 
 import topokit.weights  # noqa: F401  # fills the registry
 from topokit.building.find_topology import IMPORT_PATH_PATTERN, name_of
+from topokit.building.own_graphs import graph_for_function
 from topokit.errors import GraphError, InputError, prefixing_errors
+from topokit.graphs.edge_weights import is_weighted
+from topokit.graphs.links import WeightedEdges
 from topokit.kinds import Mixing
 from topokit.kinds.kind import found_value, is_matrix, rounds_of
 from topokit.kinds.rounding import detect_mixing, undo_rounding
 from topokit.matrix import Graph, MixingMatrix
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule.arguments import is_weighting_name
-from topokit.system.own_code import import_object, is_function
+from topokit.system.integers import to_python_number
+from topokit.system.own_code import diverting_prints, import_object, is_function
+from topokit.weights.given import matrix_of_edges
 
 ROUNDING_TOLERANCE = 1e-12
 EXPECTED_MATRIX_MESSAGE = (
-    "expected an n x n matrix, in which W[i, j] is the weight that node i gives to the value from node j"
+    "expected an n x n matrix, in which W[i, j] is the weight that node i gives to the value from node j, a "
+    "dictionary {(u, v): weight}, or a graph with mixing weights in the edge attribute 'weight'"
 )
 
 
@@ -53,7 +62,8 @@ def find_weighting(weights: WeightsLike) -> Weighting:
                 "package.module:function"
             )
         name = weights
-        function = import_object(weights, "the weighting")
+        with diverting_prints():
+            function = import_object(weights, "the weighting")
     elif is_function(weights):
         name = _name_of_function(weights)
         function = weights
@@ -100,6 +110,40 @@ def name_of_weighting(weights: WeightsLike) -> str:
     return find_weighting(weights).name
 
 
+def takes_seed(weights: WeightsLike | None) -> bool:
+    """Return whether `weights` is a user's function for which each seed draws other weights."""
+    if weights is None or (isinstance(weights, str) and ":" not in weights):
+        return False
+    return find_weighting(weights).takes_seed
+
+
+def with_seed(weights: WeightsLike | None, seed: int | np.random.Generator | None) -> WeightsLike | None:
+    """Fix the seed of a weighting that `takes_seed`, so that later calls do not change it.
+
+    Callers pass 0 if the user has chosen no seed, so 0 leaves the function's own default.
+
+    Examples
+    --------
+    >>> with_seed(lambda graph, seed: None, 3).seed, with_seed("sdp", 3)
+    (3, 'sdp')
+    """
+    if weights is None or seed is None or not takes_seed(weights):
+        return weights
+    rule = find_weighting(weights)
+    chosen = to_python_number(seed) or rule.seed
+    return replace(rule, build=partial(rule.build, seed=chosen), takes_seed=False, seed=chosen)
+
+
+def record_weighting(provenance: dict[str, Any], rule: Weighting) -> None:
+    """Add a weighting's name to a provenance, and the seed of a user's function."""
+    provenance["weights"] = rule.name
+    seed = rule.seed if isinstance(rule.seed, int) else None
+    if rule.is_own:
+        provenance["weights_seed"] = seed
+    if rule.seed is not None:  # the schedule is one of several draws, even if its graph is fixed
+        provenance.setdefault("seed", seed)
+
+
 def _name_of_function(function: Callable[..., Any]) -> str:
     """Return the name that a schedule records. It differs from all registered names, which imply known weights."""
     name = name_of(function)
@@ -107,18 +151,46 @@ def _name_of_function(function: Callable[..., Any]) -> str:
 
 
 def _weighting_from_function(name: str, function: Callable[..., Any]) -> Weighting:
-    _check_signature(name, function)
+    default_seed = _default_seed(function)
+    defaults = {} if default_seed is None else {"seed": default_seed}
+    _check_signature(name, function, defaults)
 
-    def build(graph: Graph) -> MixingMatrix:
-        return _validate_user_matrix(name, function(_copy_with_sorted_nodes(graph)), graph)
+    def build(graph: Graph, **keywords: Any) -> MixingMatrix:
+        with diverting_prints():
+            result = function(graph_for_function(graph), **(defaults | keywords))
+        return _validate_user_matrix(name, result, graph)
 
-    return Weighting(name, summary="", source=name, build=build, exact=False, is_own=True)
+    return Weighting(
+        name,
+        summary="",
+        source=name,
+        build=build,
+        exact=False,
+        is_own=True,
+        takes_seed=bool(defaults),
+        seed=default_seed,
+    )
 
 
-def _check_signature(name: str, function: Callable[..., Any]) -> None:
+def _default_seed(function: Callable[..., Any]) -> Any:
+    """Return the seed that a function gets unless the user chooses one, or None if it takes none."""
+    if isinstance(function, partial) and "seed" in function.keywords:  # the user has fixed the draw
+        return None
+    try:
+        parameter = signature(function).parameters["seed"]
+    except (KeyError, TypeError, ValueError):
+        return None
+    if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+        return None
+    if parameter.default is None or parameter.default is parameter.empty:
+        return 0  # all ranks must draw the same weights
+    return parameter.default
+
+
+def _check_signature(name: str, function: Callable[..., Any], keywords: Mapping[str, Any]) -> None:
     try:
         with suppress(ValueError):  # a compiled function may have no signature
-            signature(function).bind("graph")
+            signature(function).bind("graph", **keywords)
     except TypeError:
         raise InputError(
             f"the weighting {name} must be a function whose only required argument is a networkx graph; give other "
@@ -126,12 +198,31 @@ def _check_signature(name: str, function: Callable[..., Any]) -> None:
         ) from None
 
 
-def _copy_with_sorted_nodes(graph: Graph) -> Graph:
-    """Copy a graph with its nodes in the order 0 to n - 1, because networkx's matrices follow a graph's order."""
-    copy: Graph = nx.DiGraph() if graph.is_directed() else nx.Graph()
-    copy.add_nodes_from(sorted(graph.nodes(data=True), key=lambda node: node[0]))
-    copy.add_edges_from((u, v, data) for u, v, data in graph.edges(data=True) if u != v)
-    return copy
+def _read_result(name: str, result: Any, graph: Graph) -> MixingMatrix:
+    """Convert a matrix, a dictionary by edge or a weighted graph."""
+    with prefixing_errors(f"the weighting {name}"):
+        if isinstance(result, nx.Graph):
+            if is_weighted(result) or nx.is_empty(result):
+                edges: WeightedEdges = list(result.edges(data="weight"))
+                return _matrix_of_returned_edges(edges, len(graph), result.is_directed())
+        elif isinstance(result, Mapping) and not sparse.issparse(result):  # SciPy's DOK arrays are dictionaries
+            if all(isinstance(edge, tuple) and len(edge) == 2 for edge in result):
+                if not graph.is_directed():
+                    result = {(v, u): weight for (u, v), weight in result.items()} | dict(result)
+                edges = [(u, v, weight) for (u, v), weight in result.items()]
+                return _matrix_of_returned_edges(edges, len(graph), directed=True)
+        elif result is not None and is_matrix(result):
+            (matrix,) = rounds_of([result])
+            return matrix
+    raise InputError(f"the weighting {name} returned {found_value(result)}; {EXPECTED_MATRIX_MESSAGE}")
+
+
+def _matrix_of_returned_edges(edges: WeightedEdges, nodes: int, directed: bool) -> MixingMatrix:
+    for edge in edges:
+        for node in edge[:2]:
+            if not isinstance(node, Integral) or not 0 <= int(node) < nodes:
+                raise GraphError(f"its result has the node {node!r}; use the numbers 0 to {nodes - 1}, not the labels")
+    return matrix_of_edges(nodes, edges, directed)
 
 
 def _repair_rounding_errors(computed: MixingMatrix, mixing: Mixing) -> MixingMatrix:
@@ -145,10 +236,7 @@ def _repair_rounding_errors(computed: MixingMatrix, mixing: Mixing) -> MixingMat
 
 def _validate_user_matrix(name: str, result: Any, graph: Graph) -> MixingMatrix:
     """Read a function's result like a given matrix, and check that it has weights only on the graph's edges."""
-    if result is None or isinstance(result, nx.Graph) or not is_matrix(result):
-        raise InputError(f"the weighting {name} returned {found_value(result)}; {EXPECTED_MATRIX_MESSAGE}")
-    with prefixing_errors(f"the weighting {name}"):
-        (matrix,) = rounds_of([result])
+    matrix = _read_result(name, result, graph)
     if matrix.nodes != len(graph):
         raise GraphError(f"the weighting {name} returned a matrix for {matrix.nodes} nodes, but got {len(graph)} nodes")
     mixing = detect_mixing([matrix])
@@ -166,6 +254,8 @@ def _validate_user_matrix(name: str, result: Any, graph: Graph) -> MixingMatrix:
             advice = ""
             if graph.has_edge(target, source):
                 advice = "; W[i, j] belongs to the edge from j to i, so transpose the matrix"
+                if isinstance(result, Mapping | nx.Graph) and not sparse.issparse(result):
+                    advice = "; the edge (u, v) goes from u to v, so reverse it"
             raise GraphError(
                 f"the weighting {name} returned W[{target}, {source}] = {weight:.6g}, but the graph has no edge from "
                 f"node {source} to node {target}{advice}"

@@ -5,17 +5,19 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, TypeGuard
 
 import networkx as nx
 from scipy import sparse
 
 from topokit import __version__
-from topokit.building.find_weighting import find_weighting
+from topokit.building.find_weighting import find_weighting, record_weighting
+from topokit.building.own_graphs import graphs_of_rounds, warn_of_changes, warn_of_self_loops
 from topokit.errors import GraphError, InputError, by_name, count, prefixing_errors
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.edge_weights import is_weighted, warn_of_edge_weights
-from topokit.graphs.links import Links, relabel
+from topokit.graphs.links import Links, as_networkx, relabel_with_attributes
 from topokit.graphs.messages import require_connected
 from topokit.graphs.provenance import graph_provenance
 from topokit.graphs.strays import advice_on_strays
@@ -76,6 +78,10 @@ def design_links(
     links: Links, weights: WeightsLike | None = None, weight_options: Mapping[str, Any] | None = None
 ) -> Schedule:
     """Give a user's links their weights. The schedule's first note says how they were read, and names the rule."""
+    if weights is not None and (rule := find_weighting(weights)).is_own:
+        links = replace(links, notes=_notes_for_own_weighting(links))
+        if links.had_self_loops and not nx.number_of_selfloops(as_networkx(links.graph)):  # others warn later
+            warn_of_self_loops(rule.name)
     try:
         if links.rounds:
             schedule = _design_time_varying_links(links, weights, weight_options)
@@ -97,6 +103,14 @@ def design_links(
     return schedule.recording(**links.provenance, notes=notes)
 
 
+def _notes_for_own_weighting(links: Links) -> list[str]:
+    """Return the notes on how links were read, for a function that gets the values which other rules ignore."""
+    notes = [note for note in links.notes if note not in links.notes_for_built_in_rules]
+    if links.has_columns and links.provenance["columns"]["ignored"]:
+        notes.append("your weighting gets ignored columns as edge attributes, if they have a heading other than weight")
+    return notes
+
+
 def _design_time_varying_links(
     links: Links, weights: WeightsLike | None, options: Mapping[str, Any] | None
 ) -> Schedule:
@@ -113,7 +127,7 @@ def _design_time_varying_links(
         rule, rounds = _choose_rule_and_weight_rounds(links, initial_rule)
     except GraphError as error:
         raise GraphError(by_name(str(error), provenance.get("labels"))) from None
-    provenance["weights"] = rule.name
+    record_weighting(provenance, rule)
     kind = Cyclic(rounds, mixing=stochasticity_of_rule(rule, rounds))
     if optimal_rule:
         kind = reweight_period(kind, links.name, optimal_rule, options, provenance)
@@ -139,17 +153,10 @@ def _choose_rule_and_weight_rounds(links: Links, chosen: Weighting | None) -> tu
 
 
 def _apply_user_rule_per_round(links: Links, rule: Weighting) -> Iterator[MixingMatrix]:
-    """Call a user's weighting with the graph of each round, which has all nodes, and may be disconnected."""
+    """Call a user's weighting with the graph of each round."""
     TRACE_NODE_ROUNDS_LIMIT.check(links.nodes * len(links.rounds))
-    nodes = links.as_one_graph().nodes(data=True)
-    for t, edges in enumerate(links.rounds):
-        graph: Graph = nx.DiGraph() if links.directed else nx.Graph()
-        graph.add_nodes_from(nodes)
-        for u, v, weight in edges:
-            if weight is None:
-                graph.add_edge(u, v)
-            else:
-                graph.add_edge(u, v, weight=weight)
+    warn_of_changes(rule.name, as_networkx(links.graph))
+    for t, graph in enumerate(graphs_of_rounds(links)):
         with prefixing_errors(f"round {t}", GraphError):
             yield rule.build(graph)
 
@@ -196,7 +203,7 @@ def design_plain_graph(
         **notes_on_weighting(graph, rule, is_chosen=weights is not None),
     }
     if isinstance(graph, nx.Graph) and set(graph) != set(range(len(graph))):
-        graph = relabel(graph)
+        graph = relabel_with_attributes(graph)
     return apply_weights(graph, rule, weight_options, provenance | graph_provenance(graph))
 
 
@@ -209,20 +216,20 @@ def apply_weights(
     graph: GraphLike, rule: Weighting, options: Mapping[str, Any] | None, provenance: dict[str, Any]
 ) -> Schedule:
     """Apply a weighting to a graph, and return the schedule. An optimality proof is stored in the provenance."""
-    provenance["weights"] = rule.name
+    record_weighting(provenance, rule)
     if not _has_user_supplied_weights(rule) and _is_symmetric_digraph(graph):
         graph = nx.Graph(graph)
-    if not rule.sparse and not isinstance(graph, nx.Graph):
-        graph_type: type[Graph] = nx.DiGraph if Links(graph).directed else nx.Graph
-        graph = nx.from_scipy_sparse_array(graph, create_using=graph_type)
+    if not rule.sparse:
+        graph = as_networkx(graph)
     check_option_names(options or {})
     if rule.optimise is None and options:
         raise InputError(
             f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc', 'auto', 'sdp'), not to {rule.name}"
         )
     try:
-        if rule.is_own:  # the registered rules check this themselves
-            require_connected(graph)
+        if rule.is_own:
+            require_connected(graph)  # the registered rules check this themselves
+            warn_of_changes(rule.name, as_networkx(graph))
         if rule.optimise is None:
             matrix = rule.build(graph)
         else:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from dataclasses import replace
 from math import isqrt
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -15,7 +17,7 @@ from scipy import sparse
 import topokit
 from topokit import readers
 from topokit.building.find_topology import InnerTopology, Named, find_topology, name_of, user_function_path
-from topokit.building.find_weighting import find_weighting
+from topokit.building.find_weighting import find_weighting, record_weighting, with_seed
 from topokit.building.links import (
     apply_weights,
     design_links,
@@ -25,10 +27,10 @@ from topokit.building.links import (
     reweight_period,
     with_topokit_version,
 )
-from topokit.errors import InputError
+from topokit.errors import InputError, warn_user
 from topokit.facts import Facts, read_facts
 from topokit.graphs.adjacency import GraphLike
-from topokit.graphs.links import Links
+from topokit.graphs.links import Links, as_networkx
 from topokit.graphs.provenance import graph_provenance, node_order_provenance, position_provenance
 from topokit.inputs import Inputs
 from topokit.kinds import Cyclic, Kind
@@ -50,10 +52,11 @@ class BuiltTopology(NamedTuple):
 
     schedule: Schedule
     measured: LossTable | None
+    links: Links | None = None  # those that a user's weighting got
 
     def facts(self, inputs: Inputs) -> Facts:
         """Return what is known about the nodes. As for any graph, the rates apply unless others were passed."""
-        facts = read_facts(self.schedule, inputs)
+        facts = replace(read_facts(self.schedule, inputs), topology_links=self.links)
         if self.measured is None or inputs.link_failures:
             return facts
         return facts.with_measured_rates(self.measured)
@@ -71,6 +74,7 @@ def design_named_topology(
     """Build a topology and give it weights. The arguments are those of `topokit.design`."""
     entry, preset = find_topology(topology)
     size = require_nodes(topology, nodes)
+    weights = with_seed(weights, seed)
     if duplicates := sorted(set(preset) & set(parameters)):
         raise InputError(
             f"the name {topology} already sets {duplicates[0]} = {preset[duplicates[0]]}: omit the parameter, "
@@ -99,12 +103,36 @@ def design_named_topology(
     if entry.passes_weights and weights is not None:
         assert entry.nested is not None
         arguments[entry.nested] = InnerTopology(arguments[entry.nested], weights, weight_options)
-        provenance["weights"] = find_weighting(weights).name
+        record_weighting(provenance, find_weighting(weights))
         weights = None
-    # With an adjacency matrix, large graphs never become networkx objects.
-    built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
+        weight_options = None
+    links = None
+    if weights is not None and find_weighting(weights).is_own:
+        built = _build_with_positions(entry, size, arguments)
+        if isinstance(built, Links):
+            links = built
+        elif isinstance(built, nx.Graph | sparse.sparray):
+            links = Links(built)
+    else:
+        built = _build(entry, size, arguments)
     schedule = _schedule_from_builder_result(built, entry, arguments, weights, weight_options, provenance)
-    return BuiltTopology(schedule, measured_losses(built))
+    return BuiltTopology(schedule, measured_losses(built), links)
+
+
+def _build(entry: Topology, nodes: int, arguments: Mapping[str, Any]) -> Any:
+    if entry.edges is None:
+        return entry.build(nodes, **arguments)
+    return entry.adjacency(nodes, **arguments)  # so that large graphs never become networkx objects
+
+
+def _build_with_positions(entry: Topology, nodes: int, arguments: Mapping[str, Any]) -> Any:
+    """Build a topology. If its nodes have positions, they become the attribute ``pos``."""
+    if entry.positions is None:
+        return _build(entry, nodes, arguments)
+    points = entry.positions(nodes, **deepcopy(arguments))  # a generator must draw the same points for the edges
+    graph = as_networkx(_build(entry, nodes, arguments))
+    nx.set_node_attributes(graph, dict(enumerate(points)), "pos")
+    return graph
 
 
 def _is_prime(number: int) -> bool:
@@ -155,7 +183,18 @@ def _schedule_from_builder_result(
     kind = built if isinstance(built, Kind) else Cyclic(built)
     if weights is not None:
         kind = reweight_period(kind, provenance["topology"], find_weighting(weights), weight_options, provenance)
+    else:
+        warn_of_unused_options(weight_options)
     return Schedule.of(kind, provenance=with_topokit_version({**provenance, **kind.remarks}))
+
+
+def warn_of_unused_options(weight_options: Mapping[str, Any] | None) -> None:
+    """Warn that no weighting has read these options, if there are any."""
+    if weight_options:
+        warn_user(
+            f"weight_options ({', '.join(map(str, weight_options))}) were not used, because they apply only to optimal "
+            "weights; omit them, or pass weights='fmmc' or 'fdla'"
+        )
 
 
 def _node_label_provenance(built: GraphLike) -> dict[str, Any]:
@@ -185,8 +224,7 @@ def _read_graph_parameter(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph,
     assert links is not None
     if isinstance(links.graph, nx.Graph):
         return links.as_one_graph(), facts.names.removed
-    graph_type: type[Graph] = nx.DiGraph if links.directed else nx.Graph
-    return nx.from_scipy_sparse_array(links.graph, create_using=graph_type), ()
+    return as_networkx(links.graph), ()
 
 
 def _arguments_as_json(arguments: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,6 +13,11 @@ import numpy as np
 
 from topokit.errors import GraphError, count
 from topokit.graphs.adjacency import GraphLike, find_one_way_edge, sparsity_pattern
+from topokit.graphs.attributes import (
+    OWN_ATTRIBUTES,
+    RoundAttributes,
+    graph_attributes,
+)
 from topokit.matrix import Graph
 from topokit.node_names import canonical_name, name_as_integer
 from topokit.text.files import read_number
@@ -45,6 +50,12 @@ class Links:
         Whether they were read from matrices of ones that could also be mixing matrices.
     possible_rates
         The headings of a table's columns that have no role, but whose numbers could be loss or delivery rates.
+    round_attributes
+        The user's attributes in each round, if there are any.
+    had_self_loops
+        Whether self-loops were dropped from `graph`.
+    notes_for_built_in_rules
+        Those of the `notes` that do not apply to a user's own weighting.
     """
 
     graph: GraphLike
@@ -55,6 +66,9 @@ class Links:
     provenance: Mapping[str, Any] = field(default_factory=dict)
     may_be_weights: bool = False
     possible_rates: Sequence[str] = ()
+    round_attributes: RoundAttributes | None = None
+    had_self_loops: bool = False
+    notes_for_built_in_rules: Sequence[str] = ()
 
     @property
     def has_columns(self) -> bool:
@@ -161,6 +175,21 @@ def relabel(graph: Graph) -> Graph:
         result.add_nodes_from((number[u], graph.nodes[u] | {"label": names[u]}) for u in names)
     result.add_edges_from((number[u], number[v], data) for u, v, data in graph.edges(data=True))
     return result
+
+
+def relabel_with_attributes(graph: Graph) -> Graph:
+    """Like `relabel`, but keep the attributes of the whole graph for a user's weighting."""
+    result = relabel(graph)
+    result.graph[OWN_ATTRIBUTES] = graph_attributes(graph)
+    return result
+
+
+def as_networkx(graph: GraphLike) -> Graph:
+    """Convert an adjacency matrix, whose values become the attribute ``weight``. Return a networkx graph as it is."""
+    if isinstance(graph, nx.Graph):
+        return graph
+    graph_type: type[Graph] = nx.DiGraph if Links(graph).directed else nx.Graph
+    return nx.from_scipy_sparse_array(graph, create_using=graph_type)
 
 
 def name_from_attributes(attributes: Mapping[str, Any]) -> str | None:

@@ -12,6 +12,10 @@ from typing import TypeAlias
 import networkx as nx
 
 from topokit.errors import GraphError, InputError, count, join_with_and, warn_user
+from topokit.graphs.attributes import (
+    OWN_ATTRIBUTES,
+    graph_attributes,
+)
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import node_names_of
 from topokit.node_names import Name, NodeNames, canonical_name, name_as_integer
@@ -217,6 +221,7 @@ def remove_nodes(links: Links, nodes_to_remove: Collection[int]) -> Links:
     if len(number) < 2:
         raise GraphError(f"--without leaves {count(len(number), 'node')} of {links.name}; at least 2 must remain")
     graph = type(links.graph)()
+    graph.graph[OWN_ATTRIBUTES] = graph_attributes(links.graph)
     graph.add_nodes_from((k, links.graph.nodes[node] | {"label": names[node]}) for node, k in number.items())
     graph.add_edges_from((number[u], number[v], data) for u, v, data in links.graph.subgraph(number).edges(data=True))
     rounds = [
@@ -230,4 +235,6 @@ def remove_nodes(links: Links, nodes_to_remove: Collection[int]) -> Links:
     )
     provenance = {**links.provenance, "removed": [*node_names_of(links).removed, *removed]}
     notes = [*links.notes, note] if nodes_to_remove else links.notes
+    if links.round_attributes:
+        links = replace(links, round_attributes=links.round_attributes.renumbered(number))
     return replace(links, graph=graph, rounds=rounds, form=links.form or "graph", notes=notes, provenance=provenance)

@@ -19,7 +19,7 @@ from topokit.analysis.conditions import apply_failures_for_plot
 from topokit.analysis.report import Report
 from topokit.analysis.single_metrics import is_list_of_schedules
 from topokit.analysis.table import Comparison
-from topokit.building.find_weighting import as_weighting_list
+from topokit.building.find_weighting import as_weighting_list, with_seed
 from topokit.errors import InputError
 from topokit.inputs import Inputs, Keywords
 from topokit.matrix import MixingMatrix
@@ -133,7 +133,7 @@ def schedules_by_label(
     if not (items and rules):
         raise InputError("there is nothing to plot: no schedule was given")
     sources = reconcile_sources([Source.read(item, inputs, rules[0]) for _, item in items])
-    designed = [source.design(nodes, None, rule) for source, rule in product(sources, rules)]
+    designed = [source.design(nodes, None, with_seed(rule, seed)) for source, rule in product(sources, rules)]
     made = [schedule for (schedule,) in apply_failures_for_plot(designed, seed, uses_rates=uses_rates)]
     names = []
     details = []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import compress
@@ -66,6 +66,26 @@ class EdgeTable:
         times = len(set(zip(*self.time_columns, strict=True)))
         return nodes > 3 and len(pairs) == nodes * (nodes - 1) // 2 and len(self.rows) >= times * len(pairs)
 
+    @cached_property
+    def own_columns(self) -> list[InputColumn]:
+        """The columns that a user's weighting gets under their headings."""
+        if not self.has_header:
+            return []
+        roles = (IGNORED_ROLE, "weight", "connected", "duration", *RATE_ROLES)
+        return [column for column in self.columns if column.role in roles and column.heading != "weight"]
+
+    @cached_property
+    def _own_values(self) -> list[Mapping[str, float | str]]:
+        return [_values_by_cell(column) for column in self.own_columns]
+
+    def own_attributes(self, row: int) -> dict[str, float | str]:
+        """Return the values of a row in the `own_columns`, except for missing ones."""
+        attributes = {}
+        for column, values in zip(self.own_columns, self._own_values, strict=True):
+            if column.cells[row] in values:
+                attributes[column.heading] = values[column.cells[row]]
+        return attributes
+
     def values(self, column: InputColumn) -> set[str]:
         """Return the distinct cells of a column, outside the rows of self-loops."""
         return {cell for cell, (u, v) in zip(column.cells, self.pairs, strict=True) if u != v}
@@ -97,6 +117,19 @@ class EdgeTable:
             weights = self.columns_by_role["weight"].cells
         rows = zip(self.pairs, self.read_link_states("connected"), weights, strict=True)
         return [is_up and any(pair) and weight not in self.zero_weight_cells for pair, is_up, weight in rows]
+
+
+def _values_by_cell(column: InputColumn) -> Mapping[str, float | str]:
+    """Read a column as numbers if it has only those and missing values, and otherwise as text."""
+    cells = set(column.cells) - {""}
+    numbers = {}
+    for cell in cells:
+        number = read_number(cell)
+        if number is not None:
+            numbers[cell] = float(number)
+        elif cell.lower() not in MISSING_VALUE_WORDS:
+            return {text: text for text in cells}
+    return numbers
 
 
 def infer_directed(table: EdgeTable, requested: bool | None, notes: list[str]) -> bool:

@@ -10,13 +10,18 @@ import re
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from itertools import compress
+from itertools import chain, compress
 from pathlib import Path
 from typing import Any
 
 import networkx as nx
 
 from topokit.errors import GraphError, InputError, count, prefixing_errors, warn_user
+from topokit.graphs.attributes import (
+    OWN_ATTRIBUTES,
+    all_attributes,
+    graph_attributes,
+)
 from topokit.graphs.links import (
     Links,
     relabel,
@@ -37,7 +42,7 @@ from topokit.readers.matrix_files import Matrices, matrix_from_named_rows
 from topokit.readers.objects import is_table_or_edge_data, to_table_or_graph
 from topokit.readers.pajek import PajekParser
 from topokit.readers.rate_matrices import RateMatrix, is_rate_matrix_header, read_rate_matrix
-from topokit.readers.rates import find_rate_attribute
+from topokit.readers.rates import find_rate_attribute, rate_column_for_name
 from topokit.readers.table_extras import diagnose_input_errors, diagnose_totals_row, raise_if_diagnosed
 from topokit.readers.traces import DURATION_ROLES, split_table_into_rounds
 from topokit.system.garbage import garbage_collector_paused
@@ -75,7 +80,7 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
         -> v means that u sends to v. Duplicate edges are merged, and self-loops without a weight are dropped, as
         are edges of weight 0. Measured delivery or loss rates become the attribute ``loss`` of each link (see
         `topokit.with_failures`), and a node's second name, such as its id, ``alias``. Warnings about ambiguous input
-        are in ``graph["notes"]``.
+        are in ``graph["notes"]``. Other attributes, and columns with a heading, keep their names.
 
     Raises
     ------
@@ -105,7 +110,18 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
         data = read_bytes(path)
     except InputError as error:
         raise GraphError(str(error)) from None
-    return links_of_file(path, data, ReadOptions(directed, header, is_graph=True, merges=True)).as_one_graph()
+    graph = links_of_file(path, data, ReadOptions(directed, header, is_graph=True, merges=True)).as_one_graph()
+    _unpack_own_attributes(graph)
+    return graph
+
+
+def _unpack_own_attributes(graph: Graph) -> None:
+    """Make the file's other attributes ordinary ones, unless topokit would take them for names, weights or rates."""
+    items = chain(graph.nodes.values(), graph.edges.values(), [graph.graph])
+    for data in items:
+        for name, value in data.pop(OWN_ATTRIBUTES, {}).items():
+            if str(name).lower() not in ("weight", "value", *ID_ATTRIBUTES) and not rate_column_for_name(str(name)):
+                data.setdefault(name, value)
 
 
 def _require_graph_suffix(path: str | Path) -> str:
@@ -227,7 +243,7 @@ def _add_edge_table(builder: GraphBuilder, table: EdgeTable, separator: str) -> 
         builder.notes.append("the links of all times were merged into one graph; for rounds, pass --round-length")
         has_times = False
     if has_times:
-        builder.rounds, builder.provenance = split_table_into_rounds(
+        builder.rounds, builder.provenance, builder.round_graphs = split_table_into_rounds(
             table, options.round_length, builder.directed, builder.notes
         )
         first_rows = dict(zip(reversed(table.pairs), reversed(table.rows), strict=True))
@@ -244,8 +260,11 @@ def _add_edge_table(builder: GraphBuilder, table: EdgeTable, separator: str) -> 
             builder.add_edge(u, v, place, attributes)
             if has_attribute_dict(cells):
                 builder.add_rates(u, v, place, find_rate_attribute(attributes))
+                builder.edge_attributes.append((u, v, attributes))
             else:
                 builder.add_rates(u, v, place, table.rate_columns, row)
+                if table.own_columns:
+                    builder.edge_attributes.append((u, v, table.own_attributes(row)))
     _record_column_roles(builder, table)
 
 
@@ -284,8 +303,15 @@ def _read_with_networkx(builder: GraphBuilder, format_name: str, parse_graph: Ca
         raise GraphError(f"the file is not a {format_name} graph that can be used: {reason}") from None
     builder.directed = graph.is_directed()
     builder.nodes.update((node, dict(attributes)) for node, attributes in graph.nodes(data=True))
-    defaults = graph.graph.get("edge_default", {}) if format_name == "GraphML" else {}
+    builder.graph_attributes = graph_attributes(graph)
+    defaults = {}
+    if format_name == "GraphML":
+        defaults = builder.graph_attributes.pop("edge_default", {})
+        if node_defaults := builder.graph_attributes.pop("node_default", {}):
+            for attributes in builder.nodes.values():
+                attributes[OWN_ATTRIBUTES] = node_defaults
     for u, v, attributes in graph.edges(data=True):
+        builder.edge_attributes.append((u, v, defaults | all_attributes(attributes)))
         builder.add_edge(u, v, f"the edge {u} - {v}", defaults | attributes)
         builder.add_rates(u, v, f"the edge {u} - {v}", find_rate_attribute(defaults | attributes))
 
@@ -375,6 +401,8 @@ def _read_json(builder: GraphBuilder, data: bytes) -> None:
     def parse_graph() -> Graph:
         plain = document | {"graph": {}, "multigraph": True}
         graph: Graph = nx.node_link_graph(plain, edges=edge_keys[0], name="position" if by_position else "id")
+        if isinstance(document.get("graph"), dict):
+            graph.graph.update(document["graph"])
         if by_position:
             names = list(graph)
         else:

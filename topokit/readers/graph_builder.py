@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from fractions import Fraction
@@ -16,6 +16,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import GraphError, count, join_with_and, warn_user
+from topokit.graphs.attributes import OWN_ATTRIBUTES, RoundAttributes, keep_edge_attributes
 from topokit.graphs.links import (
     ADJACENCY_DIRECTION_NOTE,
     ONE_WAY_HEADER_NOTE,
@@ -81,6 +82,12 @@ class GraphBuilder:
     notes: list[str] = field(default_factory=list)
     summary: list[str] = field(default_factory=list)  # the last note, on the columns of a table
     provenance: dict[str, Any] = field(default_factory=dict)
+    # Only a user's own weighting reads the following.
+    graph_attributes: dict[Any, Any] = field(default_factory=dict)
+    edge_attributes: list[tuple[Hashable, Hashable, Mapping[Any, Any]]] = field(default_factory=list)
+    round_graphs: Callable[[], Iterable[Graph]] | None = None
+    had_self_loops: bool = False
+    notes_for_built_in_rules: list[str] = field(default_factory=list)
 
     def add_edge(self, u: Hashable, v: Hashable, place: str, attributes: Mapping[Any, Any]) -> None:
         """Add an edge, reading its weight from the attribute ``weight``, or from ``value`` as in Gephi's GML."""
@@ -171,12 +178,17 @@ class GraphBuilder:
             losses, dropped_pairs_note = self._keep_working_links()
         graph = self._build_graph(names)
         nx.set_edge_attributes(graph, losses, "loss")
+        keep_edge_attributes(graph, ((names[u], names[v], data) for u, v, data in self.edge_attributes))
         warn_user(dropped_pairs_note)
         self._note_similar_names(names.values())
         self._warn_of_missing_reverse_rows(graph)
         self._note_missing_weights()
         self._check_unread_attributes(has_losses=bool(losses))
         return self._build_numbered_links(graph, names)
+
+    def _note_for_built_in_rules(self, note: str) -> None:
+        self.notes.append(note)
+        self.notes_for_built_in_rules.append(note)
 
     def _note_missing_weights(self) -> None:
         unweighted = [f"{place}: the edge {u} - {v}" for u, v, place, weight in self.edges if weight is None]
@@ -189,7 +201,7 @@ class GraphBuilder:
         if measurements:
             if "*" in self.nodes:
                 raise GraphError("* stands for all hosts only in a network; pass this file with --links FILE")
-            self.notes.append(
+            self._note_for_built_in_rules(
                 f"the {measurements} of its edges was ignored; pass latencies and bandwidths with --links"
             )
         unread = self.unread_attributes - NETWORK_ATTRIBUTES - ID_ATTRIBUTES
@@ -197,7 +209,7 @@ class GraphBuilder:
             unread -= set(filter(rate_column_for_name, self.unread_attributes))
         ignored = join_with_and(map(repr, sorted(unread)), most=4)
         if ignored:
-            self.notes.append(
+            self._note_for_built_in_rules(
                 f"the numbers in {ignored} were ignored; edge weights must have the name 'weight', rounds 'round', and "
                 "the rates of one graph 'delivery' or 'loss'"
             )
@@ -211,9 +223,19 @@ class GraphBuilder:
         if has_generated_ids and all(labels) and len(set(labels)) == len(labels):
             nx.set_node_attributes(result, dict(enumerate(labels)), "label")
         add_node_aliases(result, graph)
-        rounds = renumber_rounds(self.rounds, {name: order[typed] for name, typed in names.items()})
-        notes = self.notes + self.summary
-        return Links(result, rounds, self.form, notes, provenance=self.provenance, possible_rates=self.possible_rates)
+        result.graph[OWN_ATTRIBUTES] = self.graph_attributes
+        number = {name: order[typed] for name, typed in names.items()}
+        return Links(
+            result,
+            renumber_rounds(self.rounds, number),
+            self.form,
+            self.notes + self.summary,
+            provenance=self.provenance,
+            possible_rates=self.possible_rates,
+            round_attributes=RoundAttributes(self.round_graphs, number) if self.round_graphs else None,
+            had_self_loops=self.had_self_loops,
+            notes_for_built_in_rules=self.notes_for_built_in_rules,
+        )
 
     def _keep_working_links(self) -> tuple[dict[tuple[Hashable, Hashable], float], str]:
         """Keep one edge for each measured link that works, and return the result of `compute_link_losses`."""
@@ -251,7 +273,10 @@ class GraphBuilder:
         remaining = [edge for edge in self.edges if edge.source != edge.target or edge.weight is not None]
         dropped = len(self.edges) - len(remaining)
         if dropped:
-            self.notes.append(f"{count(dropped, 'self-loop')} dropped: the rule for the weights sets the self weights")
+            self.had_self_loops = True
+            self._note_for_built_in_rules(
+                f"{count(dropped, 'self-loop')} dropped: the rule for the weights sets the self weights"
+            )
         self.edges = remaining
 
     def _convert_names_to_integers(self) -> dict[Hashable, Any]:

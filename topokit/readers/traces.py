@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from decimal import Decimal
 from fractions import Fraction
+from functools import partial
 from itertools import groupby, pairwise
 from math import ceil, floor
 from typing import Any, NamedTuple
@@ -13,6 +14,9 @@ from typing import Any, NamedTuple
 import networkx as nx
 
 from topokit.errors import GraphError, InputError, count
+from topokit.graphs.attributes import (
+    RoundAttributes,
+)
 from topokit.graphs.links import (
     ZERO_WEIGHT_NOTE,
     Links,
@@ -96,10 +100,18 @@ class ContactTrace(NamedTuple):
         return "pass --round-length with the unit of the times, as in --header time_ns,source,target"
 
 
+class TableRounds(NamedTuple):
+    """The rounds of a table."""
+
+    edges: list[WeightedEdges]
+    provenance: dict[str, Any]
+    graphs: Callable[[], Iterator[Graph]] | None  # with the values of further columns, if there are any
+
+
 def split_table_into_rounds(
     table: EdgeTable, length: RoundLength | None, directed: bool, notes: list[str]
-) -> tuple[list[WeightedEdges], dict[str, Any]]:
-    """Return the edges of each round, and entries for the provenance. A row without nodes marks an empty round."""
+) -> TableRounds:
+    """Divide the rows into rounds. A row without nodes marks an empty round."""
     is_numbered = "round" in table.columns_by_role
     if is_numbered and length is not None:
         raise GraphError("the file numbers its rounds; for --round-length, give that column the role time in --header")
@@ -121,28 +133,39 @@ def split_table_into_rounds(
         raise GraphError(
             "all times fall into one round; if they count days, as in spreadsheets, name them date in --header"
         )
-    rounds = _assign_contacts_to_rounds(table, trace, period, seconds, one_round_per_time)
+    split_rows = partial(_assign_rows_to_rounds, trace, period, seconds, one_round_per_time)
+    rounds = split_rows([(u, v, weight) for (u, v), weight in zip(table.pairs, _read_row_weights(table), strict=True)])
+    graphs = partial(_graphs_with_attributes, table, split_rows) if table.own_columns else None
     notes += _notes_on_rounds(table, trace, length, period)
     if length is None:
-        return rounds, {}
+        return TableRounds(rounds, {}, graphs)
     is_dated = any(detect_time_format(cells[0]) == "date" for cells in table.time_columns)
     clock = {"round_seconds": float(seconds), "start": float(first), "dated": is_dated}
-    return [list(dict.fromkeys(edges)) for edges in rounds], {"trace": clock}
+    return TableRounds([list(dict.fromkeys(edges)) for edges in rounds], {"trace": clock}, graphs)
 
 
-def _assign_contacts_to_rounds(
-    table: EdgeTable, trace: ContactTrace, period: int, seconds: Decimal, one_round_per_time: bool
+def _graphs_with_attributes(
+    table: EdgeTable, split_rows: Callable[[WeightedEdges], list[WeightedEdges]]
+) -> Iterator[Graph]:
+    """Yield a graph for each round, with one edge for each of its rows."""
+    for edges in split_rows([(u, v, table.own_attributes(row)) for row, (u, v) in enumerate(table.pairs)]):
+        graph: Graph = nx.MultiDiGraph()
+        graph.add_edges_from(edges)
+        yield graph
+
+
+def _assign_rows_to_rounds(
+    trace: ContactTrace, period: int, seconds: Decimal, one_round_per_time: bool, edge_of_row: WeightedEdges
 ) -> list[WeightedEdges]:
-    """Put each contact into all rounds during which it exists."""
+    """Put the edge of each contact into all rounds during which it exists."""
     first = trace.times[0]
     if one_round_per_time:
         round_at = {time: rank for rank, time in enumerate(trace.times)}
     else:
         round_at = {time: int((time - first) // seconds) for time in trace.times}
-    weights = _read_row_weights(table)
     rounds: list[WeightedEdges] = [[] for _ in range(period)]
     for row, start, end in trace.contacts:
-        edge = (*table.pairs[row], weights[row])
+        edge = edge_of_row[row]
         rounds[round_at[start]].append(edge)
         if end > start:
             stop = period if end == INFINITE_TIME else ceil((end - first) / seconds)
@@ -338,4 +361,11 @@ def links_of_graphs(graphs: Sequence[Graph]) -> Links:
         raise GraphError("none of the graphs has an edge")
     number = {name: k for k, name in enumerate(ordered_node_labels(union))}
     notes = [ZERO_WEIGHT_NOTE] if has_zeros else []
-    return Links(relabel(union), renumber_rounds(rounds, number), form="list of graphs", notes=notes, name="graphs")
+    return Links(
+        relabel(union),
+        renumber_rounds(rounds, number),
+        form="list of graphs",
+        notes=notes,
+        name="graphs",
+        round_attributes=RoundAttributes(list(graphs).copy, number),
+    )

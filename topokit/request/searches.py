@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from topokit.building.find_weighting import find_weighting
+from topokit.building.find_weighting import find_weighting, with_seed
 from topokit.errors import GraphError, InputError, describe_choices
 from topokit.graphs.edge_weights import is_weighted
 from topokit.graphs.provenance import graph_provenance
@@ -150,7 +150,7 @@ def _learn_one_graph(limits: Limits, request: Request) -> tuple[Schedule, Learne
     if all(constraint is None for constraint in constraints):
         advice = "without a limit, the complete graph is best; for a sparse one, pass {max_degree} or {edges}"
         request.caller.note(request.caller.fill_in_option_names(advice))
-    schedule = graph_schedule(learned_graph, request.weights, weight_options=weight_options)
+    schedule = graph_schedule(learned_graph, with_seed(request.weights, request.seed), weight_options=weight_options)
     if is_named:
         notes = short_search_notes(learned_graph)
         if notes:
@@ -235,7 +235,7 @@ def _learn_fastest_on_network(limits: Limits, request: Request, network: Network
         if sequence is None:
             raise
         return sequence_schedule(replace(sequence, stopped="interrupt"))
-    one_graph = graph_schedule(graph, request.weights)
+    one_graph = graph_schedule(graph, with_seed(request.weights, request.seed))
     if sequence is None or sequence.seconds is None:
         return one_graph
     if graph.graph.stopped == "interrupt":

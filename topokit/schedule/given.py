@@ -23,7 +23,7 @@ from topokit.graphs.links import (
     add_node_aliases,
     is_zero_weight,
     ordered_node_labels,
-    relabel,
+    relabel_with_attributes,
 )
 from topokit.graphs.provenance import node_order_provenance
 from topokit.kinds import Cyclic
@@ -131,7 +131,7 @@ def _read_by_type(what: Any, reading: ReadOptions, weights: WeightsLike | None, 
 
 def _read_graph(graph: Graph, reading: ReadOptions) -> Links:
     if is_clean_graph(graph):
-        numbered = relabel(graph)
+        numbered = relabel_with_attributes(graph)
         add_node_aliases(numbered, graph)
         links = Links(numbered)
     else:
@@ -309,7 +309,8 @@ def _links_of_matrices(
     if len(rounds) == 1 and sparse.issparse(matrices.rounds[0]) and not is_file:  # it may be too large for networkx
         adjacency = rounds[0].to_csr()
         without_loops = sparse.csr_array(sparse.triu(adjacency, 1) + sparse.tril(adjacency, -1))
-        return Links(without_loops, form="adjacency matrix", notes=matrices.notes)
+        had_self_loops = bool(adjacency.diagonal().any())
+        return Links(without_loops, form="adjacency matrix", notes=matrices.notes, had_self_loops=had_self_loops)
     if len(rounds) == 1:
         return links_of_object(matrices._replace(rounds=[rounds[0].to_csr()]), reading)
     directed = any(map(find_asymmetry, rounds))

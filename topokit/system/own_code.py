@@ -9,15 +9,34 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
 from typing import Any
 
 from topokit.errors import InputError
+from topokit.system.pipes import printing_to_stderr
 
 _UNIMPORTABLE_OBJECTS: dict[
     str, Any
 ] = {}  # objects that were passed in Python and cannot be imported, by the path they were given
 _IMPORTED_USER_MODULES: set[str] = set()  # the modules that `import_object` was asked for
+_IS_STDOUT_RESERVED = ContextVar("is_stdout_reserved", default=False)
+
+
+@contextmanager
+def reserving_stdout() -> Iterator[None]:
+    """Keep standard output for the result of a command, which may be JSON; see `diverting_prints`."""
+    token = _IS_STDOUT_RESERVED.set(True)
+    try:
+        yield
+    finally:
+        _IS_STDOUT_RESERVED.reset(token)
+
+
+def diverting_prints() -> AbstractContextManager[None]:
+    """Return the context for a user's topology or weighting. Within a command, it prints to standard error."""
+    return printing_to_stderr() if _IS_STDOUT_RESERVED.get() else nullcontext()
 
 
 def import_object(path: str, what: str) -> Any:

@@ -40,6 +40,29 @@ class BrokenPipeSafeStream:
 
 
 @contextmanager
+def printing_to_stderr() -> Iterator[None]:
+    """Send the block's standard output to standard error, including that of compiled solvers and child processes."""
+    _flush_stdout()
+    original = os.dup(1)
+    try:
+        os.dup2(2, 1)
+        with redirect_stdout(sys.stderr):
+            yield
+    finally:
+        _flush_stdout()
+        os.dup2(original, 1)
+        os.close(original)
+
+
+def _flush_stdout() -> None:
+    import ctypes
+
+    sys.stdout.flush()
+    if os.name == "posix":  # C's printf has a buffer of its own
+        ctypes.CDLL(None).fflush(None)
+
+
+@contextmanager
 def ignoring_closed_pipes() -> Iterator[BrokenPipeSafeStream]:
     """Wrap standard output and standard error during the block, and yield the former.
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges, reachable_mask, sorted_edges
-from topokit.matrix import Graph, IntArray
+from topokit.matrix import FloatArray, Graph, IntArray
 from topokit.registry import Promise, graph_topology, topology
 from topokit.topologies.classic import ring_lattice_size_error
 from topokit.topologies.common import complete_edges, sorted_edges_of
@@ -73,11 +73,13 @@ def draw_erdos_renyi_edges(nodes: int, probability: float, rng: np.random.Genera
     return np.stack((smaller, larger), axis=1)
 
 
-def draw_geometric_edges(nodes: int, radius: float, rng: np.random.Generator) -> IntArray:
-    """Place nodes in the unit square at random and join those at most `radius` apart."""
+def draw_geometric_edges(
+    nodes: int, radius: float, rng: np.random.Generator, out: FloatArray | None = None
+) -> IntArray:
+    """Place nodes in the unit square at random and join those at most `radius` apart. `out` gets their positions."""
     from scipy.spatial import cKDTree
 
-    pairs = cKDTree(rng.random((nodes, 2))).query_pairs(radius, output_type="ndarray").astype(np.int64)
+    pairs = cKDTree(rng.random((nodes, 2), out=out)).query_pairs(radius, output_type="ndarray").astype(np.int64)
     return sorted_edges(nodes, pairs[:, 0], pairs[:, 1])
 
 
@@ -235,6 +237,18 @@ def _geometric_promise(nodes: int, radius: float | None = None, **_: Any) -> Pro
     return Promise(degree=nodes - 1, exact=True if always_complete else None, mean_degree=mean_degree)
 
 
+def _draw_connected_geometric(nodes: int, radius: float | None, seed: Seed) -> tuple[FloatArray, IntArray]:
+    """Return the positions and the edges of the first draw that is connected."""
+    r = sqrt(2 * log(nodes) / (pi * nodes)) if radius is None else radius
+    points = np.empty((nodes, 2))
+    threshold = sqrt(log(nodes) / (pi * nodes))
+    remedy = f"; well above sqrt(ln(n)/(pi n)) = {threshold:.4g} most graphs are connected"
+    edges = _draw_until_connected(
+        lambda rng: draw_geometric_edges(nodes, r, rng, points), seed, nodes, f"radius {r:.4g}", remedy
+    )
+    return points, edges
+
+
 @graph_topology(
     "random-geometric",
     summary="nodes at random positions in a square exchange with nearby nodes; redrawn until connected",
@@ -243,6 +257,7 @@ def _geometric_promise(nodes: int, radius: float | None = None, **_: Any) -> Pro
     degree="about 2 ln n",
     exact="n = 2",
     promise=_geometric_promise,
+    positions=lambda nodes, radius=None, seed=0: _draw_connected_geometric(nodes, radius, seed)[0],
     ranked=False,
 )
 def random_geometric_graph(nodes: int, radius: float | None = None, seed: Seed = 0) -> IntArray:
@@ -261,12 +276,7 @@ def random_geometric_graph(nodes: int, radius: float | None = None, seed: Seed =
     >>> nx.is_connected(random_geometric_graph(50, seed=1))
     True
     """
-    r = sqrt(2 * log(nodes) / (pi * nodes)) if radius is None else radius
-    threshold = sqrt(log(nodes) / (pi * nodes))
-    remedy = f"; well above sqrt(ln(n)/(pi n)) = {threshold:.4g} most graphs are connected"
-    return _draw_until_connected(
-        lambda rng: draw_geometric_edges(nodes, r, rng), seed, nodes, f"radius {r:.4g}", remedy
-    )
+    return _draw_connected_geometric(nodes, radius, seed)[1]
 
 
 def _too_many_edges_error(edges: int) -> str | None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import networkx as nx
 
 from topokit.building.find_topology import InnerTopology, find_topology, is_name
+from topokit.building.find_weighting import with_seed
 from topokit.building.links import design_links
 from topokit.building.named import design_named_topology
 from topokit.errors import GraphError, InputError, ScheduleError
@@ -84,7 +86,7 @@ def underlying_schedule(nodes: int, topology: Any, seed: int) -> Schedule:
         if built.measured is not None:  # the rounds run on other links than those that were measured
             built.facts(inputs).warn_of_unused_rates()
     else:
-        schedule = _read_inner_schedule(inner, inputs)
+        schedule = _read_inner_schedule(replace(inner, weights=with_seed(inner.weights, seed)), inputs)
     if schedule.origin.was_stopped_by("interrupt"):
         raise KeyboardInterrupt
     if schedule.period is None:

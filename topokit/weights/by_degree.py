@@ -25,6 +25,7 @@ from topokit.weights.unit_fractions import one_over
     summary="1/(degree + 1) for itself and each neighbour; regular graphs, directed ones too",
     source="folklore",
     sparse=True,
+    scope="round",
 )
 def uniform_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give a node and each of its d neighbours the weight 1/(d + 1).
@@ -53,6 +54,7 @@ def uniform_weights(graph: GraphLike | Messages) -> MixingMatrix:
     source="folklore",
     mixing="row-stochastic",
     sparse=True,
+    scope="edge",
 )
 def neighbour_mean_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Let node i take the plain mean of its own value and the d_i values that it receives.
@@ -75,6 +77,7 @@ def neighbour_mean_weights(graph: GraphLike | Messages) -> MixingMatrix:
     summary="1/(1 + max(d_i, d_j)) on edges; any undirected graph",
     source="Xiao, Boyd, Kim 2007; the usual choice in decentralized learning",
     sparse=True,
+    scope="edge",
 )
 def metropolis_hastings_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give edge {i, j} the weight 1/(1 + max(d_i, d_j)). Self weights fill each row up to 1, and are positive.
@@ -100,6 +103,7 @@ def metropolis_hastings_weights(graph: GraphLike | Messages) -> MixingMatrix:
     summary="1/max(d_i, d_j) on edges; no convergence on bipartite regular graphs (even rings, hypercubes)",
     source="Boyd, Diaconis, Xiao 2004",
     sparse=True,
+    scope="edge",
 )
 def metropolis_boyd_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give edge {i, j} the weight 1/max(d_i, d_j). Self weights fill each row up to 1, and may be 0.
@@ -123,6 +127,7 @@ def metropolis_boyd_weights(graph: GraphLike | Messages) -> MixingMatrix:
     summary="1/(largest degree) on every edge; no convergence on bipartite regular graphs",
     source="Xiao, Boyd 2004",
     sparse=True,
+    scope="round",
 )
 def max_degree_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give every edge the weight 1/D for the largest degree D. Self weights fill each row up to 1, and may be 0.
@@ -144,6 +149,7 @@ def max_degree_weights(graph: GraphLike | Messages) -> MixingMatrix:
     summary="1/(1 + largest degree) on every edge; any undirected graph",
     source="folklore; implementations of decentralized learning",
     sparse=True,
+    scope="round",
 )
 def max_degree_plus_one_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give every edge the weight 1/(1 + D) for the largest degree D. The self weights are always positive.
@@ -164,6 +170,7 @@ def max_degree_plus_one_weights(graph: GraphLike | Messages) -> MixingMatrix:
     source="Xiao, Boyd 2004",
     exact=False,
     sparse=True,
+    scope="graph",
 )
 def laplacian_weights(graph: GraphLike) -> MixingMatrix:
     """Give every edge the constant 2/(mu_2 + mu_n), for which W = I - alpha L has the smallest SLEM.

@@ -15,11 +15,12 @@ from topokit.registry import WEIGHTS
 from topokit.system.sizes import TRACE_NODE_ROUNDS_LIMIT
 from topokit.weights.given import matrix_of_edges
 
-# In these rules, only the two ends of an edge determine its weight.
-EDGE_LOCAL_RULES = ("metropolis-hastings", "metropolis-boyd", "neighbour-mean", "push-sum")
-# These rules need no connected graph.
-PER_ROUND_WEIGHT_RULES = (*EDGE_LOCAL_RULES, "max-degree", "max-degree-plus-one", "uniform", "balanced", "given")
 ROUNDS_PER_BATCH = 1000  # the rounds that get their weights at once
+
+
+def rules_for_rounds() -> list[str]:
+    """Return the names of the rules that need no connected graph."""
+    return [name for scope in ("edge", "round") for name, rule in WEIGHTS.items() if rule.scope == scope]
 
 
 def weighted_rounds(
@@ -32,12 +33,18 @@ def weighted_rounds(
     >>> print(*weighted_rounds(3, [[(0, 1, None)]], "metropolis-hastings", directed=False)[0].fractions())
     1/2 1/2 1/2 1/2 1
     """
-    if rule not in PER_ROUND_WEIGHT_RULES:
+    entry = WEIGHTS[rule]
+    if entry.scope is None and entry.optimise is None:
         raise GraphError(
-            f"{rule} weights need one fixed graph; for several rounds, use {', '.join(PER_ROUND_WEIGHT_RULES)} or fmmc"
+            f"{rule} weights were registered without a scope; for several rounds, pass scope='round' to @weighting, "
+            "and read the graph with topokit.graphs.messages.messages_of"
+        )
+    if rule not in rules_for_rounds():
+        raise GraphError(
+            f"{rule} weights need one fixed graph; for several rounds, use {', '.join(rules_for_rounds())} or fmmc"
         )
     TRACE_NODE_ROUNDS_LIMIT.check(nodes * len(rounds))
-    if rule in EDGE_LOCAL_RULES:
+    if entry.scope == "edge":
         batches = (rounds[first : first + ROUNDS_PER_BATCH] for first in range(0, len(rounds), ROUNDS_PER_BATCH))
         parts = (part for batch in batches for part in _weight_rounds_as_one_graph(nodes, batch, rule, directed))
         return Trace.from_blocks(nodes, *zip(*parts, strict=True))
@@ -47,7 +54,7 @@ def weighted_rounds(
             if rule == "given":
                 matrices.append(matrix_of_edges(nodes, edges, directed))
             else:
-                matrices.append(WEIGHTS[rule].build(_messages_of_rounds(nodes, [edges], directed)))
+                matrices.append(entry.build(_messages_of_rounds(nodes, [edges], directed)))
     return matrices
 
 

@@ -27,6 +27,7 @@ from topokit.registry import weighting
     summary="f/D, where f is an integer circulation; any strongly connected directed graph",
     source="Gharesifard, Cortes 2012 (when they exist); Hoffman 1960 (circulations)",
     sparse=True,
+    scope="round",
 )
 def balanced_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give the edges of a directed graph doubly stochastic weights f/D, all positive, with the smallest possible D.
@@ -127,6 +128,7 @@ def _min_outflow_circulation(messages: Messages) -> tuple[IntArray, IntArray, In
     source="Kempe, Dobra, Gehrke 2003; Assran, Loizou, Ballas, Rabbat 2019 (arXiv 1811.10792)",
     mixing="column-stochastic",
     sparse=True,
+    scope="edge",
 )
 def push_sum_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give the self-loop and all outgoing edges of node u the weight 1/(1 + d), where d is the out-degree of u.

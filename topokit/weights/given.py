@@ -41,6 +41,7 @@ def _parse_weight(value: Any, source: int, target: int) -> Fraction | float:
     summary="the weights stored on the graph's edges, after validation",
     source="the user's graph",
     sparse=True,
+    scope="round",
 )
 def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
     """Read the weights from an edge attribute and check their sums.

@@ -130,7 +130,9 @@ def analyze(
             variants.append(variant._replace(schedule=with_failures))
     must_connect = RequiredProperty.connected in require
     survivors = [
-        schedule_after_node_loss(variant.schedule, variant.source, inputs.without, must_connect, variant.weights)
+        schedule_after_node_loss(
+            variant.schedule, variant.source, inputs.without, must_connect, variant.weights, variant.facts
+        )
         for variant in variants
     ]
     schedules = [schedule for schedule, _ in survivors]

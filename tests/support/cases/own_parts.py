@@ -45,3 +45,8 @@ def lazy(graph):
     """Give every message the weight 1/8. In a directed graph, only the rows then sum to 1."""
     receives = nx.to_numpy_array(graph, weight=None).T
     return np.eye(len(graph)) + (receives - np.diag(receives.sum(axis=1))) / 8
+
+
+def drawn_weights(graph, seed=None):
+    """Give all edges one random weight."""
+    return dict.fromkeys(graph.edges, np.random.default_rng(seed).uniform(0.05, 0.2))

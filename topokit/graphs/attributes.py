@@ -1,0 +1,66 @@
+"""The attributes of a user's graph that only the user's own weighting reads.
+
+Readers keep them under `OWN_ATTRIBUTES`, so that topokit never takes them for weights, rates or names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from topokit.matrix import Graph
+
+OWN_ATTRIBUTES = "topokit_own_attributes"
+
+
+class RoundAttributes(NamedTuple):
+    """The attributes of links that change by round. A long trace builds its graphs only if they are needed."""
+
+    graphs: Callable[[], Iterable[Graph]]  # one for each round, with the user's names of the nodes
+    number: Mapping[Hashable, int]  # of each node that was not removed
+
+    def renumbered(self, new_number: Mapping[int, int]) -> RoundAttributes:
+        """Return the attributes of the nodes that have a new number."""
+        return self._replace(number={name: new_number[k] for name, k in self.number.items() if k in new_number})
+
+
+def all_attributes(data: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return the attributes of a node or an edge, including the user's own.
+
+    Examples
+    --------
+    >>> all_attributes({"loss": 0.1, OWN_ATTRIBUTES: {"loss": "10%", "trust": 3}})
+    {'loss': 0.1, 'trust': 3}
+    """
+    attributes = {**data.get(OWN_ATTRIBUTES, {}), **data}
+    attributes.pop(OWN_ATTRIBUTES, None)
+    return attributes
+
+
+def graph_attributes(graph: Graph) -> dict[Any, Any]:
+    """Return the attributes that the user gave to the whole graph."""
+    return dict(graph.graph.get(OWN_ATTRIBUTES, graph.graph))
+
+
+def keep_edge_attributes(graph: Graph, listed: Iterable[tuple[Any, Any, Mapping[Any, Any]]]) -> None:
+    """Store attributes on the edges that a graph has. An edge that is listed with different values gets their tuple."""
+    values_by_edge: dict[tuple[Any, Any], dict[Any, list[Any]]] = {}
+    for u, v, attributes in listed:
+        if not graph.has_edge(u, v):
+            continue
+        is_reverse = not graph.is_directed() and (v, u) in values_by_edge
+        edge = (v, u) if is_reverse else (u, v)
+        for name, value in attributes.items():
+            if name != "weight":  # networkx reads it by default, so only the validated weight may have this name
+                values_by_edge.setdefault(edge, {}).setdefault(name, []).append(value)
+    for edge, by_name in values_by_edge.items():
+        graph.edges[edge][OWN_ATTRIBUTES] = {name: _one_or_all(values) for name, values in by_name.items()}
+
+
+def _one_or_all(values: list[Any]) -> Any:
+    first, *others = values
+    if all(other is first or np.array_equal(other, first) for other in others):
+        return first
+    return tuple(values)
