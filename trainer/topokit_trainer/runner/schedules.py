@@ -31,6 +31,7 @@ class Labelled:
 
     label: str
     what: Any
+    is_own_label: bool = False  # whether the user chose it
 
     def __str__(self) -> str:
         return self.label
@@ -80,10 +81,13 @@ class ScheduleCache:
 
         For an asynchronous algorithm, a named graph becomes a pairwise schedule on that graph's edges.
         """
+        from topokit.building.find_weighting import takes_seed
+
         pairs = options.get("algorithm") in ASYNCHRONOUS and self.source(options).is_graph
         name = self.name(options)
         has_random_rounds = pairs or self.source(options).inputs.has_failures or self.measured_loss_rates(options)
-        if not has_random_rounds and not (name and name.is_drawn):
+        is_drawn = (name and name.is_drawn) or takes_seed(options.get("weights"))
+        if not (has_random_rounds or is_drawn):
             seed = 0  # all seeds share one schedule
         key = (pairs, seed, _cache_key(options, SCHEDULE_OPTIONS))
         if key not in self._schedules:
@@ -122,6 +126,7 @@ class ScheduleCache:
         return None
 
     def _build_schedule(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
+        from topokit.building.find_weighting import with_seed
         from topokit.network.losses import MEASURED_FAILURES_NOTE
 
         if pairs and options.get("weights") is not None:
@@ -129,7 +134,8 @@ class ScheduleCache:
         name = self.name(options)
         label = str(options["schedule"])
         graph_seed = seed if name and name.is_drawn else 0
-        schedule, facts = self._schedule_without_failures(options, graph_seed)
+        weights = with_seed(options.get("weights"), seed)
+        schedule, facts = self._schedule_without_failures({**options, "weights": weights}, graph_seed)
         for note in schedule.notes:
             self._report_note(f"{label}: {note}")
         if facts.measured:

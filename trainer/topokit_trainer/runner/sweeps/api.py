@@ -232,7 +232,7 @@ def _is_list_of_values(name: str, given: Any) -> bool:
 def _label_schedules(given: Any) -> list[Any]:
     """Return names and files as they are, and other schedules with a label."""
     if isinstance(given, Mapping) and not is_table_or_edge_data(given):
-        return [Labelled(str(label), what) for label, what in given.items()]
+        return [Labelled(str(label), what, is_own_label=True) for label, what in given.items()]
     if isinstance(given, list | tuple) and not is_list_of_schedules(given):
         raise InputError(
             "this list could be one schedule or several; pass a dict of labels, such as {'a': W1, 'b': W2} for two "

@@ -20,7 +20,7 @@ from topokit_trainer.runner.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.schedules import ScheduleCache, with_label_counts
 from topokit_trainer.runner.settings import DEFAULT_LR, option_flag
-from topokit_trainer.runner.sweeps.row_names import row_label, row_name
+from topokit_trainer.runner.sweeps.row_names import has_own_label, row_label, row_name
 
 if TYPE_CHECKING:
     from topokit.schedule import Schedule
@@ -170,7 +170,9 @@ def expand_to_runs(
             config = replace(config, eval_every=_eval_interval_for_plots(config))
         run = _make_named_run(method, options, config, schedules, shows_weights)
         run = replace(run, parts=own, criterion=criterion)
-        if not share_loss_rates and schedules.measured_loss_rates(options):  # no option shows that the failures differ
+        is_labelled = method.label or has_own_label(options["schedule"])
+        # No option shows that the failures differ. Beside the user's own labels, a note of the table says so.
+        if not (share_loss_rates or is_labelled) and schedules.measured_loss_rates(options):
             run = replace(run, label=run.label + OWN_LOSS_RATES_SUFFIX)
         if method.varies("seed") and config.seed == method.values["seed"][0]:
             schedules.note_if_unseeded(options)
@@ -199,11 +201,14 @@ def _make_named_run(
     name = re.sub(r"[^\w.=+-]+", "-", "-".join(words))
     draw = partial(schedules.of, options)
     shown = method.distinguishing_options(options)
-    if shows_weights and not method.label:
+    is_labelled = method.label or has_own_label(options["schedule"])
+    if is_labelled and not method.varies("algorithm"):
+        shown.pop("algorithm", None)
+    if shows_weights and not is_labelled:
         weights = draw(0).origin.weights
         if weights is not None:
             shown.setdefault("weights", weights)  # each topology has its own default, which no option shows
-    if config.acid and not method.label:
+    if config.acid and not is_labelled:
         shown["acid"] = True  # only in the label, because stored runs are found by their names
     label = row_label(method.label, shown)
     released = schedules.released_draw(options)

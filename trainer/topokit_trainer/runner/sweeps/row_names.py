@@ -80,6 +80,11 @@ def row_label(method: str, options: Mapping[str, Any]) -> str:
     return ", ".join(phrases)
 
 
+def has_own_label(schedule: object) -> bool:
+    """Return whether the user chose a schedule's label. It stays as typed, and only options that differ follow it."""
+    return isinstance(schedule, Labelled) and schedule.is_own_label
+
+
 def _option_in_name(name: str, value: Any) -> str:
     key = name.replace("_", "-")
     if name == "schedule":
@@ -100,7 +105,7 @@ def _option_in_label(name: str, value: Any) -> str:
 
     words = name.replace("_", " ")
     if name == "schedule":
-        return name_in_words(_schedule_name(value))
+        return str(value) if has_own_label(value) else name_in_words(_schedule_name(value))
     if name == "weights":
         value = _weighting_name(value)
     if name == "rounds_per_step":
