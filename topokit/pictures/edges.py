@@ -12,6 +12,7 @@ from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.pictures.layouts import GraphLayout
 
 ARROWHEAD_WIDTH_RATIO = 0.8  # width of an arrowhead, as a fraction of its length
+MIN_ARROWHEAD_WIDTH = 3.0  # as a multiple of the width of its line
 MAX_ARCH_HEIGHT = 0.15  # the highest arch that stays inside the panel
 MAX_BENDING_WORK = (
     4e5  # edges are not bent if edges times nodes exceeds this, because they are too dense to distinguish
@@ -117,16 +118,26 @@ def curves_to_polylines(curves: FloatArray) -> list[FloatArray]:
     ]
 
 
-def arrowhead_triangles(curves: FloatArray, length: float, gap: float, *, set_back: bool) -> FloatArray:
+def end_curves_at(curves: FloatArray, ends: FloatArray) -> FloatArray:
+    """Shorten Bezier curves, so that they end at points that lie close to them."""
+    start, control, end = curves.swapaxes(0, 1)
+    share = np.linalg.norm(ends - start, axis=1) / np.linalg.norm(end - start, axis=1)
+    return np.stack((start, start + share[:, None] * (control - start), ends), axis=1)
+
+
+def arrowhead_triangles(
+    curves: FloatArray, length: float, gap: float, *, set_back: bool, line_widths: FloatArray | float = 0.0
+) -> FloatArray:
     """Return an arrowhead for each curve, as the three corners of a triangle.
 
     The tip stops `gap` short of the receiving node. With `set_back`, the tip is at most 4/5 of the way along the
-    edge.
+    edge. Wide lines get larger heads.
     """
     start, control, end = curves.swapaxes(0, 1)
     size = np.linalg.norm(end - start, axis=1, keepdims=True)
+    min_width = MIN_ARROWHEAD_WIDTH * np.reshape(line_widths, (-1, 1))
     # Shrink the heads on short edges, so that no head is longer than its edge.
-    head = np.minimum(length, 0.9 * np.maximum(size - 2 * gap, 0.3 * size))
+    head = np.minimum(np.maximum(length, min_width), 0.9 * np.maximum(size - 2 * gap, 0.3 * size))
     s = 1 - gap / size
     if set_back:
         s = np.minimum(s, 0.8)
@@ -134,6 +145,6 @@ def arrowhead_triangles(curves: FloatArray, length: float, gap: float, *, set_ba
     tip = (1 - s) ** 2 * start + 2 * s * (1 - s) * control + s**2 * end
     along = (1 - s) * (control - start) + s * (end - control)
     along = along / np.maximum(np.linalg.norm(along, axis=1, keepdims=True), 1e-12)
-    side = np.stack((-along[:, 1], along[:, 0]), axis=1) * head * ARROWHEAD_WIDTH_RATIO / 2
+    side = np.stack((-along[:, 1], along[:, 0]), axis=1) * np.maximum(head * ARROWHEAD_WIDTH_RATIO, min_width) / 2
     base = tip - along * head
     return np.stack((tip, base + side, base - side), axis=1)

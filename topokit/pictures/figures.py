@@ -24,6 +24,7 @@ from topokit.errors import InputError
 from topokit.inputs import Inputs, Keywords
 from topokit.matrix import MixingMatrix
 from topokit.names import ScheduleLike, Source, is_name, name_of, reconcile_sources
+from topokit.pictures.free_space import has_room_for_legend
 from topokit.pictures.style import COLOURS, DASHES, figure_style, line_styles, new_figure
 from topokit.readers.objects import is_table_or_edge_data
 from topokit.registry import TOPOLOGIES, WeightsLike
@@ -39,6 +40,7 @@ MAX_NODES = 2000
 NARROW_FIGURE_INCHES = 4.0  # figures narrower than this many inches use 8-point text instead of 10-point
 WIDE_FIGURE_INCHES = 6.0  # figures at least this many inches wide have the legend beside the curves
 CAPTIONS: WeakKeyDictionary[Axes, str] = WeakKeyDictionary()
+IS_LEGEND_BELOW: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()  # for topokit's legends in callers' axes
 # Topologies that have a fixed colour, in the order of `COLOURS`.
 COMMON_TOPOLOGIES = (
     "ring",
@@ -72,6 +74,7 @@ BOLD_LINE_STYLE = {
 LEGEND_HANDLE_LENGTH = 1.8
 LEGEND_HANDLE_PAD = 0.5
 LEGEND_COLUMN_GAP = 1.0
+MIN_AXES_SHARE = 0.25  # of their height, which the caller's axes keep beside any legend
 
 Schedules: TypeAlias = "ScheduleLike | Iterable[ScheduleLike] | Mapping[str, ScheduleLike] | Comparison"
 Weights: TypeAlias = WeightsLike | Sequence[WeightsLike] | None
@@ -277,11 +280,15 @@ def font_size(axes: Axes) -> float:
 
 
 def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") -> None:
-    """Add a legend: inside axes that the caller passed, otherwise beside or below the plot."""
+    """Add a legend beside or below a plot, unless the figure is not topokit's `own`."""
+    if not own:
+        with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
+            _add_legend_to_given_axes(axes, lines, title)
+        return
     figure = axes.figure.figure
     width, height = figure.get_size_inches()
-    placement: dict[str, Any] = {"loc": "outside right upper"} if own else {}
-    below = own and (width < WIDE_FIGURE_INCHES or len(lines) > 2 * height or axes.get_gridspec().ncols > 1)
+    placement: dict[str, Any] = {"loc": "outside right upper"}
+    below = width < WIDE_FIGURE_INCHES or len(lines) > 2 * height or axes.get_gridspec().ncols > 1
     size = font_size(axes)
     if below:
         size -= 1  # the smaller font fits two columns of names into one column of a paper
@@ -293,24 +300,77 @@ def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") 
         label_width = 2.0
     labels = [wrap_schedule_label(label, label_width, size, 3) for label in lines]
     if below:
-        placement = {
-            "loc": "outside lower left",
-            "ncols": _count_legend_columns(labels, width, size),
-            "fontsize": size,
-            "title_fontsize": size,
-            "handlelength": LEGEND_HANDLE_LENGTH,
-            "handletextpad": LEGEND_HANDLE_PAD,
-            "columnspacing": LEGEND_COLUMN_GAP,
-            "labelspacing": 0.25,
-            "borderpad": 0.1,
-        }
-    parent = axes.figure if own else axes
-    legend = parent.legend(lines.values(), labels, title=title, alignment="left", **placement)
+        placement = {"loc": "outside lower left", **_compact_legend_style(labels, width, size)}
+    legend = axes.figure.legend(lines.values(), labels, title=title, alignment="left", **placement)
     if below:
         with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
             legend_height = legend.get_window_extent().height / figure.dpi
         # Many curves need more room: the plot grows, at most to a square, so that the legend takes at most a fifth.
         figure.set_figheight(max(height, min(4 * legend_height, width)) + legend_height)
+
+
+def _add_legend_to_given_axes(axes: Any, lines: Mapping[str, Any], title: str) -> None:
+    """Add a legend inside the caller's axes if it covers nothing there, and otherwise below them."""
+    figure = axes.figure.figure
+    label_width = max(axes.bbox.width / figure.dpi - 0.4, 2.0)
+    labels = [wrap_schedule_label(label, label_width, font_size(axes), 3) for label in lines]
+    legend = axes.legend(lines.values(), labels, title=title, alignment="left")
+    IS_LEGEND_BELOW[legend] = False
+    # In an automatic layout, a legend below one plot shrinks the others too, whose legends may then no longer fit.
+    plots = figure.axes if _has_automatic_layout(figure) else [axes]
+    legends = [plot.get_legend() for plot in plots if plot.get_legend() in IS_LEGEND_BELOW]
+    if any(IS_LEGEND_BELOW[each] for each in legends) or not has_room_for_legend(axes, legend):
+        for each in legends:
+            if not IS_LEGEND_BELOW[each] and each.get_visible():
+                _move_legend_below(each)
+
+
+def _has_automatic_layout(figure: Any) -> bool:
+    return bool(figure.get_constrained_layout() or figure.get_tight_layout())
+
+
+def _move_legend_below(inside: Any) -> None:
+    """Replace a legend by one below the label of the x-axis."""
+    from matplotlib.transforms import offset_copy
+
+    axes = inside.axes
+    figure = axes.figure.figure
+    labels = [text.get_text() for text in inside.get_texts()]
+    x_axis = axes.xaxis.get_tightbbox() or axes.bbox
+    below_axis = offset_copy(axes.transAxes, figure, y=min(x_axis.y0 - axes.bbox.y0, 0) / figure.dpi)
+    legend = axes.legend(
+        inside.legend_handles,
+        labels,
+        title=inside.get_title().get_text(),
+        alignment="left",
+        loc="upper center",
+        bbox_to_anchor=(0.5, 0),
+        bbox_transform=below_axis,
+        borderaxespad=0.3,
+        frameon=False,
+        **_compact_legend_style(labels, axes.bbox.width / figure.dpi, font_size(axes) - 1),
+    )
+    IS_LEGEND_BELOW[legend] = True
+    if not _has_automatic_layout(figure):
+        # The axes give up the room, so that the legend is neither cut off nor drawn over other axes.
+        share = (axes.bbox.y0 - legend.get_window_extent().y0) / axes.bbox.height
+        box = axes.get_position()
+        axes.set_position(box.shrunk(1, max(1 - share, MIN_AXES_SHARE)).anchored("N", box))
+        axes.set_in_layout(True)  # for a later call of tight_layout
+
+
+def _compact_legend_style(labels: Sequence[str], width: float, size: float) -> dict[str, Any]:
+    """Return the keywords for a legend below a plot that is `width` inches wide."""
+    return {
+        "ncols": _count_legend_columns(labels, width, size),
+        "fontsize": size,
+        "title_fontsize": size,
+        "handlelength": LEGEND_HANDLE_LENGTH,
+        "handletextpad": LEGEND_HANDLE_PAD,
+        "columnspacing": LEGEND_COLUMN_GAP,
+        "labelspacing": 0.25,
+        "borderpad": 0.1,
+    }
 
 
 def _count_legend_columns(labels: Sequence[str], width: float, size: float) -> int:

@@ -21,8 +21,10 @@ from topokit.pictures.edges import (
     arrowhead_triangles,
     curves_to_polylines,
     edge_bezier_curves,
+    end_curves_at,
 )
 from topokit.pictures.figures import text_width_inches, wrap_text
+from topokit.pictures.free_space import ink_of_lines, place_names
 from topokit.pictures.layouts import GraphLayout
 from topokit.pictures.style import COLOURS, FAINT_COLOUR, INK_COLOUR, MUTED_COLOUR
 
@@ -37,13 +39,15 @@ SWAP_LABELS = (
 )
 MIN_LINE_WIDTH = 0.25  # points; thinner lines would be invisible
 MAX_NAME_INCHES = 1.0  # inches
-MAX_NAMES_AREA = 0.6  # names are omitted if they would cover more than this area, a ninth of the panel
+MAX_NAMES_SHARE = 1 / 9  # on the user's graph, names are omitted if they would cover more of the panel
+NODE_MARGIN = 11  # points: the radius of the largest node, and a gap
 MIN_FONT_SIZE = 5.5  # smallest readable font size, in points
 UNUSED_LINK_STYLE: dict[str, Any] = {"color": "#BEBEBE", "linewidth": 0.55}
 FAILED_LINK_STYLE: dict[str, Any] = {"color": COLOURS[1], "linewidth": 0.9, "linestyle": (0, (1, 1))}
-NAME_OFFSET_DIRECTIONS = np.array(
-    [(0, -1), (0, 1), (1, 0), (-1, 0), (0.8, -0.8), (-0.8, -0.8), (0.8, 0.8), (-0.8, 0.8)]
-)  # for a name
+MAX_NAME_FONT_SIZE = 8
+NAME_PADDING = 1.5  # points around a name that should be free
+MAX_MARGIN_SHARE = 0.22  # of the side of a panel, for the names on each side of the graph
+THIN_LINE_WIDTH = 1.0  # points; a wider line would blunt the tip of its arrowhead
 # Candidate intervals between the nodes that get a number, if not all numbers fit.
 NODE_NUMBER_INTERVALS = (1, 2, 4, 5, 8, 10, 16, 20, 25, 32, 40, 50, 64, 80, 100, 125, 128, 200, 250, 256)
 
@@ -52,16 +56,26 @@ class GraphPanel:
     """A plot area that is `side` inches wide, in which one round is drawn. Each host is shown as a shaded disc.
 
     If the round is drawn `on_graph`, its lines are wider, to stand out from the other links of the user's graph.
+    The panel leaves room for the `names` of the nodes.
     """
 
-    def __init__(self, axes: Axes, layout: GraphLayout, side: float, *, on_graph: bool = False) -> None:
+    def __init__(
+        self,
+        axes: Axes,
+        layout: GraphLayout,
+        side: float,
+        *,
+        on_graph: bool = False,
+        names: Sequence[int | str] = (),
+        framed: bool = False,
+    ) -> None:
         self.on_graph = on_graph
         self.axes = axes
         self.layout = layout
         at = layout.positions
-        self.units_per_point = (
-            2 * PANEL_HALF_WIDTH / (side * 72)
-        )  # a typographic point in the coordinates of the layout
+        half_width = _half_width_with_margins(layout, side, names, framed)
+        self.limits = half_width * np.array((1, layout.height))
+        self.units_per_point = 2 * half_width / (side * 72)  # a typographic point in the coordinates of the layout
         nearest = np.asarray(KDTree(at).query(at, k=2)[0])[:, 1].clip(max=4 * PANEL_HALF_WIDTH) / self.units_per_point
         # The diameter of nodes in points. The quantile keeps a few close nodes from shrinking all nodes.
         disc = min(0.6 * float(np.quantile(nearest, 0.1)), 17.0)
@@ -69,6 +83,8 @@ class GraphPanel:
             disc = min(disc, 0.4 * float(nearest.min()), 0.2 / self.units_per_point)  # the arches of a torus need room
         if layout.name == "given":  # real positions are uneven, so the closest nodes may touch
             disc = min(1.15 * float(nearest.min()), 0.07 / self.units_per_point)
+        if names:  # the nodes hold no numbers, and a small panel needs the room for the names
+            disc = min(disc, 3.7 * side)
         if len(at) <= 100:  # numbers of up to two digits
             self.number_size = disc * 0.56
         elif len(at) <= 1000:
@@ -80,8 +96,11 @@ class GraphPanel:
         self.node_diameter = disc if self.fits_numbers else max(0.75 * disc, 2.0)
         self.head_length = float(np.clip(0.3 * self.node_diameter + 2.4, 3.6, 7.5)) * self.units_per_point
         axes.set_aspect("equal", anchor="N")  # so that the layout knows how high the title is
-        top = PANEL_HALF_WIDTH * layout.height
-        axes.set(xlim=(-PANEL_HALF_WIDTH, PANEL_HALF_WIDTH), ylim=(-top, top), xticks=[], yticks=[], frame_on=False)
+        top = self.limits[1]
+        axes.set(xlim=(-half_width, half_width), ylim=(-top, top), xticks=[], yticks=[], frame_on=framed)
+        if framed:
+            axes.spines[:].set(visible=True, color="0.6", linewidth=0.6)
+        axes.xaxis.labelpad = 3
         for nodes in layout.hosts:
             centre = at[nodes].mean(axis=0)
             reach = (
@@ -125,19 +144,33 @@ class GraphPanel:
         # Lines that would fill the panel are translucent. Many short ones do not.
         line_area = max(float(widths @ np.linalg.norm(curves[:, 2] - curves[:, 0], axis=1)), 1.0)
         style: dict[str, Any] = {"alpha": float(np.clip(300 / line_area, 0.04, 1.0)), "zorder": 1}
+        one_way = ~edges.mutual
+        if one_way.any():
+            curves[one_way] = self._draw_arrowheads(curves[one_way], widths[one_way], edges.pairs[one_way, 1], style)
         for swap, colour in enumerate(SWAP_COLOURS):
             chosen = (edges.weight >= 0) & (edges.swap == swap)
             self._draw_lines(curves[chosen], widths[chosen], colors=colour, linestyles="solid", **style)
         negative = edges.weight < 0
         self._draw_lines(curves[negative], widths[negative], colors=COLOURS[0], linestyles=(0, (2.5, 1.5)), **style)
-        if edges.mutual.all():
-            return
+
+    def _draw_arrowheads(
+        self, curves: FloatArray, widths: FloatArray, targets: IntArray, style: dict[str, Any]
+    ) -> FloatArray:
+        """Draw a head on each curve. Return the curves, of which the wide ones now end inside their heads."""
+        point = self.units_per_point
+        disc = self.node_diameter
         length = self.head_length
         # Many arrowheads at one node would hide each other, so crowded heads are moved back along their edges.
-        arrivals = np.bincount(edges.pairs[~edges.mutual, 1]).max()
+        arrivals = np.bincount(targets).max()
         crowded = arrivals > 2 and arrivals * ARROWHEAD_WIDTH_RATIO * length > (disc + 2) * point
-        heads = arrowhead_triangles(curves[~edges.mutual], length, gap=(disc / 2 + 0.6) * point, set_back=crowded)
+        heads = arrowhead_triangles(
+            curves, length, gap=(disc / 2 + 0.6) * point, set_back=crowded, line_widths=widths * point
+        )
         self.axes.add_collection(PolyCollection(list(heads), facecolors=COLOURS[0], linewidths=0, **style))
+        if crowded:
+            return curves
+        is_wide = widths > THIN_LINE_WIDTH
+        return np.where(is_wide[:, None, None], end_curves_at(curves, heads.mean(axis=1)), curves)
 
     def _draw_lines(self, curves: FloatArray, widths: FloatArray, **style: Any) -> None:
         if not len(curves):
@@ -164,8 +197,8 @@ class GraphPanel:
         )
         self.axes.add_collection(PolyCollection(list(heads), facecolors=HANDOVER_COLOUR, linewidths=0, zorder=2))
 
-    def draw_nodes(self, names: Sequence[int | str] | None, active: IntArray | None = None) -> None:
-        """Draw the nodes with their names, or with numbers if there is room. Nodes not in `active` are pale."""
+    def draw_nodes(self, active: IntArray | None, *, numbered: bool) -> None:
+        """Draw the nodes with numbers if they are `numbered` and there is room. Nodes not in `active` are pale."""
         axes = self.axes
         at = self.layout.positions
         point = self.units_per_point
@@ -184,20 +217,9 @@ class GraphPanel:
         disc_style |= {"units": "xy", "offsets": at, "transOffset": axes.transData, "zorder": 3}
         axes.add_collection(EllipseCollection(disc * point, disc * point, 0, **disc_style))
         text_style: dict[str, Any] = {"ha": "center", "zorder": 4}
-        if names is not None:
-            axes.xaxis.labelpad = 9 if names else 1  # the lowest name reaches below the panel
-            size = min(4 + disc / 4, 8)
-            text_style |= {
-                "fontsize": size,
-                "color": INK_COLOUR,
-                "path_effects": [withStroke(linewidth=2, foreground="white")],
-            }
-            for name, (x, y) in zip(names, at, strict=False):
-                shown = wrap_text(str(name), MAX_NAME_INCHES, size)
-                # The name is centred, so keep its centre at least half its width inside the panel.
-                room = PANEL_HALF_WIDTH - 36 * point * max(text_width_inches(line, size) for line in shown.split("\n"))
-                axes.text(np.clip(x, -room, room), y - (disc / 2 + 1) * point, shown, va="top", **text_style)
-        elif self.fits_numbers:
+        if not numbered:
+            return
+        if self.fits_numbers:
             for node, (x, y) in enumerate(at):
                 colour = "white" if is_active[node] else MUTED_COLOUR
                 axes.text(x, y, str(node), va="center_baseline", fontsize=self.number_size, color=colour, **text_style)
@@ -208,31 +230,44 @@ class GraphPanel:
                 x, y = at[node] * (1 + 9 * point)
                 axes.text(x, y, str(node), va="center", fontsize=7, color=MUTED_COLOUR, **text_style)
 
-    def draw_names_beside(self, names: Sequence[int | str], pairs: IntArray) -> None:
-        """Write each name beside its node, where it covers the least of the nodes, the edges and the other names."""
-        at = self.layout.positions
+    def draw_names(self, names: Sequence[int | str]) -> None:
+        """Write each name beside its node, where it covers the least of what has been drawn."""
         point = self.units_per_point
-        size = float(np.clip(4 + self.node_diameter / 4, MIN_FONT_SIZE, 8))
-        style: dict[str, Any] = {"fontsize": size, "color": INK_COLOUR, "ha": "center", "va": "center", "zorder": 4}
-        texts = [wrap_text(str(name), MAX_NAME_INCHES, size, 1) for name in names]
-        boxes = np.array([(72 * text_width_inches(text, size), size) for text in texts]) * point
-        if boxes.prod(axis=1).sum() > MAX_NAMES_AREA * self.layout.height:
+        size = float(np.clip(4 + self.node_diameter / 4, MIN_FONT_SIZE, MAX_NAME_FONT_SIZE))
+        texts = [wrap_text(str(name), MAX_NAME_INCHES, size) for name in names]
+        boxes = np.array([_text_size(text, size) for text in texts])
+        if self.on_graph and boxes.prod(axis=1).sum() > MAX_NAMES_SHARE * (2 * self.limits / point).prod():
             return
-        radius = (self.node_diameter / 2 + 0.5) * point
-        occupied_boxes = [(centre, np.full(2, radius)) for centre in at]  # the centres and half sides of boxes
-        occupied_boxes += [
-            (edge_point, np.full(2, point)) for u, v in pairs for edge_point in np.linspace(at[u], at[v], 9)
-        ]
-        limits = PANEL_HALF_WIDTH * np.array((1, self.layout.height))
-        for label, half, node in zip(texts, boxes / 2, at, strict=True):
-            spots = np.clip(node + NAME_OFFSET_DIRECTIONS * (half + radius), half - limits, limits - half)
-            centres, halves = np.array(occupied_boxes).swapaxes(0, 1)
-            overlaps = (half + halves - np.abs(spots[:, None] - centres)).clip(min=1e-9)
-            covered_area = overlaps.prod(axis=2).sum(axis=1)
-            spot = spots[covered_area.round(7).argmin()]
-            x, y = spot
-            occupied_boxes.append((spot, half))
-            self.axes.text(x, y, label, path_effects=[withStroke(linewidth=1.5, foreground="white")], **style)
+        ink = ink_of_lines(self.axes, point)
+        spots = place_names(
+            self.layout.positions / point, self.node_diameter / 2, boxes + 2 * NAME_PADDING, ink, self.limits / point
+        )
+        style: dict[str, Any] = {"fontsize": size, "color": INK_COLOUR, "ha": "center", "va": "center", "zorder": 4}
+        for text, (x, y) in zip(texts, spots * point, strict=True):
+            self.axes.text(x, y, text, path_effects=[withStroke(linewidth=1.5, foreground="white")], **style)
+
+
+def _text_size(text: str, size: float) -> tuple[float, float]:
+    """Return the width and the height of a text, in points."""
+    lines = text.split("\n")
+    return 72 * max(text_width_inches(line, size) for line in lines), size * (1.2 * len(lines) - 0.2)
+
+
+def _half_width_with_margins(layout: GraphLayout, side: float, names: Sequence[int | str], framed: bool) -> float:
+    """Return half the width of a panel in which the outer nodes have room for their names, or for a frame."""
+    margins = np.zeros(2)  # beside and above the centres of the nodes, in points
+    if names:
+        texts = [wrap_text(str(name), MAX_NAME_INCHES, MAX_NAME_FONT_SIZE) for name in names]
+        margins += NODE_MARGIN + np.max([_text_size(text, MAX_NAME_FONT_SIZE) for text in texts], axis=0)
+    elif framed:
+        # With less than 16.5 points of the circle for each node, the numbers are written around it.
+        circumference = np.pi * min(72 * side - 2 * NODE_MARGIN, 72 * side / PANEL_HALF_WIDTH)
+        has_outer_numbers = layout.name == "circle" and circumference < 16.5 * len(layout.positions)
+        margins += NODE_MARGIN + 7 * has_outer_numbers
+    shape = np.array((1, layout.height))
+    shares = np.minimum(margins / (72 * side * shape), MAX_MARGIN_SHARE)
+    needed = np.abs(layout.positions).max(axis=0) / (shape * (1 - 2 * shares))
+    return max(PANEL_HALF_WIDTH, float(needed.max()))
 
 
 def weight_legend_handles(weights: FloatArray, widest: float) -> dict[str, Line2D]:

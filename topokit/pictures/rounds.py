@@ -33,7 +33,6 @@ from topokit.schedule.arguments import checks_argument_types
 if TYPE_CHECKING:
     from topokit.pictures.panel import GraphPanel
 
-MAX_ROUNDS_WITHOUT_FRAMES = 8  # more rounds are hard to tell apart without lines between them
 MAX_EDGES = 300_000  # drawing this many edges takes seconds
 MAX_NODES_WITH_NAMES = 40  # node names are shown only up to this many nodes
 
@@ -159,20 +158,28 @@ def _draw_rounds(
     from topokit.pictures.panel import GraphPanel  # imports matplotlib
 
     edges_by_panel = {}
+    names_by_panel = {}
     for axes, label, position, side in cells:
         drawing = drawings[label]
-        panel = GraphPanel(axes, drawing.layout, side, on_graph=drawing.on_graph)
-        _draw_nodes_and_background(panel, named[label], drawing, position)
-        if len(drawing.rounds) > MAX_ROUNDS_WITHOUT_FRAMES and drawing.layout.name != "given":
-            axes.set_frame_on(True)
-            axes.spines[:].set(visible=True, color="0.8", linewidth=0.6)
-            axes.spines[["top", "bottom"]].set_visible(False)  # they would cross the names of nodes
+        schedule = named[label]
+        has_room = schedule.nodes <= MAX_NODES_WITH_NAMES
+        names: Sequence[int | str] = schedule.labels if schedule.labels and has_room else ()
+        panel = GraphPanel(
+            axes, drawing.layout, side, on_graph=drawing.on_graph, names=names, framed=len(drawing.rounds) > 1
+        )
+        if drawing.on_graph and has_room and not (names or panel.fits_numbers):
+            names = range(schedule.nodes)
+        _draw_nodes_and_background(panel, drawing, position, numbered=not names)
+        if names and (position == 0 or not drawing.on_graph):  # in every round, they would hide too many links
+            names_by_panel[panel] = names
         if drawing.edges:
             edges_by_panel[panel] = drawing.edges[position]
     strongest = max((float(np.abs(edges.weight).max(initial=0)) for edges in edges_by_panel.values()), default=0)
     widest = min((panel.max_line_width(edges, strongest) for panel, edges in edges_by_panel.items()), default=0)
     for panel, edges in edges_by_panel.items():
         panel.draw_edges(edges, strongest, widest)
+    for panel, names in names_by_panel.items():  # last, so that they can avoid the edges
+        panel.draw_names(names)
     return widest
 
 
@@ -216,15 +223,10 @@ def _has_unused_and_failed_links(drawings: Collection[ScheduleDrawing]) -> dict[
     }
 
 
-def _draw_nodes_and_background(panel: GraphPanel, schedule: Schedule, drawing: ScheduleDrawing, position: int) -> None:
-    names = schedule.labels if schedule.nodes <= MAX_NODES_WITH_NAMES else None
+def _draw_nodes_and_background(panel: GraphPanel, drawing: ScheduleDrawing, position: int, *, numbered: bool) -> None:
     if drawing.on_graph:
         panel.draw_unused_edges(drawing.unused_edges(position))
         panel.draw_unused_edges(drawing.failed_edges(position), failed=True)
-        if names or (schedule.nodes <= MAX_NODES_WITH_NAMES and not panel.fits_numbers):
-            if position == 0:  # in every round, they would hide too many links
-                panel.draw_names_beside(names or range(schedule.nodes), drawing.edges[0].pairs)
-            names = ()
     elif drawing.planned:
         panel.draw_unused_edges(drawing.planned[position])
     else:
@@ -236,7 +238,7 @@ def _draw_nodes_and_background(panel: GraphPanel, schedule: Schedule, drawing: S
     if drawing.active:
         active = drawing.active[position]
         panel.draw_handovers(drawing.handovers[position])
-    panel.draw_nodes(names, active)
+    panel.draw_nodes(active, numbered=numbered)
 
 
 def _prepare_drawing(

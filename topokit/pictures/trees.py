@@ -80,4 +80,4 @@ def draw_trees(panel: GraphPanel, trees: TreePanel, largest_share: float) -> Non
     panel.axes.add_collection(
         LineCollection(curves_to_polylines(curves), colors=COLOURS[0], linewidths=widths, zorder=1)
     )
-    panel.axes.set_xlabel(trees.text, fontsize=panel.axes.xaxis.label.get_fontsize(), labelpad=9)  # below the names
+    panel.axes.set_xlabel(trees.text, fontsize=panel.axes.xaxis.label.get_fontsize())
