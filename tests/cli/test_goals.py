@@ -42,6 +42,13 @@ def test_random_rounds_compete_in_expectation(screen):
     )
 
 
+@pytest.mark.parametrize("others", [["ring"], []])
+def test_the_short_table_shows_random_rounds_without_a_goal(screen, others):
+    lines = screen("compare", *others, "random-matching", "-n", 12).stdout.splitlines()
+    row = [line for line in lines if line.startswith("random-matching-12")][-1]
+    assert row.split()[3:6] == ["1", "18", "18"]  # peers, rounds and messages
+
+
 def test_label_counts_enter_the_distance(run, screen):
     np.save("counts.npy", COUNTS)
     expected = [topokit.steady_distance(name, label_counts=COUNTS) for name in NAMES]

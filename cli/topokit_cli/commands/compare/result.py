@@ -87,13 +87,18 @@ def _show_all_columns(table: Comparison) -> None:
 
 
 def _show_main_columns(table: Comparison) -> None:
+    from topokit.analysis.figures import Column
     from topokit.analysis.table import SHORT_HEADINGS
     from topokit.skew.decay_factors import append_distance_settings
 
-    hidden = set()
-    if table.goal == "agreement":
-        hidden.add("worst_case_rounds")
-    if any(column.key == "seconds_to_shrink" for column in table.columns):  # 80 characters have no room for all
+    columns = {column.key: column for column in table.columns}
+    if table.goal == "agreement" or "expected_rounds" not in columns:
+        # Random rounds have no worst case. The key stays, because an all-reduce has its rounds under it.
+        rounds = Column("worst_case_rounds", "rounds", "rounds", "rounds_to_agree")
+        if any(row.cell(rounds) is not None for row in table.compared):
+            columns[rounds.key] = rounds
+    hidden = {"rounds_to_agree"}
+    if "seconds_to_shrink" in columns:  # 80 characters have no room for all
         hidden.add("gap_per_round" if table.goal == "training" else "steady_distance")
     headings = SHORT_HEADINGS | {
         "steady_distance": append_distance_settings("distance", table.memory, table.rounds_per_step)
@@ -104,8 +109,8 @@ def _show_main_columns(table: Comparison) -> None:
         headings |= {"messages_per_step": "messages/step", "seconds_per_step": "s/step"}
     main_columns = []
     for key, heading in headings.items():
-        if key not in hidden:
-            main_columns += [replace(column, heading=heading) for column in table.columns if column.key == key]
+        if key in columns and key not in hidden:
+            main_columns.append(replace(columns[key], heading=heading))
     out.table(*replace(table, columns=tuple(main_columns)).table())
     out.text()
     if not is_per_step:
