@@ -50,7 +50,7 @@ Lines are exchanges in both directions, and arrows go from sender to receiver. W
 ones a negative weight. Blue pairs average their models, amber pairs partly swap them, and dark red pairs swap them.
 Grey edges are used in other rounds.
 
-In a spectrum, ticks are real eigenvalues, dots are complex ones, and dotted ticks are singular values. The shaded part
+In a spectrum, ticks are real eigenvalues, or the moduli of the dots in a unit circle. The shaded part
 is the [spectral gap](analysis.md#spectral-gap): the larger it is, the sooner the nodes agree.
 
 `topokit list topologies NAME` describes a topology's parameters and valid sizes.

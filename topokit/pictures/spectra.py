@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
@@ -12,7 +13,7 @@ from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT
 from topokit.analysis.report import Report
 from topokit.convergence.expectation import expected_eigenvalues
 from topokit.convergence.push_sum import reliable_eigenvalues
-from topokit.errors import InputError, count
+from topokit.errors import ConvergenceError, InputError, count
 from topokit.inputs import Keywords
 from topokit.pictures.figures import (
     CAPTIONS,
@@ -33,7 +34,7 @@ from topokit.pictures.figures import (
 from topokit.pictures.style import FAINT_COLOUR, MUTED_COLOUR
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
-from topokit.spectral.products import reversible_eigenvalues, spectrum_per_round
+from topokit.spectral.products import spectrum_per_round
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -41,8 +42,9 @@ if TYPE_CHECKING:
 EQUALITY_TOLERANCE = 1e-8  # values closer than this count as equal
 GAP_SHADE_STRENGTH = 0.22  # the share of a schedule's colour in the shade of its gap; the rest is white
 MAX_TICK_HALF_LENGTH = 0.36  # in row heights: half the length of the longest tick
-COMPLEX_ROW_HEIGHT = 2.4  # in row heights: a row with complex eigenvalues
-IMAGINARY_AXIS_SCALE = 0.46 * COMPLEX_ROW_HEIGHT  # in row heights: the imaginary unit
+GAP_STRIP_HEIGHT = 0.12  # in row heights: a gap that is shaded below the ticks
+CIRCLE_ROW_HEIGHT = 2.6  # in row heights: a row with a unit circle
+MIN_HEIGHT_OF_ALL_CIRCLES = 4.5  # in row heights, so that a single circle is larger
 # Moduli within this fraction of the spectral gap count as the SLEM, because optimal weights tie only approximately.
 SLEM_TIE_TOLERANCE = 1e-4
 MIN_GAP_INCHES_FOR_ARROW = 0.6  # a gap has room for an arrow if its product with the width in inches exceeds this
@@ -55,7 +57,7 @@ LONG_LABEL_ROW_INCHES = 0.34
 class SpectrumOfPeriod(NamedTuple):
     """The n - 1 eigenvalues or singular values of a period's product that determine how fast it averages."""
 
-    normal: bool  # if true, `values` are eigenvalues; otherwise singular values of the product minus J
+    has_circle: bool  # whether `values` are drawn in the complex plane, and only their moduli on the common axis
     values: np.ndarray[Any, Any]
     period: int  # the moduli of `values` are per round: this root of the product's
     is_complete: bool = True  # false if rounding errors hide some of the smaller values
@@ -106,11 +108,11 @@ def plot_spectra(
     matplotlib.figure.Figure or Axes
         One tick per eigenvalue of the product of a period; longer ticks have higher multiplicity. The eigenvalue 1 of
         the mean is omitted. The spectral gap is shaded, and the legend at the end of the row gives its value. For a
-        period of k rounds, each modulus is replaced by its k-th root, so that all rows are per round. Complex
-        eigenvalues are dots in the unit disc, which is flattened to the height of a row. If the product is not normal,
-        its eigenvalues are unreliable, so dotted ticks show the singular values of the product minus J instead. If
-        only its columns or only its rows sum to 1, the plot shows the eigenvalues that rounding errors do not move.
-        For random rounds and failures, dotted ticks show the roots of the eigenvalues of E[W^T (I - J) W].
+        period of k rounds, each modulus is replaced by its k-th root, so that all rows are per round. If the
+        eigenvalues are complex, or a directed graph is not normal, they are dots in a unit circle at the left of the
+        row, and the ticks show their moduli. Eigenvalues that rounding errors move visibly are omitted.
+        For random rounds and failures, dotted ticks show the roots of the eigenvalues of E[W^T (I - J) W]. With
+        failures, they describe one period, which can be slower than the long run; the gap is then shaded below them.
 
     Raises
     ------
@@ -178,28 +180,38 @@ def _spectrum_or_reason(schedule: Schedule, report: Report) -> SpectrumOfPeriod 
         is_complete = len(squares) == schedule.nodes - 1
         return SpectrumOfPeriod(False, squares ** (0.5 / period), period, is_complete, is_random=True)
     rounds = schedule.rule.connections() or ()  # unlike `schedule.rounds`, a trace stays compact
-    if schedule.claims.exact_averaging:
-        return SpectrumOfPeriod(True, np.zeros(schedule.nodes - 1), len(rounds))
-    if report.doubly_stochastic or reversible_eigenvalues(rounds) is not None:
-        normal, values = spectrum_per_round(rounds)
-    elif report.gap_per_round is None:
-        why = context_of(report).unknown.get(PUSH_SUM_RATE_SUBJECT, "some weights are negative")
-        return f"has no known gap: {why}; plot its consensus instead"
-    else:
-        normal = True
-        values = reliable_eigenvalues(rounds)
+    if schedule.claims.exact_averaging or report.gap_per_round == 1:
+        return SpectrumOfPeriod(False, np.zeros(schedule.nodes - 1), len(rounds))
+    is_known, values = spectrum_per_round(rounds)
+    if not is_known:
+        if report.gap_per_round is None:
+            why = context_of(report).unknown.get(PUSH_SUM_RATE_SUBJECT, "some weights are negative")
+            return f"has no known gap: {why}; plot its consensus instead"
+        with suppress(ConvergenceError):  # the row then shows only the gap, and says so
+            values = reliable_eigenvalues(rounds)
+    has_circle = values.size > 0 and not (is_known or report.symmetric)
     if np.abs(values.imag).max(initial=0.0) < EQUALITY_TOLERANCE:
         values = values.real
+    else:
+        has_circle = True
     is_complete = len(values) == schedule.nodes - 1
-    return SpectrumOfPeriod(normal, values, len(rounds), is_complete)
+    return SpectrumOfPeriod(has_circle, values, len(rounds), is_complete)
 
 
-def _has_complex_eigenvalues(row: SpectrumRow) -> bool:
-    return not isinstance(row.spectrum, str) and np.iscomplexobj(row.spectrum.values)
+def _has_circle(row: SpectrumRow) -> bool:
+    return not isinstance(row.spectrum, str) and row.spectrum.has_circle
+
+
+def _tick_positions(row: SpectrumRow) -> np.ndarray[Any, Any]:
+    if isinstance(row.spectrum, str):
+        return np.empty(0)
+    return np.abs(row.spectrum.values) if row.spectrum.has_circle else row.spectrum.values
 
 
 def _row_heights(spectra: Spectra) -> list[float]:
-    return [COMPLEX_ROW_HEIGHT if _has_complex_eigenvalues(row) else 1 for row in spectra.values()]
+    circles = sum(map(_has_circle, spectra.values()))
+    circle_height = max(CIRCLE_ROW_HEIGHT, MIN_HEIGHT_OF_ALL_CIRCLES / max(circles, 1))
+    return [circle_height if _has_circle(row) else 1 for row in spectra.values()]
 
 
 def spectra_height(spectra: Spectra, width: float) -> float:
@@ -229,13 +241,16 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     shown: list[SpectrumOfPeriod] = []
     heights = np.array(_row_heights(spectra))
     middles = heights / 2 - heights.cumsum()
-    for y, row in zip(middles, spectra.values(), strict=True):
+    for y, height, row in zip(middles, heights, spectra.values(), strict=True):
         axes.axhline(y, color=FAINT_COLOUR, linewidth=0.8, zorder=0.5)
         if words := wrap_text(_row_annotation(row), remark_width, remark_size, remark_lines):
             white_box = {"facecolor": "white", "linewidth": 0, "pad": 1}
             axes.text(-1, y, words, va="center", color=MUTED_COLOUR, fontsize=remark_size, bbox=white_box)
         if not isinstance(row.spectrum, str):
-            _draw_eigenvalues(axes, y, row.spectrum, row.colour)
+            _draw_ticks(axes, y, _tick_positions(row), row.colour, dotted=row.spectrum.is_random)
+            if row.spectrum.has_circle:
+                plane = _add_complex_plane(axes, y, height, remark_size)
+                _draw_unit_circle(plane, row.spectrum.values, row.report.gap_per_round, row.colour)
             shown.append(row.spectrum)
         if (gap := row.report.gap_per_round) is not None:
             _mark_gap(axes, y, row, gap)
@@ -254,13 +269,23 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     axes.tick_params(axis="y", length=0)
     axes.grid(axis="y", visible=False)
     axes.spines["left"].set_visible(False)
-    xlabel = "eigenvalue"
-    if not all(each.normal for each in shown):
-        xlabel += " or singular value"
+    quantities = ["eigenvalue"]
+    if any(each.has_circle for each in shown):
+        quantities.append("modulus")
+    if any(each.is_random for each in shown):
+        quantities.append("singular value")
+    xlabel = quantities.pop()
+    if quantities:
+        xlabel = f"{', '.join(quantities)} or {xlabel}"
+    if shown and all(each.has_circle for each in shown):
+        xlabel = "modulus of the eigenvalue"
+        axes.set_xticks([0, 0.5, 1], ["0", "0.5", "1"])
+        axes.spines["bottom"].set_bounds(0, x_limit)
+        axes.xaxis.label.set(x=1, horizontalalignment="right")
     if periodic:
         xlabel += ", per round"
     axes.set_xlabel(xlabel)
-    CAPTIONS[axes] = _spectra_caption(shown)
+    CAPTIONS[axes] = _spectra_caption(shown, has_strip=any(map(_has_ticks_beyond_gap, spectra.values())))
 
 
 def _row_annotation(row: SpectrumRow) -> str:
@@ -269,6 +294,8 @@ def _row_annotation(row: SpectrumRow) -> str:
         return f"no spectrum: it {row.spectrum.split(':')[0]}"
     if row.spectrum.is_random:
         return "root mean square over random rounds"
+    if row.spectrum.values.size == 0 and not row.spectrum.is_complete:
+        return "rounding errors hide the eigenvalues"
     if row.report.gap_per_round != 1 or row.report.exact_after is None:
         return ""
     return f"exact after {count(row.report.exact_after, 'round')}"
@@ -281,23 +308,30 @@ def _gap_shade_style(colour: str) -> dict[str, Any]:
     return {"facecolor": 1 - GAP_SHADE_STRENGTH * (1 - np.array(to_rgb(colour))), "edgecolor": colour, "linewidth": 0.5}
 
 
-def _mark_gap(axes: Axes, y: float, row: SpectrumRow, gap: float) -> None:
-    """Shade the moduli from 1 - gap to 1: a ring of the unit disc, or the ends of the real axis."""
-    from matplotlib.patches import Ellipse, Rectangle
+def _has_ticks_beyond_gap(row: SpectrumRow) -> bool:
+    """Return whether the ticks of a random period show a slower rate than the gap, which is that of many periods."""
+    if isinstance(row.spectrum, str) or not row.spectrum.is_random or row.report.gap_per_round is None:
+        return False
+    return bool((row.spectrum.values > 1 - row.report.gap_per_round + EQUALITY_TOLERANCE).any())
 
+
+def _mark_gap(axes: Axes, y: float, row: SpectrumRow, gap: float) -> None:
+    """Shade the moduli from 1 - gap to 1 on the common axis."""
+    from matplotlib.patches import Rectangle
+
+    if gap < 0:
+        return
     shade = _gap_shade_style(row.colour)
-    radius = 1 - max(gap, 0.0)
-    if _has_complex_eigenvalues(row):
-        axes.add_patch(Ellipse((0, y), 2, 2 * IMAGINARY_AXIS_SCALE, **shade))
-        axes.add_patch(Ellipse((0, y), 2 * radius, 2 * IMAGINARY_AXIS_SCALE * radius, **shade)).set_facecolor("white")
-    elif gap >= 0:
-        axes.add_patch(Rectangle((radius, y - MAX_TICK_HALF_LENGTH), gap, 2 * MAX_TICK_HALF_LENGTH, **shade))
-        # The left end is shaded only if a negative eigenvalue determines the gap.
-        if (
-            not isinstance(row.spectrum, str)
-            and (row.spectrum.values[_has_largest_modulus(row.spectrum.values)] < 0).any()
-        ):
-            axes.add_patch(Rectangle((-1, y - MAX_TICK_HALF_LENGTH), gap, 2 * MAX_TICK_HALF_LENGTH, **shade))
+    radius = 1 - gap
+    bottom = y - MAX_TICK_HALF_LENGTH
+    if _has_ticks_beyond_gap(row):
+        axes.add_patch(Rectangle((radius, bottom - GAP_STRIP_HEIGHT), gap, GAP_STRIP_HEIGHT, **shade))
+        return
+    axes.add_patch(Rectangle((radius, bottom), gap, 2 * MAX_TICK_HALF_LENGTH, **shade))
+    # The left end is shaded only if a negative eigenvalue determines the gap.
+    ticks = _tick_positions(row)
+    if (ticks[_has_largest_modulus(ticks)] < 0).any():
+        axes.add_patch(Rectangle((-1, bottom), gap, 2 * MAX_TICK_HALF_LENGTH, **shade))
     if gap * axes.bbox.width / axes.figure.dpi > MIN_GAP_INCHES_FOR_ARROW:
         arrow = {"arrowstyle": "<->", "color": row.colour, "linewidth": 0.9, "shrinkA": 1, "shrinkB": 1}
         axes.annotate("", (1, y), (radius, y), arrowprops=arrow)
@@ -321,28 +355,51 @@ def _has_largest_modulus(values: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
     return np.asarray(np.abs(values) > radius - tolerance)
 
 
-def _draw_eigenvalues(axes: Axes, y: float, spectrum: SpectrumOfPeriod, colour: str) -> None:
-    distinct_values, counts = np.unique(
-        np.round(spectrum.values / EQUALITY_TOLERANCE) * EQUALITY_TOLERANCE, return_counts=True
-    )
-    if np.iscomplexobj(distinct_values):
-        size = np.clip(200 / distinct_values.size, 3, 12) * (1 + np.log(counts))
-        axes.scatter(
-            distinct_values.real,
-            y + IMAGINARY_AXIS_SCALE * distinct_values.imag,
-            s=size,
-            color=colour,
-            linewidths=0,
-            zorder=3,
-        )
-        return
-    length = MAX_TICK_HALF_LENGTH * (0.4 + 0.6 * np.log(counts) / np.log(max(spectrum.values.size, 2)))
+def _count_distinct(values: np.ndarray[Any, Any]) -> tuple[np.ndarray[Any, Any], np.ndarray[Any, Any]]:
+    return np.unique(np.round(values / EQUALITY_TOLERANCE) * EQUALITY_TOLERANCE, return_counts=True)
+
+
+def _add_complex_plane(axes: Axes, y: float, height: float, size: float) -> Axes:
+    """Add square axes in the left half of a row, which moduli leave empty. They stay square in any figure."""
+    from matplotlib.patches import Rectangle
+
+    # This covers the grid of the common axis, whose scale does not apply to the circle.
+    corner = (0, y - height / 2)
+    cover = {"facecolor": axes.get_facecolor(), "linewidth": 0, "zorder": 2}
+    axes.add_patch(Rectangle(corner, 0.49, height, transform=axes.get_yaxis_transform(), **cover))
+    plane = axes.inset_axes((0.05, y - 0.47 * height, 0.39, 0.94 * height), transform=axes.get_yaxis_transform())
+    plane.set_aspect("equal")
+    plane.set_axis_off()
+    plane.plot([-1, 1, np.nan, 0, 0], [0, 0, np.nan, -1, 1], color=MUTED_COLOUR, linewidth=0.4)
+    plane.text(-1.07, 0, "-1", ha="right", va="center", color=MUTED_COLOUR, fontsize=size)
+    plane.text(1.07, 0, "1", ha="left", va="center", color=MUTED_COLOUR, fontsize=size)
+    return plane
+
+
+def _draw_unit_circle(plane: Axes, values: np.ndarray[Any, Any], gap: float | None, colour: str) -> None:
+    """Draw eigenvalues as dots, and the gap as a ring along the unit circle."""
+    from matplotlib.patches import Circle
+
+    shade = _gap_shade_style(colour)
+    radius = 1 - max(gap or 0.0, 0.0)
+    plane.add_patch(Circle((0, 0), 1, **shade))
+    plane.add_patch(Circle((0, 0), radius, **shade)).set_facecolor("white")
+    distinct_values, counts = _count_distinct(values)
+    areas = np.clip(120 / distinct_values.size, 1.5, 8) * (1 + np.log(counts))
+    plane.scatter(distinct_values.real, distinct_values.imag, s=areas, color=colour, linewidths=0, zorder=3)
+    limit = 1.05 * np.abs(values).max(initial=1.0)
+    plane.set(xlim=(-limit, limit), ylim=(-limit, limit))
+
+
+def _draw_ticks(axes: Axes, y: float, values: np.ndarray[Any, Any], colour: str, *, dotted: bool) -> None:
+    distinct_values, counts = _count_distinct(values)
+    length = MAX_TICK_HALF_LENGTH * (0.4 + 0.6 * np.log(counts) / np.log(max(values.size, 2)))
     width = np.where(_has_largest_modulus(distinct_values), 2.4, np.clip(60 / max(distinct_values.size, 1), 0.5, 1.6))
-    style = "solid" if spectrum.normal else (0, (1, 1))
+    style = (0, (1, 1)) if dotted else "solid"
     axes.vlines(distinct_values, y - length, y + length, color=colour, linewidth=width, linestyle=style)
 
 
-def _spectra_caption(shown: list[SpectrumOfPeriod]) -> str:
+def _spectra_caption(shown: list[SpectrumOfPeriod], *, has_strip: bool) -> str:
     """Explain the kinds of marks that occur."""
     if not shown:
         return ""
@@ -351,19 +408,14 @@ def _spectra_caption(shown: list[SpectrumOfPeriod]) -> str:
     ]
     if any(each.period > 1 for each in shown):
         sentences.append("For a period of k rounds, each modulus is replaced by its k-th root.")
-    if any(each.normal and not np.iscomplexobj(each.values) for each in shown):
+    if not all(each.has_circle or each.is_random for each in shown):
         sentences.append("Ticks are eigenvalues of W; longer ticks have higher multiplicity.")
-    if any(np.iscomplexobj(each.values) for each in shown):
-        sentences.append(
-            "Dots are complex eigenvalues: x is the real part, and the height above the row's line is the scaled "
-            "imaginary part."
-        )
-    if not all(each.normal or each.is_random for each in shown):
-        sentences.append("Dotted ticks are singular values of W - J, shown if W is not normal.")
+    if any(each.has_circle for each in shown):
+        sentences.append("Dots are complex eigenvalues in the unit circle, and the ticks beside it are their moduli.")
     if any(each.is_random for each in shown):
         sentences.append("For random rounds, dotted ticks are the roots of the eigenvalues of E[W^T (I - J) W].")
-    if not all(each.normal for each in shown):
-        sentences.append("They can lie inside the gap if later periods contract more than the first.")
+    if has_strip:
+        sentences.append("The gap is shaded below them if later periods contract more than the first.")
     if not all(each.is_complete for each in shown):
         sentences.append("Values that are too small or too sensitive to compute are omitted.")
     return " ".join(sentences)

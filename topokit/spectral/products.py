@@ -177,7 +177,7 @@ def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
     ndarray of shape (n,), or None
         The eigenvalue 1 comes first. For a symmetric product, the others are real and in descending order. For any
         other normal product, they are complex and sorted by descending modulus. None if the product is not normal,
-        because rounding errors then make the eigenvalues unreliable.
+        because rounding errors can then make the eigenvalues unreliable.
 
     Examples
     --------
@@ -259,7 +259,7 @@ def reversible_eigenvalues(rounds: Rounds) -> FloatArray | None:
 
 
 def spectrum_per_round(rounds: Rounds) -> tuple[bool, np.ndarray[Any, Any]]:
-    """Return whether a period has reliable eigenvalues, and those or else the singular values of P - J, per round.
+    """Return whether the product of a period is normal or reversible, and if so, its eigenvalues per round.
 
     Each modulus is replaced by its tau-th root. The value of the mean is omitted. So are values that are lost in the
     rounding errors of a long product, because their roots could be anything.
@@ -272,14 +272,14 @@ def spectrum_per_round(rounds: Rounds) -> tuple[bool, np.ndarray[Any, Any]]:
     """
     if not sums_are_one(rounds):
         real_values = reversible_eigenvalues(rounds)
-        if real_values is not None:
-            return True, real_values[1:]
+        if real_values is None:
+            return False, np.empty(0)
+        return True, real_values[1:]
     error = _period_error_matrix(rounds)
     values = _eigenvalues_if_normal(rounds, error.values)
-    is_normal_product = values is not None
     if values is None:
-        values = np.linalg.svd(error.values, compute_uv=False)[:-1]
-    return is_normal_product, eigenvalues_per_round(values, error.log_scale, len(rounds))
+        return False, np.empty(0)
+    return True, eigenvalues_per_round(values, error.log_scale, len(rounds))
 
 
 def eigenvalues_per_round(values: np.ndarray[Any, Any], log_scale: float, period: int) -> np.ndarray[Any, Any]:

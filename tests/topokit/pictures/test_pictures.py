@@ -171,12 +171,12 @@ def test_spectra_are_rows_on_one_axis_with_a_tick_for_each_eigenvalue():
 
 
 @pytest.mark.parametrize(("name", "nodes"), [("exponential", 64), ("one-peer-exponential", 12)])
-def test_complex_eigenvalues_are_dots_in_a_flat_unit_disc(name, nodes):
+def test_complex_eigenvalues_are_dots_in_a_unit_circle(name, nodes):
     schedule = design(name, nodes)
     figure = plot_spectra(schedule)
-    disc, inner = figure.axes[0].patches
-    (dots,) = rows(figure)
-    found = dots[:, 0] + 1j * (dots[:, 1] - disc.center[1]) / (disc.height / 2)
+    (plane,) = figure.axes[0].child_axes
+    disc, inner = plane.patches
+    found = np.asarray(plane.collections[0].get_offsets()) @ [1, 1j]
     expected = expected_eigenvalues(schedule)
     expected = np.exp(1j * np.angle(expected)) * np.abs(expected).round(14) ** (1 / schedule.period)
     assert gaps_in_legend(figure.axes[0]) == [f"{1 - np.abs(expected).max():.4g}"]
@@ -189,12 +189,9 @@ def test_complex_eigenvalues_are_dots_in_a_flat_unit_disc(name, nodes):
     assert "Ticks" not in words
 
 
-def test_singular_values_are_drawn_if_the_matrix_is_not_normal():
-    de_bruijn = design("de-bruijn", 4).round(0).to_dense()
-    figure = plot_spectra(design_matrix(de_bruijn))
-    assert "singular values of W - J" in caption(figure)
-    expected = np.unique(np.linalg.svd(de_bruijn - 1 / 4)[1][:-1].round(7))
-    np.testing.assert_allclose(rows(figure)[0][:, 0], expected, atol=1e-7)
+def test_de_bruijn_has_all_its_ticks_at_zero():
+    figure = plot_spectra(design_matrix(design("de-bruijn", 32).round(0).to_dense()))
+    assert rows(figure)[0][:, 0].tolist() == [0]
 
 
 @pytest.mark.integration
