@@ -12,7 +12,7 @@ import topokit
 from topokit.analysis.fields import Goal, notes_so_far
 from topokit.analysis.goals import check_goal
 from topokit.analysis.metrics import Metrics
-from topokit.analysis.rates import GAP_LOWER_BOUND_NOTE
+from topokit.analysis.rates import lower_bound_note
 from topokit.analysis.report import Report, compute_full_report, stated_rounds_to_agree
 from topokit.analysis.single_metrics import are_matrices
 from topokit.analysis.timeline import Timeline
@@ -302,11 +302,12 @@ def _notes_on_unverified_claims(schedule: Schedule, *, is_certified: bool) -> tu
 def spectral_gap(
     matrix: ScheduleLike, nodes: int | None = None, *, weights: WeightsLike | None = None, **keywords: Unpack[Keywords]
 ) -> float:
-    """Return the spectral gap per round, `Report.gap_per_round`. For one symmetric matrix, that is 1 - SLEM.
+    """Return the spectral gap per round, `Report.gap_per_round`. For one matrix, that is 1 - SLEM.
 
-    In general, it is 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T), where J computes the exact mean, and T counts the rounds of
-    the whole periods that reduce the consensus error 1000-fold. It is therefore 1 for every schedule that averages
-    exactly, although a single round may remove nothing.
+    For a sequence, it is 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T), where J computes the exact mean, and T counts the
+    rounds of the whole periods that reduce the consensus error 1000-fold. It is therefore 1 for every schedule that
+    averages exactly, although a single round may remove nothing. If the SLEM of a doubly stochastic matrix cannot be
+    computed to about four digits, this rate is returned with a warning, because it is a lower bound on 1 - SLEM.
 
     If links or nodes fail, the gap is 1 - ||E[P^T (I - J) P]||_2^(1/(2T)), where P is the product of the T rounds of
     the whole periods that reduce the expected error 1000-fold from random values. It is near the long-run rate.
@@ -340,7 +341,7 @@ def spectral_gap(
     Warns
     -----
     RuntimeWarning
-        If the schedule is so large and slow that the result is only a lower bound.
+        If the result is only a lower bound, because the schedule is large and slow, or its SLEM is not known.
 
     See Also
     --------
@@ -362,7 +363,7 @@ def spectral_gap(
             why = metrics.notes[-1]
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
     if metrics.is_lower_bound:
-        warnings.warn(f"{schedule.name}: {GAP_LOWER_BOUND_NOTE}", RuntimeWarning, stacklevel=3)
+        warnings.warn(f"{schedule.name}: {lower_bound_note(metrics.unknown)}", RuntimeWarning, stacklevel=3)
     return metrics.gap_per_round
 
 

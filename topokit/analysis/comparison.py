@@ -30,7 +30,7 @@ from topokit.analysis.fields import Goal, context_of, costs_per_step
 from topokit.analysis.figures import Column, metric_columns, with_distance_heading
 from topokit.analysis.goals import check_goal
 from topokit.analysis.metrics import Metrics
-from topokit.analysis.rates import GAP_LOWER_BOUND_NOTE, PUSH_SUM_RATE_SUBJECT
+from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT, lower_bound_note
 from topokit.analysis.report import Report, compute_full_report
 from topokit.analysis.table import (
     CONDITIONS_COLUMN,
@@ -548,7 +548,7 @@ def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[s
     for report in reports:
         context = context_of(report)
         if context.is_lower_bound:
-            notes.append(f"{report.name}: {GAP_LOWER_BOUND_NOTE}")
+            notes.append(f"{report.name}: {lower_bound_note(context.unknown)}")
             continue
         reliable_reports.append(report)
         if PUSH_SUM_RATE_SUBJECT in context.unknown:
@@ -572,7 +572,7 @@ def _has_smaller_gap_but_fewer_rounds(one: Report, other: Report) -> bool:
     if one.gap_per_round > other.gap_per_round - 1e-9:
         return False
     # Counting rounds takes time. Those of normal matrices follow from their gaps, and an exact period bounds them.
-    if one.slem is not None and other.slem is not None:
+    if all(each.spectrum is not None and each.spectrum.normal for each in (one, other)):
         return False
     if one.worst_case_rounds is None:
         return False

@@ -160,9 +160,9 @@ def _describe_trace(report: ReportFields) -> str | None:
 def _describe_gap(report: ReportFields) -> str | None:
     """How fast the nodes agree, from 0 (never) to 1 (exactly, after one or more rounds).
 
-    For one symmetric matrix W, it is the fraction of the consensus error that a round removes in the worst case:
-    1 - SLEM, where the SLEM is the second largest eigenvalue modulus of W. For other schedules, it is that rate per
-    round in the long run, and a single round may remove nothing.
+    It is the fraction of the consensus error that a round removes in the long run. For one matrix W, it is 1 - SLEM,
+    where the SLEM is the second largest eigenvalue modulus of W. If W is symmetric, every round removes that much. In
+    other schedules, a single round may remove nothing.
     """
     gap = report.gap_per_round
     if gap is None:
@@ -171,7 +171,8 @@ def _describe_gap(report: ReportFields) -> str | None:
         return f"{gap:.4g} per round, in expectation"
     if report.slem is not None and report.beta is not None:
         return f"{gap:.4g} (SLEM {factor(report.slem)}, beta {factor(report.beta)})"
-    if has_long_run_rate(report):
+    is_from_eigenvalue = report.beta is not None and not context_of(report).is_lower_bound
+    if has_long_run_rate(report) or is_from_eigenvalue:
         return f"{gap:.4g} per round, in the long run"
     gap_of_one_period = 1 - (report.contraction_per_round or 0)
     if gap > gap_of_one_period + GAP_TOLERANCE and not context_of(report).is_lower_bound:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property, partial
 from math import ceil, sqrt
@@ -27,7 +28,8 @@ from topokit.matrix import EPS, FloatArray, MixingMatrix
 from topokit.matrix.trace import stored_matrices
 from topokit.schedule.claims import PROOF_CACHE
 from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, is_normal, period_product, spectrum
-from topokit.spectral.one_matrix import SYMMETRY_TOLERANCE
+from topokit.spectral.not_normal import SlemEstimate, estimate_slem
+from topokit.spectral.one_matrix import SYMMETRY_TOLERANCE, spectrum_from_norm
 from topokit.spectral.periods import MAX_NODES_FOR_DENSE_ARRAYS, common_translation_group, prefers_dense_product
 from topokit.spectral.products import MAX_UNSCALED_ERROR, reversible_eigenvalues
 
@@ -38,6 +40,7 @@ NORM_ROUNDING_ERROR = 1e-13  # approximate rounding error of a computed norm nea
 MIN_RELIABLE_ONE_SIDED_GAP = 1e-11  # a smaller gap from an eigenvalue near 1 has fewer than four correct digits
 MAX_LISTED_ROUNDS = 8  # maximum number of rounds whose values are printed one by one
 PUSH_SUM_RATE_SUBJECT = "the rate"  # the gap of push-sum, in a note that it is not known
+SLEM_SUBJECT = "the SLEM"
 GAP_LOWER_BOUND_NOTE = (
     "the spectral gap may be larger: following the error far enough, with enough digits, takes too long"
 )
@@ -45,7 +48,10 @@ GAP_LOWER_BOUND_NOTE = (
 
 @dataclass(frozen=True)
 class RoundReport:
-    """One round of a period: its spectrum as in `Report`, its number of messages, and its maximum degrees."""
+    """One round of a period: its spectrum as in `Report`, its number of messages, and its maximum degrees.
+
+    In a period of several rounds, only normal matrices have a SLEM and a gap.
+    """
 
     slem: float | None
     spectral_gap: float | None
@@ -68,15 +74,25 @@ def has_long_run_rate(metrics: ReportOrMetrics) -> bool:
     return is_one_sided(metrics) and not metrics.exact_averaging
 
 
+def lower_bound_note(unknown: Mapping[str, str]) -> str:
+    """Say why a gap is only a lower bound, given `Metrics.unknown`."""
+    return unknown.get(SLEM_SUBJECT, GAP_LOWER_BOUND_NOTE)
+
+
 class RateMetrics(StructureMetrics):
     """The part of `Metrics` that concerns convergence."""
 
     def _spectrum_of_round(self, W: MixingMatrix) -> Spectrum | None:
         if not self._is_plain_averaging:
             return None
-        return self._compute_or_note("the spectrum of a round", spectrum, W)
+        subject = "the spectrum of a round"
+        if self.period == 1:
+            return self._compute_or_note(subject, spectrum, W)
+        return self._compute_or_note(subject, spectrum_from_norm, W)
 
     def _rates_of_round(self, t: int) -> RoundRates:
+        if self.period == 1 and is_one_sided(self) and self.slem is not None:
+            return RoundRates(self.slem, self.gap_per_round)
         if not self._is_plain_averaging:
             return RoundRates()
         if self.symmetric and self.nonnegative and self._message_counts.pairs[t] < 2 * (self.nodes - 1):
@@ -96,13 +112,40 @@ class RateMetrics(StructureMetrics):
     @cached_property
     def slem(self) -> float | None:
         """Second largest eigenvalue modulus of W, if the period is one round. For longer periods, see `rounds`."""
-        if has_long_run_rate(self) and self.eigenvalues is not None:
-            return max(abs(value) for value in self.eigenvalues[1:])
-        return None if self.spectrum is None else self.spectrum.slem
+        estimate = self._slem_estimate
+        if estimate is None:
+            return None if self.spectrum is None else self.spectrum.slem
+        return estimate.value if estimate.is_accurate else None
+
+    @cached_property
+    def _slem_estimate(self) -> SlemEstimate | None:
+        """The SLEM with its error, if the period is one matrix that is not normal."""
+        if self.period != 1:
+            return None
+        if has_long_run_rate(self):
+            values = reversible_eigenvalues(self._matrices) if self.nodes <= DENSE_LIMIT else None
+            if values is not None:
+                return SlemEstimate(float(np.abs(values[1:]).max()), 0.0, values)
+        elif self.spectrum is None or self.spectrum.normal or not self.connected:
+            return None
+        estimate = estimate_slem(self._matrices[0])
+        if estimate.is_accurate:
+            return estimate
+        if estimate.determines_gap:
+            self._add_note(f"the SLEM and the spectral gap are known only to about four digits: {estimate.reason}")
+        elif self._is_plain_averaging:
+            self._note_unknown(
+                SLEM_SUBJECT,
+                f"{estimate.reason}; the spectral gap may be larger than the number shown, which is the mean rate of "
+                f"the first rounds, at most until the worst error is {ERROR_REDUCTION_FACTOR} times smaller",
+            )
+        else:
+            self._note_unknown(PUSH_SUM_RATE_SUBJECT, estimate.reason)
+        return estimate
 
     @cached_property
     def spectral_gap(self) -> float | None:
-        """The same number as `gap_per_round`, which is also the key to read in `Report.to_dict`."""
+        """The same number as `gap_per_round`."""
         return self.gap_per_round
 
     @cached_property
@@ -115,18 +158,13 @@ class RateMetrics(StructureMetrics):
         """The SLEM and beta with their bounds, if the period is one round; otherwise None."""
         if len(self._matrices) != 1:
             return None
-        round_spectrum = self._spectrum_of_round(self._matrices[0])
-        if round_spectrum is not None and round_spectrum.slem is None:
-            self._add_note(
-                "the SLEM is not reported: the matrix is not normal, so its eigenvalues cannot be computed reliably"
-            )
-        return round_spectrum
+        return self._spectrum_of_round(self._matrices[0])
 
     @cached_property
     def eigenvalues(self) -> tuple[float | complex, ...] | None:
         """The eigenvalues of the product of a period, starting with 1.
 
-        None if the product is neither normal nor like the plain mean over neighbours, or above 1,000 nodes.
+        None above 1,000 nodes, if rounding errors move one of them, or if the product of several rounds is not normal.
         """
         if not self._matrices or self.nodes > DENSE_LIMIT:
             return None
@@ -134,7 +172,11 @@ class RateMetrics(StructureMetrics):
             return None
         if self.exact_averaging:
             return (1.0, *[0.0] * (self.nodes - 1))
-        values = eigenvalues(self._matrices) if self._is_plain_averaging else reversible_eigenvalues(self._matrices)
+        values = None
+        if self._slem_estimate is not None:
+            values = self._slem_estimate.eigenvalues
+        elif self._is_plain_averaging:
+            values = eigenvalues(self._matrices)
         if values is None:
             return None
         noise = IMAGINARY_TOLERANCE * np.abs(values[1:]).max(initial=0)
@@ -188,8 +230,9 @@ class RateMetrics(StructureMetrics):
         If only the columns or only the rows sum to 1, it is the factor in the long run, ``|lambda_2| ** (1 / period)``.
         """
         if has_long_run_rate(self):
-            if self.slem is not None:
-                return self.slem
+            estimate = self._slem_estimate
+            if estimate is not None:
+                return estimate.value if estimate.determines_gap else None
             return self._compute_or_note(PUSH_SUM_RATE_SUBJECT, asymptotic_rate, self._matrices)
         contraction = self._period_contraction
         if contraction is None:
@@ -235,15 +278,21 @@ class RateMetrics(StructureMetrics):
 
     @cached_property
     def gap_per_round(self) -> float | None:
-        """The spectral gap, 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T). Every command and plot shows this number.
+        """The spectral gap, which every command and plot shows. For one matrix, it is 1 - SLEM.
 
-        T covers the whole periods that reduce the error 1000-fold. If the product of a period is normal, any number of
-        periods gives the same gap. Random rounds, two copies and push-sum have 1 - `contraction_per_round`.
+        For several, it is 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T), where T covers the whole periods that reduce the error
+        1000-fold. If the product of a period is normal, any number of periods gives the same gap. Random rounds, two
+        copies and push-sum have 1 - `contraction_per_round`.
         """
         if isinstance(self.rule, Failing) and self.failures is not None:
             return self._compute_or_note("the spectral gap", gap_under_failures, self.rule, self.failures)
         if self.spectrum is not None and self.spectrum.gap is not None:
             return self._snap_gap_to_0_or_1(self.spectrum.gap)  # more accurate than a subtraction, if it is small
+        estimate = self._slem_estimate
+        if estimate is not None and estimate.determines_gap:
+            return self._snap_gap_to_0_or_1(1 - estimate.value)
+        if SLEM_SUBJECT in self.unknown:
+            self.is_lower_bound = True  # no power of W - J has a norm below that power of the SLEM
         rate = self._sustained_contraction_per_round()
         if rate is None:
             return None

@@ -22,6 +22,7 @@ from topokit.analysis.metrics import Metrics
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
 from topokit.convergence import ERROR_REDUCTION_FACTOR
+from topokit.errors import factor as format_factor
 from topokit.kinds import Kind
 from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.system.lazy_fields import unevaluated_fields
@@ -77,8 +78,7 @@ class Report(ReportFields):
         Whether every round is symmetric, doubly stochastic and nonnegative (None if that depends on the random draw),
         and whether the union of all rounds is strongly connected.
     spectral_gap : float or None
-        The same number as `gap_per_round`. In `to_dict` and in JSON, read the key ``gap_per_round``: the key
-        ``spectral_gap`` is 1 - SLEM of a single matrix, and so is None for a period of several rounds.
+        The same number as `gap_per_round`.
     weighting : str or None
         The rule that computed the weights, if there is one.
     optimality : Optimality or None
@@ -185,15 +185,14 @@ class Report(ReportFields):
 
         Notes
         -----
-        Read the spectral gap from the key ``gap_per_round``, which equals the attribute `Report.spectral_gap`. The key
-        ``spectral_gap`` is 1 - ``slem``. It is None without a SLEM, for example if the period has several rounds.
+        The keys ``spectral_gap`` and ``gap_per_round`` hold the same number. Only a single matrix has a ``slem``.
 
         Examples
         --------
         >>> from topokit import analyze, design
         >>> report = analyze("one-peer-exponential", 20)
         >>> values = report.to_dict()
-        >>> round(report.spectral_gap, 3), round(values["gap_per_round"], 3), values["spectral_gap"]
+        >>> round(report.spectral_gap, 3), round(values["spectral_gap"], 3), values["slem"]
         (0.283, 0.283, None)
         >>> analyze(design("hypercube", 16)).to_dict()["rounds_to_shrink"]
         {'factor': 1000, 'worst_case': 14, 'simulated': 13, 'seed': 0}
@@ -218,7 +217,7 @@ class Report(ReportFields):
             }
         if self.push_pull is not None:
             values["push_pull"] = self.push_pull.to_dict()
-        values["spectral_gap"] = None if self.slem is None else self.gap_per_round
+        values["spectral_gap"] = self.gap_per_round
         message_keys = [key for key in values if key.startswith("messages_")]
         values["messages"] = {key.removeprefix("messages_"): values.pop(key) for key in message_keys}
         values["rounds_to_shrink"] = {
@@ -389,6 +388,12 @@ def main_lines(report: Report) -> list[tuple[str, str]]:
         if report.gap_per_round == 1 and report.period:
             scale = "as for every schedule that averages exactly"
         ordered.append(("spectral gap", f"{format_spectral_gap(report.gap_per_round, report.period)} ({scale})"))
+    if report.slem is not None and report.beta is not None:
+        slem = format_factor(report.slem)
+        beta = format_factor(report.beta)
+        if slem != beta:  # papers use both
+            ordered.append(("SLEM", f"{slem} (the error's factor per round in the long run)"))
+            ordered.append(("beta", f"{beta} (||W - J||, its worst factor in one round)"))
     for next_label in LABELS_AFTER_GAP:
         ordered += [(label, text) for label, text in lines if label == next_label]
     return ordered

@@ -292,8 +292,11 @@ def slem(
 ) -> float:
     """Return the second largest eigenvalue modulus of a mixing matrix, or of a schedule that repeats one.
 
-    In the long run, each round multiplies the consensus error by this number, the SLEM [1]_. A doubly stochastic
-    matrix must be normal, as every symmetric matrix is.
+    In the long run, each round multiplies the consensus error by this number, the SLEM [1]_.
+
+    If W is not normal, as on most directed graphs, single rounds can be slower; see `beta`. The SLEM is then computed a
+    second time with 1000 times larger rounding errors, and both results must agree to 1e-9. Up to 16 nodes, exact
+    arithmetic resolves repeated eigenvalues. The SLEM is 0 if a power of W averages exactly, up to rounding.
 
     Parameters
     ----------
@@ -314,11 +317,16 @@ def slem(
     Raises
     ------
     InputError
-        If the schedule is not a single matrix, or the matrix is doubly stochastic but not normal.
+        If the schedule is not a single matrix, or its SLEM cannot be computed accurately.
+
+    Warns
+    -----
+    RuntimeWarning
+        If only the rows or only the columns sum to 1, and the result has only about four correct digits.
 
     See Also
     --------
-    topokit.beta : The worst-case contraction of one matrix, which need not be normal.
+    topokit.beta : The worst-case contraction of one matrix in a single round.
     topokit.spectral_gap : The spectral gap per round, also of schedules that change by round.
     topokit.plot_spectra : Plot the eigenvalues and the spectral gaps.
 
@@ -339,6 +347,8 @@ def slem(
     metrics = Metrics(rule)
     if metrics.contraction_per_round is None:
         raise InputError(metrics.notes[-1])
+    if metrics.slem is None:
+        warnings.warn(metrics.notes[-1], RuntimeWarning, stacklevel=3)
     return metrics.contraction_per_round
 
 

@@ -135,9 +135,12 @@ class StructureMetrics:
         try:
             return compute(*args, **kwargs)
         except ConvergenceError as error:
-            self.unknown = {**self.unknown, subject: f"{subject} is not known: {error}"}
-            self._add_note(self.unknown[subject])
+            self._note_unknown(subject, str(error))
             return None
+
+    def _note_unknown(self, subject: str, reason: str) -> None:
+        self.unknown = {**self.unknown, subject: f"{subject} is not known: {reason}"}
+        self._add_note(self.unknown[subject])
 
     @cached_property
     def active_nodes(self) -> tuple[int, ...] | None:

@@ -21,7 +21,8 @@ from topokit.kinds import Cyclic, Kind, Teleport
 from topokit.kinds.rounding import convert_user_rounds, repair_if_sums_differ
 from topokit.matrix import FloatArray
 from topokit.matrix.trace import Trace, stored_matrices
-from topokit.spectral import DENSE_LIMIT, centred, is_symmetric, iterative_norm, period_product, spectrum
+from topokit.spectral import DENSE_LIMIT, centred, is_symmetric, iterative_norm, period_product
+from topokit.spectral.one_matrix import spectrum_from_norm
 from topokit.spectral.periods import Rounds, apply_rounds, prefers_dense_product, squared_fourier_moduli
 from topokit.spectral.products import sums_are_one
 from topokit.text.frames import refuse_schedule
@@ -80,7 +81,7 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
     _require_doubly_stochastic(rounds)
     squares = squared_fourier_moduli(rounds)
     if squares is None and len(rounds) == 1:
-        round_spectrum = spectrum(rounds[0])
+        round_spectrum = spectrum_from_norm(rounds[0])
         if round_spectrum.normal:
             squares = np.array([[round_spectrum.beta**2]])
     if squares is not None and squares.max() <= ROUNDING_SLACK**2:
@@ -96,7 +97,7 @@ def _can_increase_error(rounds: Rounds) -> bool:
     """Return whether one of the doubly stochastic rounds has a norm above 1, which needs a negative weight."""
     if _is_nonnegative(rounds):
         return False
-    return not all((W.weight >= 0).all() or spectrum(W).beta <= ROUNDING_SLACK for W in rounds)
+    return not all((W.weight >= 0).all() or spectrum_from_norm(W).beta <= ROUNDING_SLACK for W in rounds)
 
 
 def _norm_exceeds(error: FloatArray, limit: float) -> bool:

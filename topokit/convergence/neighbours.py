@@ -30,7 +30,8 @@ from topokit.kinds.faults import find_property_violation, find_wrong_sum
 from topokit.kinds.kind import HasRule
 from topokit.matrix import FloatArray, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace
-from topokit.spectral import is_symmetric, spectrum
+from topokit.spectral import is_symmetric
+from topokit.spectral.one_matrix import spectrum_from_norm
 from topokit.spectral.periods import squared_fourier_moduli
 
 __all__ = ["DECAY", "EffectiveNeighbours", "effective_neighbours", "neighbours_by_decay"]
@@ -276,7 +277,7 @@ def _estimate_by_stochastic_trace(
     nearly normal. The confidence interval therefore uses Student's t-distribution.
     """
     if W.weight.min() < 0:  # without negative weights, no eigenvalue has a modulus above 1
-        _require_stationary(decay * spectrum(W).bounds.upper ** 2 < 1, decay)
+        _require_stationary(decay * spectrum_from_norm(W).bounds.upper ** 2 < 1, decay)
     matrix = W.to_csr()
     rng = np.random.default_rng(seed)
 

@@ -23,6 +23,7 @@ from topokit.kinds.rounding import detect_mixing, repair_if_sums_differ
 from topokit.matrix import EPS, FloatArray
 from topokit.matrix.trace import Trace, stored_matrices
 from topokit.spectral import DENSE_LIMIT, period_product
+from topokit.spectral.not_normal import PERTURBATION_FACTOR, SlemEstimate
 from topokit.spectral.periods import Rounds, apply_rounds, prefers_dense_product, transposed_rounds
 from topokit.spectral.products import (
     LogScaledArray,
@@ -39,9 +40,7 @@ WORK_PER_ROUND = 10_000  # fixed cost of a round, in multiplications
 MIN_PUSH_SUM_WEIGHT = 1e-290  # a smaller push-sum weight has lost digits
 NUM_ARNOLDI_VECTORS = 40  # number of vectors that the iterative eigensolver keeps
 EIGENSOLVER_TOLERANCE = 1e-10  # of that solver
-PERTURBATION_FACTOR = 1000  # the errors that test an eigenvalue are this many times larger than the solver's
 MAX_PLOTTED_EIGENVALUE_ERROR = 1e-3  # a smaller error of an eigenvalue does not show in a plot
-EIGENVALUE_MATCH_TOLERANCE = 2e-4  # two computations of an eigenvalue must agree to this fraction of the gap
 
 
 def as_one_sided_stochastic(period: Any, copies: int = 1) -> Cyclic | None:
@@ -86,7 +85,7 @@ def asymptotic_rate(rounds: Rounds) -> float:
         log_radius = eigenvalues.log_scale + log_or_minus_inf(float(np.abs(eigenvalues.values).max()))
         rates.append(exp(log_radius / len(rounds)))
     one, other = rates
-    if abs(one - other) > max(EIGENVALUE_MATCH_TOLERANCE * abs(1 - one), 1e-12):
+    if not SlemEstimate(one, error=abs(one - other)).determines_gap:
         raise ConvergenceError("rounding errors make the eigenvalues of this matrix unreliable")
     return one
 

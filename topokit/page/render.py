@@ -58,8 +58,8 @@ ROUND_COLUMN_HEADINGS = {
 }
 GLOSSARY_TERMS = {  # glossary entries for the terms in pictures and tables
     "SLEM": (
-        "Second largest eigenvalue modulus of a round's mixing matrix W. It is not reported if W is not normal, "
-        "because the eigenvalues then cannot be computed reliably."
+        "Second largest eigenvalue modulus of a round's mixing matrix W. If W is not normal, it is reported only "
+        "for a period of one round, and only if rounding errors do not move it."
     ),
     "consensus error": "Root mean square distance of the nodes' values from their average.",
 }

@@ -2,7 +2,7 @@
 
 `one_matrix` computes the SLEM and beta of a mixing matrix, `laplacians` the ends of a graph's Laplacian spectrum,
 `periods` products of rounds, and `products` long ones. They use Fourier transforms (`groups`), dense decompositions, or
-else `lanczos`.
+else `lanczos`. Only the SLEM of a matrix that is not normal has an estimated error instead (`not_normal`, `repeated`).
 """
 
 from topokit.spectral.bounds import DENSE_LIMIT, Bounds, Interval, Spectrum

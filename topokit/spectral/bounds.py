@@ -119,7 +119,7 @@ class Spectrum:
         >>> spectrum(uniform_weights(ring_graph(16))).sentence()
         'SLEM 0.949253: Fourier transform'
         """
-        name = "beta" if self.slem is None else "SLEM"
+        name = "SLEM" if self.normal else "beta"
         gap = 1 - self.beta
         is_tight = self.bounds.width <= MAX_WIDTH_SHOWN_AS_VALUE * max(abs(gap), MAX_WIDTH_SHOWN_AS_VALUE)
         # Enough decimals to show the gap, and the first digit of the width.

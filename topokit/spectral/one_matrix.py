@@ -3,8 +3,7 @@
 Two numbers describe how fast a matrix W averages, where all entries of J are 1/n. The norm beta = ||W - J||_2 is the
 worst-case factor by which one round multiplies the consensus error. The SLEM, the spectral radius of W - J, is the
 asymptotic factor per round. They are equal for normal matrices, which include symmetric and circulant ones. For other
-matrices, floating-point eigenvalues are unreliable (a nilpotent W - J of 1,024 nodes gets the radius 0.02 instead of
-0), so only beta and the norm of a period are computed.
+matrices, the SLEM can be smaller than beta, and `not_normal` computes it.
 """
 
 from __future__ import annotations
@@ -33,12 +32,13 @@ from topokit.spectral.bounds import (
 from topokit.spectral.groups import fourier_eigenvalues, laplacian_fourier_eigenvalues, translation_group_shape
 from topokit.spectral.lanczos import ExtremeEigenvalues, LanczosSettings, lanczos
 from topokit.spectral.laplacians import lanczos_on_laplacian, without_diagonal
+from topokit.spectral.not_normal import estimate_slem
 
 SUM_TOLERANCE = 1e-9  # row and column sums within this distance of 1 count as 1
 SYMMETRY_TOLERANCE = 1e-12  # W[i, j] and W[j, i] count as equal if they differ by at most this much
 MAX_ROW_SUM_ERROR = 0.05  # allowed distance of row sums from 1, since a user's weights may be rounded to two digits
 MIN_GAP_BY_SUBTRACTION = 1e-3  # a smaller gap is computed directly, because 1 - SLEM would lose digits
-NOT_NORMAL_MESSAGE = "W is not normal, so its eigenvalues cannot be computed reliably; use beta or the norm of a period"
+_DEFAULT_SETTINGS = LanczosSettings(DEFAULT_TOLERANCE, FAILURE_PROBABILITY, 0, MAX_SECONDS)
 
 # A report needs the spectrum of a round several times, so the spectrum is cached for as long as the matrix exists.
 _SPECTRUM_CACHE: WeakKeyDictionary[MixingMatrix, dict[LanczosSettings, Spectrum]] = WeakKeyDictionary()
@@ -88,6 +88,9 @@ def spectrum(
     eigenvalues; then Lanczos, on the Laplacian I - W of a symmetric W with row sums 1, and on (W - J)^T (W - J) for any
     other. On graphs with small separators, such as paths, trees and grids, factorisations prove the bounds of Lanczos.
 
+    If W is not normal, the bounds and all keywords concern only beta. The SLEM is then None if its estimated error
+    exceeds 1e-9.
+
     Parameters
     ----------
     matrix : MixingMatrix, ndarray or sparse array, shape (n, n)
@@ -116,7 +119,22 @@ def spectrum(
     for name, value in (("tolerance", tolerance), ("failure", failure)):
         if not 0 < value < 1:
             raise InputError(f"the {name} must lie between 0 and 1, got {value}")
-    settings = LanczosSettings(tolerance, failure, seed, max_seconds)
+    result = spectrum_from_norm(matrix, LanczosSettings(tolerance, failure, seed, max_seconds))
+    if result.normal:
+        return result
+    if result.method == "components" and connected_components(as_csr(matrix) > 0)[0] > 1:
+        return replace(result, slem=1.0, gap=0.0)
+    estimate = estimate_slem(matrix)
+    if estimate.is_accurate:
+        return replace(result, slem=estimate.value, gap=1 - estimate.value)
+    reason = estimate.reason
+    if result.reason is not None:
+        reason += f"; {result.reason}"
+    return replace(result, reason=reason)
+
+
+def spectrum_from_norm(matrix: MatrixLike, settings: LanczosSettings = _DEFAULT_SETTINGS) -> Spectrum:
+    """Like `spectrum`, but save the time for the SLEM and the gap unless W is normal, where they follow from beta."""
     if not isinstance(matrix, MixingMatrix):
         return _compute_spectrum(as_csr(matrix), settings)
     spectra = _SPECTRUM_CACHE.setdefault(matrix, {})
@@ -158,8 +176,8 @@ def _has_disconnected_receivers(W: sparse.csr_array) -> bool:
 def slem(matrix: MatrixLike) -> float:
     """Second largest eigenvalue modulus of W: the spectral radius of W - J.
 
-    W must be normal, with rows that sum to 1. For other matrices, use `beta`. `topokit.spectral.spectrum` also returns
-    the bounds.
+    The rows of W must sum to 1. If W is not normal and the estimated error exceeds 1e-9, this raises `InputError`.
+    `topokit.spectral.spectrum` also returns beta and its bounds.
 
     Examples
     --------
@@ -185,13 +203,8 @@ def spectral_gap(matrix: MatrixLike) -> float:
 
 
 def _slem_and_gap(matrix: MatrixLike) -> tuple[float, float]:
-    """Return the SLEM and the spectral gap. Raise `InputError` if the matrix is not a normal mixing matrix."""
+    """Return the SLEM and the spectral gap. Raise `InputError` if they are not known, or W is no mixing matrix."""
     result = spectrum(matrix)
-    if result.slem is None or result.gap is None:
-        raise InputError(
-            "the SLEM of a matrix that is not normal cannot be computed reliably; use the matrix's norm beta "
-            "instead, or the norm of a period over several rounds"
-        )
     W = as_csr(matrix)
     sums = W @ np.ones(W.shape[0])
     row = int(np.abs(sums - 1).argmax())
@@ -200,6 +213,8 @@ def _slem_and_gap(matrix: MatrixLike) -> tuple[float, float]:
             f"row {row} sums to {sums[row]:.4g}, expected 1: this is not a mixing matrix; use design_graph to "
             "compute weights for a graph"
         )
+    if result.slem is None or result.gap is None:
+        raise InputError(f"the SLEM is not known: {result.reason}; use topokit.spectral_gap or topokit.beta instead")
     return result.slem, result.gap
 
 
@@ -211,7 +226,7 @@ def beta(matrix: MatrixLike) -> float:
     >>> beta(np.eye(3))
     1.0
     """
-    return spectrum(matrix).beta
+    return spectrum_from_norm(matrix).beta
 
 
 def _spectrum_by_fft(W: sparse.csr_array, shape: tuple[int, ...], symmetric: bool) -> Spectrum:
@@ -338,8 +353,6 @@ def _spectrum_from_lanczos_bounds(
     if np.isfinite(width):
         distance = f"{width:.2g} of the gap"
     reason = f"the bounds are {distance} apart, wider than the {settings.tolerance:.2g} requested"
-    if result.reason is not None:
-        reason = f"{result.reason}; {reason}"
     return replace(result, reason=reason)
 
 
@@ -353,7 +366,7 @@ def _make_spectrum(
 ) -> Spectrum:
     """Assemble a `Spectrum`. A small `gap` is used directly, because 1 - SLEM would lose its digits."""
     if not normal:
-        return Spectrum(None, None, norm, normal, method, reason=NOT_NORMAL_MESSAGE, bounds=bounds)
+        return Spectrum(None, None, norm, normal, method, bounds=bounds)
     if gap is None or not 0 < gap < MIN_GAP_BY_SUBTRACTION:
         gap = 1 - norm
     return Spectrum(norm, gap, norm, normal, method, bounds=bounds, ends=ends)

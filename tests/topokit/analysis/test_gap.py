@@ -16,6 +16,8 @@ def product_of(schedule):
 
 def by_definition(schedule):
     n, P = schedule.nodes, product_of(schedule)
+    if schedule.period == 1:
+        return 1 - np.sort(np.abs(np.linalg.eigvals(P)))[-2]
     state, rounds = np.tile(np.eye(n), (schedule.copies, 1)), 0
     while (error := np.linalg.norm(state[:n] - 1 / n, 2)) > 1e-3:
         state, rounds = P @ state, rounds + schedule.period
@@ -35,7 +37,8 @@ def check_everywhere(schedule, expected):
     data = report.to_dict()
     assert [report.spectral_gap, data["gap_per_round"], compared] == pytest.approx([gap] * 3)
     assert dict(report.lines())["spectral gap"].startswith(f"{gap:.4g} ")
-    assert data["spectral_gap"] == (None if data["slem"] is None else pytest.approx(1 - data["slem"]))
+    assert data["spectral_gap"] == data["gap_per_round"]
+    assert data["slem"] == (pytest.approx(1 - gap) if schedule.period == 1 else None)
 
 
 @pytest.mark.parametrize(
@@ -69,9 +72,10 @@ def test_de_bruijn_has_the_gap_one_at_every_size(nodes):
 def test_a_gap_that_takes_too_long_is_a_lower_bound_and_says_so(monkeypatch):
     monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", 10)
     monkeypatch.setattr(sustained, "MAX_WORK_PER_PASS", 1)
-    schedule = directed(50, 1)
+    schedule = directed(50, 2)
+    gap_of_one_period = 1 - np.linalg.norm(product_of(schedule) - 1 / 50, 2) ** 0.5
     with pytest.warns(RuntimeWarning, match="may be larger"):
-        assert 1 - topokit.beta(schedule) < topokit.spectral_gap(schedule) < by_definition(schedule)
+        assert gap_of_one_period < topokit.spectral_gap(schedule) < by_definition(schedule)
     assert "may be larger" in topokit.compare([schedule], columns=["gap"]).left_out[0]
 
 

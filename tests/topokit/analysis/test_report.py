@@ -104,12 +104,11 @@ def test_every_number_agrees_with_plain_numpy(rounds):
     assert report.fiedler_value == pytest.approx(np.sort(np.linalg.eigvalsh(laplacian))[1], abs=1e-9)
 
 
-def test_a_matrix_that_is_not_normal_has_no_slem_and_says_why():
+def test_a_matrix_that_is_not_normal_has_a_slem_below_its_norm():
     report = analyze(design("de-bruijn", 8).round(0).to_dense(), "de Bruijn")
-    assert (report.name, report.slem, report.hash) == ("de Bruijn", None, None)
+    assert (report.name, report.slem, report.hash) == ("de Bruijn", 0, None)
     assert report.beta == pytest.approx(1)
     assert report.worst_case_rounds == 3  # W^3 = J, although every round keeps some error as it is
-    assert any("not normal" in note for note in report.notes)
 
 
 @pytest.mark.parametrize(
@@ -181,7 +180,7 @@ def test_an_eigensolver_that_gives_up_leaves_a_note(monkeypatch):
 
 def test_eigenvalues_are_left_out_where_they_cannot_be_trusted_or_are_very_many():
     assert analyze(design("hypercube", 8)).eigenvalues == pytest.approx([1, 0.5, 0.5, 0.5, 0, 0, 0, -0.5], abs=1e-12)
-    assert analyze(design("de-bruijn", 8)).eigenvalues is None
+    assert analyze(design("generalized-de-bruijn", 24)).eigenvalues is None
     assert analyze(design("ring", 1001)).eigenvalues is None
 
 
@@ -266,8 +265,12 @@ def test_every_metric_is_a_lazy_field():
     assert not lazy._source.has_value("transient")
 
 
+def with_sensitive_slem():
+    return Schedule.cyclic([(np.eye(32) + design("de-bruijn", 32).round(0).to_dense()) / 2])
+
+
 def test_reading_a_metric_changes_neither_the_notes_nor_the_attributes():
-    schedule = design("de-bruijn", 8)
+    schedule = with_sensitive_slem()
     lazy = Report.of(schedule.rule)
     attributes = dict(vars(lazy))
     notes = lazy.notes
@@ -278,12 +281,12 @@ def test_reading_a_metric_changes_neither_the_notes_nor_the_attributes():
 
 
 def test_having_computes_nothing_and_leaves_the_original_unchanged():
-    lazy = Report.of(design("de-bruijn", 8).rule)
+    lazy = Report.of(with_sensitive_slem().rule)
     changed = lazy.having(name="other", gap_per_round=0.25)
     assert not changed._source.has_value("spectrum")
     assert (changed.name, changed.spectral_gap, changed.slem) == ("other", 0.25, None)
     assert (len(notes_so_far(changed)), notes_so_far(lazy)) == (1, ())
-    assert (lazy.name, lazy.spectral_gap) == ("matrix", 1)
+    assert (lazy.name, lazy.spectral_gap) == ("matrix", analyze(with_sensitive_slem()).spectral_gap)
 
 
 @pytest.mark.parametrize("create", [analyze, lambda schedule: Report.of(schedule.rule)])

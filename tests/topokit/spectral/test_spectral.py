@@ -90,7 +90,7 @@ def test_every_spectral_method_matches_numpy(name, method):
     normal = np.abs(W @ W.T - W.T @ W).max() < 1e-11
     assert result.normal == normal == one_matrix.is_normal(W)
     assert one_matrix.is_symmetric(W) == (np.abs(W - W.T).max() < 1e-12)
-    assert result.slem == (result.beta if normal else None)
+    assert result.slem == (result.beta if normal else pytest.approx(np.abs(np.linalg.eigvals(W - 1 / len(W))).max()))
     if result.ends is not None:
         values = np.sort(np.linalg.eigvalsh(W))
         assert result.ends == pytest.approx((values[-2], values[0]), abs=1e-12 if method == "as usual" else 1e-3)
@@ -233,7 +233,6 @@ def test_an_eigensolver_that_does_not_converge_raises(monkeypatch):
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda: slem(permutations(6, 1)), "use the matrix's norm beta"),
         (lambda: slem(np.eye(3) * 0.5), "this is not a mixing matrix"),
         (lambda: spectrum(np.eye(3), tolerance=0), "tolerance must lie between"),
         (lambda: fiedler_value(nx.DiGraph([(0, 1)])), "this one is directed"),

@@ -1,0 +1,167 @@
+"""The SLEM of one matrix that is not normal, with an estimate of its error.
+
+Rounding errors hardly move the eigenvalues of most such matrices, but can move a repeated one far: de Bruijn's matrix
+of 1,024 nodes gets the SLEM 0.02 instead of 0. The SLEM is therefore computed a second time, with much larger errors
+added to the matrix, and the difference estimates its error. Condition numbers would reject too many matrices, because
+those of small repeated eigenvalues are infinite even if these stay far below the SLEM.
+
+If the rows or the columns of W sum to 1, then W - J has the eigenvalues of W, with 0 in place of one eigenvalue 1.
+"""
+
+from __future__ import annotations
+
+from math import inf, nan
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import numpy as np
+from scipy import sparse
+from scipy.sparse.linalg import ArpackError, LinearOperator, eigs
+
+from topokit.graphs.adjacency import as_csr
+from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
+from topokit.spectral.bounds import DENSE_LIMIT
+from topokit.spectral.repeated import without_repeated_eigenvalues
+
+PERTURBATION_FACTOR = 1000  # the errors that test an eigenvalue are this many times larger than the solver's
+MAX_EIGENVALUE_ERROR = 1e-9  # an eigenvalue or a SLEM with a larger estimated error is not reported
+MAX_RELATIVE_GAP_ERROR = 2e-4  # a gap is printed with four digits
+NEGLIGIBLE_GAP_ERROR = 1e-12
+VANISHED_ERROR = 1e-14  # a consensus error that has shrunk by this factor may consist of rounding errors
+MIN_ERROR_BEFORE_VANISHING = 1e-5  # if it was smaller one round earlier, it has only decayed
+NUM_ARNOLDI_VECTORS = 60  # enough for the cluster of eigenvalues that nodes with equal self weights cause
+NUM_ARNOLDI_EIGENVALUES = 2  # with only one requested, that solver can miss the largest of a cluster
+ARNOLDI_TOLERANCE = 1e-12
+MAX_RESTARTS = 3
+MIN_POWER = 50  # a lower power of W does not separate the largest eigenvalues of a random graph
+MAX_WORK_PER_POWER = 2e7  # limit on the multiplications for applying a power of W to one vector
+WORK_PER_ROUND = 10_000  # fixed cost of a round, in multiplications
+
+
+class SlemEstimate(NamedTuple):
+    """The spectral radius of W - J, and its estimated error, which is infinite if the solver did not converge."""
+
+    value: float
+    error: float
+    eigenvalues: np.ndarray[Any, Any] | None = None  # those of W by descending modulus after the 1, if all are accurate
+
+    @property
+    def determines_gap(self) -> bool:
+        """Whether 1 - `value` has about four correct digits."""
+        return self.error <= max(NEGLIGIBLE_GAP_ERROR, MAX_RELATIVE_GAP_ERROR * abs(1 - self.value))
+
+    @property
+    def is_accurate(self) -> bool:
+        """Whether `value` may be reported as the SLEM."""
+        return self.determines_gap and self.error <= MAX_EIGENVALUE_ERROR
+
+    @property
+    def reason(self) -> str:
+        """Why the value is not accurate."""
+        if self.error == inf:
+            return "the matrix is not normal, and the eigensolver did not converge"
+        return f"the matrix is not normal, and rounding errors may move its second eigenvalue by {self.error:.1g}"
+
+
+_ESTIMATE_CACHE: WeakKeyDictionary[MixingMatrix, SlemEstimate] = WeakKeyDictionary()
+
+
+def estimate_slem(matrix: MatrixLike) -> SlemEstimate:
+    """Compute the SLEM of a matrix whose rows or columns sum to 1, and estimate its error.
+
+    Examples
+    --------
+    >>> estimate = estimate_slem(np.array([[1, 0, 2], [1, 2, 0], [1, 1, 1]]) / 3)
+    >>> round(estimate.value, 12), estimate.is_accurate
+    (0.333333333333, True)
+    """
+    if not isinstance(matrix, MixingMatrix):
+        return _compute_estimate(as_csr(matrix))
+    if matrix not in _ESTIMATE_CACHE:
+        _ESTIMATE_CACHE[matrix] = _compute_estimate(as_csr(matrix))
+    return _ESTIMATE_CACHE[matrix]
+
+
+def _compute_estimate(W: sparse.csr_array) -> SlemEstimate:
+    nodes = W.shape[0]
+    max_power = max(1, int(MAX_WORK_PER_POWER / (W.nnz + WORK_PER_ROUND)))
+    errors = _simulate_errors(W, min(nodes, MIN_POWER + 4 * max_power))
+    if errors[-1] <= VANISHED_ERROR and errors[-2] >= MIN_ERROR_BEFORE_VANISHING:
+        return SlemEstimate(0.0, 0.0, np.append(1.0, np.zeros(nodes - 1)))  # a power of W - J is zero
+    if nodes > DENSE_LIMIT:
+        rounds = len(errors) - 1
+        # The slower the matrix, the closer its largest eigenvalues are, and the higher the power that separates them.
+        power = min(max(MIN_POWER, rounds // 8), max_power)
+        return _estimate_iteratively(W, power, rough_slem=max(errors[-1], EPS) ** (1 / rounds))
+    estimate = _estimate_densely(W.toarray() - 1 / nodes)
+    if estimate.is_accurate:
+        return estimate
+    smaller_matrix = without_repeated_eigenvalues(W)
+    if smaller_matrix is None:
+        return estimate
+    value, error, _ = _estimate_densely(smaller_matrix)
+    return SlemEstimate(value, error) if error < estimate.error else estimate
+
+
+def _simulate_errors(W: sparse.csr_array, max_rounds: int) -> list[float]:
+    """Apply W - J to a random unit vector until it vanishes or diverges. Return its norms, starting with 1."""
+    x = np.random.default_rng(0).standard_normal(W.shape[0])
+    x /= np.linalg.norm(x)
+    errors = [1.0]
+    while len(errors) <= max_rounds and VANISHED_ERROR < errors[-1] < 1 / VANISHED_ERROR:
+        x = W @ x - x.mean()
+        errors.append(float(np.linalg.norm(x)))
+    return errors
+
+
+def _estimate_densely(matrix: FloatArray) -> SlemEstimate:
+    """Estimate the SLEM from all eigenvalues of `matrix`, which are those of W - J."""
+    noise_size = PERTURBATION_FACTOR * EPS * np.linalg.norm(matrix) / len(matrix)
+    noise = np.random.default_rng(0).normal(0, noise_size, matrix.shape)
+    values = np.linalg.eigvals(matrix)
+    perturbed = np.linalg.eigvals(matrix.T + noise)
+    radius = float(np.abs(values).max())
+    error = abs(radius - float(np.abs(perturbed).max()))
+    distances = np.abs(values[:, None] - perturbed)
+    if max(distances.min(axis=0).max(), distances.min(axis=1).max()) > MAX_EIGENVALUE_ERROR:
+        return SlemEstimate(radius, error)
+    descending = values[np.argsort(-np.abs(values), kind="stable")]
+    return SlemEstimate(radius, error, np.append(1.0, descending[:-1]))
+
+
+def _estimate_iteratively(W: sparse.csr_array, power: int, rough_slem: float) -> SlemEstimate:
+    """Estimate the SLEM from the largest eigenvalues of a power of W - J, without forming that matrix."""
+    nodes = W.shape[0]
+    rng = np.random.default_rng(0)
+    # The noise has one entry in each row, so that the matrix stays sparse.
+    positions = np.arange(nodes), rng.permutation(nodes)
+    noise = sparse.csr_array((rng.normal(0, PERTURBATION_FACTOR * EPS, nodes), positions), shape=W.shape)
+    try:
+        radius = _radius_by_arnoldi(W, power, rough_slem, rng.standard_normal(nodes))
+        perturbed = _radius_by_arnoldi(as_csr(W.T + noise), power + 1, rough_slem, rng.standard_normal(nodes))
+    except ArpackError:
+        return SlemEstimate(nan, inf)
+    return SlemEstimate(radius, abs(radius - perturbed))
+
+
+def _radius_by_arnoldi(W: sparse.csr_array, power: int, scale: float, start: FloatArray) -> float:
+    """Return the spectral radius of W - J, which is roughly `scale`."""
+    # Without scaling, the eigenvalues of the power would be so small that the solver accepts any value.
+    scaled = W / scale
+    entry_of_mean = 1 / (len(start) * scale)
+
+    def apply_power(x: FloatArray) -> FloatArray:
+        for _ in range(power):
+            x = scaled @ x - entry_of_mean * x.sum()
+        return x
+
+    values = eigs(
+        LinearOperator(W.shape, matvec=apply_power, dtype=np.float64),
+        k=NUM_ARNOLDI_EIGENVALUES,
+        ncv=NUM_ARNOLDI_VECTORS,
+        v0=start,
+        tol=ARNOLDI_TOLERANCE,
+        maxiter=MAX_RESTARTS,
+        return_eigenvectors=False,
+    )
+    return float(scale * np.abs(values).max() ** (1 / power))
