@@ -113,7 +113,9 @@ class Call {
 
   void require_device(const Tensor& tensor, const Argument& argument) {
     bool is_written = argument.alias_info() && argument.alias_info()->isWrite();
-    bool is_scalar = tensor.dim() == 0 && !is_written;
+    // The kernels of fused optimizers get pointers to the step counters and the loss scale. The host reads the rate.
+    bool is_read_by_kernel = name_.starts_with("_fused_") && argument.name() != "lr";
+    bool is_scalar = tensor.dim() == 0 && !is_written && !is_read_by_kernel;
     bool is_index = INDEXING.contains(name_) && argument.name() == "indices";
     if (tensor.is_cuda() && !device_) {
       device_ = tensor.device();

@@ -4,6 +4,7 @@ Tensors are ordinary tensors on ``cuda:N``, so autograd, autocast, DDP, FSDP2 an
 The device keeps these rules of CUDA:
 
 - an operator refuses tensors on two devices, and a generator of the CPU; ``numpy()`` refuses a tensor on a device;
+- a fused optimizer also refuses step counters on the CPU, although they are scalars;
 - after a non-blocking copy to pinned memory, the host reads garbage until it synchronizes;
 - a stream must wait for another before it uses what that one writes, or overwrites or frees what that one uses;
 - an event is not reached when it is first asked for;
