@@ -10,8 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from math import inf
 from time import monotonic
 from typing import Any
@@ -32,11 +31,12 @@ from topokit_trainer.common.ranks.routed_group import RoutedGroup, reachability_
 from topokit_trainer.common.ranks.routed_sum import start_sum_on_stream, start_sum_on_thread
 from topokit_trainer.common.ranks.run_store import FAILURE_KEY
 from topokit_trainer.common.ranks.waits import waiting
+from topokit_trainer.common.ranks.wakeups import Wakeups
 from topokit_trainer.common.torch_private import is_profiling
 
 RESTART_ADVICE = "start the same command again; it resumes from the last checkpoint, if --out has one"
 KILLED_REASON = "its process was killed, or its host is unreachable"
-# Waits in the store are split into slices of this many seconds, so that signals and lost ranks are noticed in between.
+# A rank that waits in the store looks for failed and lost ranks after each slice of this many seconds.
 WAIT_SLICE_SECONDS = 5.0
 ALL_RANKS_ERROR_MARK = "is_raised_on_all_ranks"  # the attribute that marks the errors of `World.raising_on_all_ranks`
 MAX_SHORT_VALUE_BYTES = 256  # bytes; gathering a longer value takes twice the round trips
@@ -292,14 +292,19 @@ class World:
         if lost is not None:
             raise PeerLostError(what, RuntimeError(KILLED_REASON), lost)
 
+    @cached_property
+    def _wakeups(self) -> Wakeups:
+        assert self.store is not None
+        return Wakeups(self.store)
+
     def notify(self, name: str) -> None:
-        """Set the store key `name`, to wake a rank that is blocked in `wait_for`."""
+        """Wake the rank that calls `wait_for` with this name."""
         if self.store is not None:
             with using_store("waking another rank"):
-                self.store.set(name, "")
+                self._wakeups.notify(name)
 
     def wait_for(self, name: str) -> None:
-        """Block until another rank has set the store key `name`, and delete the key.
+        """Block until another rank has called `notify` with this name.
 
         There is no time-out, but the wait fails if any rank has failed or is lost.
         """
@@ -309,14 +314,15 @@ class World:
         seconds = WAIT_SLICE_SECONDS
         if self.liveness is not None:  # a loss is noticed after one slice, and confirmed after the next
             seconds = min(seconds, self.liveness.timeout / 4)
+        store = self.store
+
+        def require_healthy_ranks() -> None:
+            if store.check([FAILURE_KEY]):
+                raise TopokitError(f"another rank has failed ({store.get(FAILURE_KEY).decode()}); {RESTART_ADVICE}")
+            self.require_alive(what, range(self.size))
+
         with using_store(what):
-            while not _wait_for_key(self.store, name, seconds):
-                if self.store.check([FAILURE_KEY]):
-                    raise TopokitError(
-                        f"another rank has failed ({self.store.get(FAILURE_KEY).decode()}); {RESTART_ADVICE}"
-                    )
-                self.require_alive(what, range(self.size))
-            self.store.delete_key(name)
+            self._wakeups.wait(name, require_healthy_ranks, seconds)
 
     def store_barrier(self, name: str) -> None:
         """Wait for all ranks, using the key-value store as a barrier that has no time-out."""
@@ -369,16 +375,6 @@ class World:
 def is_raised_on_all_ranks(error: BaseException) -> bool:
     """Return whether an error comes from `World.raising_on_all_ranks`, so that one rank can report it for all."""
     return hasattr(error, ALL_RANKS_ERROR_MARK)
-
-
-def _wait_for_key(store: Store, key: str, seconds: float) -> bool:
-    try:
-        store.wait([key], timedelta(seconds=seconds))
-    except RuntimeError as error:
-        if not TIMEOUT_PATTERN.search(str(error)):
-            raise
-        return False
-    return True
 
 
 @contextmanager
