@@ -10,9 +10,11 @@ Y. Takezawa, S. U. Stich, Scalable decentralized learning with teleportation, IC
 from __future__ import annotations
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from topokit.matrix import IntArray, MixingMatrix
+from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.operators import MixingOperator
 from topokit_trainer.common.mixing.rounds import off_diagonal_entries, route_rows
 from topokit_trainer.common.transport.exchange import append_received_rows
@@ -55,4 +57,13 @@ class TokenMovePlan:
         `rows` are this rank's tokens before the round, and `received` is what has arrived by `parameter_route`.
         """
         values = append_received_rows(rows, received)
-        return values[self.own], values
+        return _copy_rows(values, self.own), values
+
+    def moved_state(self, rows: Tensor, received: Tensor | None) -> Tensor:
+        """Return a copy of the unmixed state of this rank's next tokens. `received` has arrived by `state_route`."""
+        return _copy_rows(append_received_rows(rows, received), self.state_rows)
+
+
+def _copy_rows(values: Tensor, rows: IntArray) -> Tensor:
+    # With indices on the CPU, the host would wait for the GPU.
+    return values[to_device(torch.from_numpy(rows), values.device)]

@@ -34,7 +34,6 @@ from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.teleportation import TokenMovePlan
 from topokit_trainer.common.mixing.rounds import RoundPlans, off_diagonal_entries
-from topokit_trainer.common.transport.exchange import append_received_rows
 from topokit_trainer.runner.algorithms.algorithm import LocalUpdates
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.nodes import Nodes
@@ -176,7 +175,7 @@ class Teleportation(LocalUpdates):
         for x, arrived in zip(parameters, received, strict=False):
             mixed.append(plan.operator.mix_(*plan.mixing_operands(x, arrived)))
         arrivals = zip(carried, received[len(parameters) :], strict=True)
-        moved = [append_received_rows(x, rows)[plan.state_rows] for x, rows in arrivals]
+        moved = [plan.moved_state(x, rows) for x, rows in arrivals]
         self._hold_tokens(nodes, plan.tokens)
         for stack, rows in zip(nodes.parameters, mixed, strict=True):
             stack.copy_(rows)
