@@ -170,6 +170,9 @@ class Call {
 
 // Return whether CUDA processes the lists of a _foreach operator together, and not tensor by tensor.
 bool is_fused(const std::string& name, ArrayRef<IValue> arguments) {
+  if (!arguments[0].isTensorList()) {  // the powers of a number, as in Adam(capturable=True)
+    return false;
+  }
   std::vector<Tensor> first = arguments[0].toTensorVector();
   for (const IValue& argument : arguments) {
     std::vector<Tensor> list = argument.isTensorList() ? argument.toTensorVector() : std::vector<Tensor>();

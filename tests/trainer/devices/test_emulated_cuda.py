@@ -15,6 +15,14 @@ from support.processes.ranks import run_ranks
 pytestmark = [pytest.mark.integration, pytest.mark.gpu, needs_emulator]
 
 
+def fused_step_with_a_counter_on_the_host():
+    x = nn.Parameter(torch.ones(2, device="cuda"))
+    x.grad = torch.ones_like(x)
+    optimizer = torch.optim.AdamW([x], fused=True)
+    optimizer.state[x] = {"step": torch.tensor(1.0), "exp_avg": x.grad.clone(), "exp_avg_sq": x.grad.clone()}
+    optimizer.step()
+
+
 def test_the_device_keeps_the_rules_of_cuda():
     x = torch.arange(6.0, device="cuda")
     host = torch.ones(6)
@@ -26,6 +34,7 @@ def test_the_device_keeps_the_rules_of_cuda():
         lambda: x.index_select(0, torch.tensor([1])),
         lambda: torch.cat([x, host]),
         lambda: torch._foreach_add_([x], [host]),
+        fused_step_with_a_counter_on_the_host,
     ]
     for fault in mixed_devices:
         with pytest.raises(RuntimeError, match="on the same device"):

@@ -18,6 +18,7 @@ from topokit_trainer.callbacks.driver import warn_on_first_rank
 from topokit_trainer.callbacks.elastic_site import ElasticSite
 from topokit_trainer.callbacks.private_names import TRANSFORMERS
 from topokit_trainer.callbacks.trainer_data import TrainerData
+from topokit_trainer.common.saved_state import RefusedTypeError, load_saved_state
 
 SITE_FILE = "elastic_state.pt"  # the file in a checkpoint's folder that holds the state of an elastic run
 
@@ -193,10 +194,11 @@ def read_state(path: Path) -> dict[str, Any] | None:
     if not path.exists():
         return None
     try:
-        state: dict[str, Any] = torch.load(path, map_location="cpu", weights_only=True)
+        return load_saved_state(path)
+    except RefusedTypeError:
+        raise
     except Exception as error:  # torch.load raises many types of exceptions for a damaged file
         raise InputError(
             f"{path} cannot be read ({error}); use another checkpoint, or delete this file to resume from the "
             "checkpoint's model"
         ) from error
-    return state

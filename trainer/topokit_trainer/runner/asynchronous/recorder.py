@@ -21,6 +21,7 @@ from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import backend_error_reason
+from topokit_trainer.common.saved_state import load_saved_state
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_data
@@ -220,7 +221,7 @@ class Recorder:
 
     def load_average(self) -> None:
         """Load the averaged model that the run has saved."""
-        state = torch.load(self.out / "averaged-model.pt", map_location=self.evaluator.world.device, weights_only=True)
+        state = load_saved_state(self.out / "averaged-model.pt")
         self.evaluator.average.load_state_dict(state)
 
     def log(self, by: int, kind: str, rank: int, **details: int) -> str:

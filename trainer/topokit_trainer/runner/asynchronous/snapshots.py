@@ -1,8 +1,8 @@
 """Snapshots of each rank's node at regular steps, for evaluation and for resuming.
 
 The step number is the mean number of gradients per node. ``marks/00000050/rank-00003.pt`` is rank 3's snapshot at step
-50, and ``marks/stopped/rank-00003.pt`` is the snapshot that rank 3 wrote when it was asked to stop. Ranks do not wait
-for each other, so a slow rank may skip a snapshot.
+50, and ``marks/stopped/rank-00003.pt`` is the snapshot that rank 3 wrote when it was asked to stop, or before its last
+evaluation. Ranks do not wait for each other, so a slow rank may skip a snapshot.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import torch
 
 from topokit.errors import InputError
 from topokit.text.files import open_atomic_write
+from topokit_trainer.common.saved_state import RefusedTypeError
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
 from topokit_trainer.runner.record.checkpoint import read_header, read_node_states_file, require_same_settings
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
@@ -101,9 +102,14 @@ class Snapshots:
     def at(self, rank: int, step: int) -> Snapshot | None:
         """Return a rank's snapshot at a step, falling back to its newest. Return None if neither can be read."""
         for path in (self._snapshot_path(rank, step), self._newest_path(rank)):
-            with suppress(InputError):  # another rank may be deleting the file right now
-                if path is not None:
-                    return read_node_states_file(path, "")
+            if path is None:
+                continue
+            try:
+                return read_node_states_file(path, "")
+            except RefusedTypeError:
+                raise  # otherwise the averaged model would silently lack this rank
+            except InputError:  # another rank may be deleting the file right now
+                continue
         return None
 
     def prune(self, keep: int, evaluated: int) -> None:
@@ -119,6 +125,8 @@ class Snapshots:
                     path.unlink(missing_ok=True)
             with suppress(OSError):  # the folder still holds some rank's newest snapshot
                 folder.rmdir()
+        with suppress(OSError):  # it is missing, or in use
+            (self.folder / "stopped").rmdir()
 
     def _newest_path(self, rank: int) -> Path | None:
         for step in reversed(self.steps()):

@@ -10,6 +10,7 @@ import torch
 
 from topokit.errors import InputError
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.saved_state import load_saved_state
 from topokit_trainer.runner.algorithms.allreduce import GradientAllReduce
 from topokit_trainer.runner.assembly import Overrides, assemble
 from topokit_trainer.runner.local.data import NodeBatches
@@ -34,7 +35,7 @@ def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
         return {"sigma": constants["noise"], "zeta": constants["heterogeneity"]}
     config = replace(run.config, gradients="loop", for_data="no")
     nodes = assemble(run.schedule, config, World(), Overrides(), GradientAllReduce(run.config)).nodes
-    state = torch.load(folder / "averaged-model.pt", map_location="cpu")
+    state = load_saved_state(folder / "averaged-model.pt")
     for model in nodes.stacks.modules:
         model.load_state_dict(state)
     mean = torch.zeros(())  # becomes each node's mean gradient

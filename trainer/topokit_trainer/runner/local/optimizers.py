@@ -10,9 +10,11 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
+from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer, lr_scheduler
@@ -22,6 +24,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.common.torch_private import has_replaced_step, has_step_hooks
 from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
+from topokit_trainer.runner.local.calls import map_leaves
 from topokit_trainer.runner.local.muon import MuonWithAdamW
 from topokit_trainer.runner.local.stacks import NodeStacks
 
@@ -32,6 +35,7 @@ Closure = Callable[[], Tensor]
 # The values that a standard optimizer updates at a time. As powers of two, they do not change how kernels round.
 CPU_BLOCK_ELEMENTS = 1 << 20
 GPU_BLOCK_ELEMENTS = 1 << 23
+HOST_SCALARS = ("step", "mu_product")  # PyTorch's optimizers keep these on the CPU, unless they are fused or capturable
 
 
 class NodeOptimizer:
@@ -43,7 +47,7 @@ class NodeOptimizer:
     def __init__(self, optimizers: Sequence[Optimizer], scheduler: SchedulerFactory | None) -> None:
         self.optimizers = optimizers
         self.made_with = [  # each group's hyperparameters, before a scheduler changes them
-            {k: v for k, v in group.items() if type(v) in (int, float, tuple)} for group in self.optimizer.param_groups
+            {k: v for k, v in group.items() if _is_hyperparameter(v)} for group in self.optimizer.param_groups
         ]
         self.schedulers: list[LRScheduler] = []
         if scheduler:
@@ -102,7 +106,25 @@ class NodeOptimizer:
         for scheduler, state in zip(self.schedulers, states or [example], strict=False):
             scheduler.load_state_dict(deepcopy(state["scheduler"]))
         for group, saved in zip(self.optimizer.param_groups, example.get("groups", ()), strict=False):
-            group.update(deepcopy(saved))
+            for name, value in deepcopy(saved).items():
+                current = group.get(name)
+                are_tensors = isinstance(value, Tensor) and isinstance(current, Tensor)
+                group[name] = value.to(group[name].device) if are_tensors else value
+
+    def _load_entries(self, parameter: Tensor, group: dict[str, Any], entries: dict[str, Any]) -> None:
+        """Add copies of saved entries to a parameter's state, on the devices where the optimizer keeps them."""
+
+        def move(value: Any) -> Any:
+            return value.to(parameter.device) if isinstance(value, Tensor) else value
+
+        counts_on_device = group.get("fused") or group.get("capturable")
+        for key, value in deepcopy(entries).items():
+            stays_on_cpu = key in HOST_SCALARS and not counts_on_device
+            self.optimizer.state[parameter][key] = value if stays_on_cpu else map_leaves(move, value)
+
+
+def _is_hyperparameter(value: Any) -> bool:
+    return type(value) in (int, float, tuple) or isinstance(value, np.number)
 
 
 def configured_optimizer(config: TrainConfig, nodes: int = 1) -> OptimizerFactory:
@@ -239,6 +261,7 @@ class StackedOptimizer(NodeOptimizer):
 
     def __init__(self, stacks: NodeStacks, template: Optimizer, scheduler: SchedulerFactory | None) -> None:
         self.stacks = stacks.all_stacks
+        self._group_of = stacks.all_group_of
         for index, group in enumerate(template.param_groups):
             group["params"] = [s for s, g in zip(self.stacks, stacks.all_group_of, strict=True) if g == index]
         self._block = CPU_BLOCK_ELEMENTS if self.stacks[0].is_cpu else GPU_BLOCK_ELEMENTS
@@ -312,9 +335,11 @@ class StackedOptimizer(NodeOptimizer):
                     entries[key] = torch.stack(rows).to(stack.device)
                 else:  # this rank holds no model at present
                     entries[key] = row.new_empty((0, *row.shape)).to(stack.device)
-            entries.update(deepcopy(example["state"][index]["common"]))
             if entries:
                 self.optimizer.state[stack] = entries
+            common = example["state"][index]["common"]
+            _require_arrays_of_same_nodes(common, [state["state"][index]["common"] for state in states], stack)
+            self._load_entries(stack, self.optimizer.param_groups[self._group_of[index]], common)
 
     # State that TELEPORTATION moves with a model to another node
 
@@ -376,7 +401,39 @@ class PerNodeOptimizer(NodeOptimizer):
         """Load each node's optimizer state."""
         super().load_states(states, example)
         for optimizer, state in zip(self.optimizers, states, strict=True):
-            optimizer.load_state_dict(deepcopy(state["optimizer"]))
+            saved = deepcopy(state["optimizer"])
+            if "state" in saved:
+                saved["state"] = map_leaves(_hide_array, saved["state"])
+            optimizer.load_state_dict(saved)
+            optimizer.state.update(map_leaves(_reveal_array, optimizer.state))
+
+
+@dataclass
+class _HiddenArray:
+    """Carries a NumPy array through ``Optimizer.load_state_dict``, which would try to rebuild it like a list."""
+
+    array: Any
+
+
+def _hide_array(value: Any) -> Any:
+    return _HiddenArray(value) if isinstance(value, np.ndarray) else value
+
+
+def _reveal_array(value: Any) -> Any:
+    return value.array if isinstance(value, _HiddenArray) else value
+
+
+def _require_arrays_of_same_nodes(common: dict[str, Any], by_node: list[dict[str, Any]], stack: Tensor) -> None:
+    """Refuse NumPy arrays with the rows of other nodes. Unlike tensors, they are saved whole, once for each rank."""
+    for key, value in common.items():
+        if not isinstance(value, np.ndarray) or value.shape[1:] != stack.shape[1:]:
+            continue
+        is_from_one_rank = all(entries[key] is value for entries in by_node)
+        if len(value) != len(by_node) or not is_from_one_rank:
+            raise InputError(
+                f"the optimizer keeps {key!r} in a NumPy array, which cannot be divided among other ranks; resume with "
+                "the original number of processes"
+            )
 
 
 def _has_row_per_node(value: Any, stack: Tensor) -> bool:

@@ -29,6 +29,7 @@ from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC, arit
 from topokit_trainer.common.averaging.engine import TrafficCounts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.saved_state import RefusedTypeError, load_saved_state
 from topokit_trainer.compat.stored_runs import unsaved_link_groups
 from topokit_trainer.runner.config import TrainConfig, drop_unused_slowmo_defaults
 from topokit_trainer.runner.local.fingerprint import Fingerprint
@@ -217,11 +218,12 @@ def read_header(path: Path, version: int, needed: Collection[str], advice: str) 
 def read_node_states_file(file: Path, advice: str, *, mmap: bool = False) -> dict[str, Any]:
     """Load the saved state of nodes. Raise `InputError` with `advice` if the file is damaged."""
     try:
-        content: dict[str, Any] = torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)
+        return load_saved_state(file, mmap=mmap)
+    except RefusedTypeError:
+        raise  # `advice` would not help, because older files hold the same type
     except (OSError, RuntimeError, EOFError, ValueError, KeyError, UnpicklingError) as error:
         reason = (str(error) or type(error).__name__).splitlines()[0]
         raise InputError(f"{file} cannot be read ({reason}); {advice}") from error
-    return content
 
 
 def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:

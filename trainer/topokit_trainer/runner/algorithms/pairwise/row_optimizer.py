@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
-from copy import deepcopy
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, PerNodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.local.stacks import NodeStacks
@@ -31,6 +30,7 @@ class RowwiseOptimizer(NodeOptimizer):
         self.kind = f"{type(self.optimizer).__name__}, row by row"
         # By stack and row; the same memory as the stacks.
         self.parameters = [[nn.Parameter(row) for row in stack.detach()] for stack in stacks.all_stacks]
+        self._group_of = stacks.all_group_of
         self.gradients = [list(gradient) for gradient in stacks.all_gradients]
         for index, group in enumerate(self.optimizer.param_groups):
             members = [rows for rows, g in zip(self.parameters, stacks.all_group_of, strict=True) if g == index]
@@ -54,10 +54,8 @@ class RowwiseOptimizer(NodeOptimizer):
         """Load each node's optimizer state."""
         super().load_states(states, example)
         for row, state in enumerate(states):
-            for rows, entries in zip(self.parameters, state["state"], strict=True):
-                for key, value in deepcopy(entries).items():
-                    is_counter = not isinstance(value, Tensor) or value.shape != rows[row].shape  # stays on the CPU
-                    self.optimizer.state[rows[row]][key] = value if is_counter else value.to(rows[row].device)
+            for rows, group, entries in zip(self.parameters, self._group_of, state["state"], strict=True):
+                self._load_entries(rows[row], self.optimizer.param_groups[group], entries)
 
 
 def to_rowwise_optimizer(stacks: NodeStacks, optimizer: NodeOptimizer) -> RowwiseOptimizer | PerNodeOptimizer:
