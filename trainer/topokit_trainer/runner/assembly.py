@@ -252,7 +252,7 @@ def assemble(
     nodes = Nodes(
         stacks, gradient_engine, optimizer, batches, schedule, world, config.clip, _shared_memory_timeout(config, world)
     )
-    evaluator = Evaluator(stacks, loss, test, world, dtype, config.autocast)
+    evaluator = Evaluator(stacks, loss, test, world, dtype, config.autocast, config.batch_size)
     evaluator.own = given.evaluate
     evaluator.average_only = config.average_only
     evaluator.target = config.target_loss

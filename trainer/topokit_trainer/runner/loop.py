@@ -70,6 +70,7 @@ from topokit_trainer.runner.record.checkpoint import (
 from topokit_trainer.runner.record.code_hashes import UserCodeHashes, partition_hash, require_same_as_rank_0
 from topokit_trainer.runner.record.estimates import FULL_TEST_SET, is_early_stop_check_due
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, predicted_contraction
+from topokit_trainer.runner.record.loadable import LoadableStateCheck
 from topokit_trainer.runner.record.telemetry import EvaluationCallback, Metrics, Reporter, RunFolder, RunResult
 from topokit_trainer.runner.schedules import schedule_of_run
 from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, SUMMARY_FILE, StoredRun, rules_of_run
@@ -137,13 +138,15 @@ class Trainer:
     config : TrainConfig
     world : World, optional
     data : Data or pair of datasets or DataLoaders, or callable that returns one, optional
-        The training and test sets. Replaces the configured dataset.
+        The training and test sets. Replaces the configured dataset. Evaluations use the batch size of a test
+        DataLoader, or else as many samples as need about 256 MB, and fewer if a GPU runs out of memory.
     model : callable, optional
         Returns a new model. Replaces the configured model.
     problem : Problem, str, or callable that takes the number of nodes and returns a Problem, optional
         Replaces the data, the model and the loss.
     optimizer : callable, optional
         ``optimizer(model)`` returns a torch optimizer, as in a single-model script. It must update in place.
+        To resume, its state and the scheduler's may hold NumPy's numbers and arrays, and what ``torch.load`` allows.
     scheduler : callable, optional
         ``scheduler(optimizer)`` returns a torch learning-rate scheduler, which is stepped after every optimizer step.
     loss : callable, optional
@@ -241,6 +244,7 @@ class Trainer:
         self.data = assembly.data
         self.nodes = assembly.nodes
         self.evaluator = assembly.evaluator
+        self._state_check = LoadableStateCheck(self.nodes, given.optimizer, given.scheduler)
         assembly.notes.extend(notes_on_rate + notes_on_batch)
         self.given = assembly.given
         num_nodes = self.schedule.nodes
@@ -323,6 +327,7 @@ class Trainer:
         """Train to the last step and return the result. An interrupted run resumes from its checkpoint.
 
         A finished run continues if `steps` has grown. If it ended within a round, that round is not completed.
+        The last checkpoint precedes the last evaluation, so a run that fails there resumes without training.
 
         Raises
         ------
@@ -344,7 +349,9 @@ class Trainer:
             checkpoint_due = False  # stays true until no exchange is in flight, so that saving is possible
             while self.progress.step < self._last_step:
                 self._step()
-                if self._is_due(self.progress.step, self.config.checkpoint_every):
+                if self.progress.step == self._last_step:
+                    checkpoint_due = False  # it was saved before the evaluation
+                elif self._is_due(self.progress.step, self.config.checkpoint_every):
                     checkpoint_due = True
                 if (checkpoint_due or stop.is_set()) and self.algorithm.at_rest(self.progress.step):
                     with self._timer_paused():
@@ -371,6 +378,7 @@ class Trainer:
             shutil.rmtree(config.out / CHECKPOINTS_FOLDER, ignore_errors=True)
         if self.checkpoints and config.checkpoint_every:
             self.checkpoints.open()  # do this first: a folder with metrics but no checkpoints cannot be resumed
+            self._state_check.before_first_step()
         self.folder.open(
             config, self._original_schedule, self.progress.step, self.progress.engine, self.given, self.world.size
         )
@@ -383,7 +391,13 @@ class Trainer:
             self.report(f"messages: {self.world.backend}, {self.world.why}")
         if self.progress.outcomes or is_early_stop_check_due(config, self.progress.step, self.algorithm.local_steps):
             self._check_early_stop()
-        if 0 < self.progress.step == self._last_step:
+        is_evaluated = self._is_resumed and self._run_collective(self._is_step_evaluated)
+        if is_evaluated:  # the last checkpoint still has what its evaluation has since reported
+            self._reset_training_metrics()
+        if self._is_at_former_end() and not is_evaluated:
+            self.report(f"resuming with the evaluation of step {self.progress.step}")
+            self._evaluate_saved_step()
+        elif 0 < self.progress.step == self._last_step:
             self.report(f"the run is already finished, with {self._last_step} steps")
         elif self.progress.step:
             self.report(f"resuming after step {self.progress.step}")
@@ -392,6 +406,17 @@ class Trainer:
         if self.schedule.nodes > 1 and self.algorithm.rounds(config.steps):
             preload_mixing_kernels(self.nodes.parameters[0].dtype, self.world.device)
 
+    def _is_step_evaluated(self) -> bool:
+        """Return whether the run's folder has the evaluation of the present step. All ranks must call this."""
+        has_row = any(row["step"] == self.progress.step for row in self.folder.rows)
+        return bool(self.world.in_process_order().value_of_rank_0(has_row))
+
+    def _is_at_former_end(self) -> bool:
+        """Return whether the run resumes after its last step, or after what was its last before `steps` grew."""
+        if not self._is_resumed or self.checkpoints is None:
+            return False
+        return self.progress.step in (self._last_step, self.checkpoints.planned)
+
     def _step(self) -> None:
         """Run one step of the algorithm, and the evaluation that is due after it."""
         self.nodes.measure = self._should_measure_contraction(self.progress.step)
@@ -399,15 +424,36 @@ class Trainer:
         self.progress.step += 1
         if self.on_step is not None and self.world.process == 0:
             self.on_step(self.progress.step)
-        if is_early_stop_check_due(self.config, self.progress.step, self.algorithm.local_steps):
+        step = self.progress.step
+        if step < self.config.steps and is_early_stop_check_due(self.config, step, self.algorithm.local_steps):
             with self._timer_paused():
                 self._check_early_stop()
-        if self.progress.step == self._last_step:
+        if step == self._last_step:
             self.algorithm.finish()
         self._copy_followed_state()
-        if self._is_due(self.progress.step, self.config.eval_every):
+        if step == self._last_step:
+            with self._timer_paused():
+                self._save_and_evaluate_last_step()
+        elif self._is_due(step, self.config.eval_every):
             with self._timer_paused():
                 self._evaluate_and_report()
+
+    def _save_and_evaluate_last_step(self) -> None:
+        """Save first, so that a failure on the whole test set does not lose any training."""
+        step = self.progress.step
+        if self.config.checkpoint_every:
+            self._run_collective(self._save_checkpoint)
+        if step == self.config.steps and is_early_stop_check_due(self.config, step, self.algorithm.local_steps):
+            self._check_early_stop()
+        self._evaluate_saved_step()
+
+    def _evaluate_saved_step(self) -> None:
+        """Evaluate the last step. Its checkpoint is saved again if it may lack the best team or a reached target."""
+        self._evaluate_and_report()
+        has_teams = len(self.algorithm.averages(self.nodes)) > 1
+        has_late_outcome = bool(self.evaluator.outcomes) and self.progress.step == self.config.steps
+        if self.config.checkpoint_every and (has_teams or has_late_outcome):
+            self._run_collective(self._save_checkpoint)
 
     def _check_early_stop(self) -> None:
         """Make this step the last, if the nodes have reached the target or have diverged."""
@@ -458,14 +504,17 @@ class Trainer:
 
     def _evaluate_and_report(self) -> None:
         row = self._run_collective(self._record_evaluation)
-        self.nodes.losses = Losses()
-        self.nodes.contraction = None
+        self._reset_training_metrics()
         if self.world.process == 0:
             self.report(telemetry.format_evaluation_line(row))
             for note in notes_on_divergence(self.folder.rows, self.nodes, self.config, self.algorithm):
                 self.report(f"note: {note}")
             for observe in self.observers:
                 observe(dict(self.folder.rows[-1]))
+
+    def _reset_training_metrics(self) -> None:
+        self.nodes.losses = Losses()
+        self.nodes.contraction = None
 
     def _record_evaluation(self) -> Metrics:
         """Evaluate the nodes and their averages, and record the metrics. All ranks must call this."""
@@ -535,6 +584,7 @@ class Trainer:
     def _save_checkpoint(self) -> None:
         if self.checkpoints:
             self._wait_for_idle_ranks("save")
+            self._state_check.check_present_state()
             self.checkpoints.save(self.nodes, self.progress, self._averaged_model())
 
     def _averaged_model(self) -> nn.Module:

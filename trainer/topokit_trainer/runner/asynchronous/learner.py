@@ -99,15 +99,20 @@ class Learner:
         for momentum in self.momentum:
             momentum.zero_()
 
-    def snapshot(self, samples: int | None = None) -> Snapshot:
-        """Return the node's state to save, with its metrics on `samples` test samples. Reset the training loss."""
+    def snapshot(self, samples: int | None = None, evaluate: bool = True) -> Snapshot:
+        """Return the node's state to save.
+
+        With `evaluate`, add its metrics on `samples` test samples, and reset the training loss.
+        """
         nodes = self.nodes
         fast = [values.clone() for values in self._fast_weights]
         x, tilde = self.state.clone_both_copies()
         self._load_fast_weights(x)
-        metrics = self.evaluator.measure(self.evaluator.nodes, size=samples).flatten()
         losses = nodes.losses
-        nodes.losses = Losses()
+        metrics = []
+        if evaluate:
+            metrics = self.evaluator.measure(self.evaluator.nodes, size=samples).flatten().tolist()
+            nodes.losses = Losses()
         saved = state_of_node(nodes, 0) | {
             "count": self.count,
             "x": [values.to("cpu", own.dtype) for values, own in zip(x, fast, strict=True)],
@@ -115,7 +120,7 @@ class Learner:
             "schedulers": [scheduler.state_dict() for scheduler in self._schedulers],
             "scheduled": self._scheduler_steps,
             "lr": nodes.optimizer.lr,
-            **dict(zip(MEASURED_METRICS, metrics.tolist(), strict=False)),
+            **dict(zip(MEASURED_METRICS, metrics, strict=False)),
             "train_total": float(losses.total),
             "train_count": losses.count,
         }

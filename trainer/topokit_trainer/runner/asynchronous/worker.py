@@ -40,6 +40,7 @@ from topokit_trainer.runner.ranks.process_group import describe_device
 from topokit_trainer.runner.ranks.signals import catch_stop_signals
 from topokit_trainer.runner.record.checkpoint import notes_on_more_steps
 from topokit_trainer.runner.record.code_hashes import UserCodeHashes
+from topokit_trainer.runner.record.loadable import LoadableStateCheck, warn_of_unloadable_model
 from topokit_trainer.runner.record.telemetry import (
     Reporter,
     RunResult,
@@ -114,6 +115,9 @@ class AsyncWorker:
             assembly.notes.append(RENUMBERED_RANKS_NOTE)
         assembly.nodes.pace = slowdown_for_rank(config, schedule.nodes, world)
         perturb_initial_parameters(assembly.nodes, config)
+        if world.process == 0:
+            LoadableStateCheck(assembly.nodes, given.optimizer, given.scheduler).before_first_step()
+            warn_of_unloadable_model(assembly.evaluator.average)
         rule = algorithm.clocks.kind
         self.is_ad_psgd = algorithm.partners
         self.neighbours = neighbour_rates(rule, self.rank)
@@ -308,16 +312,18 @@ class AsyncWorker:
         else:
             due = done - done % self.config.eval_every
         if due > self.step:
+            if due == self.config.steps:  # the last evaluation is the longest; if it fails, the run resumes from here
+                self.snapshots.write(self.rank, None, self._make_snapshot(evaluate=False))
             self.step = due
             self.snapshots.write(self.rank, due, self._make_snapshot())
             self.peers.publish(step=due)
 
-    def _make_snapshot(self) -> Snapshot:
+    def _make_snapshot(self, evaluate: bool = True) -> Snapshot:
         averagings = self.averagings + self.gossip.averagings
         self.seconds = self.seconds + time.perf_counter() - self._started
         self._started = time.perf_counter()
         sizes = self.learner.evaluator.sample_sizes_at(self.step, self.config, self.schedule.nodes)
-        return self.learner.snapshot(sizes.node) | {
+        return self.learner.snapshot(sizes.node, evaluate) | {
             "rank": self.rank,
             "mark": self.step,
             "seconds": self.seconds,

@@ -8,7 +8,6 @@ loss may be undefined or flat there, so a target is left out only if the model's
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import cached_property
 from math import isnan, nan
 from typing import Any
@@ -117,9 +116,12 @@ class Scorer:
         """Yield the loss's gradient at several logits, except for those where it is undefined."""
         points = PROBE_WEIGHT_SCALES if self.loss.of_logits is None else self._probe_logits(real)
         for point in points:
-            slopes = None
-            with suppress(Exception):  # the user's loss may refuse outputs that its model never gives, with any error
+            try:
                 slopes = self._logit_gradient_at(batch, point)
+            except torch.OutOfMemoryError:
+                raise  # the evaluation continues with smaller batches
+            except Exception:  # the user's loss may refuse outputs that its model never gives, with any error
+                continue
             if slopes is not None:
                 self._is_differentiable = True
                 if not slopes.isnan().any():

@@ -26,6 +26,7 @@ from topokit_trainer.common.ranks.world import (
 )
 
 ROLL_CALL_SECONDS = 3.0  # seconds to wait for a lost rank's process to exit, and for the other ranks to check in
+NO_ANSWER = "not answer"
 
 
 @contextmanager
@@ -63,7 +64,10 @@ def explain_failures(world: World) -> Iterator[None]:
             cause = "the launcher, or the rank that hosted the rendezvous store, is lost"
             if world.liveness is not None and (lost := world.liveness.lost_after_error()):
                 cause = _describe_lost_ranks(lost)
-        raise CollectiveFailedError(error.sentence(cause)) from error
+        message = error.sentence(cause)
+        if error.late and cause.endswith(NO_ANSWER):
+            message += "; if a rank is only slow, raise --timeout"
+        raise CollectiveFailedError(message) from error
     except BaseException as error:
         with suppress(RuntimeError):  # the store may be gone, if rank 0 hosted it and has exited
             store.compare_set(FAILURE_KEY, "", f"rank {world.rank}: {backend_error_reason(error)}")
@@ -84,7 +88,7 @@ def _find_failure_cause(world: World, store: Store, timed_out: bool) -> str:
         time.sleep(POLL_SECONDS)
     if silent:
         verb = "do" if len(silent) > 1 else "does"
-        return f"{format_ranks(silent)} {verb} not answer"
+        return f"{format_ranks(silent)} {verb} {NO_ANSWER}"
     if timed_out:
         return "a rank took longer than --timeout"
     return "a connection between ranks broke"

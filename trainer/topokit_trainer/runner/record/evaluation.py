@@ -6,8 +6,9 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Sized
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
+from itertools import pairwise
 from math import sqrt
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -17,17 +18,19 @@ from torch.utils.data import Dataset
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.spectral import beta
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.activations import ActivationSizes
 from topokit_trainer.runner.local.calls import Batch, clone_tensors, move_batch, run_forward, tensors_in
 from topokit_trainer.runner.local.data import subset
 from topokit_trainer.runner.local.losses import Loss, logits_of
 from topokit_trainer.runner.local.samples import BatchRequest, Samples
 from topokit_trainer.runner.local.scores import Scorer
 from topokit_trainer.runner.local.stacks import NodeStacks
+from topokit_trainer.runner.ranks.uneven_work import uneven_work
 from topokit_trainer.runner.record.criteria import STEPS_TO_TARGET
 from topokit_trainer.runner.record.estimates import (
     FULL_TEST_SET,
@@ -50,6 +53,15 @@ MEASURED_METRICS = ("loss", "accuracy", "perplexity")
 MAX_BATCH_SAMPLES = 1024
 MAX_BATCH_SAMPLES_WITH_GRADIENTS = 64  # `Scorer` differentiates a model that computes its own loss
 MAX_BATCH_TARGETS = 4096  # limits the size of an evaluation batch, whose logits must all fit in memory
+MAX_FORWARD_BYTES = 1 << 28  # the activations of one forward pass, unless those of a training batch are larger
+PROBE_SAMPLES = 8  # the most samples on which the model is inspected
+
+
+class _BatchPart(NamedTuple):
+    """The samples of one forward pass. Ranks agree on the batches, but each splits them to fit its own memory."""
+
+    batch_number: int
+    indices: range
 
 
 def summarize_metrics(average: Tensor, nodes: Tensor) -> dict[str, float]:
@@ -87,6 +99,9 @@ def compute_user_metrics(
 class Evaluator:
     """Evaluates the nodes on a test set.
 
+    A forward pass takes as many samples as fit into `MAX_FORWARD_BYTES`, and at least `train_batch_size`. A test
+    DataLoader sets this number instead. It is halved whenever a GPU runs out of memory.
+
     Attributes
     ----------
     outcomes : dict
@@ -101,6 +116,7 @@ class Evaluator:
         world: World,
         dtype: torch.dtype,
         autocast: bool = False,
+        train_batch_size: int = PROBE_SAMPLES,
     ) -> None:
         self.stacks = stacks
         self.loss = loss
@@ -113,6 +129,8 @@ class Evaluator:
         self.batch_size = min(
             MAX_BATCH_SAMPLES, max(1, MAX_BATCH_TARGETS // self._targets_per_sample)
         )  # samples per batch
+        self._train_batch_size = train_batch_size
+        self._max_forward_samples: int | None = None  # what fits into memory, if that is known
         self.autocast = autocast
         self.average = stacks.copier.independent_copy()
         self.average_only = False
@@ -213,10 +231,12 @@ class Evaluator:
         # Shuffled, because a test set may be sorted by label.
         shares = np.array_split(keyed_generator(0, "test shares").permutation(size), sum(rows))
         first_local = sum(rows[: self.world.rank])
-        return [
-            self.measure([model], dataset=subset(self.dataset, share))
-            for model, share in zip(self.nodes, shares[first_local:], strict=False)
-        ]
+        results = []
+        with uneven_work(self.world) as report_progress:
+            for model, share in zip(self.nodes, shares[first_local:], strict=False):
+                totals = self._metric_sums([model], 0, subset(self.dataset, share), report_progress)
+                results.append(self._means_of(totals))
+        return results
 
     @property
     def nodes(self) -> Sequence[nn.Module]:
@@ -228,17 +248,37 @@ class Evaluator:
     def load_average(self, weights: Tensor, model: nn.Module | None = None) -> list[Tensor]:
         """Load the weighted mean of all nodes into `model` (default: the averaged model). Return the shared means."""
         means = node_mean(self.stacks.all_stacks, weights, self.world)
-        buffers = {}
+        averaged = {}
+        copied = {}
         for name, all_rows in self.stacks.buffers.items():
             stack = all_rows[: self.stacks.rows]
             if self.stacks.kinds[name].has_mean(stack) and not stack.is_complex():
-                flat = stack.reshape(len(stack), stack.shape[1:].numel())
-                buffers[name] = node_mean([flat], weights, self.world)[0].view(stack.shape[1:])
-            else:  # use the value of the first node
-                first_rows = self.world.gather(stack[:1].to("cpu", copy=True))
-                buffers[name] = torch.cat(first_rows)[0].to(stack.device)
-        self.stacks.load_average(model or self.average, means, buffers)
+                averaged[name] = stack
+            else:
+                copied[name] = stack
+        buffers = self._mean_buffers(averaged, weights) | self._buffers_of_first_node(copied)
+        self.stacks.load_average(self.average if model is None else model, means, buffers)
         return means[: len(self.stacks.stacks)]
+
+    def _mean_buffers(self, stacks: dict[str, Tensor], weights: Tensor) -> dict[str, Tensor]:
+        """Average stacks of buffers over all nodes, with one all-reduce."""
+        if not stacks:
+            return {}
+        shapes = [stack.shape[1:] for stack in stacks.values()]
+        flat = [stack.reshape(len(stack), stack.shape[1:].numel()) for stack in stacks.values()]
+        local_sums = torch.cat(node_mean(flat, weights.cpu(), World()))
+        means = self.world.sum(local_sums).split_with_sizes([shape.numel() for shape in shapes])
+        return {name: mean.view(shape) for name, mean, shape in zip(stacks, means, shapes, strict=True)}
+
+    def _buffers_of_first_node(self, stacks: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Return the first node's row of each stack, with one all-gather."""
+        if not stacks:
+            return {}
+        own_rows = []
+        if self.stacks.rows:  # a TELEPORTATION rank may hold no model
+            own_rows = [stack[0].to("cpu", copy=True) for stack in stacks.values()]
+        first_rows = next(rows for rows in self.world.gather(own_rows) if rows)
+        return dict(zip(stacks, first_rows, strict=True))
 
     @torch.no_grad()
     def validation_and_user_metrics(
@@ -261,41 +301,103 @@ class Evaluator:
         """Return one row of `MEASURED_METRICS` metrics per model, on `size` samples (default: all).
 
         The last ``shared`` models are the same on all ranks, so each rank evaluates them on only a share of the
-        batches.
+        batches. All ranks of a process group must call this.
         """
-        totals = torch.zeros((len(models), 4), dtype=torch.float64)  # see `_batch_metric_sums` for the columns
-        num_own = len(models) - shared
         if dataset is None:
             dataset = self.dataset
+        with uneven_work(self.world) as report_progress:
+            totals = self._metric_sums(models, shared, fixed_random_subset(dataset, size), report_progress)
+        if shared:
+            totals_by_rank = self.world.gather(totals[-shared:].numpy())  # arrays pickle faster
+            totals[-shared:] = torch.as_tensor(sum(totals_by_rank))
+        return self._means_of(totals)
+
+    def _means_of(self, totals: Tensor) -> Tensor:
+        means = totals[:, :3] / totals[:, 3:]
+        means[:, 2].exp_()
+        return means if self._scorer.has_tokens else means[:, :2]
+
+    def _metric_sums(
+        self, models: Sequence[nn.Module], shared: int, dataset: Dataset[Any], report_progress: Callable[[], None]
+    ) -> Tensor:
+        """Return this rank's sums for each model; see `_batch_metric_sums` for the columns."""
+        _ = self._scorer  # it limits the batches, and reads one, which must not interrupt those below
+        samples = Samples.of(dataset)
         for model in models:
             model.eval()
-        has_tokens = self._scorer.has_tokens  # it reads a batch, which must not interrupt those below
-        batches = self._load_batches(fixed_random_subset(dataset, size)) if models else ()
-        for number, (batch, num_samples) in enumerate(batches):
-            is_own_turn = number % self.world.size == self.world.rank
-            tested = models if is_own_turn else models[:num_own]
-            for row, sums in enumerate(self._batch_metric_sums(tested, batch, num_samples, number)):
-                totals[row] += sums
+        totals = None
+        while totals is None:
+            parts = self._split_into_parts(samples) if models else []
+            try:
+                totals = self._sum_over_parts(models, shared, samples, parts, report_progress)
+            except torch.OutOfMemoryError:
+                largest = max(len(part.indices) for part in parts)
+                if largest == 1:
+                    raise
+                self._max_forward_samples = largest // 2
+                logger.info(f"note: evaluating {largest} samples at once ran out of memory; trying {largest // 2}")
         for model in set(models).intersection(self.nodes):
             model.train()
         self.stacks.reattach()
-        if shared:
-            totals_by_rank = self.world.gather(totals[num_own:].numpy())  # arrays pickle faster
-            totals[num_own:] = torch.as_tensor(sum(totals_by_rank))
-        means = totals[:, :3] / totals[:, 3:]
-        means[:, 2].exp_()
-        return means if has_tokens else means[:, :2]
+        return totals
+
+    def _sum_over_parts(
+        self,
+        models: Sequence[nn.Module],
+        shared: int,
+        samples: Samples,
+        parts: Sequence[_BatchPart],
+        report_progress: Callable[[], None],
+    ) -> Tensor:
+        totals = torch.zeros((len(models), 4), dtype=torch.float64)
+        if not parts:
+            return totals
+        batches = self._load_batches(samples, [part.indices for part in parts])
+        for number, (batch, part) in enumerate(zip(batches, parts, strict=True)):
+            report_progress()
+            is_own_turn = part.batch_number % self.world.size == self.world.rank
+            tested = models if is_own_turn else models[: len(models) - shared]
+            for row, sums in enumerate(self._batch_metric_sums(tested, batch, len(part.indices), number)):
+                totals[row] += sums
+                report_progress()
+        return totals
 
     @cached_property
     def _scorer(self) -> Scorer:
+        """The scorer. Creating it inspects the model, which also limits the samples of a forward pass."""
         samples = Samples.of(self.dataset)
-        first = BatchRequest(range(min(8, samples.batch_size or self.batch_size, len(samples))))
-        batch = move_batch(samples.read(first), self.world.device, self.dtype)
+        count = min(PROBE_SAMPLES, samples.batch_size or self.batch_size, len(samples))
+        if samples.batch_size is None:
+            self._max_forward_samples = self._count_fitting_samples(min(count, self._train_batch_size))
+            count = min(count, self._max_forward_samples)
         scorer = Scorer(self.loss, self.stacks.copier, self.world.device, self.autocast)
-        scorer.detect_layout(batch, self._forward(self.average.eval(), batch, 0)[0])
+        while True:
+            batch = self._first_samples(count)
+            try:
+                scorer.detect_layout(batch, self._forward(self.average.eval(), batch, 0)[0])
+                break
+            except torch.OutOfMemoryError:
+                if count == 1:
+                    raise
+                count //= 2
         if scorer.layout and self.loss.of_logits is None:
             self.batch_size = min(self.batch_size, MAX_BATCH_SAMPLES_WITH_GRADIENTS)
         return scorer
+
+    def _count_fitting_samples(self, probed: int) -> int:
+        """Return how many samples a forward pass may take, from the activations of the first `probed` ones."""
+        batch = self._first_samples(probed)
+        sizes = ActivationSizes()
+        sizes.record(lambda: self._forward(self.average.eval(), batch, 0))
+        peak = sizes.peak_bytes(with_gradients=self.loss.of_logits is None)
+        fitting = max(MAX_FORWARD_BYTES * probed // max(peak, 1), 1)
+        # Activations may depend a little on the weights. Rounding gives a resumed run the same batches.
+        power_of_two = 1 << (fitting.bit_length() - 1)
+        return max(power_of_two, self._train_batch_size)
+
+    def _first_samples(self, count: int) -> Batch:
+        batch = Samples.of(self.dataset).read(BatchRequest(range(count)))
+        return move_batch(batch, self.world.device, self.dtype)
 
     def _forward(self, model: nn.Module, batch: Batch, number: int) -> tuple[Any, float]:
         """Return the logits and the loss."""
@@ -325,20 +427,28 @@ class Evaluator:
                 scores = self._scorer.scores(logits, batch[1], counted)
             yield torch.tensor([loss, *scores, 1], dtype=torch.float64).mul(count)
 
-    def _load_batches(self, dataset: Dataset[Any]) -> Iterator[tuple[Batch, int]]:
-        """Yield each batch on the device, with its number of samples."""
-        samples = Samples.of(dataset)
+    def _split_into_parts(self, samples: Samples) -> list[_BatchPart]:
+        """Split the samples into batches, and each batch evenly into the fewest parts that fit into memory."""
         size = samples.batch_size or self.batch_size
-        parts = [range(start, min(start + size, len(samples))) for start in range(0, len(samples), size)]
+        parts = []
+        for number, start in enumerate(range(0, len(samples), size)):
+            length = min(size, len(samples) - start)
+            count = math.ceil(length / (self._max_forward_samples or length))
+            edges = [start + length * k // count for k in range(count + 1)]
+            parts += [_BatchPart(number, range(first, end)) for first, end in pairwise(edges)]
+        return parts
+
+    def _load_batches(self, samples: Samples, parts: Sequence[range]) -> Iterator[Batch]:
+        """Yield the samples of each range, on the device."""
         batches: Iterator[Batch]
         if samples.tensors is not None:
             inputs, targets = samples.tensors
-            batches = zip(torch.split(inputs, size), torch.split(targets, size), strict=True)
+            batches = ((inputs[part.start : part.stop], targets[part.start : part.stop]) for part in parts)
         else:
             requests = [BatchRequest(part, keyed_seed(0, "test augmentation", part.start)) for part in parts]
             batches = samples.load(requests)
-        for batch, part in zip(batches, parts, strict=True):
-            yield move_batch(batch, self.world.device, self.dtype), len(part)
+        for batch in batches:
+            yield move_batch(batch, self.world.device, self.dtype)
 
 
 def predicted_contraction(matrix: MixingMatrix) -> dict[str, float]:
