@@ -116,7 +116,7 @@ def split_train_keywords(
     if "problem" in parts:
         settings["problem"] = USER_PROBLEM_NAME
     if "batch_size" in settings:
-        settings["_default_batch"] = False
+        settings["_default_batch"] = True  # if it equals the default, whichever size `config` has
     options = {name: value for name, value in given.items() if name in SCHEDULE_OPTIONS}
     return replace(config or TrainConfig(), **settings), options, parts
 

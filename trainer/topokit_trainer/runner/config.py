@@ -9,6 +9,7 @@ import argparse
 from collections.abc import Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import Field, InitVar, asdict, dataclass, fields, replace
+from inspect import signature
 from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
@@ -75,11 +76,26 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         algorithm: NameOrCode = NameOrCode()
 
     # This is no setting. As an argument, it lets `dataclasses.replace` pass on `has_default_batch`.
-    _default_batch: InitVar[bool] = False
+    _default_batch: InitVar[bool] = True
 
-    def __post_init__(self, _default_batch: bool) -> None:
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        """Let a subclass define ``__post_init__`` without the argument `_default_batch`."""
+        super().__init_subclass__(**keywords)
+        own_post_init = cls.__post_init__
+
+        def post_init(self: TrainConfig, *arguments: Any) -> None:
+            try:
+                signature(own_post_init).bind(self, *arguments)
+            except TypeError:
+                vars(self)["_default_batch"] = arguments[0]
+                arguments = arguments[1:]
+            own_post_init(self, *arguments)
+
+        cls.__post_init__ = post_init  # type: ignore[method-assign, assignment]
+
+    def __post_init__(self, _default_batch: bool = False) -> None:  # noqa: RUF033 (subclasses omit it)
         """Validate the values, and convert them to the types of their fields."""
-        was_default = _default_batch or isinstance(self.batch_size, AutomaticSize)
+        was_default = _default_batch or self.has_default_batch or isinstance(self.batch_size, AutomaticSize)
         if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
             vars(self)["consensus_step"] = repr(float(self.consensus_step))
         vars(self)["partition"] = as_partition(self.partition)
@@ -121,7 +137,11 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     @property
     def has_default_batch(self) -> bool:
-        """Whether `batch_size` was left out, so that a run may lower it."""
+        """Whether `batch_size` is the default, which a run may lower.
+
+        In Python, a passed 32 counts too, because it may be ``TrainConfig().batch_size``. It does not count on the
+        command line, or as one of a sweep's several sizes.
+        """
         return bool(vars(self).get("_default_batch"))
 
     def _refuse_conflicts(self, option: str, own_conflicts: dict[str, bool]) -> None:
@@ -230,7 +250,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Undo `__getstate__`."""
-        vars(self).update({"lr": DEFAULT_LR} | state)
+        vars(self).update({"lr": DEFAULT_LR, "_default_batch": False} | state)
         if isinstance(self.batch_size, AutomaticSize):  # from topokit 0.11.0
             vars(self).update(batch_size=int(self.batch_size), _default_batch=True)
 
@@ -325,7 +345,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def config_from_arguments(values: Mapping[str, Any] | argparse.Namespace) -> TrainConfig:
     """Build the configuration from parsed options, ignoring entries that are not settings."""
     entries = vars(values) if isinstance(values, argparse.Namespace) else values
-    return TrainConfig(**{f.name: entries[f.name] for f in fields(TrainConfig) if f.name in entries})
+    settings = {f.name: entries[f.name] for f in fields(TrainConfig) if f.name in entries}
+    return TrainConfig(**settings, _default_batch=False)  # a parser's own default is an `AutomaticSize`
 
 
 def arguments_from_config(config: TrainConfig) -> Sequence[str]:

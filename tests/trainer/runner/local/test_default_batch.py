@@ -1,16 +1,16 @@
 """The built-in digits stand in for the data of any nodes: their batches, their shares and their test set."""
 
 import pickle
-from dataclasses import replace
+from dataclasses import InitVar, dataclass, replace
 
 import numpy as np
 import pytest
 import torch
 
 from topokit import InputError, design
-from topokit_trainer import TrainConfig, Trainer, train
+from topokit_trainer import TrainConfig, Trainer, sweep, train
 from topokit_trainer.compat.stored_runs import RULES_FILE
-from topokit_trainer.runner.config import arguments_from_config
+from topokit_trainer.runner.config import arguments_from_config, config_from_arguments
 from topokit_trainer.runner.local.data import digits, labels_of, split_validation
 from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.own_split import split_by_partition_file
@@ -21,15 +21,15 @@ RING = design("ring", 48)
 
 def test_only_the_default_batch_is_lowered():
     default = pickle.loads(pickle.dumps(TrainConfig()))
-    configs = [default, replace(default, validate=True), TrainConfig(batch_size=32)]
+    configs = [default, replace(default, validate=True), config_from_arguments({"batch_size": 32})]
     assert [with_default_batch(config, RING)[0].batch_size for config in configs] == [1437 // 48, 1293 // 48, 32]
     assert with_default_batch(default, RING, digits) == (default, [])
     assert type(default.to_dict()["batch_size"]) is int
     assert arguments_from_config(configs[-1]) == ["--batch-size", "32"]
     with pytest.raises(InputError, match="fewer than --batch-size 32"):
         train(RING, configs[-1])
-    with pytest.raises(InputError, match="fewer than --batch-size 32"):
-        train(RING, default, batch_size=32)
+    with pytest.raises(InputError, match="fewer than --batch-size 31"):
+        train(RING, default, batch_size=31)
     assert with_default_batch(replace(default, batch_size=31), RING)[0].batch_size == 31
 
 
@@ -74,3 +74,48 @@ def test_nodes_are_tested_on_their_classes_unless_a_released_run_resumes(tmp_pat
     (tmp_path / "config.json").write_text("{}")
     (tmp_path / RULES_FILE).write_text("0.10")
     assert classes() == [list(range(10))] * 2
+
+
+@pytest.mark.integration
+def test_a_forwarded_default_is_lowered_unless_it_is_swept():
+    size = TrainConfig().batch_size
+    short = {"steps": 1, "gradients": "vmap", "average_only": True}
+    assert with_default_batch(TrainConfig(batch_size=size), RING)[0].batch_size == 29
+    lines = []
+    train(RING, TrainConfig(batch_size=8), batch_size=size, report=lines.append, **short)
+    assert any("the default --batch-size is 29" in line for line in lines)
+    assert sweep(RING, batch_size=size, **short).records[0].config.batch_size == 29
+    with pytest.raises(InputError, match="fewer than --batch-size 32"):
+        sweep(RING, batch_size=[16, size], **short)
+
+
+class Checked(TrainConfig):
+    def __post_init__(self):
+        super().__post_init__()
+        if self.steps % 2:
+            raise ValueError("odd steps")
+
+
+@dataclass(frozen=True)
+class WithOwnArgument(Checked):
+    limit: InitVar[int] = 10
+
+    def __post_init__(self, limit):
+        super().__post_init__()
+        assert limit == 10
+
+
+@dataclass(frozen=True)
+class WithPrivateArgument(Checked):  # as 0.12.0 required
+    def __post_init__(self, _default_batch):
+        super().__post_init__(_default_batch)
+
+
+@pytest.mark.parametrize("subclass", [Checked, WithOwnArgument, WithPrivateArgument])
+def test_a_subclass_adds_its_checks_and_keeps_the_default_batch(subclass):
+    assert replace(subclass(steps=2), steps=4).has_default_batch
+    assert not subclass(steps=2, batch_size=8).has_default_batch
+    with pytest.raises(ValueError, match="odd steps"):
+        subclass(steps=3)
+    with pytest.raises(InputError, match="--lr must be at least 0"):
+        subclass(steps=2, lr=-1)

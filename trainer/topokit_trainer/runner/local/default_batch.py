@@ -16,7 +16,7 @@ _cached_digits = cache(digits)  # a sweep asks several times for each run
 
 
 def with_default_batch(config: TrainConfig, schedule: Schedule, data: object = None) -> tuple[TrainConfig, list[str]]:
-    """Return the settings with the batch size that the run uses, and notes. A size that was passed never changes.
+    """Return the settings with the batch size that the run uses, and notes. Only the default size changes.
 
     `data` is the script's own, if it has passed any. The size is the same for all seeds.
 

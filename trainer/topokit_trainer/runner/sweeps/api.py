@@ -117,6 +117,8 @@ def sweep(
     metric = minimize or maximize
     criterion = Criterion(metric, bool(maximize)) if metric else None
     shared = _changed_settings(config) | options
+    if isinstance(options.get("batch_size"), int) and options["batch_size"] == TrainConfig.batch_size:
+        del shared["batch_size"]  # a script may forward the default, which a run may lower
     if schedule is not None:
         shared["schedule"] = schedule
     _check_methods(shared, methods or {"": {}})
