@@ -1,7 +1,8 @@
 """Export schedules for other programs: CSV, node-link JSON, GraphML, NumPy, SciPy, and send/receive lists.
 
 These formats do not preserve exact fractions or the claims. Rounds of any kind can also be exported as a cyclic
-schedule, which preserves the fractions. If `rounds` is not given, one period is exported.
+schedule, which preserves the fractions. If `rounds` is not given, one period is exported. Trees that were designed for
+a graph are exported as rounds on its links; see `with_trees_as_rounds`.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from scipy import sparse
 from topokit.errors import InputError
 from topokit.kinds import Kind, Teleport
 from topokit.matrix import FloatArray, MixingMatrix
+from topokit.matrix.tree_mean import tree_mean_rounds
 from topokit.readers.matrix_files import format_csv_header
 from topokit.schedule.model import Schedule
 from topokit.system.sizes import DENSE_FILE_ENTRIES_LIMIT
@@ -36,6 +38,37 @@ __all__ = [
     "to_npz",
     "to_send_receive",
 ]
+
+
+def with_trees_as_rounds(schedule: Schedule) -> Schedule:
+    """Replace trees by rounds whose product is the mean, if their own matrix would use links that their graph lacks.
+
+    The rounds send whole vectors along the shallowest tree. Other schedules are returned unchanged.
+
+    Examples
+    --------
+    >>> from topokit.kinds.trees import Tree, Trees
+    >>> path = {"graph_links": {"source": [0, 1, 2], "target": [1, 2, 3]}}
+    >>> with_trees_as_rounds(Schedule.of(Trees([Tree(1, (-1, 0, 1, 2))]), provenance=path)).period
+    3
+    """
+    all_pairs = schedule.nodes * (schedule.nodes - 1) // 2
+    if schedule.trees is None or len(schedule.graph_links) in (0, all_pairs):
+        return schedule
+    parents = min(schedule.trees, key=lambda tree: tree.depth).parents
+    remaining = nx.Graph((child, parent) for child, parent in enumerate(parents) if parent >= 0)
+    broadcast: list[dict[int, int]] = []
+    while len(remaining) > 2:  # removing the leaves ends at the centre, from which the fewest rounds reach all nodes
+        leaves = {node: next(iter(remaining[node])) for node, degree in remaining.degree if degree == 1}
+        broadcast.insert(0, leaves)
+        remaining.remove_nodes_from(leaves)
+    provenance = {key: value for key, value in schedule.provenance.items() if key not in ("packing", "parameters")}
+    return Schedule.cyclic(
+        tree_mean_rounds(schedule.nodes, list(remaining), broadcast),
+        mixing="row-stochastic",
+        provenance=provenance | {"topology": "tree-mean"},
+        placement=schedule.placement,
+    )
 
 
 def to_node_link(W: MixingMatrix, *, directed: Literal[True] | None = True) -> dict[str, Any]:
@@ -85,6 +118,7 @@ def to_csv(schedule: Schedule, rounds: Iterable[int] | None = None) -> str:
     0.5,0.5
     0.5,0.5
     """
+    schedule = with_trees_as_rounds(schedule)
     text = io.StringIO()
     if schedule.labels is not None:
         text.write(format_csv_header(list(map(str, schedule.labels))) + "\n")
@@ -128,6 +162,7 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
         ``handovers``, the models that move before the mixing: ``{"from": i, "to": j}``. If the nodes have names,
         ``labels`` lists them by number. If only the rows or only the columns sum to 1, ``mixing`` says so. With
         ``"column-stochastic"``, each node must also mix a weight that starts at 1, and divide by it (push-sum).
+        Trees on a given graph become several rounds on its links, whose product is the mean: run all in each step.
 
     Examples
     --------
@@ -135,6 +170,7 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
     >>> to_send_receive(design("one-peer-exponential", 4))["rounds"][1]["nodes"][0]
     {'self': 0.5, 'receives': [{'from': 2, 'weight': 0.5}], 'sends': [2]}
     """
+    schedule = with_trees_as_rounds(schedule)
     result: dict[str, Any] = {}
     if schedule.labels is not None:
         result["labels"] = list(schedule.labels)
@@ -219,6 +255,7 @@ def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
     >>> materialise(design("one-peer-exponential", 8), range(3, 6)).period
     3
     """
+    schedule = with_trees_as_rounds(schedule)
     indices = _select_round_indices(schedule, rounds)
     provenance = {**schedule.provenance, "rounds": indices, "of": schedule.content_hash}
     if len(indices) != schedule.period:
@@ -239,6 +276,7 @@ def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> 
     """
     if to not in FORMATS:
         raise InputError(f"cannot export to {to!r}; known: {', '.join(FORMATS)}")
+    schedule = with_trees_as_rounds(schedule)
     indices = _select_round_indices(schedule, rounds)
     if schedule.kind == "teleport" and to != "sendrecv":
         raise InputError(

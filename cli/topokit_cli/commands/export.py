@@ -60,7 +60,7 @@ def export(
       topokit export random.json --to schedule --rounds 0:200 -o fixed.json
       topokit export schedule.json --to sendrecv -o - | jq '.rounds[0].nodes[0]'
     """
-    from topokit.schedule.export import FORMATS, render
+    from topokit.schedule.export import FORMATS, render, with_trees_as_rounds
     from topokit.schedule.export import export as export_schedule
 
     file_format = to or Path(output).suffix.lower().removeprefix(".")
@@ -76,7 +76,14 @@ def export(
     (loaded_source,) = combine_sources([read_source(source, table.read(), weights)])
     schedule, facts = design_source(loaded_source, nodes, weights, seed)
     (schedule,) = facts.without_measured_rates().schedules_with_failures(print_input_notes(schedule, source))
-    if schedule.trees is not None:
+    as_rounds = with_trees_as_rounds(schedule)
+    if as_rounds is not schedule:
+        schedule = as_rounds
+        out.note(
+            f"note: the trees of {source} are exported as {schedule.period} rounds on its links, which send whole "
+            "vectors along one tree; run all of them in each step, because only their product is the mean"
+        )
+    elif schedule.trees is not None:
         out.note(
             f"note: this exports the mixing matrix of {source}, in which all pairs of nodes exchange whole vectors, "
             "not its trees; for gossip on your links, run `topokit design` with --topology or --learn"

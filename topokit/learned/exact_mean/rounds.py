@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import networkx as nx
 import numpy as np
@@ -13,6 +12,7 @@ from topokit.convergence.proofs.exact import LONG_PERIOD_ROUNDS
 from topokit.kinds import Cyclic
 from topokit.learned.exact_mean.broadcast import Broadcast
 from topokit.matrix import Graph, MixingMatrix
+from topokit.matrix.tree_mean import tree_mean_rounds
 from topokit.schedule import Claims, Schedule
 
 TREE_MEAN_NAME = "tree-mean"
@@ -32,33 +32,8 @@ def tree_mean_schedule(nodes: int, broadcast: Broadcast) -> Schedule:
     >>> (schedule.round(2) @ (schedule.round(1) @ (schedule.round(0) @ [0, 3, 9]))).round(9).tolist()
     [4.0, 4.0, 4.0]
     """
-    sizes = [1] * nodes  # the number of initial values in each node's mean
-    rounds = []
-    for senders in reversed(broadcast.senders):
-        children = defaultdict(list)
-        for child, parent in senders.items():
-            children[parent].append(child)
-        rounds.append(_weighted_mean_round({parent: [parent, *own] for parent, own in children.items()}, sizes))
-        for child, parent in senders.items():
-            sizes[parent] += sizes[child]
-    if len(broadcast.roots) > 1:
-        rounds.append(_weighted_mean_round(dict.fromkeys(broadcast.roots, broadcast.roots), sizes))
-    for senders in broadcast.senders:
-        copies = {child: [parent] for child, parent in senders.items()}
-        rounds.append(_weighted_mean_round(copies, sizes))
+    rounds = tree_mean_rounds(nodes, broadcast.roots, broadcast.senders)
     return _exact_schedule(TREE_MEAN_NAME, rounds, symmetric=len(broadcast.roots) == nodes)
-
-
-def _weighted_mean_round(sources: Mapping[int, Sequence[int]], sizes: Sequence[int]) -> MixingMatrix:
-    """Return the round in which some nodes take the mean of their sources, weighted by size. The others are idle."""
-    entries = []
-    for target, group in sources.items():
-        total = sum(sizes[source] for source in group)
-        entries += [(target, source, sizes[source], total) for source in group]
-    idle = np.delete(np.arange(len(sizes)), list(sources))
-    ones = np.ones_like(idle)
-    columns = np.hstack([np.transpose(entries), [idle, idle, ones, ones]])
-    return MixingMatrix.from_quotients(len(sizes), *columns)
 
 
 def is_even_ring(graph: Graph) -> bool:
