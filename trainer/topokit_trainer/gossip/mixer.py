@@ -219,6 +219,7 @@ class GossipMixer(Mixer[FixedGroup]):
         self.schedule = combination.schedule
         self.is_asynchronous = combination.kind == "pairwise"
         self._combination = combination
+        self._largest_total = 0  # of the loops over `steps` so far
         replica = Replica(tensors, master_weights, combination.settings)
         if self.schedule is None:
             self.node = node_of_single_rank(combination.example, node)
@@ -455,6 +456,7 @@ class GossipMixer(Mixer[FixedGroup]):
         ----------
         total : int
             The calls of `mix` on all ranks, counted from the start of the run. Call `mix` once in each iteration.
+            A loop that is empty because its total has not grown gives a warning.
 
         Examples
         --------
@@ -463,9 +465,20 @@ class GossipMixer(Mixer[FixedGroup]):
         """
         total = positive("total", total, "steps")
         if isinstance(self._group, AsynchronousGroup):
-            yield from self._group.share_steps(total)
+            numbers = self._group.share_steps(total)
         else:
-            yield from range(self._group.steps * self.size, total, self.size)
+            numbers = iter(range(self._group.steps * self.size, total, self.size))
+        has_grown = total > self._largest_total
+        self._largest_total = max(total, self._largest_total)
+        first = next(numbers, None)
+        if first is not None:
+            yield first
+            yield from numbers
+        elif not has_grown:  # otherwise, a resumed run may be passing the loops that it has finished
+            warn(
+                f"this loop over mixer.steps({total}) trains nothing, because the total counts from the start of the "
+                f"run; pass a growing total, such as mixer.steps({total} * (epoch + 1))"
+            )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the mixer's state, which is needed to resume along with the model and optimizer.
