@@ -36,6 +36,7 @@ from topokit_trainer.common.ranks.world import KILLED_REASON, PeerLostError, Wor
 from topokit_trainer.common.timing import DeviceTimer
 from topokit_trainer.common.transport.delivery import wait_until_delivered
 from topokit_trainer.common.transport.mailbox import mailbox_of, reset_mailbox_and_gather
+from topokit_trainer.gossip.rank_texts import RankTexts
 from topokit_trainer.gossip.ranks import DEFAULT_TIMEOUTS, timeout_of
 
 GPU_STALL_SECONDS = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
@@ -66,6 +67,7 @@ MAX_SHARED_VALUES = 16
 MAX_STEP_DESCRIPTIONS = 256  # the number of a rank's last steps whose descriptions are kept, for the same reason
 MIN_POLL_SECONDS = 1e-3  # the pause between two polls of the store doubles from this value
 MAX_POLL_SECONDS = 0.1
+STAMPS_MARK = "+"  # begins the name of a rank that writes the stamps of `RankTexts`
 
 
 class StepCounters(NamedTuple):
@@ -124,8 +126,10 @@ class Coordinator:
         self.overlapped = 0
         # The store may hold keys of other mixers, and of an earlier attempt, so rank 0 chooses a unique prefix. Ranks
         # with topokit 0.11 or earlier take part in this all-gather too, and send no address.
-        names = world.gather(f"{uuid4().hex} {json.dumps(self.liveness.address)}")
+        names = world.gather(f"{STAMPS_MARK}{uuid4().hex} {json.dumps(self.liveness.address)}")
         self._store = PrefixStore(f"topokit gossip {names[0]}", torch_private.default_store())
+        has_older_ranks = not all(name.startswith(STAMPS_MARK) for name in names)
+        self._texts = RankTexts(self._store, world.rank, world.size, has_older_ranks=has_older_ranks)
         addresses = [json.loads(name.partition(" ")[2] or "null") for name in names]
         self.liveness.connect(addresses, self._store, world.group)
         self._counters = StepCounters()
@@ -249,8 +253,8 @@ class Coordinator:
 
     def _abort_if_ended(self, round_number: int) -> None:
         """Abort the process group if some rank has exited before round `round_number`, in which the GPU is waiting."""
-        for rank in range(self.world.size):
-            if self._store.check([f"ended {rank}"]) and int(self._store.get(f"ended {rank}")) < round_number:
+        for rank, last_round in self._texts.read_last_rounds().items():
+            if last_round < round_number:
                 self._abort(rank, "its mixer no longer exists")
 
     def _abort(self, rank: int, reason: str) -> None:
@@ -268,7 +272,7 @@ class Coordinator:
         with suppress(dist.DistError, RuntimeError):  # the process that hosted the store has exited
             if self._descriptions:
                 self._publish_counters()
-            self._store.set(f"ended {self.world.rank}", str(self._round))
+            self._texts.write_last_round(self._round)
         mailbox = mailbox_of(self.world)
         if mailbox is not None and mailbox.sent:
             wait_until_delivered()
@@ -327,8 +331,7 @@ class Coordinator:
         try:
             self.require_same_step()
         except PeerLostError:
-            for rank in range(self.world.size):
-                self._require_not_ended(rank, name)
+            self._require_none_ended(name)
             raise
         self._joins += 1
         self._is_shadowed = True
@@ -349,12 +352,11 @@ class Coordinator:
         """Take part in the steps and measurements that other ranks begin, until all ranks wait with equal counters."""
         steps_at_exit = self._counters.steps
         first_round = rounds
-        missing = deque(range(self.world.size))
         pause = MIN_POLL_SECONDS
         self._write_own_value(name, Arrival(self._counters, what, steps_at_exit))
         while True:
             is_refused = self._store.check([f"refused {self._joins}"])  # if so, the counters below are final
-            counters, arrivals = self._read_progress(name, missing)
+            counters, arrivals = self._read_progress(name)
             if len({each.counters.progress for each in arrivals}) == 1:
                 return arrivals
             steps = [each.steps for each in counters]
@@ -376,45 +378,46 @@ class Coordinator:
             else:
                 # none can leave before all have come
                 self.world.require_alive(MEETING_DESCRIPTION, range(self.world.size))
-                awaited_rank = missing[0] if missing else steps.index(min(steps))
-                self._require_not_ended(awaited_rank, name)
+                self._require_none_ended(name)
                 time.sleep(pause)
                 pause = min(2 * pause, MAX_POLL_SECONDS)
                 continue
             pause = MIN_POLL_SECONDS
             self._write_own_value(name, Arrival(self._counters, what, steps_at_exit))
 
-    def _read_progress(self, name: str, missing: deque[int]) -> tuple[list[StepCounters], list[Arrival]]:
-        """Return each rank's latest counters, and the ranks' `Arrival` records if all ranks have published theirs.
-
-        Ranks that have arrived are removed from the front of `missing`.
-        """
+    def _read_progress(self, name: str) -> tuple[list[StepCounters], list[Arrival]]:
+        """Return each rank's latest counters, and the ranks' `Arrival` records if all ranks have published theirs."""
         # Read the counters before the arrivals: a rank that has seen all ranks arrive resumes training.
         begun = [StepCounters(*each) for each in self._read_all_values("begun")]
-        while missing and self._store.check([f"{name} {missing[0]}"]):
-            missing.popleft()
-        if missing:
+        texts = self._texts.read(name)
+        if texts is None:
             return begun, []
-        arrivals = [Arrival(StepCounters(*own), *rest) for own, *rest in self._read_all_values(name)]
+        arrivals = [Arrival(StepCounters(*own), *rest) for own, *rest in map(json.loads, texts)]
         latest = [
             max(published, arrival.counters, key=lambda counters: counters.progress)
             for published, arrival in zip(begun, arrivals, strict=True)
         ]
         return latest, arrivals
 
-    def _require_not_ended(self, rank: int, name: str) -> None:
+    def _require_none_ended(self, name: str) -> None:
         """Raise an error if a rank has ended in good order, without the arrival that this rank waits for."""
-        if not self._store.check([f"ended {rank}"]):
-            return
-        # Check the arrival after the exit, because the rank may have arrived just before it exited.
+        # Check the arrivals after the exits, because a rank may have arrived just before it exited.
+        for rank in self._texts.read_last_rounds():
+            if self._has_arrived(rank, name):
+                continue
+            if lost := self.liveness.lost():
+                raise PeerLostError(MEETING_DESCRIPTION, RuntimeError(f"rank {rank} has ended too"), lost[0])
+            raise InputError(
+                f"rank {rank} has ended, and rank {self.world.rank} waits for it: {CALL_ON_ALL_RANKS_ADVICE}"
+            )
+
+    def _has_arrived(self, rank: int, name: str) -> bool:
+        """Return whether a rank has published an arrival with at least this rank's steps."""
         key = f"{name} {rank}"
-        if self._store.check([key]):
-            counters, *_ = json.loads(self._store.get(key))
-            if StepCounters(*counters).steps >= self._counters.steps:
-                return
-        if lost := self.liveness.lost():
-            raise PeerLostError(MEETING_DESCRIPTION, RuntimeError(f"rank {rank} has ended too"), lost[0])
-        raise InputError(f"rank {rank} has ended, and rank {self.world.rank} waits for it: {CALL_ON_ALL_RANKS_ADVICE}")
+        if not self._store.check([key]):
+            return False
+        counters, *_ = json.loads(self._store.get(key))
+        return StepCounters(*counters).steps >= self._counters.steps
 
     def require_same_step(self) -> None:
         """Raise `InputError` unless all ranks start from the same step. This checks once per start or resume."""
@@ -454,10 +457,9 @@ class Coordinator:
         deadline = time.monotonic() + 60
         with suppress(dist.DistError, RuntimeError, PeerLostError):  # the store's host may be the first to raise
             self._write_own_value("refusing", [])
-            for rank in range(self.world.size):
-                while not self._store.check([f"refusing {rank}"]) and time.monotonic() < deadline:
-                    self.world.require_alive("a comparison of steps", [rank])
-                    time.sleep(MAX_POLL_SECONDS)
+            while self._texts.read("refusing") is None and time.monotonic() < deadline:
+                self.world.require_alive("a comparison of steps", range(self.world.size))
+                time.sleep(MAX_POLL_SECONDS)
         raise InputError(PARTIAL_RELOAD_ERROR)
 
     def _publish_reloads_and_join(self, join: int) -> None:
@@ -467,7 +469,7 @@ class Coordinator:
     def publish(self, name: str, text: str) -> None:
         """Store this rank's `text` under `name`, so that `collect` can read it."""
         with suppress(dist.DistError, RuntimeError):  # if the store's host has exited, the next round reports it
-            self._store.set(f"note {name} {self.world.rank}", text)
+            self._texts.write(f"note {name}", text)
 
     def collect(self, name: str) -> list[str] | None:
         """Return the texts that all ranks have published under a name, or None if one is missing."""
@@ -477,10 +479,7 @@ class Coordinator:
 
     def collect_or_raise(self, name: str) -> list[str] | None:
         """Like `collect`, but pass on the store's error if its host has exited."""
-        keys = [f"note {name} {rank}" for rank in range(self.world.size)]
-        if not self._store.check(keys):
-            return None
-        return [text.decode() for text in self._store.multi_get(keys)]
+        return self._texts.read(f"note {name}")
 
     def share_value(self, value: object) -> None:
         """Store a JSON value for the other ranks, without waiting. All ranks must call this equally often."""
@@ -520,7 +519,8 @@ class Coordinator:
                 "begun", lambda own: own[0] >= self._counters.steps, "a comparison of steps", timeout
             )
             self._store.add("asking", -1)
-            return self._read_all_values(f"step {self._counters.steps % MAX_STEP_DESCRIPTIONS}")
+            keys = [f"step {self._counters.steps % MAX_STEP_DESCRIPTIONS} {rank}" for rank in range(self.world.size)]
+            return [json.loads(text) for text in self._store.multi_get(keys)]
 
     # The store
 
@@ -570,10 +570,12 @@ class Coordinator:
             self._write_own_value("begun", own)
 
     def _write_own_value(self, name: str, value: Sequence[object]) -> None:
-        self._store.set(f"{name} {self.world.rank}", json.dumps(value))
+        self._texts.write(name, json.dumps(value))
 
     def _read_all_values(self, name: str) -> list[list[Any]]:
-        return [json.loads(each) for each in self._store.multi_get([f"{name} {k}" for k in range(self.world.size)])]
+        texts = self._texts.read(name, wait=True)
+        assert texts is not None
+        return [json.loads(text) for text in texts]
 
 
 def _check_arrivals(arrivals: Sequence[Arrival]) -> None:

@@ -23,6 +23,7 @@ from typing import Any, Literal
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
+from topokit.compat import deprecated_property
 from topokit.errors import TopokitError
 from topokit_trainer.common.ranks.interfaces import is_loopback, open_listener, own_host
 from topokit_trainer.common.ranks.world import backend_error_reason
@@ -113,12 +114,13 @@ class Peers:
             self.incarnation = store.add(f"peers started {self.rank}", 1) - 1
             # Publish first and read afterwards, so that if two ranks restart together, at least one finds the other.
             store.set(keys[self.rank], json.dumps([self._socket.getsockname(), self._port, self.incarnation]))
-            for rank, key in enumerate(keys):
-                while not store.check([key]):
-                    if time.monotonic() > deadline:
-                        raise TopokitError(f"rank {rank} did not start within {timeout:g} seconds")
-                    time.sleep(POLL_SECONDS)
-            records = [json.loads(store.get(key)) for key in keys]
+            while not store.check(keys):
+                if time.monotonic() > deadline:
+                    missing = [rank for rank, key in enumerate(keys) if not store.check([key])]
+                    if missing:
+                        raise TopokitError(f"rank {missing[0]} did not start within {timeout:g} seconds")
+                time.sleep(POLL_SECONDS)
+            records = [json.loads(text) for text in store.multi_get(keys)]
         except RuntimeError as error:
             raise TopokitError(f"lost the connection to the rendezvous store: {backend_error_reason(error)}") from error
         hosts = [address[0] for address, _, _ in records]
@@ -288,3 +290,5 @@ class Peers:
         if kind == "lost":
             self._drops[rank] += 1
         self._changed.notify_all()
+
+    beat_now = deprecated_property("beat_now", "send_heartbeat_now")

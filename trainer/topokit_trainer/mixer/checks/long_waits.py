@@ -123,15 +123,27 @@ class Reporter:
             self._published = own
         if wait is not None and now - self.record.progress > PATIENCE / 6 and self.record.progress != self._reported:
             ranks = [rank for rank in range(dist.get_world_size()) if rank != dist.get_rank()]
-            self.others = {rank: self._look_up(store, rank, now) for rank in ranks}
+            texts = _read_existing_keys(store, [f"topokit waits {rank}" for rank in ranks])
+            self.others = {rank: self._note_sighting(rank, text, now) for rank, text in zip(ranks, texts, strict=True)}
             self.read_at = time.monotonic()
 
-    def _look_up(self, store: Any, rank: int, now: float) -> Sighting:
-        key = f"topokit waits {rank}"
-        progress, call = json.loads(store.get(key)) if store.check([key]) else (0.0, "")
+    def _note_sighting(self, rank: int, text: bytes | None, now: float) -> Sighting:
+        progress, call = json.loads(text) if text else (0.0, "")
         if rank not in self._seen or self._seen[rank][0] != progress:  # the clocks of two hosts cannot be compared
             self._seen[rank] = progress, now
         return Sighting(call, is_advancing=now - self._seen[rank][1] < PATIENCE / 2.5)
+
+
+def _read_existing_keys(store: Any, keys: list[str]) -> list[bytes | None]:
+    """Return the value of each key, or None if it is missing. All ranks ask at once, so few requests must do."""
+    if not keys:
+        return []
+    if store.check(keys):
+        return list(store.multi_get(keys))
+    if len(keys) == 1:
+        return [None]
+    half = len(keys) // 2
+    return _read_existing_keys(store, keys[:half]) + _read_existing_keys(store, keys[half:])
 
 
 def _own_rank() -> int:
