@@ -31,7 +31,12 @@ def default_store() -> Any:
 
 
 def abort_process_group(group: Any) -> None:
-    """Abort the NCCL operations of a process group that are in flight."""
+    """Abort the NCCL operations of a process group that are in flight.
+
+    PyTorch advises ``TORCH_NCCL_ASYNC_ERROR_HANDLING=0`` with this call, because its watchdog may otherwise handle an
+    error first. The abort itself needs no such setting: it stops the watchdog's check for errors before it aborts the
+    communicators. The handling stays on, because without it, no time-out would end the script's own collectives.
+    """
     torch.distributed.distributed_c10d._abort_process_group(group)
 
 
