@@ -26,3 +26,9 @@ def test_a_function_that_0_11_0_pickled_loads(name, monkeypatch):
     monkeypatch.delitem(sys.modules, "topokit.analysis.shortcuts", raising=False)
     with pytest.deprecated_call():
         assert pickle.loads(f"ctopokit.analysis.shortcuts\n{name}\np0\n.".encode()) is getattr(topokit, name)
+
+
+def test_a_lazy_report_takes_further_attributes():
+    with pytest.deprecated_call(match="experiment="):
+        report = topokit.Report.of(topokit.design("ring", 4).rule, name="mine", experiment=7)
+    assert (report.name, report.experiment, report.spectral_gap) == ("mine", 7, pytest.approx(2 / 3))

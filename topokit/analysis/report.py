@@ -21,6 +21,7 @@ from topokit.analysis.lines import FIGURES, describe_steady_distance
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
+from topokit.compat import warn_deprecated
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.errors import factor as format_factor
 from topokit.kinds import Kind
@@ -110,14 +111,18 @@ class Report(ReportFields):
         metrics = metrics.with_values(**inputs)
 
         names = [each.name for each in fields(cls)]
-        values = dict(known)
+        values = {name: value for name, value in known.items() if name in names}
         for name in names:
             if metrics.has_value(name):
                 values[name] = getattr(metrics, name)
             elif metrics.computes(name):
                 values[name] = partial(getattr, metrics, name)
         values["notes"] = partial(_compute_all_notes, metrics, names)
-        return _attach_source(cls(**values), metrics)
+        report = cls(**values)
+        for name in sorted(known.keys() - names):
+            warn_deprecated(f"Report.of({name}=)", "only the fields of a report")
+            vars(report)[name] = known[name]
+        return _attach_source(report, metrics)
 
     def figures(self) -> dict[str, Any]:
         """Compute all metrics, and return them by name."""
@@ -128,6 +133,8 @@ class Report(ReportFields):
 
         Unlike `dataclasses.replace`, this computes no other metrics, and keeps the memory and the rounds per step.
         """
+        if unknown := figures.keys() - {each.name for each in fields(self)}:
+            raise TypeError(f"a report has no field {min(unknown)!r}; see the attributes of Report")
         values = self._known_fields() | figures
         if isinstance(self._source, Metrics):
             return self.of(self._source, **values)

@@ -11,6 +11,7 @@ from operator import attrgetter
 from typing import Any, TypeVar
 
 Class = TypeVar("Class", bound=type)
+Value = TypeVar("Value")
 
 
 def warn_deprecated(old: str, new: str) -> None:
@@ -38,6 +39,24 @@ def deprecated_property(old: str, *new: str) -> property:
         return attrgetter(*new)(self)
 
     return property(read)
+
+
+def with_deprecated_keys(values: dict[str, Value], renamed: Mapping[str, str]) -> dict[str, Value]:
+    """Return a dict that also finds `values` under superseded keys. `renamed` maps these to the present keys."""
+    if not renamed:
+        return values
+    result = _DictWithDeprecatedKeys(values)
+    result.renamed = renamed
+    return result
+
+
+class _DictWithDeprecatedKeys(dict[str, Any]):
+    renamed: Mapping[str, str]
+
+    def __missing__(self, key: str) -> Any:
+        present = self.renamed[key]
+        warn_deprecated(f"the key {key!r}", repr(present))
+        return self[present]
 
 
 def accepts_deprecated_keywords(convert: Callable[..., None], instead: str) -> Callable[[Class], Class]:

@@ -374,7 +374,20 @@ class Schedule:
         return f"<Schedule {self.name!r}: {', '.join(details)}>"
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
-        """Return the mixing matrix W as a new array, for ``np.asarray``. Raise `ScheduleError` if rounds differ."""
+        """Return the mixing matrix W as a new array, for ``np.asarray``. Raise `ScheduleError` if rounds differ.
+
+        NumPy therefore turns a list of schedules into matrices. To keep the schedules, as for ``rng.choice`` or
+        ``np.array_split``, create the array with ``dtype=object``.
+
+        Examples
+        --------
+        >>> from topokit import design
+        >>> schedules = np.array([design("ring", 4), design("one-peer-exponential", 4)], dtype=object)
+        >>> [schedule.period for schedule in schedules[[1, 0]]]
+        [2, 1]
+        >>> type(np.random.default_rng(0).choice(schedules)).__name__
+        'Schedule'
+        """
         if dtype == np.dtype(object):  # an array of schedules, as in np.array([a, b], dtype=object)
             holder = np.empty((), dtype=object)
             holder[()] = self

@@ -29,7 +29,7 @@ class TaskOptions:
         max=1,
     )
     speeds: list[str] = option(
-        [],
+        ["1"],
         "--speeds",
         "Relative compute speeds: a default, then NODE:SPEED pairs. With '1,3:0.5', all nodes have speed 1, except "
         "that node 3 has 0.5.",

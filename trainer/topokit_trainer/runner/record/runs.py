@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
+from topokit.compat import with_deprecated_keys
 from topokit.errors import InputError, join_with_and
 from topokit.kinds import Teleport
 from topokit.matrix import FloatArray
@@ -334,7 +335,9 @@ class Runs:
             by_seed = [(metric_column(rows, "step"), metric_column(rows, metric)) for rows in align_evaluations(seeds)]
             steps, values = np.mean(by_seed, axis=0)
             curves[name] = steps, values
-        return curves
+        suffix = ", own loss rates"  # topokit 0.11.0 had it in the name of a row too
+        renamed = {name + suffix: name for name, label in self.labels.items() if label.endswith(suffix)}
+        return with_deprecated_keys(curves, renamed)
 
     @property
     def further_metrics(self) -> list[str]:
