@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from base64 import b64encode
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -50,6 +51,12 @@ MAX_VALUE_CHARACTERS = 600  # longer values are truncated to this many character
 FIGURE_WIDTH_INCHES = 4.3  # figure width in inches, at which 10-point text is 10 pixels high on a phone
 MAX_SVG_BYTES = 400_000  # an SVG of more bytes than this is replaced by a PNG
 NO_VALUE = "–"
+DECIMAL_NUMBER = re.compile(r"\d+\.\d+(?:e[-+]\d+)?")
+WEIGHT_FAULT_LABELS = {
+    "symmetric": "not symmetric",
+    "doubly_stochastic": "not doubly stochastic",
+    "nonnegative": "negative weight",
+}
 ROUND_COLUMN_HEADINGS = {
     "slem": "SLEM",
     "beta": "beta",
@@ -199,7 +206,7 @@ def _schedule_section(name: str, entry: PageEntry, anchor: str, *, has_heading: 
     rounds = representative_rounds(schedule, MAX_ROUNDS_DRAWN)
     graph_rounds = None if is_long_trace(schedule) else rounds  # without rounds, a long trace shows its activity
     parts = [
-        fact_table(_link_to_glossary(main_lines(report)), f"Main metrics of {name}"),
+        fact_table(_link_to_glossary(_main_lines_in_full(report)), f"Main metrics of {name}"),
         _picture_group(
             f"<{level}>Who sends to whom</{level}>",
             _figure_html(
@@ -216,7 +223,7 @@ def _schedule_section(name: str, entry: PageEntry, anchor: str, *, has_heading: 
                 partial(plot_spectra, analysed, width=FIGURE_WIDTH_INCHES), f"Spectrum and spectral gap of {name}"
             ),
         ),
-        f"<{level}>All metrics</{level}>{_report_tables(report, level)}",
+        f"<{level}>More metrics</{level}>{_report_tables(report, level)}",
         _rounds_table(report),
         f"<{level}>The schedule</{level}>{_provenance_html(schedule, report)}",
     ]
@@ -256,13 +263,35 @@ def _link_to_glossary(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]
     return [(links.get(label, escape_html(label)), escape_html(words)) for label, words in lines]
 
 
+def _main_lines_in_full(report: Report) -> list[tuple[str, str]]:
+    """Return the lines of the short report. The gap gets its text from the full report, which has more details."""
+    full_texts = dict(report.lines())
+    return [(label, full_texts[label] if label == "spectral gap" else text) for label, text in main_lines(report)]
+
+
+def _fault_line(what: str, where: str) -> tuple[str, str]:
+    if what in WEIGHT_FAULT_LABELS:
+        return WEIGHT_FAULT_LABELS[what], _round_weights(where)
+    return f"not {what}", where  # this text names nodes, whose names may look like numbers
+
+
+def _round_weights(fault: str) -> str:
+    """Round the numbers in a text to four digits, or to as many as show that they differ from each other and from 1."""
+    numbers = {1.0, *map(float, DECIMAL_NUMBER.findall(fault))}
+    digits = 4
+    while len({f"{number:.{digits}g}" for number in numbers}) < len(numbers):
+        digits += 1
+    return DECIMAL_NUMBER.sub(lambda match: f"{float(match[0]):.{digits}g}", fault)
+
+
 def _report_tables(report: Report, level: str) -> str:
+    """Return the tables of all lines that are not among the main metrics."""
+    main_labels = {label for label, _ in main_lines(report)}
     practice, theory = split_off_theory_lines(report)
-    facts = _link_to_glossary(line for line in practice if line[0] != "note")
-    faults = [
-        (f"not {escape_html(what.replace('_', ' '))}", escape_html(where)) for what, where in report.faults.items()
-    ]
-    html = fact_table([*facts, *faults], f"Analysis of {report.name}")
+    practice = [(label, text) for label, text in practice if label not in main_labels]
+    theory = [(label, text) for label, text in theory if label not in main_labels]
+    faults = [_fault_line(what, where) for what, where in report.faults.items()]
+    html = fact_table(_link_to_glossary([*practice, *faults]), f"Analysis of {report.name}")
     if theory:
         html += f"<{level}>Theory</{level}>"
         html += fact_table(_link_to_glossary(theory), f"Theory of {report.name}")
@@ -286,17 +315,24 @@ def _rounds_table(report: Report) -> str:
     )
 
 
+def _provenance_without_repeats(schedule: Schedule) -> dict[str, Any]:
+    """Return a schedule's provenance without what the pictures and the metrics show."""
+    provenance = provenance_without_certificates(schedule.provenance)
+    for key in ("positions", "graph_links", "optimality"):
+        provenance.pop(key, None)
+    results = ("summary", "value", "gap", "period", "contraction", "exact", "seconds", "bound", "bound_name")
+    for part in ("search", "packing"):
+        if isinstance(provenance.get(part), Mapping):
+            provenance[part] = {key: value for key, value in provenance[part].items() if key not in results}
+    return provenance
+
+
 def _provenance_html(schedule: Schedule, report: Report) -> str:
-    claims = schedule.claims.to_dict()
-    drawn_keys = ("positions", "graph_links")  # the pictures show these
-    provenance = {
-        key: value
-        for key, value in provenance_without_certificates(schedule.provenance).items()
-        if key not in drawn_keys
-    }
+    verified = [name for name in schedule.claims.to_dict() if name not in schedule.unchecked]
+    provenance = _provenance_without_repeats(schedule)
     parts = []
-    if claims:
-        parts.append(mapping_table(claims, "Verified claims"))
+    if verified:  # their values are among the metrics
+        parts.append(f"<p>Verified: {count(len(verified), 'claim')} of the schedule about the metrics above.</p>")
     if schedule.unchecked:
         parts.append(
             f"<p>Not checked, because it would take too long: {escape_html(', '.join(schedule.unchecked))}.</p>"
@@ -334,12 +370,21 @@ def format_value(value: Any) -> str:
     if isinstance(value, Mapping):
         shown = ", ".join(f"{key} = {format_value(each)}" for key, each in value.items()) or "none"
     elif isinstance(value, list | tuple):
-        shown = json.dumps(value, ensure_ascii=False, default=str)
+        shown = json.dumps(_round_floats(value), ensure_ascii=False, default=str)
     else:
         shown = format_for_display(value)
     if len(shown) > MAX_VALUE_CHARACTERS:
         return shown[:MAX_VALUE_CHARACTERS] + " ..."
     return shown
+
+
+def _round_floats(value: Any) -> Any:
+    """Round all floats in nested lists and mappings for display."""
+    if isinstance(value, Mapping):
+        return {key: _round_floats(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [_round_floats(each) for each in value]
+    return float(format_for_display(value)) if isinstance(value, float) else value
 
 
 def glossary_anchor(term: str) -> str:

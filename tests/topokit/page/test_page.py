@@ -117,8 +117,54 @@ def test_the_page_opens_with_the_answer_of_the_terminal(pages, monkeypatch, caps
     assert main(["analyze", "one-peer-exponential", "-n", "4"]) == 0
     sentence, lines, _ = (" ".join(part.split()) for part in capsys.readouterr().out.split("\n\n"))
     assert lines.startswith("spectral gap 1 ")
+    lines = lines.replace("(as for every schedule that averages exactly)", "per round")  # as in the full report
     opening, _, _ = Document(pages["one-peer-exponential"][1]).text.partition(" Who sends to whom")
     assert opening.endswith(f"{sentence} Main metrics of one-peer-exponential-4 {lines}")
+
+
+def page_without_pictures(*entries):
+    with patch("topokit.page.render._figure_html", return_value=""):
+        return render_page(entries)
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("star", {"weights": "fdla"}),
+        ("base-2", {}),
+        ("pairwise", {}),
+        ("null-cascade", {}),
+        ("de-bruijn", {}),
+        ("learned", {"degree": 2}),
+    ],
+)
+def test_each_metric_is_stated_once_and_rounded(name, options):
+    reported = entry(name, 8, **options)
+    html = page_without_pictures(reported)
+    metrics, _, provenance = html.partition("<caption>Provenance")
+    labels = [Document(label).text for label in re.findall('<th scope="row">(.*?)</th>', metrics)]
+    for label, text in reported.report.lines():
+        assert label == "note" or labels.count(label) == 1
+        assert f"{label} {text}" in Document(html).text
+    assert not re.search("(slem|gap|summary) =", provenance)
+    assert not re.search(r"\.\d{9}", html)
+
+
+def test_rounding_hides_no_fault_and_changes_no_name():
+    ring = entry("ring", 4)
+    faults = {
+        "nonnegative": "W[0, 0] is -0.03917324249936449",
+        "doubly_stochastic": "column 0 sums to 1.0000012345",
+        "symmetric": "W[0, 1] is 0.333331234 and W[1, 0] is 0.333341234",
+        "connected": "node 10.123456 cannot reach node 0",
+    }
+    schedule = Schedule.cyclic(ring.schedule.rounds, provenance={"shares": [[1 / 3, 2], "0.123456"]})
+    text = Document(page_without_pictures(PageEntry(schedule, replace(ring.report, faults=faults)))).text
+    assert "negative weight W[0, 0] is -0.03917 " in text
+    assert "sums to 1.000001 " in text
+    assert "is 0.33333 and W[1, 0] is 0.33334 " in text
+    assert "node 10.123456 " in text
+    assert '[[0.3333, 2], "0.123456"]' in text
 
 
 def test_the_overview_has_a_row_for_each_metric_with_its_full_name(pages):
