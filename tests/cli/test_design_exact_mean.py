@@ -44,7 +44,7 @@ def test_plot_export_and_the_printed_command_take_the_schedule(run):
 def test_the_answer_gives_the_bound_and_its_reason(screen):
     text = " ".join(screen("design", "star", "-n", 5, "--for", "exact-mean", "--max-degree", 1).stdout.split())
     assert "exact after 7 rounds, proved" in text
-    assert "at least 4 rounds: only node 0 joins 4 parts" in text
+    assert "at least 4 rounds within these limits: only node 0 joins 4 parts" in text
 
 
 def test_measured_losses_are_refused(run):

@@ -87,7 +87,7 @@ def test_six_nodes_average_exactly_in_three_rounds_of_pairs(run):
     schedule, outcome = learn(run, "-n", 6, "--period", "auto")
     assert schedule.period == 3
     assert schedule.claims.exact_averaging
-    assert "learned: 3 rounds, exact (at least 3 are needed)" in outcome.stdout
+    assert "learned: 3 rounds, exact (at least 3 are needed with 1 peer per round)" in outcome.stdout
     assert run("analyze", "learned.json", "--require", "exact").status == 0
 
 
@@ -163,7 +163,7 @@ def test_json_progress_and_pipes(run, monkeypatch):
     assert (search["objective"], search["stopped"]) == ("laplacian", "bound")
     lines = [line for line in outcome.stderr.splitlines() if line.startswith("search ")]
     assert lines
-    assert all(": gap 0." in line and "no regular graph is better than 0.552786" in line for line in lines)
+    assert all(": gap 0." in line and "with laplacian weights has a gap above 0.552787" in line for line in lines)
     piped = run("design", "--learn", "-n", 5, "--max-degree", 2, "-o", "-")
     assert "learned: gap 0.5528 with laplacian weights, by " in piped.stderr
     assert json.loads(run("analyze", "-", "--json", stdin=piped.stdout).stdout)["slem"] == pytest.approx(5**-0.5)

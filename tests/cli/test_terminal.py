@@ -184,7 +184,8 @@ def test_the_hint_for_exact_leads_to_an_exact_schedule(run, screen):
 def test_the_bound_of_a_search_is_a_gap(screen, rough_bounds):
     text = " ".join(screen("design", "learned:degree=3", "-n", 14, "-o", "a.json").stdout.split())
     bound = topokit.Schedule.load("a.json").provenance["search"]["bound"]
-    assert f"has a gap above {1 - bound:.6g}" in text
+    printed = float(text.split("has a gap above ")[1].split()[0])
+    assert -1e-10 < printed - (1 - bound) < 1e-6  # it is rounded up
     assert "(by " not in text
 
 

@@ -26,6 +26,7 @@ from topokit.learned.starts import random_connected_graph
 from topokit.matrix import IntArray
 from topokit.schedule.arguments import checks_argument_types
 from topokit.system.search import STOP_REASON_SUFFIXES, ProgressMessage, Stopped, Tell, deadline_of
+from topokit.text.bounds import format_lower_bound, format_upper_bound
 
 # Pairs of (maximum number of nodes, number of restarts), used if there is no time limit.
 RESTARTS_BY_SIZE = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))
@@ -96,20 +97,14 @@ class LearnedGraph:
     @property
     def rival(self) -> str:
         """The kind of graph that the bound covers, in words."""
-        nodes = self.limits.nodes
-        regular = self.limits.regular
-        if regular:
-            return f"{regular}-regular graph of {nodes} nodes"
-        return f"graph of {nodes} nodes within the limits"
+        return _describe_rival(self.limits, self.objective)
 
     def sentence(self, *, as_gap: bool = True) -> str:
         """Describe the graph and its distance from the bound in one line. `as_gap` states a SLEM as a spectral gap."""
         value = f"{self.objective} {self.value:.6g}"
-        direction = "above" if self.objective == "fiedler" else "below"
-        unreachable = f"a value {direction} {self.bound:.6g}"
         if as_gap and self.objective in SLEM_OBJECTIVES:
             value = f"gap {1 - self.value:.4g} with {self.objective} weights,"
-            unreachable = f"a gap above {1 - self.bound:.6g}"
+        unreachable = _describe_unreachable(self.objective, self.bound, as_gap=as_gap)
         min_degree = int(self.degree.min())
         max_degree = int(self.degree.max())
         degrees = f"degrees {min_degree} to {max_degree}"
@@ -136,6 +131,27 @@ class LearnedGraph:
         if self.structure is not None:
             entry["structure"] = self.structure
         return entry
+
+
+def _describe_rival(limits: Limits, objective: str) -> str:
+    """Name the graphs for which a bound holds. Other weights can beat it, and so can directed graphs."""
+    graph = f"graph of {limits.nodes} nodes within the limits"
+    if limits.regular:
+        graph = f"{limits.regular}-regular graph of {limits.nodes} nodes"
+    if objective not in SLEM_OBJECTIVES:
+        return f"undirected {graph}"
+    if objective_by_name(objective).has_fixed_weights:  # only undirected graphs have these weights
+        return f"{graph} with {objective} weights"
+    return f"{graph} with symmetric weights"
+
+
+def _describe_unreachable(objective: str, bound: float, *, as_gap: bool = True) -> str:
+    """Name the values of an objective that a bound rules out."""
+    if as_gap and objective in SLEM_OBJECTIVES:
+        return f"a gap above {format_upper_bound(1 - bound, 6)}"
+    if objective == "fiedler":
+        return f"a value above {format_upper_bound(bound, 6)}"
+    return f"a value below {format_lower_bound(bound, 6)}"
 
 
 def default_num_restarts(nodes: int) -> int:
@@ -202,7 +218,7 @@ def learn(
 
     Examples
     --------
-    Of all graphs of 10 nodes with 3 neighbours each, the Petersen graph mixes fastest:
+    Of all graphs of 10 nodes with 3 neighbours each, the Petersen graph mixes fastest with Laplacian weights:
 
     >>> found = learn(Limits(10, max_degree=3))
     >>> round(found.value, 6), found.stopped
@@ -235,8 +251,8 @@ def learn(
     )  # a cost within this relative tolerance meets the bound
     bound_text = ""
     if bound.name != "trivial":
-        rival = "regular graph" if limits.regular else "graph"
-        bound_text = f", no {rival} is better than {cost_function.displayed_value(bound.cost):.6g}"
+        unreachable = _describe_unreachable(objective, cost_function.value_from_cost(bound.cost))
+        bound_text = f", no {_describe_rival(limits, objective)} has {unreachable}"
     measure = "gap" if objective in SLEM_OBJECTIVES else objective
     reported_cost = math.inf
 

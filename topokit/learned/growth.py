@@ -31,6 +31,7 @@ from topokit.learned.moves import EdgeListGraph
 from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.system.search import Search, Stopped, Tell
 from topokit.system.threads import limit_blas_threads
+from topokit.text.bounds import format_upper_bound
 from topokit.weights.optimal.connectivity import ConnectivityProblem, connectivity_iterates
 
 MAX_GREEDY_NODES = 6000  # for `greedy_edges`
@@ -99,7 +100,8 @@ class FiedlerBound:
 
     def sentence(self) -> str:
         """Return the bound in words."""
-        return f"no choice of edges has a Fiedler value above {self.value:.6g} (semidefinite relaxation)"
+        bound = format_upper_bound(self.value, 6)
+        return f"no choice of edges within the limits has a Fiedler value above {bound} (semidefinite relaxation)"
 
 
 def greedy_edges(

@@ -34,6 +34,7 @@ from topokit.schedule import Schedule
 from topokit.system.sizes import EXACT_MEAN_SIZE_LIMIT
 
 HYPERCUBE = "one-peer-hypercube"
+WITHIN_LIMITS = "within these limits"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,9 +46,12 @@ class ExactMeanRecommendation(Recommendation):
     lower_bound : LowerBound
         The ``rounds`` below which no sequence within the limits gives the mean, and the ``reason``. For a number of
         nodes without a limit on the peers, it holds for as many peers as the best candidate has.
+    bound_condition : str
+        The sequences for which the bound holds, in words.
     """
 
     lower_bound: LowerBound
+    bound_condition: str = WITHIN_LIMITS
 
     @property
     def reaches_bound(self) -> bool:
@@ -56,9 +60,10 @@ class ExactMeanRecommendation(Recommendation):
 
     def bound_sentence(self) -> str:
         """Return one sentence with the lower bound and its reason."""
+        claim = f"every sequence needs at least {count(self.lower_bound.rounds, 'round')}"
         if self.reaches_bound:
-            return f"no sequence is shorter: {self.lower_bound.reason}"
-        return f"every sequence needs at least {count(self.lower_bound.rounds, 'round')}: {self.lower_bound.reason}"
+            claim = "no sequence is shorter"
+        return f"{claim} {self.bound_condition}: {self.lower_bound.reason}"
 
     def sentence(self) -> str:
         """Return one sentence that names the best sequence, its rounds and the lower bound."""
@@ -159,19 +164,24 @@ class ExactMeanJudge(AgreementJudge):
     def build_ranking(self) -> ExactMeanRecommendation:
         """Rank the candidates that were added, and bound the rounds of all others."""
         request = self.request
+        condition = WITHIN_LIMITS
         if request.form.is_free:
             peers = self.max_peers
             if peers == request.possible_peers and self.leader is not None:  # all-to-all is ranked last
                 peers = self.leader.max_degree or peers
+                condition = "without more peers"
             bound = bound_from_peers(request.nodes, peers, symmetric=self.needs_symmetry)
         else:
             bound = self.lower_bound_on_links
+            if request.max_degree is None:
+                condition = "on these links"
         return ExactMeanRecommendation(
             request.nodes,
             tuple(self.candidates),
             fewest=self.fewest,
             on_links=not request.form.is_free,
             lower_bound=bound,
+            bound_condition=condition,
         )
 
 

@@ -316,7 +316,7 @@ class Recommendation:
             return "; ".join(f"{c.name} {c.why}" for c in self.candidates)
         sparsest = min(with_degree, key=lambda candidate: candidate.max_degree or 0)
         nodes = count(self.nodes, "node")
-        return f"the smallest degree of any topology for {nodes} is {sparsest.max_degree} ({sparsest.name})"
+        return f"the smallest degree of any candidate for {nodes} is {sparsest.max_degree} ({sparsest.name})"
 
 
 def ranking_cost(candidate: Candidate, fewest: Fewest) -> float:

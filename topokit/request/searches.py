@@ -148,7 +148,7 @@ def _learn_one_graph(limits: Limits, request: Request) -> tuple[Schedule, Learne
     )
     constraints = (request.max_degree, request.edges, request.host_edges, request.links, request.network)
     if all(constraint is None for constraint in constraints):
-        advice = "without a limit, the complete graph is best; for a sparse one, pass {max_degree} or {edges}"
+        advice = "without a limit, the complete graph mixes fastest; for a sparse one, pass {max_degree} or {edges}"
         request.caller.note(request.caller.fill_in_option_names(advice))
     schedule = graph_schedule(learned_graph, with_seed(request.weights, request.seed), weight_options=weight_options)
     if is_named:

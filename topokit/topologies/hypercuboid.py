@@ -53,7 +53,7 @@ def _cuboid_promise(sides: Sequence[int]) -> Promise:
 @topology(
     "hyper-hypercube",
     "sequence",
-    summary="nodes that differ in one mixed-radix digit average in cliques of at most peers + 1: exact, fewest rounds",
+    summary="nodes that differ in one mixed-radix digit average in cliques of at most peers + 1: exact after a period",
     source="Takezawa, Sato, Bao, Niwa, Yamada 2023 (arXiv 2305.11420)",
     obstacle=_hyper_hypercube_size_error,
     sizes="(peers+1)-smooth n",

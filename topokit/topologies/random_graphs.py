@@ -107,7 +107,7 @@ def _regular_size_error(nodes: int, degree: int = 4, **_: Any) -> str | None:
 @graph_topology(
     "random-regular",
     summary="a connected graph drawn at random among those in which every node has the same degree",
-    source="Kim, Vu 2003 (generator); Friedman 2008 (its gap is near the best a regular graph can have)",
+    source="Kim, Vu 2003 (generator); Friedman 2008 (for large n, nearly the best undirected expander)",
     obstacle=_regular_size_error,
     weights="uniform",
     sizes="n > degree, n degree even",

@@ -12,6 +12,7 @@ from topokit.network.names import node_display_name
 from topokit.network.quantities import format_size
 from topokit.network.tree_cost import cost_of_trees
 from topokit.schedule import Schedule
+from topokit.text.bounds import format_lower_bound
 from topokit.trees.bottleneck import Bottleneck, find_bottleneck
 from topokit.trees.bounds import latency_bound, narrowest_cut, price_bound
 from topokit.trees.certificate import PROVENANCE_KEY, stored_design
@@ -50,12 +51,13 @@ class TreeBounds:
 
     def sentence(self) -> str:
         """Describe the proved bound and the schedules that it applies to."""
+        bound = format_lower_bound(self.bound, 4)
         ratio = ""
         if self.bound:
             ratio = f" ({self.seconds / self.bound:.2f} times the bound)"
         return (
             f"{self.seconds:.4g} s predicted for {format_size(self.message_bytes)}{ratio}; proved: no schedule that "
-            f"sums each entry along a tree and returns it along the same edges takes less than {self.bound:.4g} s"
+            f"sums each entry along a tree and returns it along the same edges takes less than {bound} s"
         )
 
     def cut_sentence(self) -> str:
@@ -63,7 +65,8 @@ class TreeBounds:
         side = ", ".join(self.cut[:MAX_NAMED_NODES])
         if len(self.cut) > MAX_NAMED_NODES:
             side += f" and {len(self.cut) - MAX_NAMED_NODES} more"
-        return f"{self.cut_bound:.4g} s for any algorithm: one vector must leave {side}, and one must enter"
+        bound = format_lower_bound(self.cut_bound, 4)
+        return f"{bound} s for any exact mean without compression: one vector must leave {side}, and one must enter"
 
 
 @dataclass(frozen=True)

@@ -37,7 +37,7 @@ def note_negative_weights(named_schedules: Iterable[tuple[str, Schedule | None]]
     if names:
         out.note(
             f"\nSome weights of {join_with_and(list(dict.fromkeys(names)), most=3)} are negative. "
-            "For the best nonnegative weights, pass `--weights fmmc`."
+            "For nonnegative weights, pass `--weights fmmc`."
         )
 
 

@@ -26,7 +26,7 @@ COMMANDS = [
     ("design -t ring -n 12 -o ring.npz", "wrote ring.npz"),
     ("analyze ring.npz", "0.08932"),  # the gap, 2 (1 - cos(2 pi / 12)) / 3
     ("design -t random-regular -n 16 --weights fdla -o optimal.json.gz", "wrote optimal.json.gz"),
-    ("analyze optimal.json.gz", "proved: no weights"),
+    ("analyze optimal.json.gz", "proved: no symmetric weights"),
     ("analyze path -n 60 --weights sdp", "0.00137"),  # by Clarabel; the gap is 1 - cos(pi / 60)
     ("analyze hypercube -n 64 --weights sdp", "0.2857"),  # by SCS; the gap is 2/7
     ("compare random-regular -n 1100 --columns gap", "random-regular-1100"),  # too large for dense matrices

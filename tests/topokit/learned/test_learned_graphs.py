@@ -158,7 +158,7 @@ def test_progress_reports_come_in_order_and_improve():
     assert len(news) == len(better)
     assert [said.seconds for said in news] == sorted(said.seconds for said in news)
     assert f"gap {1 - found.value:.6g}" in news[-1].text
-    assert "no regular graph is better than" in news[-1].text
+    assert "nodes with laplacian weights has a gap above" in news[-1].text
 
 
 def test_only_the_first_restart_must_find_a_starting_graph(monkeypatch):

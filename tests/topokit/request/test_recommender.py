@@ -164,7 +164,9 @@ def test_if_nothing_fits_the_sentence_names_the_smallest_degree():
     )
     recommendation = Recommendation(12, out)
     assert recommendation.best is None
-    assert recommendation.sentence() == "no topology fits: the smallest degree of any topology for 12 nodes is 2 (ring)"
+    assert (
+        recommendation.sentence() == "no topology fits: the smallest degree of any candidate for 12 nodes is 2 (ring)"
+    )
     assert Recommendation(12, out[2:]).sentence() == "no topology fits: petersen has 10 nodes"
 
 

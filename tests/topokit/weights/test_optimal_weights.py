@@ -116,7 +116,7 @@ def test_small_graphs_without_self_loops(step, first, objective):
         if (optimum := smallest_slem(problem)) is not None and optimum < 1 - 1e-6:
             assert_optimal(optimal_weights(problem), optimum)
         else:
-            with pytest.raises(GraphError, match=r"no (nonnegative )?weights (sum|between|within the limits)"):
+            with pytest.raises(GraphError, match=r"no symmetric (nonnegative )?weights (sum|between|.* SLEM below)"):
                 optimal_weights(problem)
 
 
@@ -259,7 +259,7 @@ def test_a_schedule_file_proves_its_weights_optimal(schedule, tmp_path):
     schedule.save(tmp_path / "petersen.json")
     proof = check_optimality(Schedule.load(tmp_path / "petersen.json"))
     assert (proof.slem, proof.lower) == pytest.approx((3 / 7, 3 / 7), abs=1e-9)
-    assert "no nonnegative weights on these 15 edges" in proof.sentence()
+    assert "no symmetric nonnegative weights on these 15 edges" in proof.sentence()
     assert "certificate" not in provenance_without_certificates(schedule.provenance)["optimality"]
     other = design_graph(nx.petersen_graph(), "metropolis-hastings")
     assert check_optimality(other) is None
@@ -310,19 +310,29 @@ TWO_LEAVES = nx.Graph([(0, 1), (1, 2), (0, 2), (0, 3), (0, 4)])
         (None, {"method": "closed-form"}, InputError, "gives all edges the same weight, which is not"),
         (None, {"method": "characters"}, InputError, "product of cycles"),
         (None, {"upper": 0.0, "objective": "fmmc"}, GraphError, "no weights within the limits converge"),
-        (None, {"upper": 0.0}, GraphError, "no weights within the limits converge"),
+        (None, {"upper": 0.0}, GraphError, "the limits are too tight"),
         (nx.Graph([(0, 1), (2, 3)]), {}, GraphError, "disconnected"),
         (nx.path_graph(4), {"self_loops": False}, GraphError, "because it is bipartite"),
         (nx.star_graph(5), {"objective": "fmmc", "self_loops": False}, GraphError, "bipartite.*; allow self-loops$"),
         (nx.empty_graph(1), {"method": "best"}, InputError, "unknown method 'best'"),
-        (TWO_LEAVES, {"objective": "fmmc", "self_loops": False}, GraphError, "no nonnegative weights .*: allow self"),
+        (
+            TWO_LEAVES,
+            {"objective": "fmmc", "self_loops": False},
+            GraphError,
+            "no symmetric nonnegative weights .*: allow self",
+        ),
         (
             OPTIMA["paw"][0],
             {"objective": "fmmc", "self_loops": False},
             GraphError,
-            "no weights within the limits converge",
+            "the limits are too tight",
         ),
-        (nx.petersen_graph(), {"upper": 0.1, "self_loops": False}, GraphError, "no weights between their bounds"),
+        (
+            nx.petersen_graph(),
+            {"upper": 0.1, "self_loops": False},
+            GraphError,
+            "no symmetric weights between their bounds",
+        ),
         (nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)]), {"self_loops": False}, GraphError, "'balanced' weights work on"),
         (nx.DiGraph([(0, 1), (1, 2), (2, 0)]), {"method": "sdp"}, InputError, "needs an undirected graph"),
     ],

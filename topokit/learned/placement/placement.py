@@ -27,6 +27,7 @@ from topokit.schedule import Place, Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.system.search import Search, Tell
 from topokit.system.sizes import PLACEMENT_NODES_LIMIT
+from topokit.text.bounds import format_lower_bound
 
 SWAPS_PER_NODE = 8  # random swaps per node after each descent, judged by the predicted seconds
 
@@ -111,7 +112,8 @@ class Placement:
         before = f"{self.before:.3g} s"
         if math.isinf(self.before):
             before = "a link was missing"
-        return f"placed: {self.seconds:.3g} s per round (before: {before}; lower bound: {self.lower:.3g} s)"
+        lower = format_lower_bound(self.lower, 3)
+        return f"placed: {self.seconds:.3g} s per round (before: {before}; lower bound: {lower} s)"
 
 
 @checks_argument_types
@@ -188,7 +190,9 @@ def place(
 
     def report_improvement(place: IntArray) -> None:
         if search.cost[0] + overhead < before:
-            search.report_progress(f"{search.cost[0] + overhead:.3g} s per round, lower bound {lower:.3g} s")
+            search.report_progress(
+                f"{search.cost[0] + overhead:.3g} s per round, lower bound {format_lower_bound(lower, 3)} s"
+            )
 
     traffic = np.zeros((schedule.nodes, schedule.nodes))  # mean number of vectors per round between two nodes
     for (source, target, vectors), share in rounds:

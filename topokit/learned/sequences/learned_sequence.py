@@ -66,7 +66,7 @@ class LearnedSequence:
         --------
         >>> from topokit.topologies import one_peer_hypercube
         >>> LearnedSequence.of(one_peer_hypercube(8), 3).sentence()
-        '3 rounds, exact (at least 3 are needed)'
+        '3 rounds, exact (at least 3 are needed with 1 peer per round)'
         """
         exact = prove_exact_averaging(rounds).status == "proved"
         contraction = 0.0 if exact else period_norm(rounds)
@@ -105,14 +105,24 @@ class LearnedSequence:
             how = "exact" if self.exact else "exact up to rounding"
             text = f"{rounds}, {how}"
             if self.bound > 1:
-                text += f" (at least {self.bound} are needed)"
+                text += f" (at least {self.bound} are needed {self._bound_condition()})"
         else:
             text = f"{rounds} with contraction {self.contraction:.6g}, or {self.per_round:.6g} per round"
         if self.seconds is not None:
             text += f", {self.seconds:.4g} s to reduce the error 1000-fold"
         if self.amplification > 1 + 1e-9:
             text += f"; a single round can amplify the error {self.amplification:.3g}-fold"
-        return text + {**STOP_REASON_SUFFIXES, "bound": "; no sequence is shorter"}.get(self.stopped, "")
+        return text + {**STOP_REASON_SUFFIXES, "bound": "; no such sequence is shorter"}.get(self.stopped, "")
+
+    def _bound_condition(self) -> str:
+        """Say for which sequences `bound` holds."""
+        peers = max(int(W.in_degree.max()) for W in self.rounds)
+        nodes = self.rounds[0].nodes
+        if self.bound > least_rounds(nodes, peers, directed=True):
+            return "in pairs"
+        while self.bound < least_rounds(nodes, peers, directed=True):  # the search allowed more peers than it used
+            peers += 1
+        return f"with {count(peers, 'peer')} per round"
 
 
 class BestSequenceTracker(Search[LearnedSequence]):

@@ -89,7 +89,7 @@ def learn_sequence(
 
     >>> found = learn_sequence(6)
     >>> found.sentence()
-    '3 rounds, exact (at least 3 are needed); no sequence is shorter'
+    '3 rounds, exact (at least 3 are needed with 1 peer per round); no such sequence is shorter'
     """
     _check_arguments(degree, period, steps, weights)
     limits = Limits(nodes, allowed=allowed)

@@ -1,4 +1,6 @@
-"""Certificates of optimality: lower bounds, which anyone can recompute, on the SLEM of all weights on given edges.
+"""Certificates of optimality: lower bounds, which anyone can recompute, on ||W - J||_2 for weights on given edges.
+
+For symmetric weights, this norm is the SLEM. Other weights on the same edges can have a smaller SLEM.
 
 Let ||Y||_* <= 1 (the nuclear norm). For every W = I - sum_e w_e L_e within the limits of a problem, ||W - J||_2 >= <Y,
 W - J> = <Y, I - J> - sum_e w_e y_e with y_e = <Y, L_e>. An upper bound on the sum follows from the range of each weight

@@ -26,6 +26,7 @@ from topokit.network.model import Network
 from topokit.network.quantities import parse_size
 from topokit.schedule.arguments import checks_argument_types
 from topokit.system.search import STOP_REASON_SUFFIXES, Search, Stopped, ValueCallback, deadline_of
+from topokit.text.bounds import format_lower_bound
 from topokit.weights.optimal.certificate import MIN_USED_WEIGHT, Certificate
 from topokit.weights.optimal.interior_point import interior_point_iterates
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
@@ -47,7 +48,7 @@ class NetworkWeights:
         Seconds per round; the number of rounds, ln(factor) / -ln(slem), at least 1 and not rounded up; and the product
         of the two.
     lower : float
-        Lower bound on the seconds for any weights on the graph's edges.
+        Lower bound on the seconds for any `feasible_weights` on the graph's edges.
     optimal_seconds, metropolis_seconds : float
         Seconds with the weights that minimise the SLEM, and with Metropolis-Hastings weights on all edges.
     solved : int
@@ -55,6 +56,8 @@ class NetworkWeights:
     stopped : {"end", "time", "interrupt"}
     elapsed : float
         Duration of the search in seconds.
+    feasible_weights : str
+        The kind of weights that were searched, in words.
     """
 
     matrix: MixingMatrix = field(repr=False)
@@ -70,6 +73,7 @@ class NetworkWeights:
     solved: int
     stopped: Stopped
     elapsed: float
+    feasible_weights: str = "symmetric weights"
 
     def provenance(self) -> dict[str, Any]:
         """Return the entry for the provenance of a schedule file."""
@@ -91,9 +95,9 @@ class NetworkWeights:
         edges = count(len(self.edges), "edge")
         return (
             f"{self.seconds:.4g} s: {self.rounds:.4g} rounds of {self.round_seconds:.4g} s on {edges}, SLEM "
-            f"{self.slem:.6g} (at least {self.lower:.4g} s for any weights; {self.optimal_seconds:.4g} s with the "
-            f"smallest SLEM, {self.metropolis_seconds:.4g} s with Metropolis-Hastings weights on all "
-            f"edges){STOP_REASON_SUFFIXES.get(self.stopped, '')}"
+            f"{self.slem:.6g} (at least {format_lower_bound(self.lower, 4)} s for any {self.feasible_weights} on this "
+            f"graph; {self.optimal_seconds:.4g} s with their smallest SLEM, {self.metropolis_seconds:.4g} s with "
+            f"Metropolis-Hastings weights on all edges){STOP_REASON_SUFFIXES.get(self.stopped, '')}"
         )
 
 
@@ -185,6 +189,7 @@ def network_weights(
         solved=len(edge_search.solutions),
         stopped=search.stopped,
         elapsed=search.seconds,
+        feasible_weights=problem.describe_weights(),
     )
 
 
@@ -217,7 +222,7 @@ class _EdgeSubsetSolution(NamedTuple):
     mask: BoolArray
     weights: FloatArray
     slem: float
-    lower: float  # lower bound on the SLEM of any weights on these edges
+    lower: float  # lower bound on the SLEM of any feasible weights on these edges
     gain: FloatArray  # reduced gain of each edge at the dual point; positive if the edge may help
     round_seconds: float
     cost: float  # seconds to reduce the error by the required factor

@@ -33,7 +33,7 @@ from topokit.system.search import STOP_REASON_SUFFIXES, Search, ValueCallback, d
 from topokit.system.threads import limit_blas_threads
 from topokit.weights.optimal.affine import SpectralNormProgram, group_sum_matrix
 from topokit.weights.optimal.central_path import LinearConstraints, follow_central_path
-from topokit.weights.optimal.problem import WeightProblem
+from topokit.weights.optimal.problem import WeightProblem, describe_weights
 
 RoundLike: TypeAlias = "MixingMatrix | GraphLike | IntArray"
 
@@ -54,13 +54,15 @@ class PeriodWeights:
         The worst-case contraction of a period, ||W_(p-1) ... W_0 - J||_2, with the optimised and with the initial
         weights.
     lower : float
-        Lower bound on the norm for any weights on these edges, derived from how far values can travel in a period.
+        Lower bound on the norm for any doubly stochastic weights on these edges, from how far values travel.
     bounds : tuple of float
-        For each round, a lower bound on the norm if only that round's weights may change.
+        For each round, a lower bound on the norm if only that round changes, to other `feasible_weights`.
     exact : bool
         Whether the norm is 0 up to rounding: at most 1e-9/n.
     steps : int
         Number of convex problems solved.
+    feasible_weights : str
+        The kind of weights that were searched, in words.
     """
 
     rounds: tuple[MixingMatrix, ...]
@@ -72,6 +74,7 @@ class PeriodWeights:
     stopped: Literal["exact", "optimum of every round", "time", "interrupt"]
     steps: int
     seconds: float
+    feasible_weights: str = "weights of the same kind"
 
     @property
     def per_round(self) -> float:
@@ -87,10 +90,10 @@ class PeriodWeights:
         """Summarise the result in one sentence."""
         before = f"{self.norm_before:.6g}"
         if self.exact and self.norm_before == self.norm:
-            return "the period already averages exactly, so no weights are better"
+            return "the period already averages exactly, so its contraction is 0"
         if self.exact:
             return f"the period averages exactly with these weights (its contraction was {before})"
-        end = STOP_REASON_SUFFIXES.get(self.stopped, "; no single round can be improved")
+        end = STOP_REASON_SUFFIXES.get(self.stopped, f"; no single round can be improved with {self.feasible_weights}")
         return f"contraction per period {self.norm:.6g} (was {before}){end}"
 
 
@@ -181,7 +184,18 @@ def period_weights(
         stopped = "exact"
     elif stopped == "end":
         stopped = "optimum of every round"
-    return PeriodWeights(best_rounds, norm, norm_before, lower, bounds, exact, stopped, optimiser.steps, search.seconds)
+    return PeriodWeights(
+        best_rounds,
+        norm,
+        norm_before,
+        lower,
+        bounds,
+        exact,
+        stopped,
+        optimiser.steps,
+        search.seconds,
+        optimiser.describe_weights(),
+    )
 
 
 def _initial_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -> tuple[MixingMatrix, ...]:
@@ -286,6 +300,14 @@ class _PeriodOptimiser:
         self.negligible_norm = 64 * EPS * len(graphs) * float(np.sqrt(self.nodes))
         self.bounds = [0.0] * len(graphs)
         self.steps = 0
+
+    def describe_weights(self) -> str:
+        """Name the weights that a round may have."""
+        is_directed = [graph.directed for graph, _ in self.rounds]
+        limits = ""
+        if any(is_directed) and not all(is_directed):
+            limits = "symmetric in undirected rounds"
+        return describe_weights(directed=any(is_directed), nonnegative=self.nonnegative, limits=limits)
 
     def reachability_lower_bound(self) -> float:
         """Return a lower bound on the norm for any weights, from the number of nodes that a value reaches in a period.

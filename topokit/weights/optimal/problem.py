@@ -48,6 +48,26 @@ class WeightProblem:
         """``"fmmc"`` if the weights must be nonnegative, otherwise ``"fdla"``."""
         return "fmmc" if self.nonnegative else "fdla"
 
+    @property
+    def metric(self) -> str:
+        """The name of ||W - J||_2 in texts. Directed weights can have a SLEM below this norm."""
+        return "beta" if self.directed else "SLEM"
+
+    def describe_limits(self) -> str:
+        """Describe the limits on the weights that the problem's `name` does not imply."""
+        limits = []
+        if self.self_weights == "zero":
+            limits.append("without self-loops")
+        elif self.self_weights == "nonnegative" and not self.nonnegative:
+            limits.append("without negative self weights")
+        if self.upper is not None:
+            limits.append("within their bounds")
+        return ", ".join(limits)
+
+    def describe_weights(self) -> str:
+        """Name the feasible weights, with all their conditions."""
+        return describe_weights(directed=self.directed, nonnegative=self.nonnegative, limits=self.describe_limits())
+
     def node_sums(self, of_edges: FloatArray) -> FloatArray:
         """Sum per-edge values at each node. In a directed problem, each value counts only at the receiver."""
         u, v = self.edges.T
@@ -156,6 +176,23 @@ class WeightProblem:
         return float(np.concatenate(violations).max())
 
 
+def describe_weights(*, directed: bool, nonnegative: bool, limits: str = "") -> str:
+    """Name the weights for which a bound holds. Weights that miss any of these conditions can beat it.
+
+    Examples
+    --------
+    >>> describe_weights(directed=False, nonnegative=True, limits="without self-loops")
+    'symmetric nonnegative weights (without self-loops)'
+    """
+    words = ["doubly stochastic" if directed else "symmetric"]
+    if nonnegative:
+        words.append("nonnegative")
+    words.append("weights")
+    if limits:
+        words.append(f"({limits})")
+    return " ".join(words)
+
+
 def weight_problem(
     graph: GraphLike,
     objective: Literal["fdla", "fmmc"],
@@ -230,13 +267,15 @@ def _is_bipartite(nodes: int, edges: IntArray) -> bool:
 
 def infeasible_weights_error(problem: WeightProblem) -> GraphError:
     """Return the error for a problem without self-loops that has no feasible weights."""
+    which = describe_weights(directed=problem.directed, nonnegative=problem.nonnegative)
     if problem.upper is not None:
         return GraphError(
-            "without self-loops, no weights between their bounds sum to 1 at every node of this graph: raise the "
+            f"without self-loops, no {which} between their bounds sum to 1 at every node of this graph: raise the "
             "bounds, or allow self-loops"
         )
-    # Weights outside the range of `box` would amplify the error, so they are not considered.
-    which = "nonnegative weights" if problem.nonnegative else "weights between -1 and 1"
+    if not problem.nonnegative:
+        # Weights outside the range of `box` would amplify the error, so they are not considered.
+        which += " between -1 and 1"
     return GraphError(f"without self-loops, no {which} sum to 1 at every node of this graph: allow self-loops")
 
 

@@ -16,8 +16,9 @@ from topokit.schedule import Schedule
 from topokit.spectral import beta, is_symmetric
 from topokit.spectral.laplacians import without_diagonal
 from topokit.system.search import STOP_REASON_SUFFIXES
+from topokit.text.bounds import format_lower_bound
 from topokit.weights.optimal.certificate import Certificate, relative_duality_gap
-from topokit.weights.optimal.problem import WeightProblem
+from topokit.weights.optimal.problem import WeightProblem, describe_weights
 
 OPTIMALITY_KEY = "optimality"  # key of the optimality claim in a schedule's provenance
 UNCERTIFIED_METHODS = ("network", "period")  # heuristic methods, whose results have no certificate
@@ -29,7 +30,7 @@ CLAIM_TOLERANCE = 1e-9  # tolerance when checking constraints, bounds and claime
 
 @dataclass(frozen=True)
 class Optimality:
-    """The result of verifying a schedule's certificate: its SLEM, and the proved lower bound for any weights."""
+    """The result of verifying a schedule's certificate: its SLEM, and a lower bound for weights of its kind."""
 
     objective: str
     slem: float
@@ -44,9 +45,8 @@ class Optimality:
 
     def sentence(self) -> str:
         """Describe what is proved in one sentence."""
-        kind = "nonnegative weights" if self.objective == "fmmc" else "weights"
-        if self.limits:
-            kind += f" ({self.limits})"
+        kind = describe_weights(directed=self.directed, nonnegative=self.objective == "fmmc", limits=self.limits)
+        lower = format_lower_bound(self.lower, 8)
         edges = "this one edge" if self.edges == 1 else f"these {self.edges} edges"
         if self.unused:
             edges += f" ({self.unused} of them unused)"
@@ -54,7 +54,7 @@ class Optimality:
         stop_reason = "" if self.width < MIN_WIDTH_TO_SHOW_STOP_REASON else STOP_REASON_TEXTS.get(self.stopped, "")
         metric = "beta" if self.directed else "SLEM"
         return (
-            f"proved: no {kind} on {edges} have a {metric} below {self.lower:.8g} on reliable links; "
+            f"proved: no {kind} on {edges} have a {metric} below {lower} on reliable links; "
             f"certificate width {width_text} ({self.method}){stop_reason}"
         )
 
@@ -99,19 +99,14 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
     claimed = _read_claimed_number(stored, "lower")
     if claimed > lower + CLAIM_TOLERANCE:
         raise ScheduleError(
-            f"the certificate is rejected: the file claims that no weights have a SLEM below {claimed:.10g}, but "
-            f"the certificate proves only {lower:.10g}"
+            f"the certificate is rejected: the file claims that no {problem.describe_weights()} have a "
+            f"{problem.metric} below {claimed:.10g}, but the certificate proves only {lower:.10g}"
         )
     claimed = _read_claimed_number(stored, "slem")
     if abs(claimed - slem) > CLAIM_TOLERANCE:
         raise ScheduleError(
-            f"the file claims a SLEM of {claimed:.10g} for its optimal weights; its matrix has {slem:.10g}"
+            f"the file claims a {problem.metric} of {claimed:.10g} for its optimal weights; its matrix has {slem:.10g}"
         )
-    limits = []
-    if problem.self_weights == "zero":
-        limits.append("without self-loops")
-    if problem.upper is not None:
-        limits.append("within their bounds")
     return Optimality(
         objective=problem.name,
         slem=slem,
@@ -120,7 +115,7 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
         method=str(stored.get("method", "unknown method")),
         edges=len(problem.edges),
         unused=int((weights == 0).sum()),
-        limits=", ".join(limits),
+        limits=problem.describe_limits(),
         stopped=str(stored.get("stopped", "")),
         directed=problem.directed,
     )

@@ -14,6 +14,7 @@ from topokit.schedule.arguments import checks_argument_types
 from topokit.spectral import beta
 from topokit.system.search import ProgressMessage, Search, Tell, deadline_of
 from topokit.system.threads import limit_blas_threads
+from topokit.text.bounds import format_lower_bound, format_upper_bound
 from topokit.weights.optimal.certificate import (
     MIN_USED_WEIGHT,
     Certificate,
@@ -91,15 +92,13 @@ class OptimalWeights:
         Examples
         --------
         >>> import networkx as nx
-        >>> optimal_weights(nx.petersen_graph(), "fdla").sentence()
-        'SLEM 0.428571; no weights on these edges achieve less than 0.428571 (certificate width 0, by closed-form)'
+        >>> optimal_weights(nx.petersen_graph(), "fdla").sentence()  # doctest: +ELLIPSIS
+        'SLEM 0.428571; no symmetric weights on these edges achieve less than 0.428571 (certificate width 0, ...)'
         """
         width_text = "0" if self.certificate_width < 1e-12 else f"{self.certificate_width:.1e}"
-        metric = "beta" if self.problem.directed else "SLEM"
-        kind = "nonnegative weights" if self.problem.nonnegative else "weights"
         return (
-            f"{metric} {self.slem:.6g}; no {kind} on these edges achieve less than {self.lower:.6g} (certificate "
-            f"width {width_text}, by {self.method})"
+            f"{self.problem.metric} {self.slem:.6g}; no {self.problem.describe_weights()} on these edges achieve less "
+            f"than {format_lower_bound(self.lower, 6)} (certificate width {width_text}, by {self.method})"
         )
 
     def provenance(self) -> dict[str, Any]:
@@ -182,7 +181,8 @@ def optimal_weights(
         for iterations, (solver_name, iterate) in enumerate(solver_iterates(problem, method, search)):
             search.offer(iterate, iterate.upper - iterate.lower)
             if progress is not None:
-                message = f"{solver_name} {iterations}: SLEM {iterate.upper:.8g}, lower bound {iterate.lower:.8g}"
+                bound = format_lower_bound(iterate.lower, 8)
+                message = f"{solver_name} {iterations}: {problem.metric} {iterate.upper:.8g}, lower bound {bound}"
                 progress(SlemBoundsProgress(search.seconds, message, iterate.upper, iterate.lower))
             if _is_within_width(iterate, width) and _is_within_width(_with_round_tripped_certificate(iterate), width):
                 search.stopped = "bound"
@@ -246,19 +246,22 @@ def _require_convergent_and_feasible(
     if problem.self_weights == "zero":
         remedies.append("allow self-loops")
     remedy = " or ".join(remedies) or "add edges"
+    kind = problem.describe_weights()
+    bound = format_lower_bound(lower, 6)
     converges = slem < 1 - MIN_SPECTRAL_GAP
     if lower > 1 - MIN_SPECTRAL_GAP or (not converges and lower > 1 - MIN_GAP_IF_UNCONVERGED):
         if not remedies:  # a connected graph mixes, but here too slowly for the solver's precision
             raise GraphError(
-                "this graph mixes too slowly to optimize its weights: no weights have a spectral gap above "
-                f"{1 - lower:.1e}; add edges, or use 'metropolis-hastings' or 'laplacian' weights"
+                f"this graph mixes too slowly to optimize its weights: no {kind} have a {problem.metric} below "
+                f"1 - {format_upper_bound(1 - lower, 2)}; add edges, or use 'metropolis-hastings' or 'laplacian' "
+                "weights"
             )
-        raise GraphError(f"no weights within the limits converge: the SLEM is at least {lower:.6g}; {remedy}")
+        raise GraphError(f"the limits are too tight: no {kind} have a {problem.metric} below {bound}; {remedy}")
     if not converges:
         when = "" if stopped == "end" else " in the available time"
         raise ConvergenceError(
-            f"no weights that converge were found{when}: the best SLEM is {slem:.6g}, and the lower bound is "
-            f"{lower:.6g}; allow more time, or {remedy}"
+            f"no weights that converge were found{when}: the best {problem.metric} is {slem:.6g}, and the lower "
+            f"bound for {kind} is {bound}; allow more time, or {remedy}"
         )
     excess = problem.excess(weights)
     if excess > 1e-9:  # smaller violations are rounding errors

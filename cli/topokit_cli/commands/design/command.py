@@ -259,7 +259,7 @@ def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
 def _advise_placing(schedule: Schedule, options: DesignOptions) -> None:
     """Suggest --place if the winner of a ranking depends on the order of the hosts in a links file."""
     if options.network.links and schedule.trees is None and schedule.nodes > 2 and not (options.place or options.keep):
-        out.note("These seconds depend on the order of the hosts; --place finds the best order.")
+        out.note("These seconds depend on the order of the hosts; --place searches for a faster order.")
 
 
 def _command_without_output() -> str:

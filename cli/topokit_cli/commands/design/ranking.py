@@ -129,9 +129,9 @@ def _print_table_legend(ranking: Recommendation, shown: list[Candidate], hidden:
     out.text(f"\n{COSTS_LEGEND}")
     if best.failures is not None:
         out.text(DRIFT_LEGEND)
-    links = ", for equally fast links" if best.seconds is None else ""
+    links = ", on equal links" if best.seconds is None else ""
     more = f" See {hidden} more with --all." if hidden else ""
-    out.text(f"Ranked by {ranking.fewest} to agree{links}.{more}")
+    out.text(f"Best candidate by {ranking.fewest} to agree{links}.{more}")
     if best.seconds is None:
         out.text(FOR_TRAINING_ADVICE)
     if any(candidate.name == "complete" for candidate in shown) and ranking.nodes > 3:

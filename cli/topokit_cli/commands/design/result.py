@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import topokit
 from topokit.errors import count
 from topokit.text.answers import describe_rounds_to_consensus, describe_spectral_gap
+from topokit.text.bounds import format_lower_bound
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.schedules import format_node_numbers, note_negative_weights, show_matrix, spectral_gap_or_none
@@ -128,8 +129,8 @@ def _optimization_details(schedule: Schedule) -> dict[str, str]:
     details = {}
     if schedule.trees is not None and schedule.origin.is_packed:
         seconds = schedule.origin.tree_seconds
-        bound = schedule.origin.tree_bound
-        details["predicted"] = f"{seconds:.4g} s; the lower bound for any trees on this network is {bound:.4g} s"
+        bound = format_lower_bound(schedule.origin.tree_bound or 0, 4)
+        details["predicted"] = f"{seconds:.4g} s; the lower bound for trees that use each edge both ways is {bound} s"
     proof = check_optimality(schedule)
     optimality = schedule.origin.optimality.summary if proof is None else proof.sentence()
     if optimality:
