@@ -264,9 +264,10 @@ def _link_to_glossary(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]
 
 
 def _main_lines_in_full(report: Report) -> list[tuple[str, str]]:
-    """Return the lines of the short report. The gap gets its text from the full report, which has more details."""
+    """Return the lines of the short report. The gap gets its text from the full report, with the SLEM and beta."""
     full_texts = dict(report.lines())
-    return [(label, full_texts[label] if label == "spectral gap" else text) for label, text in main_lines(report)]
+    lines = [(label, text) for label, text in main_lines(report) if label in full_texts]
+    return [(label, full_texts[label] if label == "spectral gap" else text) for label, text in lines]
 
 
 def _fault_line(what: str, where: str) -> tuple[str, str]:

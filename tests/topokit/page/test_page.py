@@ -146,6 +146,7 @@ def test_each_metric_is_stated_once_and_rounded(name, options):
     for label, text in reported.report.lines():
         assert label == "note" or labels.count(label) == 1
         assert f"{label} {text}" in Document(html).text
+    assert "SLEM" not in labels  # the line of the gap has it
     assert not re.search("(slem|gap|summary) =", provenance)
     assert not re.search(r"\.\d{9}", html)
 
