@@ -57,7 +57,7 @@ SOURCES = argument(
 )
 NODES = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", min=2)
 WEIGHTS_HELP = (
-    "'metropolis', 'laplacian', 'sdp' or the faster 'fdla' (both optimal), another from `topokit list weights`, or "
+    "'metropolis', 'laplacian', 'sdp' or the faster 'fdla' (best symmetric), another from `topokit list weights`, or "
     "your module:function that maps a networkx graph to a matrix"
 )
 WEIGHTS = option(None, "--weights", f"Edge weights of a graph: {WEIGHTS_HELP}.", "NAME")

@@ -111,6 +111,7 @@ def test_rounds_that_are_proved_exact_are_so_in_fractions():
             assert all(is_exact(schedule, start, report.windows.rounds_to_exact) for start in range(schedule.period))
 
 
+@pytest.mark.slow
 def test_euclid_never_needs_more_rounds_than_base_2():
     for nodes in range(2, 130):
         assert len(euclid_sequence(nodes)) <= len(base_graph(nodes, peers=1))

@@ -61,7 +61,7 @@ def sentences_of(found):
     return found.sentence(), check_optimality(schedule).sentence()
 
 
-@pytest.mark.parametrize("objective", ["fdla", "fmmc"])
+@pytest.mark.parametrize("objective", [pytest.param("fdla", marks=pytest.mark.slow), "fmmc"])
 def test_no_weights_beat_a_certificate(objective):
     directed = (nx.gnp_random_graph(4, 0.6, seed, directed=True) for seed in range(12))
     for graph in [*GRAPHS, *filter(nx.is_strongly_connected, directed)]:
@@ -127,6 +127,7 @@ def refusal(graph, objective, **limits):
     return ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("objective", "upper"), [("fmmc", None), ("fdla", None), ("fdla", 0.3)])
 def test_weights_that_are_called_impossible_do_not_exist(objective, upper):
     random = np.random.default_rng(0)
