@@ -36,6 +36,12 @@ def remove_after_the_test(monkeypatch, registry, name):
     del registry[name]
 
 
+def add_weighting(monkeypatch, scope):
+    remove_after_the_test(monkeypatch, WEIGHTS, "degree-sum")
+    code = CODE["by_degree"].replace('"edge"', repr(scope))
+    exec(f"from __future__ import annotations\n{code}", dict(vars(by_degree)))
+
+
 def trained(schedule, algorithm):
     trainer = Trainer(schedule, settings(algorithm=algorithm, steps=5), model=linear, data=blobs())
     trainer.run()
@@ -51,8 +57,7 @@ def test_the_topology_has_the_spectrum_of_a_prism(monkeypatch):
 
 @pytest.mark.parametrize("scope", ["edge", "round"])
 def test_the_weighting_works_on_fixed_and_changing_graphs(monkeypatch, scope):
-    remove_after_the_test(monkeypatch, WEIGHTS, "degree-sum")
-    exec(CODE["by_degree"].replace('"edge"', repr(scope)), dict(vars(by_degree)))
+    add_weighting(monkeypatch, scope)
     path = np.array([[2, 1, 0], [1, 1, 1], [0, 1, 2]]) / 3
     pair = np.array([[1, 0, 1], [0, 2, 0], [1, 0, 1]]) / 2
     np.testing.assert_allclose(np.asarray(design("path", 3, weights="degree-sum")), path)
@@ -61,8 +66,7 @@ def test_the_weighting_works_on_fixed_and_changing_graphs(monkeypatch, scope):
 
 
 def test_a_weighting_without_a_scope_says_how_to_add_one(monkeypatch):
-    remove_after_the_test(monkeypatch, WEIGHTS, "degree-sum")
-    exec(CODE["by_degree"].replace('"edge"', "None"), dict(vars(by_degree)))
+    add_weighting(monkeypatch, None)
     with pytest.raises(ValueError, match="pass scope='round'"):
         design([nx.path_graph(3)] * 2, weights="degree-sum")
 

@@ -6,6 +6,7 @@ Readers keep them under `OWN_ATTRIBUTES`, so that topokit never takes them for w
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
+from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -46,17 +47,19 @@ def graph_attributes(graph: Graph) -> dict[Any, Any]:
 
 def keep_edge_attributes(graph: Graph, listed: Iterable[tuple[Any, Any, Mapping[Any, Any]]]) -> None:
     """Store attributes on the edges that a graph has. An edge that is listed with different values gets their tuple."""
-    values_by_edge: dict[tuple[Any, Any], dict[Any, list[Any]]] = {}
+    repeated: dict[int, list[dict[Any, Any]]] = {}  # by the identity of an edge's data, which both directions share
     for u, v, attributes in listed:
-        if not graph.has_edge(u, v):
+        data = graph.get_edge_data(u, v)
+        own = dict(attributes)
+        own.pop("weight", None)  # networkx reads it by default, so only the validated weight may have this name
+        if data is None or not own:
             continue
-        is_reverse = not graph.is_directed() and (v, u) in values_by_edge
-        edge = (v, u) if is_reverse else (u, v)
-        for name, value in attributes.items():
-            if name != "weight":  # networkx reads it by default, so only the validated weight may have this name
-                values_by_edge.setdefault(edge, {}).setdefault(name, []).append(value)
-    for edge, by_name in values_by_edge.items():
-        graph.edges[edge][OWN_ATTRIBUTES] = {name: _one_or_all(values) for name, values in by_name.items()}
+        first = data.setdefault(OWN_ATTRIBUTES, own)
+        if first is not own:
+            repeated.setdefault(id(data), [first]).append(own)
+    for listings in repeated.values():
+        for name in dict.fromkeys(chain.from_iterable(listings)):
+            listings[0][name] = _one_or_all([each[name] for each in listings if name in each])
 
 
 def _one_or_all(values: list[Any]) -> Any:

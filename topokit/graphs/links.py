@@ -189,7 +189,8 @@ def as_networkx(graph: GraphLike) -> Graph:
     if isinstance(graph, nx.Graph):
         return graph
     graph_type: type[Graph] = nx.DiGraph if Links(graph).directed else nx.Graph
-    return nx.from_scipy_sparse_array(graph, create_using=graph_type)
+    converted: Graph = nx.from_scipy_sparse_array(graph, create_using=graph_type)
+    return converted
 
 
 def name_from_attributes(attributes: Mapping[str, Any]) -> str | None:
