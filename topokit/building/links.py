@@ -13,7 +13,8 @@ from scipy import sparse
 
 from topokit import __version__
 from topokit.building.find_weighting import find_weighting, record_weighting
-from topokit.building.own_graphs import graphs_of_rounds, warn_of_changes, warn_of_self_loops
+from topokit.building.own_graphs import graphs_of_rounds, has_attributes, warn_of_changes, warn_of_self_loops
+from topokit.building.recipes import with_recipe_of_weights
 from topokit.errors import GraphError, InputError, by_name, count, prefixing_errors
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.edge_weights import is_weighted, warn_of_edge_weights
@@ -31,6 +32,7 @@ from topokit.matrix.trace import Trace
 from topokit.readers.matrix_files import is_matrix_file
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule import Schedule
+from topokit.schedule.recipe import hash_of_inputs, with_recipe, without_defaults
 from topokit.system.search import make_value_reporter
 from topokit.system.sizes import TRACE_NODE_ROUNDS_LIMIT
 from topokit.text.files import read_bytes
@@ -136,7 +138,10 @@ def _design_time_varying_links(
     has_values = any(weight not in (None, 1) for edges in links.rounds for _, _, weight in edges)
     if has_values and not _has_user_supplied_weights(rule):
         provenance |= _note_ignored_edge_weights(links.graph, provenance["weights"], is_chosen=chosen is not None)
-    return make_cyclic_schedule(kind.rounds, optimal_rule or rule, provenance)
+    schedule = make_cyclic_schedule(kind.rounds, optimal_rule or rule, provenance)
+    if optimal_rule:
+        return with_recipe(schedule, hash_of_inputs(links, optimal_rule.name, without_defaults(options or {}, {})))
+    return schedule
 
 
 def _choose_rule_and_weight_rounds(links: Links, chosen: Weighting | None) -> tuple[Weighting, Sequence[MixingMatrix]]:
@@ -230,6 +235,7 @@ def apply_weights(
         if rule.is_own:
             require_connected(graph)  # the registered rules check this themselves
             warn_of_changes(rule.name, as_networkx(graph))
+            provenance["weights_got_attributes"] = has_attributes(as_networkx(graph))
         if rule.optimise is None:
             matrix = rule.build(graph)
         else:
@@ -248,6 +254,8 @@ def apply_weights(
             f"with the weights {rule.name}, every round multiplies errors by "
             f"{schedule.claims.period_contraction:.4g}; {advice}"
         )
+    if rule.optimise is not None:
+        return with_recipe_of_weights(schedule, graph, options)
     return schedule
 
 

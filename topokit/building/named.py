@@ -27,6 +27,7 @@ from topokit.building.links import (
     reweight_period,
     with_topokit_version,
 )
+from topokit.building.recipes import with_recipe_of_topology
 from topokit.errors import InputError, warn_user
 from topokit.facts import Facts, read_facts
 from topokit.graphs.adjacency import GraphLike
@@ -116,6 +117,7 @@ def design_named_topology(
     else:
         built = _build(entry, size, arguments)
     schedule = _schedule_from_builder_result(built, entry, arguments, weights, weight_options, provenance)
+    schedule = with_recipe_of_topology(schedule, entry, arguments, weight_options)
     return BuiltTopology(schedule, measured_losses(built), links)
 
 

@@ -30,6 +30,7 @@ from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.recipe import records_recipe
 from topokit.skew import LabelCountsLike, as_label_counts
 from topokit.skew.decay_factors import DATA_DECAY
 from topokit.skew.disagreement import bias_gram_matrix
@@ -48,6 +49,7 @@ END_TEMPERATURE = 0.002
 
 
 @checks_argument_types
+@records_recipe
 def learn_for_data(
     limits: Limits,
     label_counts: LabelCountsLike,

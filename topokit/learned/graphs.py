@@ -25,6 +25,7 @@ from topokit.learned.restarts import RestartResult, Restarts, ResultCallback, ro
 from topokit.learned.starts import random_connected_graph
 from topokit.matrix import IntArray
 from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.recipe import records_recipe
 from topokit.system.search import STOP_REASON_SUFFIXES, ProgressMessage, Stopped, Tell, deadline_of
 from topokit.text.bounds import format_lower_bound, format_upper_bound
 
@@ -162,6 +163,7 @@ def default_num_restarts(nodes: int) -> int:
 
 
 @checks_argument_types
+@records_recipe
 def learn(
     limits: Limits,
     objective: str = "laplacian",

@@ -25,6 +25,7 @@ from topokit.network.cost import duplex_card_rates, exchange_seconds, message_se
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
 from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.recipe import records_recipe
 from topokit.spectral import slem
 from topokit.system.search import Search, Tell, deadline_of
 from topokit.weights import laplacian_weights
@@ -73,6 +74,7 @@ class NetworkGraph:
 
 
 @checks_argument_types
+@records_recipe
 def learn_on_network(
     network: Network,
     message_bytes: str | float,

@@ -12,8 +12,10 @@ from topokit.learned.on_network import NetworkGraph
 from topokit.learned.sequences.learned_sequence import LearnedSequence
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
+from topokit.schedule.recipe import records_recipe
 
 
+@records_recipe
 def graph_schedule(
     found: LearnedGraph | NetworkGraph,
     weights: WeightsLike | None = None,
@@ -47,6 +49,7 @@ def graph_schedule(
     return _with_search_provenance(schedule, entry)
 
 
+@records_recipe
 def sequence_schedule(found: LearnedSequence, *, name: str = "learned-sequence") -> Schedule:
     """Create a schedule that repeats a learned sequence of rounds.
 

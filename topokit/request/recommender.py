@@ -39,6 +39,7 @@ from topokit.request.placing import (
     with_hosts,
 )
 from topokit.request.ranking import Candidate, Fewest, Recommendation
+from topokit.request.recipes import with_recipe_of_answer, with_recipes_of_candidates
 from topokit.request.refusals import check_option_combinations
 from topokit.request.searches import learn_schedule
 from topokit.request.sources import sources_for
@@ -269,6 +270,8 @@ def answer(request: Request, other_options: Set[str] = frozenset()) -> Answer:
     """
     check_request(request, other_options)
     result = _place_nodes(_design_answer(request), request)
+    if not result.interrupted:
+        result = replace(result, schedule=with_recipe_of_answer(result.schedule, request))
     check_degree_and_symmetry(result.schedule, request)
     link_failures, node_failures = request.failures
     asks_for_failures = node_failures or (link_failures and not request.is_measured)
@@ -306,9 +309,10 @@ def rank_candidates(request: Request) -> Recommendation:
             for candidate in source.candidates(judge):
                 judge.add(candidate)
                 del candidate  # free the schedule of a loser before the next one is built
+    ranking = with_recipes_of_candidates(judge.build_ranking(), request)
     if request.form.task is Task.EXACT_MEAN:
-        return judge.build_ranking()
-    return replace(judge.build_ranking(), exact_mean=exact_mean_reference(request))
+        return ranking
+    return replace(ranking, exact_mean=exact_mean_reference(request))
 
 
 def _require_loss_rates(request: Request) -> None:

@@ -32,7 +32,7 @@ from topokit.matrix import FloatArray, IntArray, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace, stored_matrices
 from topokit.node_names import NodeNames
 from topokit.schedule.claims import Claims, check_claims, compute_claims
-from topokit.schedule.origin import Origin
+from topokit.schedule.origin import RECIPE_KEY, Origin
 from topokit.system.sizes import DENSE_ARRAY_NODES_LIMIT
 from topokit.text.files import read_bytes
 
@@ -494,7 +494,8 @@ class Schedule:
             return True
         if stored is None:
             return False
-        as_of_first_release = replace(self, provenance={**self.provenance, "topokit": "0.1.0"})
+        provenance = {key: value for key, value in self.provenance.items() if key != RECIPE_KEY}
+        as_of_first_release = replace(self, provenance={**provenance, "topokit": "0.1.0"})
         return any(stored == topokit.schedule.files.hash_content(each.content) for each in (self, as_of_first_release))
 
 

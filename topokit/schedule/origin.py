@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+RECIPE_KEY = "recipe"  # see `topokit.schedule.recipe`
 MODIFICATION_KEYS = {"labels", "of", "optimality", "packing", "search", "without"}
 
 

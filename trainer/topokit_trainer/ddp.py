@@ -15,8 +15,15 @@ from topokit.errors import InputError
 from topokit.kinds.trees import Trees, even_trees
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
+from topokit.schedule.recipe import hash_of_inputs, with_recipe
 from topokit.topologies.tree_packing import TREE_PACKING
-from topokit_trainer.common.assignment import BY_RANK, NODE_ENV_VARIABLE, Claim, assign_nodes_to_ranks
+from topokit_trainer.common.assignment import (
+    BY_RANK,
+    NODE_ENV_VARIABLE,
+    Claim,
+    agree_on_schedule,
+    assign_nodes_to_ranks,
+)
 from topokit_trainer.common.averaging.buckets import BucketMean, FourBitBuckets, TreeBuckets
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.tree_routes import trees_of_rounds
@@ -209,7 +216,8 @@ def register_hook(
         if compressor is not None:
             _try_compressor(compressor, ddp)
         trees = _as_trees(schedule, world)
-    world, note = assign_nodes_to_ranks(world, trees, world.gather(Claim.of(trees, None)))
+    trees, claims = agree_on_schedule(trees, world.gather(Claim.of(trees, None)), world.rank, world.gather)
+    world, note = assign_nodes_to_ranks(world, trees, claims)
     if note and world.rank == 0:
         logger.info(note)
     if not all(world.linked(*pair) for pair in communicating_pairs(trees) or ()):
@@ -309,7 +317,8 @@ def _as_trees(source: ScheduleLike, world: World) -> Schedule:
                 f'pass "{TREE_PACKING}", or gossip on this schedule with GossipMixer in place of DDP'
             )
         trees = Trees(trees_of_rounds(schedule.rounds))
-        return Schedule.of(trees, provenance=schedule.provenance, placement=schedule.placement)
+        converted = Schedule.of(trees, provenance=schedule.provenance, placement=schedule.placement)
+        return with_recipe(converted, hash_of_inputs("trees", schedule))
     return schedule
 
 

@@ -12,7 +12,7 @@ from topokit.errors import InputError, InputWarning
 from topokit.topologies import learned
 from topokit_trainer import sweep, train
 from topokit_trainer.common.released_schedules import as_designed_by_old_release
-from topokit_trainer.compat.stored_schedules import match_stored_schedule
+from topokit_trainer.compat.stored_schedules import doubt_about_match, match_stored_schedule
 from topokit_trainer.mixer.combinations import require_topology_of_sites
 from topokit_trainer.runner.search import plan_search
 
@@ -163,12 +163,12 @@ def test_own_labels_stay_as_typed():
     assert list(sweep(named, nodes=5, algorithm="dsgd", **RUN).labels.values()) == list(named)
 
 
-def test_only_a_released_run_keeps_other_weights_of_its_function(tmp_path):
+def test_only_a_released_run_keeps_other_weights_of_its_function():
     before, now = (topokit.design("ring", 5, weights=own_parts.drawn_weights, seed=seed) for seed in (0, 1))
     released = topokit.Schedule.of(
         before.rule, provenance={k: v for k, v in before.provenance.items() if "seed" not in k}
     )
-    with pytest.warns(UserWarning, match="resumes with its stored weights"):
-        assert match_stored_schedule(released, now, tmp_path) is released
-    assert match_stored_schedule(before, now, tmp_path) is None
-    assert match_stored_schedule(released, topokit.design("path", 5, weights=own_parts.drawn_weights), tmp_path) is None
+    assert "resumes with its stored weights" in doubt_about_match(released, now)
+    assert match_stored_schedule(released, now) is released
+    assert match_stored_schedule(before, now) is None
+    assert match_stored_schedule(released, topokit.design("path", 5, weights=own_parts.drawn_weights)) is None

@@ -13,6 +13,7 @@ from topokit.learned.restarts import COST_SIGNIFICANT_DIGITS
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.recipe import records_recipe
 from topokit.skew import LabelCountsLike, as_label_counts
 from topokit.skew.disagreement import bias_gram_matrix, disagreement_quadratic_form
 from topokit.system.search import STOP_REASON_SUFFIXES, Search, Tell, deadline_of, make_value_reporter
@@ -22,6 +23,7 @@ MAX_OPERATIONS = 2**27  # restarts times nodes^3, since a descent takes about n 
 
 
 @checks_argument_types
+@records_recipe
 def place_for_data(
     schedule: Schedule,
     label_counts: LabelCountsLike,

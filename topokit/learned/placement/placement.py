@@ -25,6 +25,7 @@ from topokit.network.cost import (
 )
 from topokit.schedule import Place, Schedule
 from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.recipe import records_recipe
 from topokit.system.search import Search, Tell
 from topokit.system.sizes import PLACEMENT_NODES_LIMIT
 from topokit.text.bounds import format_lower_bound
@@ -56,6 +57,7 @@ class Placement:
     stopped: str
     network: Network = field(repr=False)
 
+    @records_recipe
     def relabelled(self, schedule: Schedule, *, device: str | None = None, nodes_per_rank: int = 1) -> Schedule:
         """Return the schedule with its nodes renumbered to match the network, and with `placement` filled in.
 
@@ -117,6 +119,7 @@ class Placement:
 
 
 @checks_argument_types
+@records_recipe
 def place(
     schedule: Schedule,
     network: Network,

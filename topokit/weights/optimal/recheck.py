@@ -13,6 +13,7 @@ from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.kinds import Cyclic
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.schedule import Schedule
+from topokit.schedule.origin import RECIPE_KEY
 from topokit.spectral import beta, is_symmetric
 from topokit.spectral.laplacians import without_diagonal
 from topokit.system.search import STOP_REASON_SUFFIXES
@@ -65,6 +66,7 @@ def provenance_without_certificates(provenance: Mapping[str, Any]) -> dict[str, 
     for part, stored in provenance.items():
         if isinstance(stored, Mapping):
             short[part] = {key: value for key, value in stored.items() if key != "certificate"}
+    short.pop(RECIPE_KEY, None)  # its hashes tell a reader nothing
     return short
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from hashlib import sha256
 from itertools import chain, islice
 from statistics import mode
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -21,6 +21,7 @@ from topokit_trainer.common.ranks.firewalls import Routes
 from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.ranks.waits import MAX_LISTED_RANKS, format_ranks
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.same_design import in_place_of, is_same_design
 from topokit_trainer.common.transport.broadcast import communicating_pairs
 
 NODE_ENV_VARIABLE = "TOPOKIT_NODE"
@@ -53,6 +54,24 @@ class Claim(NamedTuple):
             names=names_hash,
             has_given_links=schedule.names.is_given,
         )
+
+
+def agree_on_schedule(
+    schedule: Schedule, claims: Sequence[Claim], rank: int, gather: Callable[[Any], list[Any]]
+) -> tuple[Schedule, list[Claim]]:
+    """Take rank 0's schedule if it is another result of this rank's design, and return it with the new claims.
+
+    All ranks pass the same `claims`. They communicate only if these differ. The callers refuse differences that remain.
+    """
+    if len({claim.rounds for claim in claims}) == 1:
+        return schedule, list(claims)
+    text = gather(schedule.dumps() if rank == 0 else None)[0]
+    if claims[rank].rounds != claims[0].rounds:
+        first = Schedule.loads(text, "the schedule of rank 0")
+        if is_same_design(first, schedule):
+            schedule = in_place_of(schedule, first)
+    own = Claim.of(schedule, None)._replace(node=claims[rank].node)
+    return schedule, [Claim(*claim) for claim in gather(own)]
 
 
 def assign_nodes_to_ranks(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[World, str]:

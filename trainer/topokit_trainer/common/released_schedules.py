@@ -1,4 +1,4 @@
-"""The schedules that a name stood for in released versions, so that their runs can be resumed by that name."""
+"""The schedules that a name stood for in released versions, for sites and states that hold no schedule."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from topokit.kinds.failing import Failing
 from topokit.node_names import name_as_integer
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
+from topokit.schedule.origin import RECIPE_KEY
 from topokit.topologies.learned import LEARNED
 from topokit.topologies.matcha import matcha_rounds
 
@@ -47,7 +48,8 @@ def _redesign_with_edge_colouring(schedule: Schedule) -> Schedule:
     matchings = decompose_into_matchings(graph_of_edges(schedule.nodes, rule.edges))
     parameters = schedule.origin.parameters or {}
     rounds = matcha_rounds(matchings, schedule.nodes, parameters["budget"], rule.seed)
-    return Schedule.of(rounds, provenance={**schedule.provenance, **rounds.remarks})
+    provenance = {key: value for key, value in schedule.provenance.items() if key != RECIPE_KEY}
+    return Schedule.of(rounds, provenance={**provenance, **rounds.remarks})
 
 
 def is_same_with_unsorted_nodes(stored: Schedule, schedule: Schedule) -> bool:

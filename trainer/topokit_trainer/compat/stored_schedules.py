@@ -1,40 +1,63 @@
-"""Recognize the schedule in a run's folder as the form that a released version gave to today's schedule."""
+"""Recognize the schedule in a run's folder as today's design, also if a released version read the graph differently."""
 
 from __future__ import annotations
 
-from pathlib import Path
+import re
 
-from topokit.errors import warn_user
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
-from topokit_trainer.common.released_schedules import as_designed_by_old_release, is_same_with_unsorted_nodes
+from topokit.schedule.origin import RECIPE_KEY
+from topokit.schedule.recipe import without_failures
+from topokit_trainer.common.released_schedules import is_same_with_unsorted_nodes
+from topokit_trainer.common.same_design import in_place_of, is_same_design
 
 COMPARED_RANDOM_ROUNDS = 20
 
 
-def match_stored_schedule(stored: Schedule, schedule: Schedule, folder: Path) -> Schedule | None:
-    """Return the schedule with which the run in `folder` resumes, or None if `stored` is no form of `schedule`."""
+def match_stored_schedule(stored: Schedule, schedule: Schedule) -> Schedule | None:
+    """Return the schedule with which a run resumes, or None if `stored` is no form of `schedule`."""
     if stored == schedule:
         # Up to topokit 0.10, pairs had no names, and got their data by position.
         lacks_names = stored.kind == "pairwise" and schedule.labels and not stored.labels
         return stored if lacks_names else schedule
-    if is_same_with_unsorted_nodes(stored, schedule) or stored == as_designed_by_old_release(schedule):
-        return stored
-    if _has_weights_from_bare_graph(stored, schedule):
-        warn_user(
-            f"the run in {folder} began before weight functions got the graph's attributes and the seed, and resumes "
-            "with its stored weights"
-        )
-        return stored
-    if _ignores_loss_rates(stored, schedule):
-        warn_user(f"the run in {folder} began without the graph's loss rates, and resumes without them")
+    if is_same_design(stored, schedule):
+        return in_place_of(schedule, stored)
+    earlier_readings = (is_same_with_unsorted_nodes, _ignores_loss_rates, _has_weights_from_bare_graph)
+    if any(explains(stored, schedule) for explains in earlier_readings):
         return stored
     return None
 
 
+def doubt_about_match(stored: Schedule, schedule: Schedule) -> str:
+    """Return why a run that resumes with `stored` may not do what `schedule` asks for, or an empty string."""
+    if stored == schedule:
+        return ""
+    if _ignores_loss_rates(stored, schedule):
+        return "began without the graph's loss rates, and resumes without them"
+    if _has_weights_from_bare_graph(stored, schedule):
+        return (
+            "began before weight functions got the graph's attributes and the seed, and resumes with its stored weights"
+        )
+    is_fitted = stored.origin.parameters is None and "search" in stored.provenance
+    if is_fitted and RECIPE_KEY not in stored.provenance:
+        return (
+            "resumes with its stored schedule, which does not record all inputs of its search; if you have changed "
+            "them, pass another --out"
+        )
+    return ""
+
+
+def has_new_inputs_for_weights(schedule: Schedule) -> bool:
+    """Return whether the user's weight function may have got a seed or attributes, which it did not up to 0.12."""
+    provenance = schedule.provenance
+    if "weights_seed" not in provenance:
+        return False
+    return provenance["weights_seed"] is not None or bool(provenance.get("weights_got_attributes", True))
+
+
 def _has_weights_from_bare_graph(stored: Schedule, schedule: Schedule) -> bool:
     """Return whether the two differ only in what a user's function returned, and `stored` is of topokit 0.12."""
-    if "weights_seed" in stored.provenance or "weights_seed" not in schedule.provenance:
+    if "weights_seed" in stored.provenance or not has_new_inputs_for_weights(schedule):
         return False
     return _all_but_the_weights(stored) == _all_but_the_weights(schedule)
 
@@ -46,14 +69,21 @@ def _all_but_the_weights(schedule: Schedule) -> tuple[object, ...]:
 
 
 def _ignores_loss_rates(stored: Schedule, schedule: Schedule) -> bool:
-    """Return whether `stored` is `schedule` as topokit read it up to 0.9: with all listed links, and none failing."""
+    """Return whether `stored` is `schedule` with no link failing.
+
+    Topokit ignored the rates of files up to 0.9, and kept their dead links. It ignored those of functions up to 0.11.
+    """
     rule = schedule.rule
-    if schedule.origin.loss_rates != "applied" or stored.origin.loss_rates is not None:
+    if schedule.origin.loss_rates != "applied" or not isinstance(rule, Failing) or rule.node_failures:
         return False
-    if not isinstance(rule, Failing) or rule.node_failures or stored.period != 1:
+    version = [int(part) for part in re.findall(r"\d+", str(stored.provenance.get("topokit")))]
+    is_from_function = stored.origin.parameters is not None
+    if is_from_function and version < [0, 12] and is_same_design(stored, without_failures(schedule)):
+        return True
+    if stored.origin.loss_rates is not None or stored.period != 1:
         return False
     has_same_names = (stored.origin.topology, stored.labels) == (schedule.origin.topology, schedule.labels)
     stored_links, links = ({*zip(W.source, W.target, strict=True)} for W in (stored.round(0), rule.base.round(0)))
     if not has_same_names or stored.nodes != rule.nodes:
         return False
-    return stored == Schedule(rule.base) or links < stored_links
+    return is_same_design(stored, without_failures(schedule)) or links < stored_links

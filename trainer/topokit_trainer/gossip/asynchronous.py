@@ -384,6 +384,16 @@ class AsynchronousGroup(FixedGroup):
         own = {"acid": self._settings.acid, "offsets": self._saved_offsets or self._offsets_from_model()}
         return super().state_dict() | own | {"weights": initial_sync.weights_fingerprint(self._replica)}
 
+    def _switch_schedule(self, schedule: Schedule) -> None:
+        super()._switch_schedule(schedule)
+        assert isinstance(schedule.rule, Pairwise)
+        rates = neighbour_rates(schedule.rule, self.world.rank)
+        self._rate = sum(rates.values())
+        self._gossip.pause()
+        self._state = NodeState(self._model_snapshot, acid_dynamics_of(schedule, self._settings.acid), 1 / self._rate)
+        self._gossip.state = self._state
+        self._gossip.rates = {self.world.process_of(node): rate for node, rate in rates.items()}
+
     def _load_tensors(self, state: dict[str, Any]) -> None:
         saved = {"option acid": state["acid"], "number of values": [x.numel() for x in state["offsets"]["x"]]}
         own = {"option acid": self._settings.acid, "number of values": [x.numel() for x in self._model_snapshot]}

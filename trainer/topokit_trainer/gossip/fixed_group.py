@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from contextlib import AbstractContextManager, nullcontext
+from functools import cached_property
 from typing import Any
 
 from topokit.errors import InputError
@@ -12,8 +13,13 @@ from topokit_trainer.common.assignment import BY_RANK, NODE_ENV_VARIABLE, node_n
 from topokit_trainer.common.averaging.engine import RoundUnderWay, TrafficCounts
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.released_schedules import as_designed_by_old_release
 from topokit_trainer.compat import formats
+from topokit_trainer.gossip.saved_schedule import (
+    SCHEDULE_FILE_KEY,
+    file_to_save,
+    require_saved_schedule,
+    schedule_of_state,
+)
 from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.replica import Replica
@@ -96,12 +102,17 @@ class FixedGroup(Group):
 
     # Checkpoints
 
+    @cached_property
+    def _schedule_file(self) -> str | None:
+        return file_to_save(self.schedule)
+
     def state_dict(self) -> dict[str, Any]:
         """Return the counters, and what a mixer must have in common with this one to load them."""
         state: dict[str, Any] = {
             "version": 2,
             "schedule": None if self.schedule is None else self.schedule.content_hash,
             "name": None if self.schedule is None else self.schedule.name,
+            SCHEDULE_FILE_KEY: self._schedule_file,
             "settings": self._given_settings.values(),
             "steps": self.steps,
             "rounds": self.rounds,
@@ -118,8 +129,10 @@ class FixedGroup(Group):
         if not {"schedule", "steps", "rounds", "compressed"} <= state.keys():
             raise InputError("the state does not come from GossipMixer.state_dict()")
         state = formats.upgrade_gossip_state(state)
-        self._check_saved_schedule(state)
+        schedule = require_saved_schedule(state, self.schedule)
         check_resumed(UNLISTED | state["settings"], UNLISTED | self._given_settings.values())
+        if schedule is not None and schedule != self.schedule:
+            self._switch_schedule(schedule)
         self._load_tensors(state)
         self.steps = state["steps"]
         self.rounds = state["rounds"]
@@ -130,8 +143,7 @@ class FixedGroup(Group):
         """Return why a mixer's state cannot be loaded, if its rank played another node of the schedule."""
         world = self.world
         schedule = self.schedule
-        saved = state.get("schedule")
-        if schedule is None or not (schedule.has_hash(saved) or as_designed_by_old_release(schedule).has_hash(saved)):
+        if schedule is None or schedule_of_state(state, schedule) is None:
             return ""
         if "process" not in state and world.order:
             return (
@@ -150,29 +162,10 @@ class FixedGroup(Group):
     def _load_tensors(self, state: dict[str, Any]) -> None:
         self._replica.unfreeze(state["unfrozen"])
 
-    def _check_saved_schedule(self, state: dict[str, Any]) -> None:
-        saved = state["schedule"]
-        if self.schedule is None:
-            fits = saved is None
-            own = "none (None)"
-        else:
-            fits = saved is not None and self.schedule.has_hash(saved)
-            own = f"{self.schedule.name} ({self.schedule.content_hash})"
-            if not fits:
-                released = as_designed_by_old_release(self.schedule)
-                if released.has_hash(saved):
-                    self._switch_schedule(released)
-                    return
-        if not fits:
-            raise InputError(
-                f"the state was saved with the schedule {state['name']} ({saved}), but this mixer has {own}; use "
-                "the schedule that the run was started with, or begin with a new mixer. Up to topokit 0.7, a graph's "
-                "nodes '0', '1', ... were not sorted; networkx.convert_node_labels_to_integers(graph) gives that order"
-            )
-
     def _switch_schedule(self, schedule: Schedule) -> None:
-        """Replace the schedule by one on the same graph, before the tensors of a state are loaded."""
+        """Replace the schedule by another result of its design, before the tensors of a state are loaded."""
         self.schedule = schedule
+        self._schedule_file = file_to_save(schedule)
 
     def skip_to(self, steps: int) -> None:
         """Set the step and round counters as if `steps` steps had been taken."""

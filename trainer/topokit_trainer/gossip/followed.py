@@ -74,6 +74,12 @@ class FollowedState:
             return BroadcastTrees(self._world, None)
         return BroadcastTrees(self._world, communicating_pairs(self._schedule))
 
+    def change_schedule(self, schedule: Schedule) -> None:
+        """Send along the links of another schedule."""
+        if self._schedule is not None:
+            self._schedule = schedule
+            vars(self).pop("_trees", None)
+
     def is_due(self, round_number: int) -> bool:
         """Return whether all ranks must call `follow` in a round."""
         return self.is_needed and self._state.is_due_since(round_number, self._last_change)

@@ -608,6 +608,7 @@ class GossipGroup(FixedGroup):
         self._engine.take_over(schedule, self.exchange, schedule.copies)
         self._scaled_rounds = ScaledRounds(schedule, self._engine, self._settings)
         self._slow_state.change_schedule(schedule)
+        self._followed.change_schedule(schedule)
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
         if self._overwritten is not None:

@@ -12,7 +12,7 @@ import topokit
 from topokit.errors import InputError, join_with_and
 from topokit.node_names import Name
 from topokit.schedule import Schedule
-from topokit_trainer.common.assignment import Claim, assign_nodes_to_ranks
+from topokit_trainer.common.assignment import Claim, agree_on_schedule, assign_nodes_to_ranks
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.common.ranks.world import World
@@ -64,8 +64,8 @@ def _fingerprint_without_unfrozen(replica: Replica) -> str:
 
 def verify_and_assign_nodes(
     world: World, schedule: Schedule, replica: Replica, node: Name | None, *, broadcast: bool
-) -> World:
-    """Check that the ranks fit together, and return their world in the order of their nodes."""
+) -> tuple[World, Schedule]:
+    """Check that the ranks fit together. Return their world in the order of their nodes, and their one schedule."""
     settings = replica.settings
     require_whole(world, replica.tensors.parameters)
     options = {
@@ -74,20 +74,23 @@ def verify_and_assign_nodes(
         "choice of the way to split the batch": settings.adapts,
         "scale_weights": settings.scale_weights,
     }
-    claims = verify_across_ranks(world, schedule, replica, UNLISTED | settings.values() | options, node)
+    schedule, claims = verify_across_ranks(world, schedule, replica, UNLISTED | settings.values() | options, node)
     for group in shard_groups(*replica.tensors.parameters):  # the other shards raise the same errors
-        of_shards = world_of(group, world.device).gather(claims)
+        shards = world_of(group, world.device)
+        of_shards = shards.gather(claims)
+        own_claims = [theirs[world.process] for theirs in of_shards]
+        schedule, _ = agree_on_schedule(schedule, own_claims, shards.rank, shards.gather)
         require_same_node_order([assign_nodes_to_ranks(world, schedule, theirs)[0].order for theirs in of_shards])
     world, note = assign_nodes_to_ranks(world, schedule, claims)
     if note and world.global_rank(world.rank) == 0:
         logger.info(note)
-    return world
+    return world, schedule
 
 
 def verify_across_ranks(
     world: World, schedule: Schedule, replica: Replica, settings: dict[str, Any], node: Name | None = None
-) -> list[Claim]:
-    """Raise `InputError` if the ranks have different schedules, settings, mixed parameters or quantized weights."""
+) -> tuple[Schedule, list[Claim]]:
+    """Agree on a schedule. Raise `InputError` if designs, settings, mixed parameters or quantized weights differ."""
     tensors = replica.tensors
     rows = replica.rows
     names = {parameter: name for name, parameter in tensors.named_parameters().items()}
@@ -97,13 +100,17 @@ def verify_across_ranks(
         own.tensors |= quantized_forms(tensors)
         own.quantized = quantized_fingerprints(tensors)
     schedule_identity = (schedule.content_hash, schedule.name, topokit.__version__)
-    everyone = world.in_process_order().gather((schedule_identity, own, Claim.of(schedule, node)))
-    schedules, descriptions, claims = zip(*everyone, strict=True)
+    world = world.in_process_order()
+    everyone = world.gather((schedule_identity, own, Claim.of(schedule, node)))
+    schedules, descriptions, claims = map(list, zip(*everyone, strict=True))
+    if len({version for _, _, version in schedules}) == 1:  # an older version would not take part
+        schedule, claims = agree_on_schedule(schedule, claims, world.rank, world.gather)
+        schedules = [(claim.rounds, *identity[1:]) for claim, identity in zip(claims, schedules, strict=True)]
     _require_same_schedule(schedules)
     _require_same_model_and_settings(descriptions)
     if settings.get("correct_drift") or settings.get("rounds_per_step", 1) > 1:
         _refuse_old_versions(descriptions)
-    return list(claims)
+    return schedule, claims
 
 
 def _refuse_old_versions(everyone: Sequence[Description]) -> None:

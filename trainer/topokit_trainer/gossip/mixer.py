@@ -224,7 +224,7 @@ class GossipMixer(Mixer[FixedGroup]):
         if self.schedule is None:
             self.node = node_of_single_rank(combination.example, node)
         else:
-            world = verify_and_assign_nodes(world, self.schedule, replica, node, broadcast=broadcast)
+            world, self.schedule = verify_and_assign_nodes(world, self.schedule, replica, node, broadcast=broadcast)
             self.node = node_name(self.schedule, world.rank)
             if is_name(schedule):
                 self.schedule = reroute_trees_around_firewalls(world, self.schedule)
@@ -508,7 +508,7 @@ class GossipMixer(Mixer[FixedGroup]):
         if refusal := self._group.node_mismatch_message(state):
             raise InputError(refusal)
         super().load_state_dict(state)
-        self.schedule = self._group.schedule  # a released state may bring its own rounds
+        self.schedule = self._group.schedule  # a state may bring its own rounds
         share = self._group.share
         averages_gradients = share is not None and share.sync.is_on
         ranks_are_equal = share is not None and averages_gradients and not share.left_out

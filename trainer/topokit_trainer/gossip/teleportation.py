@@ -57,6 +57,12 @@ class TeleportGroup(GossipGroup):
         with world.raising_on_all_ranks():
             self._handover = Handover(replica, optimizers)
 
+    def _switch_schedule(self, schedule: Schedule) -> None:
+        super()._switch_schedule(schedule)
+        kind = cast(Teleport, schedule.rule)
+        (self._team,) = kind.teams
+        self._cached_holders = lru_cache(2)(kind.holders)
+
     def _active_ranks_after(self, round_number: int) -> IntArray:
         """Return the rank of each model after `round_number` rounds."""
         return self._cached_holders(round_number)[0]

@@ -15,6 +15,7 @@ from topokit.errors import InputError, prefixing_errors
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
 from topokit.system.sizes import LABEL_COUNT_CLASSES_LIMIT, LABEL_COUNT_NODES_LIMIT
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.data import labels_of, partition
 from topokit_trainer.runner.stored_run import StoredRun
@@ -38,7 +39,7 @@ def label_counts(
 def design_schedule_for_data(
     schedule: Schedule, dataset: Dataset[Any], config: TrainConfig, shares: Sequence[IntArray] | None = None
 ) -> Schedule:
-    """Return the schedule that a run mixes with. The search is deterministic, so all ranks find the same schedule."""
+    """Return the schedule that a run mixes with. Several ranks then call `adopt_design_of_rank_0`."""
     if config.for_data == "no":
         return schedule
     with prefixing_errors(f"--for-data {config.for_data}"):
@@ -55,6 +56,18 @@ def design_schedule_for_data(
         raise KeyboardInterrupt
     _SCHEDULE_CACHE[key] = designed.recording(designed_for=key)
     return _SCHEDULE_CACHE[key]
+
+
+def adopt_design_of_rank_0(designed: Schedule, world: World) -> bool:
+    """Return whether rank 0 found another schedule for the same data. `design_schedule_for_data` then returns that."""
+    if len(set(world.gather(designed.content_hash))) == 1:
+        return False
+    first = Schedule.loads(world.value_of_rank_0(designed.dumps() if world.rank == 0 else None))
+    key = designed.origin.designed_for
+    if key is None or first == designed or first.origin.designed_for != key:
+        return False
+    _SCHEDULE_CACHE[key] = first
+    return True
 
 
 def _load_designed_schedule(config: TrainConfig, key: str) -> Schedule | None:

@@ -18,7 +18,7 @@ from topokit.names import ScheduleLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.survivors import SurvivorRounds
-from topokit_trainer.common.assignment import Claim, assign_nodes_to_ranks
+from topokit_trainer.common.assignment import Claim, agree_on_schedule, assign_nodes_to_ranks
 from topokit_trainer.common.averaging.given_links import GivenLinks
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.mixing.operators import preload_mixing_kernels
@@ -45,6 +45,7 @@ from topokit_trainer.runner.asynchronous.worker import AsyncWorker, uses_real_cl
 from topokit_trainer.runner.catalog import DATASETS
 from topokit_trainer.runner.checks import resolve_auto_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.for_data import adopt_design_of_rank_0
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.fingerprint import NO_FINGERPRINT_NOTE, require_same_as_saved, require_same_data
@@ -65,12 +66,12 @@ from topokit_trainer.runner.record.checkpoint import (
     RunCheckpoints,
     RunProgress,
     notes_on_more_steps,
-    schedule_to_resume,
 )
 from topokit_trainer.runner.record.code_hashes import UserCodeHashes, partition_hash, require_same_as_rank_0
 from topokit_trainer.runner.record.estimates import FULL_TEST_SET, is_early_stop_check_due
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, predicted_contraction
 from topokit_trainer.runner.record.loadable import LoadableStateCheck
+from topokit_trainer.runner.record.seed_draws import notes_on_kept_schedule, schedule_to_resume
 from topokit_trainer.runner.record.telemetry import EvaluationCallback, Metrics, Reporter, RunFolder, RunResult
 from topokit_trainer.runner.schedules import schedule_of_run
 from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, SUMMARY_FILE, StoredRun, rules_of_run
@@ -188,12 +189,14 @@ class Trainer:
             raise InputError(
                 "search_active needs several runs: use topokit_trainer.runner.search.search_active, or topokit train"
             )
+        world = world or World()
+        kept = schedule_to_resume(schedule, config)
+        notes = notes_on_kept_schedule(kept, schedule)
+        claims = world.gather(Claim.of(kept, config.node))
+        schedule, self._claims = agree_on_schedule(kept, claims, world.rank, world.gather)
         config = resolve_auto_algorithm(with_problem(config, problem), schedule)
-        schedule = schedule_to_resume(schedule, config)
         self.schedule = schedule
         self.config = config
-        world = world or World()
-        self._claims = world.gather(Claim.of(schedule, config.node))
         self.world, assignment_note = assign_nodes_to_ranks(world, schedule, self._claims)
         self._original_schedule = schedule  # it identifies the run, even if --for-data replaces `self.schedule`
         self._log_line: Reporter = report or NoteLogger()
@@ -209,12 +212,15 @@ class Trainer:
             if config.on_failure == "reweight":
                 require_recoverable(config, self.world)
             self.observers = telemetry.evaluation_callbacks(config, on_evaluation)
-            self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate, problem=problem))
+            given = Overrides(data, model, optimizer, scheduler, loss, evaluate, problem=problem)
+            self._set_up(given)
+        if config.for_data != "no":
+            self._use_design_of_rank_0(given)
         reset_mailbox_and_gather(self.world)  # an earlier run in this process group may have left messages
         with (
             self.world.raising_on_all_ranks()
         ):  # a separate block, because algorithms may communicate while they prepare
-            notes = [assignment_note] if assignment_note else []
+            notes += [assignment_note] if assignment_note else []
             self._prepare_algorithm(notes + self._assembly.notes)
         with self.world.raising_on_all_ranks():
             self._check_ranks_agree()
@@ -263,6 +269,15 @@ class Trainer:
         self.progress.engine = self.nodes.engine.name
         self.algorithm.place(self.nodes, self.progress.step)
         perturb_initial_parameters(self.nodes, config)
+
+    def _use_design_of_rank_0(self, given: Overrides) -> None:
+        """Build the nodes again if the search of ``--for-data`` has ended differently on this rank's processor."""
+        has_changed = adopt_design_of_rank_0(self.schedule, self.world.in_process_order())
+        with self.world.raising_on_all_ranks():
+            if has_changed:
+                self._assembly.close()
+                self.schedule = self._original_schedule
+                self._set_up(given)
 
     def _initial_progress(self) -> RunProgress:
         """Return the progress of a new run. A further seed of a stored sweep gets the `GivenLinks` of the others."""

@@ -100,8 +100,6 @@ class ScheduleCache:
         text = _strip_label(options["schedule"])
         if name is None or not isinstance(text, str):
             return None
-        if name.entry.searches and "searches" not in name.parameters:  # a learned graph had one search
-            return partial(self.of, {**options, "schedule": f"{text}:searches=1"})
         if name.entry.passes_weights and options.get("weights") is not None:  # sweeps dropped TELEPORTATION's weights
             return partial(self.of, {**options, "weights": None})
         return None
@@ -261,6 +259,7 @@ def _to_pairwise_schedule(source: str, name: Name | None, schedule: Schedule, se
 
     from topokit.designer import design
     from topokit.request.links import graph_of_first_round, removed_and_listing_provenance
+    from topokit.schedule.recipe import hash_of_inputs, recipe_of, with_recipe
 
     if name is not None:
         is_plain_name = not (name.parameters or name.entry.searches or ":" in name.topology)
@@ -276,6 +275,7 @@ def _to_pairwise_schedule(source: str, name: Name | None, schedule: Schedule, se
     graph.add_nodes_from(range(schedule.nodes))
     graph.add_edges_from(sorted(links))
     nx.set_node_attributes(graph, dict(graph_of_first_round(schedule).nodes(data=True)))
-    return design("pairwise", schedule.nodes, graph=graph, seed=seed).recording(
-        **removed_and_listing_provenance(schedule.names)
-    )
+    pairs = design("pairwise", schedule.nodes, graph=graph, seed=seed)
+    if recipe := recipe_of(schedule):  # a search found the edges
+        pairs = with_recipe(pairs, hash_of_inputs("pairwise", schedule), is_named=recipe.is_named)
+    return pairs.recording(**removed_and_listing_provenance(schedule.names))

@@ -134,6 +134,12 @@ class StoredRun:
         """Return the run's schedule, or None if its file is missing. Raise `InputError` if it is damaged."""
         return _read_schedule(self.folder / SCHEDULE_FILE)
 
+    def intact_schedule(self) -> Schedule | None:
+        """Return the run's schedule, or None if its file is missing or damaged. A run can resume without the file."""
+        with suppress(InputError):
+            return self.schedule()
+        return None
+
     def designed_schedule(self) -> Schedule | None:
         """Return the schedule that ``--for-data`` has designed, if any. Raise `InputError` if it is damaged."""
         return _read_schedule(self.folder / DESIGNED_FILE)
@@ -171,7 +177,7 @@ class StoredRun:
             return Rules(read_bytes(self.folder / RULES_FILE).decode())
         if not self.has_settings:
             # A table shows the mean of a row's seeds, so they must all train alike.
-            return oldest_rules([other.rules() for other in self._runs_of_same_row()])
+            return oldest_rules([other.rules() for other in self.runs_of_same_row()])
         return rules_of_stored_run(self.salvaged_settings(), self._intact_checkpoint_headers())
 
     @property
@@ -191,7 +197,7 @@ class StoredRun:
         # The file is hidden, so it may remain in a folder that the user has emptied.
         return (self.has_settings or self.has_progress) and (self.folder / RULES_FILE).exists()
 
-    def _runs_of_same_row(self) -> list[StoredRun]:
+    def runs_of_same_row(self) -> list[StoredRun]:
         """Return the stored runs of a sweep that differ from this one only in their seed and learning rate."""
         row, is_in_sweep = RATE_AND_SEED_SUFFIX.subn("", self.folder.name)
         if not is_in_sweep:

@@ -100,7 +100,7 @@ def plan_race(
     settings_in_names = {"seed"}
     if all(method.varies("lr") for method in methods):
         settings_in_names.add("lr")
-    runs_folder = folder / "runs" / _hash_runs(runs, settings_in_names)
+    runs_folder = _folder_of_runs(folder / "runs", runs, settings_in_names)
     runs = place_in_sweep_folders([replace(run, config=replace(run.config, out=runs_folder)) for run in runs], note)
     planned = []
     for run in runs:
@@ -118,6 +118,26 @@ def _clamp_warmup_to_steps(method: MethodSweep) -> MethodSweep:
     steps = min(method.values["steps"])
     warmups = [min(warmup, steps) for warmup in method.values["warmup"]]
     return replace(method, values=method.values | {"warmup": warmups})
+
+
+def _folder_of_runs(parent: Path, runs: Sequence[SweepRun], settings_in_names: set[str]) -> Path:
+    """Return the folder that is named by `_hash_runs`, also if a solver gave other results when the race began."""
+    from topokit.schedule.files import SCHEDULE_SUFFIXES
+    from topokit_trainer.runner.record.seed_draws import stored_result_of_design, with_draws_of
+    from topokit_trainer.runner.stored_run import StoredRun
+
+    own = parent / _hash_runs(runs, settings_in_names)
+    # A race judges the schedule files as they are, so a file that was designed again gets a new folder.
+    designed = {run.schedule for run in runs if not run.source.endswith(SCHEDULE_SUFFIXES)}
+    if own.exists() or not designed:
+        return own
+    for folder in sorted(parent.glob("*/")):
+        stored = dict.fromkeys(filter(None, (run.intact_schedule() for run in StoredRun(folder).runs_in_subfolders())))
+        kept = {each: with_draws_of(each, stored_result_of_design(each, stored)) for each in designed}
+        as_begun = [replace(run, schedule=kept.get(run.schedule, run.schedule)) for run in runs]
+        if _hash_runs(as_begun, settings_in_names) == folder.name:
+            return folder
+    return own
 
 
 def _hash_runs(runs: Sequence[SweepRun], settings_in_names: set[str]) -> str:

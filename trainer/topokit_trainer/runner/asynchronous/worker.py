@@ -15,11 +15,11 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.assignment import Claim, assign_nodes_to_ranks
+from topokit_trainer.common.assignment import Claim, agree_on_schedule, assign_nodes_to_ranks
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.peers import Peers
@@ -41,6 +41,7 @@ from topokit_trainer.runner.ranks.signals import catch_stop_signals
 from topokit_trainer.runner.record.checkpoint import notes_on_more_steps
 from topokit_trainer.runner.record.code_hashes import UserCodeHashes
 from topokit_trainer.runner.record.loadable import LoadableStateCheck, warn_of_unloadable_model
+from topokit_trainer.runner.record.seed_draws import notes_on_kept_schedule, schedule_to_resume
 from topokit_trainer.runner.record.telemetry import (
     Reporter,
     RunResult,
@@ -86,6 +87,18 @@ def check_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> Pat
     return config.out
 
 
+def _agree_through_store(schedule: Schedule, config: TrainConfig, world: World) -> tuple[Schedule, list[Claim]]:
+    """Return the schedule and the claims of ranks without a process group; see `agree_on_schedule`."""
+    keys = iter(("claim", "schedule", "agreed claim"))  # they stay in the store, for ranks that restart
+
+    def gather_next(value: Any) -> list[Any]:
+        assert world.store is not None
+        return gather(world.store, next(keys), world.rank, world.size, value)
+
+    claims = [Claim(*claim) for claim in gather_next(Claim.of(schedule, config.node))]
+    return agree_on_schedule(schedule, claims, world.rank, gather_next)
+
+
 class AsyncWorker:
     """One rank of an asynchronous run.
 
@@ -98,9 +111,10 @@ class AsyncWorker:
         self.out = check_real_clock(schedule, config, world.size)
         self.observers = evaluation_callbacks(config, given.on_evaluation)
         config, notes = with_default_batch(resolve_auto_algorithm(config, schedule), schedule, given.data)
-        assert world.store is not None
-        claims = gather(world.store, "claim", world.rank, world.size, Claim.of(schedule, config.node))
-        world, note = assign_nodes_to_ranks(world, schedule, [Claim(*claim) for claim in claims])
+        kept = schedule_to_resume(schedule, config)
+        notes = [*notes, *notes_on_kept_schedule(kept, schedule)]
+        schedule, claims = _agree_through_store(kept, config, world)
+        world, note = assign_nodes_to_ranks(world, schedule, claims)
         self.schedule = schedule
         self.config = config
         self.world = world

@@ -23,7 +23,6 @@ import torch
 from torch import Tensor, nn
 
 from topokit.errors import InputError
-from topokit.schedule import Schedule
 from topokit.text.files import open_atomic_write, read_bytes
 from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC, arithmetic_version_of
 from topokit_trainer.common.averaging.engine import TrafficCounts
@@ -34,7 +33,6 @@ from topokit_trainer.compat.stored_runs import unsaved_link_groups
 from topokit_trainer.runner.config import TrainConfig, drop_unused_slowmo_defaults
 from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.nodes import Losses, Nodes
-from topokit_trainer.runner.record.seed_draws import matching_stored_schedule
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
 from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, StoredRun
 
@@ -224,11 +222,6 @@ def read_node_states_file(file: Path, advice: str, *, mmap: bool = False) -> dic
     except (OSError, RuntimeError, EOFError, ValueError, KeyError, UnpicklingError) as error:
         reason = (str(error) or type(error).__name__).splitlines()[0]
         raise InputError(f"{file} cannot be read ({reason}); {advice}") from error
-
-
-def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:
-    """Return `schedule`, or its released form if the run in ``--out`` was started with that."""
-    return matching_stored_schedule(schedule, StoredRun.to_resume(config.out, config.overwrite)) or schedule
 
 
 def require_same_settings(out: Path, stored: dict[str, Any], current: dict[str, Any]) -> int:

@@ -6,14 +6,19 @@ Seed 0's draw stands for all draws of a schedule: the others record its hash, so
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from topokit.building.find_topology import nested_topology_families
-from topokit.errors import InputError, join_with_and, prefixing_errors
+from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
+from topokit.kinds import Pairwise
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
-from topokit_trainer.compat.stored_schedules import match_stored_schedule
+from topokit.schedule.recipe import recipe_of, with_recipe
+from topokit.topologies.learned import LEARNED
+from topokit_trainer.common.same_design import differ_by_rounding
+from topokit_trainer.compat.stored_schedules import doubt_about_match, match_stored_schedule
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.stored_run import StoredRun
 
@@ -21,29 +26,71 @@ ScheduleOfSeed = Callable[[int], Schedule]  # returns the schedule of a seed
 
 
 def matching_stored_schedule(schedule: Schedule, run: StoredRun | None) -> Schedule | None:
-    """Return `schedule` or its released form, if the stored `run` was started with it, and otherwise None."""
-    if run is None:
+    """Return `schedule` in the form with which the stored `run` was started, or None if that had another design."""
+    stored = run.intact_schedule() if run else None
+    if stored is None:
         return None
-    with suppress(InputError):  # a run can resume although this file is damaged
-        stored = run.schedule()
-        if stored is not None:
-            return match_stored_schedule(stored, schedule, run.folder)
-    return None
+    return match_stored_schedule(stored, schedule)
+
+
+def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:
+    """Return `schedule`, or the result of the same design with which the run in ``--out`` was started."""
+    stored = matching_stored_schedule(schedule, StoredRun.to_resume(config.out, config.overwrite))
+    if stored is None:
+        return schedule
+    if doubt := doubt_about_match(stored, schedule):
+        warn_user(f"the run in {config.out} {doubt}")
+    return stored
+
+
+def notes_on_kept_schedule(kept: Schedule, asked: Schedule) -> list[str]:
+    """Return a note if a run keeps a schedule that differs from today's by more than rounding."""
+    if kept == asked or doubt_about_match(kept, asked) or differ_by_rounding(kept, asked):
+        return []
+    return [f"continuing with the stored {kept.name}; the same design now gives other weights or links"]
+
+
+def stored_result_of_design(schedule: Schedule, stored_schedules: Iterable[Schedule]) -> Schedule:
+    """Return what another run has stored for the design of `schedule`, with any seed, or else `schedule`."""
+    for stored in stored_schedules:
+        redrawn = with_draws_of(schedule, stored)
+        if redrawn == schedule:
+            break
+        if match_stored_schedule(redrawn, schedule):
+            return stored
+    return schedule
+
+
+def with_draws_of(schedule: Schedule, stored: Schedule) -> Schedule:
+    """Return `stored` with the seed of the failures, or of the pairs, of `schedule`."""
+    old = stored.rule
+    new = schedule.rule
+    if old is new:
+        return stored
+    if isinstance(old, Failing) and isinstance(new, Failing):
+        return replace(stored, rule=Failing(old.base, old.link_failures, old.node_failures, new.seed))
+    if not (isinstance(old, Pairwise) and isinstance(new, Pairwise)):
+        return stored
+    redrawn = replace(stored, rule=Pairwise(old.nodes, old.edges, old.rates, new.seed))
+    if recipe := recipe_of(stored):
+        return with_recipe(redrawn.recording(seed=new.seed), *recipe.inputs, is_named=recipe.is_named)
+    # Without a recipe, only the name shows that all seeds share the graph.
+    if str((stored.origin.parameters or {}).get("graph")).partition(":")[0] == LEARNED:
+        return redrawn.recording(seed=new.seed)
+    return redrawn
 
 
 def has_released_graph(draw: ScheduleOfSeed, released: ScheduleOfSeed, config: TrainConfig) -> bool:
     """Return whether the run in ``--out`` was started with a schedule of `released`, and not with one of `draw`."""
     run = StoredRun.to_resume(config.out, config.overwrite)
-    if run is None:
+    stored = run.intact_schedule() if run else None
+    if stored is None:
         return False
-    with suppress(InputError):  # a run can resume although this file is damaged
-        stored = run.schedule()
-        if stored is None:
+    seeds = {0, config.seed}
+    with suppress(InputError):  # the run then reports it, or that its schedule differs
+        if any(match_stored_schedule(stored, draw(seed)) for seed in seeds):
             return False
-        seeds = {0, config.seed}
-        if any(stored == draw(seed) for seed in seeds):
-            return False
-        return any(stored == released(seed) for seed in seeds)
+        return any(match_stored_schedule(stored, released(seed)) for seed in seeds)
     return False
 
 
@@ -60,8 +107,13 @@ def schedule_of_seed(draw: ScheduleOfSeed, config: TrainConfig) -> Schedule:
         drawn = draw(seed)
     if drawn is first:
         return first
+    return as_draw_of(hash_of_seed_0_draw(first), drawn)
+
+
+def as_draw_of(first_hash: str, schedule: Schedule) -> Schedule:
+    """Record the hash of seed 0's draw in the draw of another seed."""
     # A schedule that is derived from this one inherits the entry, but has another hash.
-    return drawn.recording(draw_of_seed_0={drawn.content_hash: hash_of_seed_0_draw(first)})
+    return schedule.recording(draw_of_seed_0={schedule.content_hash: first_hash})
 
 
 def hash_of_seed_0_draw(schedule: Schedule) -> str:

@@ -142,11 +142,9 @@ def record_of_run(run: SweepRun, rows: Evaluations) -> Record:
 
 def _stored_and_current_settings(run: SweepRun, stored: Record) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the settings and the schedule's hash of the `stored` run, and those with which `run` would continue it."""
-    from topokit_trainer.runner.record.checkpoint import schedule_to_resume
-
     then = stored.config.trajectory() | {"schedule": stored.topology}
     now = resolved_config(run).trajectory()
-    now["schedule"] = schedule_to_resume(run.schedule, run.config).content_hash
+    now["schedule"] = run.schedule.content_hash
     return then, now
 
 

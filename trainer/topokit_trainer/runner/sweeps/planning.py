@@ -373,7 +373,47 @@ def place_in_sweep_folders(runs: Sequence[SweepRun], note: NoteCallback) -> list
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
     placed = [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
     placed = [run.with_schedule_of_seed() for run in _adopt_stored_graphs(placed)]
-    return _adopt_stored_learning_rates(placed)
+    return _adopt_stored_learning_rates(_continue_stored_schedules(placed, note))
+
+
+def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list[SweepRun]:
+    """Give each run its stored schedule. A new run gets what the others have stored for the same design."""
+    from topokit_trainer.runner.record import seed_draws
+    from topokit_trainer.runner.stored_run import RATE_AND_SEED_SUFFIX, StoredRun
+
+    rows = {run: RATE_AND_SEED_SUFFIX.sub("", run.name) for run in runs}
+    stored_by_row: dict[str, dict[Schedule, None]] = {}
+    stored_by_source: dict[str, dict[Schedule, None]] = {}
+    for run, row in rows.items():
+        folder = StoredRun.to_resume(run.config.out, run.config.overwrite)
+        if folder is not None and row not in stored_by_row:  # the command may leave out the stored seeds
+            others = sorted(folder.runs_of_same_row(), key=lambda other: other.folder)
+            stored_by_row[row] = dict.fromkeys(filter(None, (other.intact_schedule() for other in others)))
+            stored_by_source.setdefault(run.source, {}).update(stored_by_row[row])
+
+    schedules = {}
+    notes: dict[str, None] = {}
+    first_draws: dict[str, str] = {}  # what the runs of a row have in common, if today's result differs from theirs
+    for run, row in rows.items():
+        folder = StoredRun.to_resume(run.config.out, run.config.overwrite)
+        if folder is None or folder.has_settings:
+            schedules[run] = seed_draws.schedule_to_resume(run.schedule, run.config)
+            kept = schedules[run]
+        else:
+            # Another row may lack the failures on purpose.
+            alike = [each for each in stored_by_source.get(run.source, ()) if each.kind == run.schedule.kind]
+            kept = seed_draws.stored_result_of_design(run.schedule, [*stored_by_row[row], *alike])
+            schedules[run] = seed_draws.with_draws_of(run.schedule, kept)
+        if schedules[run] != run.schedule:
+            first_draws.setdefault(row, seed_draws.hash_of_seed_0_draw(kept))
+            notes |= dict.fromkeys(seed_draws.notes_on_kept_schedule(schedules[run], run.schedule))
+    for text in notes:
+        note(f"note: {text}")
+    for run, row in rows.items():
+        # Stored seeds with and without the graph's loss rates stay apart.
+        if row in first_draws and len({each.kind for each in stored_by_row[row]}) <= 1:
+            schedules[run] = seed_draws.as_draw_of(first_draws[row], schedules[run])
+    return [replace(run, schedule=schedules[run]) for run in runs]
 
 
 def _adopt_stored_graphs(runs: list[SweepRun]) -> list[SweepRun]:

@@ -1,0 +1,204 @@
+"""What a solver or a search was asked for, so that two of its results can be recognized as one design.
+
+Such results differ between processors and between versions of topokit. Their provenance therefore has a ``recipe``: a
+hash of the links, the rule and its options. Runs store these hashes, so `hash_of_inputs` must not change.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import json
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import fields, is_dataclass
+from functools import wraps
+from numbers import Integral, Real
+from typing import Any, NamedTuple, ParamSpec, TypeVar, cast
+
+import networkx as nx
+import numpy as np
+from scipy import sparse
+
+from topokit.graphs.links import Links
+from topokit.kinds.failing import Failing
+from topokit.kinds.link_losses import LinkLosses
+from topokit.registry import WEIGHTS, Topology, Weighting
+from topokit.schedule.model import Schedule
+from topokit.schedule.origin import RECIPE_KEY
+
+P = ParamSpec("P")
+ResultT = TypeVar("ResultT")
+
+# Arguments and fields that do not change a design.
+IGNORED_NAMES = {"progress", "caller", "workers", "notes", "note", "origin", "by_position", "elapsed"}
+INPUTS_ATTRIBUTE = "_hash_of_inputs"  # of a search's result that is not a schedule yet
+
+
+class Recipe(NamedTuple):
+    """What a schedule was computed from. The fields after `inputs` serve to compare it with one that has no recipe.
+
+    Attributes
+    ----------
+    inputs : sequence of str
+        The `hash_of_inputs` of each request that the schedule answers.
+    is_named : bool
+        Whether the topology's name and parameters determine the links.
+    chosen : sequence of str
+        The parameters that topokit chose, and not the user.
+    unused : sequence of pairs
+        The links, as source and target, to which optimal weights gave no weight.
+    """
+
+    inputs: Sequence[str]
+    is_named: bool = False
+    chosen: Sequence[str] = ()
+    unused: Sequence[Sequence[int]] = ()
+
+
+class _OpaqueInputError(Exception):
+    """An input may change although its description stays the same, as a user's function may."""
+
+
+def recipe_of(schedule: Schedule) -> Recipe | None:
+    """Return the recipe of a schedule, unless it has none, or its rounds were changed after it was computed.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> recipe_of(design("path", 4, weights="fmmc")).is_named, recipe_of(design("path", 4))
+    (True, None)
+    """
+    entry = schedule.provenance.get(RECIPE_KEY)
+    if not isinstance(entry, Mapping) or not isinstance(entry.get("inputs"), list) or not entry["inputs"]:
+        return None
+    if entry.get("result") != without_failures(schedule).content_hash:
+        return None
+    return Recipe(**{name: entry[name] for name in Recipe._fields if name in entry})
+
+
+def with_recipe(schedule: Schedule, *inputs: str | None, **details: Any) -> Schedule:
+    """Record the results of `hash_of_inputs`, and other fields of `Recipe`. They replace those of an earlier step."""
+    if None in inputs or schedule.origin.was_stopped_by("interrupt"):
+        return schedule
+    entry = {"inputs": list(inputs), "result": without_failures(schedule).content_hash}
+    entry |= {name: value for name, value in details.items() if value}
+    return schedule.recording(**{RECIPE_KEY: entry})
+
+
+def without_failures(schedule: Schedule) -> Schedule:
+    """Return the rounds to which failures were added, without claims, or else the schedule itself."""
+    if isinstance(schedule.rule, Failing):
+        return Schedule(schedule.rule.base, schedule.provenance)
+    return schedule
+
+
+def records_recipe(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
+    """Record the arguments of a public search in its result. Its name and theirs are part of the hash."""
+    signature = inspect.signature(function)
+    defaults = {name: parameter.default for name, parameter in signature.parameters.items()}
+
+    @wraps(function)
+    def call_and_record(*args: P.args, **kwargs: P.kwargs) -> ResultT:
+        result = function(*args, **kwargs)
+        arguments = signature.bind(*args, **kwargs).arguments
+        if any(isinstance(value, str) and os.path.isfile(value) for value in arguments.values()):
+            return result  # the file may be edited
+        inputs = hash_of_inputs(function.__name__, without_defaults(arguments, defaults))
+        if isinstance(result, Schedule):
+            return cast(ResultT, with_recipe(result, inputs))
+        vars(result)[INPUTS_ATTRIBUTE] = inputs  # it is no field, so an edited copy of the result loses it
+        return result
+
+    return call_and_record
+
+
+def hash_of_inputs(*inputs: Any) -> str | None:
+    """Return a hash that is the same on all machines, or None if the inputs include the user's code or a path.
+
+    Examples
+    --------
+    >>> hash_of_inputs("fmmc", nx.Graph([(0, 1), (1, 2)])) == hash_of_inputs("fmmc", nx.Graph([(2, 1), (1, 0)]))
+    True
+    >>> hash_of_inputs(lambda graph: graph)
+    """
+    try:
+        text = json.dumps(_as_json(inputs))
+    except _OpaqueInputError:
+        return None
+    return hashlib.sha256(text.encode()).hexdigest()[:32]
+
+
+def without_defaults(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Sort arguments, and drop `IGNORED_NAMES` and default values, so that a new option changes no hash."""
+
+    def is_default(value: Any, default: Any) -> bool:
+        return type(value) is type(default) and value == default
+
+    names = sorted(values.keys() - IGNORED_NAMES)
+    return {name: values[name] for name in names if not is_default(values[name], defaults.get(name))}
+
+
+def is_part_of_topokit(entry: Topology | Weighting) -> bool:
+    """Return whether topokit defines a topology or a weighting. Users can register their own, and edit them."""
+    function = inspect.unwrap(entry.build)
+    is_top_level = "<locals>" not in getattr(function, "__qualname__", "")  # local functions call the user's
+    return is_top_level and str(getattr(function, "__module__", "")).startswith("topokit.")
+
+
+def _as_json(value: Any) -> Any:
+    if isinstance(value, str | bool | None):
+        return value
+    if isinstance(value, Integral):
+        return str(value)
+    if isinstance(value, Real):
+        return f"{float(value):.10g}"  # the inputs may be computed too
+    if isinstance(value, np.ndarray | np.generic):
+        return _as_json(value.tolist())
+    if isinstance(value, list | tuple | range):
+        return [_as_json(each) for each in value]
+    if isinstance(value, Mapping):
+        _require_built_in_weights(value.get("weights"))
+        return [[str(name), _as_json(each)] for name, each in value.items()]
+    return _object_as_json(value)
+
+
+def _object_as_json(value: Any) -> Any:
+    if inputs := getattr(value, INPUTS_ATTRIBUTE, None):
+        return inputs
+    if isinstance(value, Schedule):
+        recipe = recipe_of(value)
+        if recipe is None:
+            return [value.content_hash, value.labels]
+        rule = value.rule
+        failures = [rule.link_failures, rule.node_failures] if isinstance(rule, Failing) else []
+        return _as_json([recipe.inputs[0], value.labels, getattr(rule, "seed", None), *failures])
+    if isinstance(value, nx.Graph) or sparse.issparse(value):
+        return [Links(value).nodes, sorted(links_of_graph(value))]
+    if isinstance(value, Links):
+        rounds = [sorted((u, v) for u, v, _ in edges) for edges in value.rounds]
+        return _as_json([value.graph, rounds])
+    if isinstance(value, LinkLosses):
+        return _as_json(value.content())
+    if is_dataclass(value) and type(value).__module__.startswith("topokit."):
+        defaults = {field.name: field.default for field in fields(value) if not field.name.startswith("_")}
+        return _as_json(without_defaults({name: getattr(value, name) for name in defaults}, defaults))
+    raise _OpaqueInputError
+
+
+def links_of_graph(graph: Any) -> set[tuple[int, int]]:
+    """Return the source and the target of each link of a networkx graph or an adjacency matrix, in both directions."""
+    if isinstance(graph, nx.Graph):
+        is_numbered = set(graph) == set(range(len(graph)))
+        graph = nx.to_scipy_sparse_array(graph, sorted(graph) if is_numbered else None, weight=None)
+    source, target = graph.nonzero()
+    return {(u, v) for u, v in zip(source.tolist(), target.tolist(), strict=True) if u != v}
+
+
+def _require_built_in_weights(weights: Any) -> None:
+    if not isinstance(weights, str):
+        return
+    is_registered = weights in WEIGHTS or weights in WEIGHTS.short_names
+    # The rule "given" reads the values on the edges, which the hash leaves out.
+    if not is_registered or weights == "given" or not is_part_of_topokit(WEIGHTS[weights]):
+        raise _OpaqueInputError
