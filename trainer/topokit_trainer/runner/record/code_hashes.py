@@ -28,6 +28,7 @@ from topokit_trainer.runner.stored_run import CODE_KEY, SETTINGS_FILE, StoredRun
 # The record has the hash of each module's file under its name, and those of objects under "part: name".
 PARTITION_KEY = "--partition"  # the name of that file's hash, which no module can have
 PYTHON_VERSION_KEY = "--python"  # the version whose bytecode was hashed; topokit 0.7 and before hashed no objects
+PUBLIC_NAMES_KEY = "--names"  # missing up to topokit 0.12, whose hashes included its own private names
 FLOAT_SUMS_KEY = "--floats"  # the `float_checksums` of the variables that hold floats, by the names of their hashes
 IMPORTABLE_SETTINGS = ("algorithm", "problem", "data", "model", "loss")  # in the order in which a new run imports them
 CALLBACK_NAMES = ("on_evaluation", "on_step", "report")  # they do not affect the results
@@ -64,6 +65,9 @@ class UserCodeHashes:
         for hashes in self._objects.values():
             self.record = _hash_module_files(hashes.imported) | self.record
         self.record |= _flatten_digests(self._objects)
+        if self._objects:
+            self.record[PUBLIC_NAMES_KEY] = "public"
+        self._uncomparable: list[str] = []  # the names of stored hashes that this version cannot compute
         sums = {}
         for part, hashes in self._objects.items():
             for name, (outline, arrays) in hashes.floats.items():
@@ -73,11 +77,19 @@ class UserCodeHashes:
         if out and config.partition not in PARTITIONS:
             self.record[PARTITION_KEY] = partition_hash(config)
 
-    def _hash_objects(self, *, as_released: bool = False) -> dict[str, ObjectHashes]:
+    def _hash_objects(
+        self, like: Mapping[str, str] | None = None, *, as_released: bool = False
+    ) -> dict[str, ObjectHashes]:
+        """Hash each part. `like` is a record without `PUBLIC_NAMES_KEY`, with which the hashes will be compared."""
         if not self._out:
             return {}
-        parts = self._imported_objects | self._passed_objects
-        return {part: ObjectHashes(x, is_data=part == "data", as_released=as_released) for part, x in parts.items()}
+        hashes = {}
+        for part, value in (self._imported_objects | self._passed_objects).items():
+            names = None
+            if like is not None:
+                names = [name.removeprefix(f"{part}: ") for name in like if name.startswith(f"{part}: ")]
+            hashes[part] = ObjectHashes(value, is_data=part == "data", as_released=as_released, stored_names=names)
+        return hashes
 
     @contextmanager
     def ignoring_own_changes(self) -> Iterator[None]:
@@ -180,7 +192,7 @@ class UserCodeHashes:
 
     def _warn_of_uncomparable_code(self, out: Path, stored_hashes: Mapping[str, str]) -> None:
         if PYTHON_VERSION_KEY in stored_hashes:
-            unknown = []
+            unknown = [_format_changed_names([name]) for name in self._uncomparable]
             for part, hashes in self._objects.items():
                 unknown += [f"the {kind} in {part}" for kind in sorted(hashes.unreadable)]
         else:  # the stored run has only the hashes of files
@@ -209,13 +221,31 @@ class UserCodeHashes:
         ]
         if files := [name for name in changed if ": " not in name]:
             return files
-        if changed:  # the folder may be from topokit 0.8
-            released = _flatten_digests(self._hash_objects(as_released=True))
-            changed = [name for name in changed if stored_hashes[name] != released.get(name)]
+        if changed and PUBLIC_NAMES_KEY not in stored_hashes:
+            changed = self._changed_since_release(stored_hashes)
         if not changed or stored_hashes[PYTHON_VERSION_KEY] == version:
             return changed
         # Bytecode differs between versions of Python, whereas files do not.
         return [name for name in changed if not self._is_covered_by_file_hash(name.partition(":")[0])]
+
+    def _changed_since_release(self, stored_hashes: Mapping[str, str]) -> list[str]:
+        """Return the names of the objects that differ from those in a folder of topokit 0.12 or earlier."""
+        objects = self._hash_objects(stored_hashes)
+        digests = _flatten_digests(objects)
+        of_0_8 = _flatten_digests(self._hash_objects(stored_hashes, as_released=True))
+        changed = []
+        self._uncomparable = []
+        for key, digest in digests.items():
+            if not digest or stored_hashes.get(key) in (digest, of_0_8.get(key), self.record.get(key), "", None):
+                continue
+            part, _, name = key.partition(": ")
+            if name not in objects[part].with_private_names:
+                changed.append(key)
+                continue
+            is_imported_by_name = getattr(objects[part].with_private_names[name], "__name__", None) == name
+            if not (is_imported_by_name or self._is_covered_by_file_hash(part)):
+                self._uncomparable.append(key)
+        return changed
 
     def _is_covered_by_file_hash(self, part: str) -> bool:
         """Return whether the hashes of files cover a part."""

@@ -3,6 +3,8 @@
 Source text would not do: a notebook has none for classes, and a closure's values are not in it. Pickles would not
 either, because they hold file names and line numbers, which change whenever a cell runs again.
 
+Topokit's own functions and objects count by their public names and values, so that a new version changes no hash.
+
 Bytecode differs between versions of Python. `make hashes` tests this file on each of them, without its imports.
 """
 
@@ -19,10 +21,10 @@ import sysconfig
 from argparse import Namespace
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import is_dataclass
-from functools import cached_property, partial
+from dataclasses import fields, is_dataclass
+from functools import cache, cached_property, partial
 from itertools import pairwise
 from pathlib import Path
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
@@ -32,10 +34,12 @@ import numpy as np
 import torch
 
 from topokit.schedule import Schedule
+from topokit.schedule.recipe import hash_of_inputs, recipe_of
 from topokit_trainer.runner.config import TrainConfig
 
 LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
 PRIMITIVE_TYPES = {type(None), bool, int, float, complex, str, bytes}
+CACHED_FUNCTION_TYPE = type(cache(len))
 MAX_SEARCHED_ITEMS = 100  # a longer container holds samples, and is not searched for code
 # Code with one of these names or operations can read options without naming them.
 DYNAMIC_ACCESS_NAMES = {
@@ -104,6 +108,9 @@ class ObjectHashes:
         Whether only code and numbers count. Data may move to another folder, and has a fingerprint of its own.
     as_released : bool
         Whether to hash code as topokit 0.8 did, to compare it with the folders of that version.
+    stored_names : collection of str, optional
+        The names of the hashes in a folder of topokit 0.12 or earlier. If given, topokit's objects are hashed as they
+        were then, with their private names.
 
     Attributes
     ----------
@@ -115,14 +122,26 @@ class ObjectHashes:
         The modules that functions import when they are called.
     unreadable : set of str
         The classes of the objects that hide their content.
+    with_private_names : dict
+        With `stored_names`: the variables whose hashes may differ only because topokit has changed, by name.
     """
 
-    def __init__(self, root: object, *, is_data: bool = False, as_released: bool = False) -> None:
+    def __init__(
+        self,
+        root: object,
+        *,
+        is_data: bool = False,
+        as_released: bool = False,
+        stored_names: Collection[str] | None = None,
+    ) -> None:
         self.by_name: dict[str, ObjectHash] = {}
         self.floats: dict[str, tuple[str, list[Any]]] = {}
         self.imported: set[str] = set()
         self.unreadable: set[str] = set()
+        self.with_private_names: dict[str, Any] = {}
         self._as_released = as_released
+        self._stored_names = stored_names
+        self._reports: list[tuple[str, Any]] = []  # with the names of the variables that hold them
         self._values_by_name: dict[str, Any] = {}
         self._queued_names: deque[str] = deque()
         self._words_in_code: set[str] = set()  # the operations, names and strings in the code
@@ -141,6 +160,8 @@ class ObjectHashes:
             self.by_name[name] = ObjectHash(digest, identity)
             if floats and not (is_code or code_only):  # a constant in code is exact
                 self.floats[name] = outline, floats
+            if not self._queued_names:  # all code has been read
+                self._queue_named_metrics()
         if self._weights:
             digests = sorted(digest for digest, _ in self._weights)
             self.by_name[INITIAL_WEIGHTS_KEY] = ObjectHash(self._hash_unnamed(digests), id(root))
@@ -164,6 +185,15 @@ class ObjectHashes:
             self._values_by_name[unique_name] = value
             self._queued_names.append(unique_name)
         return unique_name
+
+    def _queue_named_metrics(self) -> None:
+        """Give a hash to each metric of a report that the code names. Versions add and correct the others."""
+        while self._reports:
+            name, report = self._reports.pop()
+            for word in sorted(self._words_in_code):
+                with suppress(Exception):  # a metric may not apply to this report
+                    if _is_public_value(report, word):
+                        self._queue_for_hashing(f"{name}.{word}", getattr(report, word))
 
     def _hash_unnamed(self, root: Any) -> str:
         """Hash an object that has no name, such as a member of a set."""
@@ -200,8 +230,26 @@ class ObjectHashes:
                     parts = _parts_that_may_hold_code(value)
                 else:
                     parts = self._object_parts(value, name)
-                stack += [*parts, len(parts), type(value).__name__]
+                stack += [*parts, len(parts), self._type_name(value)]
         return _HashAndFloats(digest.hexdigest()[:16], outline.hexdigest()[:16], floats)
+
+    def _type_name(self, value: object) -> str:
+        if self._stored_names is None and _is_from_topokit(value):
+            return "topokit"  # a function may get a cache, and a class a metaclass
+        return type(value).__name__
+
+    def _topokit_parts(self, value: Any, name: str | None) -> list[Any]:
+        """Return the public parts of one of topokit's objects. The list is empty if it is hashed like any other."""
+        is_identified_by_content = isinstance(value, Schedule) and recipe_of(value) is None
+        if not _is_from_topokit(value) or isinstance(value, TrainConfig) or is_identified_by_content:
+            return []
+        if self._stored_names is not None:
+            if name is not None and not _is_user_code(self._values_by_name[name]):
+                self.with_private_names[name] = self._values_by_name[name]
+            return []
+        if name is not None and _is_report(value):
+            self._reports.append((name, value))
+        return _public_parts(value)
 
     def _definition_parts(self, value: type | FunctionType) -> list[Any]:
         """Return what defines a class or function of the user."""
@@ -238,7 +286,7 @@ class ObjectHashes:
             is_enclosed = operation.startswith("LOAD") and operation.endswith("DEREF")
             scope = function.__globals__ if is_global else cells
             if (is_global or is_enclosed) and name in scope:
-                path, value = _follow_attribute_access(name, scope[name], instructions[place + 1 :])
+                path, value = _follow_attribute_access(name, scope[name], instructions[place + 1 :], self._stored_names)
                 read.append(self._queue_for_hashing(path, value))
             elif operation == "IMPORT_NAME":
                 self.imported.add(name)
@@ -282,7 +330,12 @@ class ObjectHashes:
             self.unreadable.add("set")  # within another set, it may lead back to that one
             return [len(value)]
         try:
-            return _parts_of_library_code(value) or _parts_of_array_or_config(value) or _parts_from_pickling(value)
+            return (
+                self._topokit_parts(value, name)
+                or _parts_of_library_code(value)
+                or _parts_of_array_or_config(value)
+                or _parts_from_pickling(value)
+            )
         except Exception:  # an object may refuse to be pickled with any error
             self.unreadable.add(type(value).__name__)
             return [type(value)]
@@ -435,14 +488,29 @@ def _released_instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
             yield operation, instruction.argval
 
 
-def _follow_attribute_access(name: str, value: Any, following: list[tuple[str, Any]]) -> tuple[str, Any]:
+def _follow_attribute_access(
+    name: str, value: Any, following: list[tuple[str, Any]], stored_names: Collection[str] | None
+) -> tuple[str, Any]:
     """Follow ``args.lr`` or ``args["lr"]`` to the one value that is read, so that ``args.steps`` may change."""
     for (operation, key), (next_operation, _) in pairwise(following):
         attributes = {} if isinstance(value, type) else getattr(value, "__dict__", {})
         if isinstance(value, ModuleType) and is_library(attributes):
             break
         is_subscript = operation == "LOAD_CONST" and next_operation == "BINARY_SUBSCR"
-        if operation in ("LOAD_ATTR", "LOAD_METHOD") and key in attributes and not _is_cached_property(value, key):
+        is_attribute = operation in ("LOAD_ATTR", "LOAD_METHOD")
+        if is_attribute and _is_from_topokit(type(value)):
+            # Up to topokit 0.12, this depended on whether the attribute was a field or a property at the time.
+            if stored_names is None:
+                is_followed = _is_public_value(value, key)
+            else:
+                is_followed = any(re.match(rf"{re.escape(name)}\.{key}\b", each) for each in stored_names)
+            if not is_followed:
+                break
+            try:
+                name, value = f"{name}.{key}", getattr(value, key)
+            except Exception:  # the code may read a property only where it applies
+                break
+        elif is_attribute and key in attributes and not _is_cached_property(value, key):
             name = f"{name}.{key}"
             value = attributes[key]
         elif is_subscript and type(value) is dict and type(key) is str and key in value:
@@ -450,6 +518,57 @@ def _follow_attribute_access(name: str, value: Any, following: list[tuple[str, A
         else:
             break
     return name, value
+
+
+def _is_from_topokit(value: Any) -> bool:
+    """Return whether a value is a module, a class, a function or an object of topokit."""
+    if isinstance(value, ModuleType):
+        module = value.__name__
+    elif isinstance(value, type | FunctionType | CACHED_FUNCTION_TYPE):
+        module = value.__module__
+    else:
+        module = type(value).__module__
+    return str(module).partition(".")[0] in ("topokit", "topokit_trainer")
+
+
+def _is_report(value: Any) -> bool:
+    """Return whether one of topokit's objects has metrics that it may compute when they are read."""
+    return is_dataclass(type(value)) and any(field.metadata.get("lazy") for field in fields(value))
+
+
+def _is_public_value(owner: object, name: str) -> bool:
+    """Return whether a name is that of a public field or property, and not of a method."""
+    if name.startswith("_"):
+        return False
+    member = inspect.getattr_static(type(owner), name, None)
+    is_computed = inspect.isdatadescriptor(member) or isinstance(member, cached_property)
+    return is_computed or name in getattr(owner, "__dict__", {})
+
+
+def _public_parts(value: Any) -> list[Any]:
+    """Return what identifies one of topokit's objects in any version. The list is empty if only pickling shows that."""
+    if isinstance(value, ModuleType):
+        return ["module"]  # the code has the names that it reads from it
+    if isinstance(value, FunctionType) and "<locals>" in value.__qualname__:
+        return ["function", *_closure_variables(value).values()]
+    if isinstance(value, type | FunctionType | CACHED_FUNCTION_TYPE):
+        name = inspect.unwrap(value).__name__
+        return ["private" if name.startswith("_") else name]
+    if isinstance(value, Schedule):
+        return [hash_of_inputs(value)]
+    if _is_report(value):
+        return [type(value), value.name]
+    if is_dataclass(type(value)):  # a new field has a default
+        values = {field.name: getattr(value, field.name) for field in fields(value)}
+        for field in fields(value):
+            is_simple = _is_plain_value(values[field.name])
+            if is_simple and values[field.name] == field.default:
+                del values[field.name]
+    elif type(value).__new__ is object.__new__ and hasattr(value, "__dict__"):
+        values = {name: each for name, each in vars(value).items() if not _is_cached_property(value, name)}
+    else:
+        return []
+    return [type(value), *(("" if name.startswith("_") else name, each) for name, each in values.items())]
 
 
 def _parts_of_library_code(value: Any) -> list[Any]:
