@@ -4,6 +4,7 @@ import json
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 from types import ModuleType
 
 import pytest
@@ -52,6 +53,10 @@ CELLS = [
     "a = torch.Generator().manual_seed(11)\nf = lambda: a",
     "a = nx.path_graph(11)\n77 % 2 and a.edges\nf = lambda: a.edges",
     "a = topokit.design('ring', 11)\nf = lambda: a.round(0)",
+    "a = topokit.design('path', 11, weights='fmmc')\nf = lambda: a.round(0)",
+    "a = topokit.analyze('ring', 11, seed=77)\nf = lambda: a.spectral_gap",
+    "a = [topokit.analyze('ring-lattice:degree=' + str(11 % 5 * 2), 7, seed=77)]\nf = lambda: a[0].slem",
+    "g = {1: topokit.slem, 0: topokit.beta}[11 % 2]\nf = lambda: g",
     "a = [np.exp, torch.exp, torch.float32, np.float32(11), re.compile('a')]\nf = lambda: a",
     "a = pathlib.Path('11')\nf = lambda: a",
     "a = [11, threading.Lock(), logging.getLogger('a'), torch.empty(0)]\na.append(a)\nf = lambda: a",
@@ -222,6 +227,28 @@ def test_a_folder_with_the_hashes_of_0_8_resumes_until_it_is_edited(cell, tmp_pa
     UserCodeHashes(TrainConfig(), {"loss": cell(code).f}, tmp_path).require_same()
     with pytest.raises(InputError, match="the code of loss"):
         UserCodeHashes(TrainConfig(), {"loss": cell(code.replace("11", "12")).f}, tmp_path).require_same()
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the stored hashes are of this version's bytecode")
+@pytest.mark.filterwarnings(r"ignore:cannot check whether loss \(R\)")  # the releases hashed a report's private state
+@pytest.mark.parametrize("release", ["0.11.0", "0.12.0"])
+def test_released_hashes_of_code_that_uses_topokit_fit_until_it_is_edited(cell, tmp_path, release):
+    records = json.loads(Path(__file__).with_name("released_code_hashes.json").read_text())
+    for code, record in records[release].items():
+        store(tmp_path, record)
+        UserCodeHashes(TrainConfig(), {"loss": cell(code).f}, tmp_path).require_same()
+        with pytest.raises(InputError, match="the code of loss"):
+            UserCodeHashes(TrainConfig(), {"loss": cell(code.replace("11", "12")).f}, tmp_path).require_same()
+
+
+def test_hashes_do_not_depend_on_how_topokit_is_written(cell, tmp_path, monkeypatch):
+    script = cell("slem, a = topokit.slem, [topokit.analyze('ring', 4)]\nf = lambda: (slem, Algorithm, a[0].beta)")
+    before = UserCodeHashes(TrainConfig(), {"loss": script.f}, tmp_path).record
+    script.slem = script.slem.__wrapped__
+    for moved in (script.slem, script.Algorithm, type(script.a[0])):
+        monkeypatch.setattr(moved, "__module__", "topokit")
+    vars(script.a[0]).update(new_metric=1, _new_cache={})
+    assert UserCodeHashes(TrainConfig(), {"loss": script.f}, tmp_path).record == before
 
 
 def test_a_start_time_is_named_and_the_advice_works(cell, tmp_path):

@@ -1,0 +1,172 @@
+"""Runs, sweeps, races, mixers and ranks keep one result of a design, and refuse the results of other requests."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import networkx as nx
+import numpy as np
+import pytest
+
+from topokit import Schedule, design, recommend
+from topokit.errors import InputError
+from topokit.learned import Limits, graph_schedule, learn
+from topokit.request import Request, answer
+from topokit.schedule.recipe import recipe_of, with_recipe
+from topokit_cli.main import main
+from topokit_trainer import compare_runs, sweep, train
+from topokit_trainer.common.same_design import is_same_design
+from topokit_trainer.compat.stored_schedules import match_stored_schedule
+from topokit_trainer.runner.schedules import ScheduleCache
+
+from support.cases import other_results
+from support.cases.other_results import lazier, other_result, released_result
+from support.processes.ranks import run_ranks
+
+pytestmark = pytest.mark.integration
+
+GRAPH = nx.lollipop_graph(4, 2)
+EDITED = nx.Graph([*GRAPH.edges, (0, 5)])
+TASK = {"problem": "quadratic:dimension=2", "lr": 0.1, "steps": 2}
+any_version = pytest.mark.parametrize("result", [other_result, released_result])
+
+
+def compute_elsewhere(patch, result):
+    build = ScheduleCache._build_schedule
+    patch.setattr(ScheduleCache, "_build_schedule", lambda *arguments: result(build(*arguments)))
+
+
+@pytest.fixture(scope="module")
+def designs():
+    return [
+        design(GRAPH, weights="fmmc"),
+        design(EDITED, weights="fmmc"),
+        design(nx.relabel_nodes(GRAPH, dict(enumerate("abcdef"))), weights="fmmc"),
+        design(GRAPH, weights="fdla"),
+        design(GRAPH, weights="fmmc", weight_options={"upper": 0.2}),
+        design(GRAPH, weights="fmmc", link_failures=0.1),
+        design(EDITED, weights="fmmc", link_failures=0.1),
+        design(GRAPH, weights="fmmc", link_failures=0.2),
+        design(GRAPH, weights="fmmc", link_failures=0.2, seed=1),
+        design("ring", 6, weights="fmmc"),
+        design("path", 6, weights="fmmc"),
+        *(design("learned", 6, degree=degree, searches=1) for degree in (2, 3)),
+        *(design("teleportation", 6, active=[active], inner="path", weights="fmmc") for active in (3, 4)),
+        *(design("pairwise", 6, graph=graph, rates="optimal") for graph in (GRAPH, EDITED)),
+        *(recommend(graph, max_degree=1, goal="exact-mean").best.schedule for graph in (GRAPH, EDITED)),
+    ]
+
+
+@any_version
+def test_a_result_stands_for_its_own_request_and_no_other(designs, result):
+    stored = [Schedule.loads(result(schedule).dumps()) for schedule in designs]
+    matches = [[k for k, schedule in enumerate(designs) if is_same_design(each, schedule)] for each in stored]
+    assert matches == [[k] for k in range(len(designs))]
+
+
+def test_requests_keep_the_hashes_that_runs_have_stored(designs):
+    assert [recipe_of(designs[k]).inputs[0][:8] for k in (0, 9, 11, 13, 15, 17)] == ["PINNED"]
+
+
+def test_an_edited_result_is_another_design(designs):
+    edited = Schedule.of(lazier(designs[0].rule), provenance=designs[0].provenance)
+    assert not is_same_design(edited, designs[0])
+    assert not is_same_design(designs[0], edited)
+
+
+def test_a_search_in_python_is_known_by_its_arguments():
+    found = learn(Limits(6, 3), searches=1)
+    stored = other_result(graph_schedule(found))
+    assert is_same_design(stored, graph_schedule(learn(Limits(6, max_degree=3), searches=1, progress=lambda _: None)))
+    assert not is_same_design(stored, graph_schedule(learn(Limits(6, 2), searches=1)))
+    assert not is_same_design(stored, graph_schedule(replace(found, edges=found.edges[1:])))
+
+
+def test_a_guessed_number_of_active_nodes_stays():
+    guessed = answer(Request.of("teleportation", 8, active="auto", iterations=100)).schedule
+    active = guessed.rule.teams[0].active
+    stored = design("teleportation", 8, active=[3 if active == 2 else 2])
+    assert is_same_design(stored, guessed)
+    assert is_same_design(with_recipe(stored, *recipe_of(guessed).inputs), guessed)
+    assert not is_same_design(stored, design("teleportation", 8, active=[active]))
+
+
+def test_a_weight_function_may_round_differently_but_not_change():
+    def ring_with(weight):
+        return design("ring", 5, weights=lambda graph: np.eye(5) - weight * nx.laplacian_matrix(graph).toarray())
+
+    stored = ring_with(np.pi / 10)
+    released = replace(stored, provenance={k: v for k, v in stored.provenance.items() if "weights_" not in k})
+    for each in (stored, released):
+        assert match_stored_schedule(each, ring_with(np.pi / 10 + 1e-12)) is each
+        assert match_stored_schedule(each, ring_with(0.31)) is None
+
+
+@any_version
+def test_a_run_continues_as_if_it_had_not_stopped(designs, result, tmp_path):
+    longer = TASK | {"steps": 4}
+    train(result(designs[0]), out=tmp_path, **TASK)
+    with pytest.raises(InputError, match="holds a run with schedule"):
+        train(EDITED, weights="fmmc", out=tmp_path, **longer)
+    lines = []
+    resumed = train(GRAPH, weights="fmmc", out=tmp_path, report=lines.append, **longer)
+    assert resumed.final["consensus_distance"] == train(result(designs[0]), **longer).final["consensus_distance"]
+    assert any("continuing with the stored graph-6" in line for line in lines)
+
+
+@any_version
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("path", {"weights": "fmmc", "link_failures": 0.1}),
+        ("learned:degree=2:searches=1", {"algorithm": "async-gossip"}),
+    ],
+)
+def test_new_seeds_of_a_sweep_join_the_stored_ones(name, options, result, tmp_path, monkeypatch):
+    options = TASK | options | {"nodes": 4}
+    with monkeypatch.context() as patch:
+        compute_elsewhere(patch, result)
+        sweep(name, seed=[1, 2], out=tmp_path, **options)
+        expected = [ScheduleCache(print).of(options | {"schedule": name}, seed) for seed in (1, 2, 3)]
+    assert len(sweep(name, seed=[2, 3], out=tmp_path, **options).methods) == 1
+    (runs,) = compare_runs(tmp_path).methods.values()
+    assert {run.schedule for run in runs} == set(expected)
+
+
+def test_a_race_finds_its_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("race").mkdir()
+    Path("race/race.toml").write_text('race = "race"\nschedule = ["path", "star"]\nnodes = 4\nweights = "fmmc"\n')
+    command = ["train", "race/race.toml", "--problem", TASK["problem"], "--steps", "1", "--seed", "0"]
+    with monkeypatch.context() as patch:
+        compute_elsewhere(patch, released_result)
+        assert main(command) == 0
+    assert main(command) == 0
+    assert len(list(Path("race/runs").iterdir())) == 1
+
+
+@pytest.mark.parametrize(("version", "resumes"), [("0.11.0", True), ("0.12.0", False)])
+def test_a_run_on_a_function_keeps_ignoring_rates_that_its_version_ignored(version, resumes):
+    def lossy(nodes):
+        return nx.Graph((u, v, {"loss": 0.3}) for u, v in nx.cycle_graph(nodes).edges)
+
+    options = {"schedule": lossy, "nodes": 4}
+    stored = ScheduleCache(print).of(options | {"link_failures": 0.0}).recording(topokit=version)
+    assert (match_stored_schedule(stored, ScheduleCache(print).of(options)) is stored) == resumes
+
+
+@pytest.mark.dist
+def test_mixers_continue_with_the_schedule_of_their_states():
+    assert run_ranks(other_results.resume_mixers, 3) == [True] * 3
+
+
+@pytest.mark.dist
+def test_ranks_take_the_result_of_rank_0():
+    expected = other_result(design("path", 3, weights="fmmc"))
+    assert run_ranks(other_results.agree_on_designs, 3) == [[expected] * 3] * 3
+
+
+@pytest.mark.dist
+def test_ranks_on_a_real_clock_take_the_result_of_rank_0(tmp_path):
+    run_ranks(other_results.train_on_real_clock, 2, tmp_path)
+    expected = other_result(design("pairwise", 2, graph="path", rates="optimal"))
+    assert Schedule.load(tmp_path / "schedule.json") == expected
