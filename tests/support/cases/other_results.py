@@ -32,7 +32,10 @@ def lazier(rule):
         return Pairwise(rule.nodes, rule.edges, [rate / 2 for rate in rule.rates], rule.seed)
     if isinstance(rule, Teleport):
         return Teleport(rule.nodes, [lazier(team).rounds for team in rule.teams], rule.seed)
-    return Cyclic([0.9 * W.to_dense() + 0.1 * np.eye(W.nodes) for W in rule.rounds])
+    return Cyclic(
+        [0.9 * W.to_dense() + 0.1 * np.eye(W.nodes) for W in rule.rounds],
+        mixing=getattr(rule, "mixing", "doubly-stochastic"),
+    )
 
 
 def other_result(schedule):
@@ -78,7 +81,7 @@ def resume_mixers():
     model.load_state_dict(weights)
     with pytest.warns(RuntimeWarning, match="holds only their hash"):
         mixer.load_state_dict(released)
-    assert (mixer.steps, mixer.schedule) == (4, path)
+    assert (mixer.state_dict()["steps"], mixer.schedule) == (4, path)
 
     pairs = design("pairwise", 3, graph="path", rates="optimal")
     _, earlier = mixer_on(other_result(pairs))

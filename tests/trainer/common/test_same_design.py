@@ -32,7 +32,12 @@ any_version = pytest.mark.parametrize("result", [other_result, released_result])
 
 def compute_elsewhere(patch, result):
     build = ScheduleCache._build_schedule
-    patch.setattr(ScheduleCache, "_build_schedule", lambda *arguments: result(build(*arguments)))
+
+    def build_other(cache, options, *arguments):
+        schedule = build(cache, options, *arguments)
+        return result(schedule) if cache.name(options) else schedule
+
+    patch.setattr(ScheduleCache, "_build_schedule", build_other)
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +69,8 @@ def test_a_result_stands_for_its_own_request_and_no_other(designs, result):
 
 
 def test_requests_keep_the_hashes_that_runs_have_stored(designs):
-    assert [recipe_of(designs[k]).inputs[0][:8] for k in (0, 9, 11, 13, 15, 17)] == ["PINNED"]
+    hashes = [recipe_of(designs[k]).inputs[0][:8] for k in (0, 9, 11, 13, 15, 17)]
+    assert hashes == ["8d8a7905", "e1f85dc7", "fbf0c8c8", "3a6b6739", "6ebf94b0", "ca8762c2"]
 
 
 def test_an_edited_result_is_another_design(designs):
