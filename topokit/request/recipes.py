@@ -46,7 +46,7 @@ def _hash_of_request(request: Request) -> str | None:
     """Return the hash of a request, or None if it names the user's code or a file that it has not read."""
     if any(":" in parameter for parameter in request.parameters):  # such as graph=module:function
         return None
-    if request.topology is not None:
+    if request.topology is not None and request.links is None:
         families = nested_topology_families(":".join([request.topology, *request.parameters]))
         if not all(family is not None and is_part_of_topokit(family) for family in families):
             return None

@@ -498,6 +498,9 @@ class GossipMixer(Mixer[FixedGroup]):
         ``correct_drift``, the trigger, the outer learning rate, the outer momentum or the overlap has changed.
         The next step warns if the model or the optimizer was not saved with this state. The averaged model is accepted.
 
+        If a solver or a search now gives another result for the same graph and options, the mixer continues with the
+        saved schedule. A state of topokit 0.12 or earlier does not hold it, so the mixer warns and keeps its own.
+
         Raises
         ------
         InputError
