@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import partial
 
 from topokit.building.find_topology import nested_topology_families
+from topokit.network.quantities import parse_seconds, parse_size
 from topokit.request.model import Request
 from topokit.request.ranking import Recommendation
 from topokit.schedule import Schedule
-from topokit.schedule.recipe import hash_of_inputs, is_part_of_topokit, with_recipe
+from topokit.schedule.recipe import hash_of_inputs, is_part_of_topokit, with_recipe, without_defaults
 
 
 def with_recipes_of_candidates(ranking: Recommendation, request: Request) -> Recommendation:
@@ -50,4 +51,15 @@ def _hash_of_request(request: Request) -> str | None:
         families = nested_topology_families(":".join([request.topology, *request.parameters]))
         if not all(family is not None and is_part_of_topokit(family) for family in families):
             return None
-    return hash_of_inputs(request)
+    # The command and Python write the same request in different ways.
+    defaults = {field.name: field.default for field in fields(request)}
+    options = {name: getattr(request, name) for name in defaults}
+    if request.message_bytes is not None:
+        options["message_bytes"] = parse_size(request.message_bytes)
+    if request.step_seconds is not None:
+        options["step_seconds"] = parse_seconds(request.step_seconds)
+    if request.label_counts is not None:
+        options["label_counts"] = request.label_counts.counts
+    if not request.omits_hosts:
+        options["all_hosts"] = None
+    return hash_of_inputs(without_defaults(options, defaults))

@@ -133,7 +133,9 @@ def without_defaults(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> 
     """Sort arguments, and drop `IGNORED_NAMES` and default values, so that a new option changes no hash."""
 
     def is_default(value: Any, default: Any) -> bool:
-        return type(value) is type(default) and value == default
+        if isinstance(value, list):
+            value = tuple(value)
+        return isinstance(value, str | Real | tuple | None) and value == default
 
     names = sorted(values.keys() - IGNORED_NAMES)
     return {name: values[name] for name in names if not is_default(values[name], defaults.get(name))}
