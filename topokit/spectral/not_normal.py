@@ -10,7 +10,7 @@ If the rows or the columns of W sum to 1, then W - J has the eigenvalues of W, w
 
 from __future__ import annotations
 
-from math import inf, nan
+from math import inf, isqrt, nan
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -31,9 +31,9 @@ VANISHED_ERROR = 1e-14  # a consensus error that has shrunk by this factor may c
 MIN_ERROR_BEFORE_VANISHING = 1e-5  # if it was smaller one round earlier, it has only decayed
 NUM_ARNOLDI_VECTORS = 60  # enough for the cluster of eigenvalues that nodes with equal self weights cause
 NUM_ARNOLDI_EIGENVALUES = 2  # with only one requested, that solver can miss the largest of a cluster
-ARNOLDI_TOLERANCE = 1e-12
-MAX_RESTARTS = 3
-MIN_POWER = 50  # a lower power of W does not separate the largest eigenvalues of a random graph
+ARNOLDI_TOLERANCE = 1e-10  # relative to the eigenvalue of the power, whose root is more accurate
+MIN_RESTARTS = 3  # the solver may restart this often, or more often for a slow matrix, whose other metrics cost more
+MIN_POWER = 25  # a lower power of W does not separate the largest eigenvalues of a random graph
 MAX_WORK_PER_POWER = 2e7  # limit on the multiplications for applying a power of W to one vector
 WORK_PER_ROUND = 10_000  # fixed cost of a round, in multiplications
 
@@ -91,7 +91,7 @@ def _compute_estimate(W: sparse.csr_array) -> SlemEstimate:
     if nodes > DENSE_LIMIT:
         rounds = len(errors) - 1
         # The slower the matrix, the closer its largest eigenvalues are, and the higher the power that separates them.
-        power = min(max(MIN_POWER, rounds // 8), max_power)
+        power = min(max(MIN_POWER, 3 * isqrt(rounds)), max_power)
         return _estimate_iteratively(W, power, rough_slem=max(errors[-1], EPS) ** (1 / rounds))
     estimate = _estimate_densely(W.toarray() - 1 / nodes)
     if estimate.is_accurate:
@@ -161,7 +161,7 @@ def _radius_by_arnoldi(W: sparse.csr_array, power: int, scale: float, start: Flo
         ncv=NUM_ARNOLDI_VECTORS,
         v0=start,
         tol=ARNOLDI_TOLERANCE,
-        maxiter=MAX_RESTARTS,
+        maxiter=max(MIN_RESTARTS, power // 10),
         return_eigenvectors=False,
     )
     return float(scale * np.abs(values).max() ** (1 / power))

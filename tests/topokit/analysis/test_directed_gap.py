@@ -1,8 +1,8 @@
 """The gap of one directed matrix is 1 - SLEM, or a note says what is shown instead."""
 
 from collections import Counter
+from decimal import Decimal, localcontext
 
-import mpmath
 import networkx as nx
 import numpy as np
 import pytest
@@ -32,18 +32,19 @@ def random_graph(nodes, seed):
 
 def slem_by_squaring(matrix):
     """Return ||(W - J)^k||^(1/k) for k = 2^44, which needs no eigensolver. Small matrices get 300 digits."""
-    with mpmath.workdps(300):
+    with localcontext(prec=300):
         power = matrix.to_dense() - 1 / matrix.nodes
         if matrix.nodes <= 16:
-            power = np.full(power.shape, -mpmath.mpf(1) / matrix.nodes)
+            power = np.full(power.shape, -Decimal(1) / matrix.nodes)
             weights = matrix.fractions() or matrix.weight.tolist()
-            power[matrix.target, matrix.source] += [mpmath.fdiv(*w.as_integer_ratio()) for w in weights]
+            ratios = [weight.as_integer_ratio() for weight in weights]
+            power[matrix.target, matrix.source] += [Decimal(top) / bottom for top, bottom in ratios]
         radius = 1.0
         for squarings in range(45):
             size = np.abs(power).max()
             if size == 0:
                 return 0.0
-            radius *= float(size ** (0.5**squarings))
+            radius *= float(size) ** (0.5**squarings)
             power = power / size
             power = power @ power
     return radius
@@ -131,6 +132,7 @@ def test_the_iterative_solver_agrees_with_the_oracle(weights, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_200_directed_graphs_agree_with_the_oracle():
     errors = []
     declined = Counter()
@@ -144,7 +146,7 @@ def test_200_directed_graphs_agree_with_the_oracle():
             schedule = design(random_graph(nodes, seed), weights=rule)
             report = Report.of(schedule.rule)
             if report.slem is None:
-                declined[rule] += 1
+                declined[rule, nodes] += 1
                 continue
             errors.append(abs(report.slem - slem_by_squaring(schedule.round(0))))
             assert errors[-1] <= 1e-8, (seed, rule)
