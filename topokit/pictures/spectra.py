@@ -365,7 +365,7 @@ def _add_complex_plane(axes: Axes, y: float, height: float, size: float) -> Axes
 
     # This covers the grid of the common axis, whose scale does not apply to the circle.
     corner = (0, y - height / 2)
-    cover = {"facecolor": axes.get_facecolor(), "linewidth": 0, "zorder": 2}
+    cover: dict[str, Any] = {"facecolor": axes.get_facecolor(), "linewidth": 0, "zorder": 2}
     axes.add_patch(Rectangle(corner, 0.49, height, transform=axes.get_yaxis_transform(), **cover))
     plane = axes.inset_axes((0.05, y - 0.47 * height, 0.39, 0.94 * height), transform=axes.get_yaxis_transform())
     plane.set_aspect("equal")
