@@ -20,6 +20,7 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
+from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Links
 from topokit.kinds.failing import Failing
 from topokit.kinds.link_losses import LinkLosses
@@ -176,7 +177,7 @@ def _object_as_json(value: Any) -> Any:
         failures = [rule.link_failures, rule.node_failures] if isinstance(rule, Failing) else []
         return _as_json([recipe.inputs[0], value.labels, getattr(rule, "seed", None), *failures])
     if isinstance(value, nx.Graph) or sparse.issparse(value):
-        return [Links(value).nodes, sorted(links_of_graph(value))]
+        return [Links(cast(GraphLike, value)).nodes, sorted(links_of_graph(value))]
     if isinstance(value, Links):
         rounds = [sorted((u, v) for u, v, _ in edges) for edges in value.rounds]
         return _as_json([value.graph, rounds])

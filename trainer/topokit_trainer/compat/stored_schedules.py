@@ -9,7 +9,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.origin import RECIPE_KEY
 from topokit.schedule.recipe import without_failures
 from topokit_trainer.common.released_schedules import is_same_with_unsorted_nodes
-from topokit_trainer.common.same_design import in_place_of, is_same_design
+from topokit_trainer.common.same_design import differ_by_rounding, in_place_of, is_same_design
 
 COMPARED_RANDOM_ROUNDS = 20
 
@@ -30,7 +30,7 @@ def match_stored_schedule(stored: Schedule, schedule: Schedule) -> Schedule | No
 
 def doubt_about_match(stored: Schedule, schedule: Schedule) -> str:
     """Return why a run that resumes with `stored` may not do what `schedule` asks for, or an empty string."""
-    if stored == schedule:
+    if stored == schedule or differ_by_rounding(stored, schedule):
         return ""
     if _ignores_loss_rates(stored, schedule):
         return "began without the graph's loss rates, and resumes without them"

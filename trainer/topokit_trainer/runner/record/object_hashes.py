@@ -564,7 +564,7 @@ def _public_parts(value: Any) -> list[Any]:
             is_simple = _is_plain_value(values[field.name])
             if is_simple and values[field.name] == field.default:
                 del values[field.name]
-    elif type(value).__new__ is object.__new__ and hasattr(value, "__dict__"):
+    elif value.__new__ is object.__new__ and hasattr(value, "__dict__"):
         values = {name: each for name, each in vars(value).items() if not _is_cached_property(value, name)}
     else:
         return []
