@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import pytest
 import torch
 import torch.distributed as dist
 
@@ -60,6 +61,17 @@ def trained_alone(folder: Path) -> list[Any]:
             trainer.train()
     AcceleratorState._reset_state(reset_partial_state=True)
     return [trainer.model.outcome() for trainer in (plain, gossip)]
+
+
+def train_with_unloadable_state(folder: Path) -> None:
+    """Require a warning about an optimizer that holds a range."""
+    from topokit_trainer.callbacks.hugging_face import GossipCallback
+
+    trainer = trainer_in(folder)
+    trainer.optimizer.param_groups[0]["warm-up"] = range(3)
+    trainer.add_callback(GossipCallback(trainer, "ring"))
+    with pytest.warns(RuntimeWarning, match="cannot resume, because .* holds a range"):
+        trainer.train()
 
 
 def train(folder: Path) -> dict[str, Any]:

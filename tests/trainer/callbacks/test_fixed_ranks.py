@@ -17,7 +17,7 @@ from topokit_trainer.callbacks.fixed_ranks import FixedRanks
 from topokit_trainer.gossip import GossipMixer, Round
 from topokit_trainer.mixer.sampling import RandomStates
 
-from support.callbacks import example_script, invariants, page_workers
+from support.callbacks import example_script, hugging_face_workers, invariants, page_workers
 from support.callbacks.recorded_regression import ACCUMULATED, STEPS, by_hand
 from support.processes.ranks import in_turn, run_ranks
 
@@ -288,3 +288,10 @@ def test_the_example_alone(tmp_path):
     if find_spec("peft") is None:
         pytest.skip("peft is not installed")
     check_the_example(run_ranks(example_script.run_example, 1, tmp_path))
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.skipif(find_spec("transformers") is None, reason="transformers is not installed")
+def test_the_trainer_warns_of_state_that_it_could_not_load(tmp_path):
+    run_ranks(hugging_face_workers.train_with_unloadable_state, 1, tmp_path, timeout=300)

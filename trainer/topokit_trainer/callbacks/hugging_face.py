@@ -26,7 +26,9 @@ from topokit_trainer.callbacks.options import check_options, joins_run
 from topokit_trainer.callbacks.private_names import TRANSFORMERS
 from topokit_trainer.callbacks.trainer_data import TrainerData
 from topokit_trainer.callbacks.trainer_site import AsSite, read_state, write_state
+from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
 from topokit_trainer.common.ranks.waits import waiting
+from topokit_trainer.common.saved_state import TYPES_ADVICE, why_not_loadable
 from topokit_trainer.common.torch_private import set_ddp_group
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.gossip.mixer import GossipMixer
@@ -198,6 +200,8 @@ class _OnFixedRanks:
             TRANSFORMERS.wrap(self._patches, trainer, "training_step", self._training_step)
         if checkpoint is not None:
             self.driver.resume(trainer.state.global_step, read_state(self._rank_file(checkpoint)))
+        elif args.save_strategy != "no" and not args.save_only_model:
+            self._warn_of_unloadable_state()
         self.driver.use_loader(self._data.loader)
         if self._data.split is not None:
             self._data.begin(has_steps_left=trainer.state.global_step < last_step)
@@ -305,6 +309,14 @@ class _OnFixedRanks:
                 set_ddp_group(wrapper, ranks)
 
     # Checkpoints
+
+    def _warn_of_unloadable_state(self) -> None:
+        states = [(each, each.state_dict()) for each in self._stateful().values()]
+        states += [(each, each.get_extra_state()) for each in modules_with_extra_state(self.driver.model).values()]
+        for owner, state in states:
+            if obstacle := why_not_loadable(state):
+                name = type(owner).__name__
+                warn_on_first_rank(f"this run cannot resume, because the state of {name} {obstacle}; {TYPES_ADVICE}")
 
     def _stateful(self) -> dict[str, Any]:
         """Return the objects whose state can differ between ranks. Schedulers differ if a scaler skips a step."""

@@ -25,6 +25,10 @@ NUMPY_GLOBALS: set[Any] = {
     bytes,  # the content of an empty array
     *(type(np.dtype(code)) for code in NUMPY_TYPE_CODES),
 }
+TYPES_ADVICE = (
+    "keep only tensors, NumPy arrays, numbers, strings, lists and dictionaries in it, or allow other types with "
+    "torch.serialization.add_safe_globals"
+)
 REFUSED_TYPE_PATTERN = re.compile(r"(?:GLOBAL |but got <class ')([\w.]+)")  # in the errors of torch.load
 
 

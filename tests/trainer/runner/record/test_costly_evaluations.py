@@ -112,6 +112,12 @@ def test_batches_fit_into_memory_and_give_the_same_metrics(budget, options, larg
     assert evaluate_wide(**options) == (largest, pytest.approx(expected, rel=1e-12))
 
 
+def test_a_compiled_model_evaluates_like_the_original():
+    models = (linear, lambda: torch.compile(linear(), backend="eager", fullgraph=True))
+    runs = [Trainer(design("ring", 2), settings(steps=1), model=model, data=blobs()).run() for model in models]
+    assert runs[0].final["loss"] == pytest.approx(runs[1].final["loss"], rel=1e-12)
+
+
 def test_the_scores_of_attention_count_as_activations():
     layer = nn.TransformerEncoderLayer(4, nhead=2, dim_feedforward=4, batch_first=True).eval()
     sizes = ActivationSizes()

@@ -27,7 +27,8 @@ class Wakeups:
             store = store.underlying_store
         self._store = PrefixStore(prefix, store)
         if isinstance(store, TCPStore):  # a wait blocks all other calls on its connection
-            store = TCPStore(store.host, store.port, wait_for_workers=False, timeout=store.timeout)
+            timeout = store.timeout  # type: ignore[attr-defined]
+            store = TCPStore(store.host, store.port, wait_for_workers=False, timeout=timeout)
         self._store_for_waits = PrefixStore(prefix, store)
 
     def notify(self, name: str) -> None:

@@ -8,15 +8,10 @@ from typing import Any
 import torch
 
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.saved_state import why_not_loadable
+from topokit_trainer.common.saved_state import TYPES_ADVICE, why_not_loadable
 from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.runner.local.optimizers import OptimizerFactory, SchedulerFactory
 from topokit_trainer.runner.nodes import Nodes
-
-ADVICE = (
-    "keep only tensors, NumPy arrays, numbers, strings, lists and dictionaries in it, or allow other types with "
-    "torch.serialization.add_safe_globals"
-)
 
 
 class LoadableStateCheck:
@@ -40,7 +35,7 @@ class LoadableStateCheck:
         if not self._is_needed:
             return
         optimizer = self._nodes.optimizer.optimizer
-        groups = [group | {"params": []} for group in optimizer.param_groups]
+        groups: list[dict[str, Any]] = [group | {"params": []} for group in optimizer.param_groups]
         self._check(optimizer, [groups, list(optimizer.state.values())])
         for scheduler in self._nodes.optimizer.schedulers[:1]:
             self._check(scheduler, scheduler.state_dict())
@@ -50,7 +45,7 @@ class LoadableStateCheck:
         if obstacle is not None and self._is_needed:
             self._is_needed = False
             name = type(owner).__name__
-            warn(f"this run will not be able to load what it saves, because the state of {name} {obstacle}; {ADVICE}")
+            warn(f"this run cannot load what it saves, because the state of {name} {obstacle}; {TYPES_ADVICE}")
 
     def _state_after_trial_step(self, make_optimizer: OptimizerFactory) -> dict[str, Any]:
         """Step a new optimizer on a copy of the model, for half the squared norm of its parameters."""
@@ -82,4 +77,4 @@ def warn_of_unloadable_model(model: torch.nn.Module) -> None:
     """Check the model's extra state, for a run that reads its result from ``averaged-model.pt``."""
     obstacle = why_not_loadable(model.state_dict())
     if obstacle is not None:
-        warn(f"this run will not be able to return its model, whose state dict {obstacle}; {ADVICE}")
+        warn(f"this run will not be able to return its model, whose state dict {obstacle}; {TYPES_ADVICE}")
