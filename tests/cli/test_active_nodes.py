@@ -11,7 +11,7 @@ import pytest
 
 from topokit import Schedule, design
 from topokit.topologies.active_nodes import optimal_active_nodes
-from topokit_cli.commands.active_nodes.search import Trial, TrialsResult
+from topokit_cli.commands.active_nodes.search import Trial, TrialsResult, lowest_losses
 from topokit_trainer.runner.catalog import DIGIT_SAMPLES
 
 CONSTANTS = "--smoothness 1 --initial-gap 2 --sigma 5 --zeta 3"
@@ -22,7 +22,7 @@ def advised(outcome):
 
 
 @pytest.mark.parametrize(
-    ("options", "label"), [("", "Starting point"), (CONSTANTS, "By the convergence bound"), ("--search", "Measured")]
+    ("options", "label"), [("", "Recommended"), ("--sigma 1", "Starting point"), (CONSTANTS, "By the convergence bound"), ("--search", "Measured")]
 )
 def test_search_prints_the_best_number_first_and_saves_its_schedule(screen, options, label):
     words = f"active-nodes ring -n 12 -T 2 {options}".split()
@@ -114,6 +114,7 @@ def test_no_training_is_advised_for_more_nodes_than_samples(run):
         ("--search ring rings", "did you mean 'ring'"),
         ("--search --batch-size 500", "fewer than --batch-size 500"),
         ("--search -o nowhere/t.json", "does not exist"),
+        ("--search --plot a.txt", "must end in .png"),
         ("--json -o -", "both write to standard output"),
     ],
 )
@@ -145,3 +146,56 @@ def test_a_search_on_a_problem_prefers_the_rate_that_reaches_the_target(run):
     steps = {one["active"]: one["steps_to_target"] for one in best["candidates"]}
     assert (best["lr"], slow["lr"], best["active"]) == (0.01, 0.001, min(steps, key=steps.get))
     assert json.loads(run(*advised(outcome)[0], "--json").stdout)["steps_to_target"] < 30
+
+
+@pytest.mark.parametrize(
+    ("options", "key", "reason"),
+    [
+        ("", "recommended", "the recommended number"),
+        ("--problem quadratic", "recommended", "the recommended number"),
+        ("--zeta 2", "active", "the bound's number"),
+    ],
+)
+def test_the_bound_decides_only_if_its_constants_are_passed(run, options, key, reason):
+    outcome = run(*f"active-nodes ring -n 12 -T 50 --json -o t.json {options}".split())
+    [row] = json.loads(outcome.stdout)
+    assert row["active"] < row["recommended"]
+    assert Schedule.load("t.json").rule.active == row[key] == row["chosen"]
+    assert f"Saving {reason}" in outcome.stderr
+
+
+@pytest.mark.parametrize("options", ["", CONSTANTS])
+def test_all_nodes_active_is_still_teleportation(run, options):
+    advice = run(*f"active-nodes base-2 -n 4 -T 10000 -o a.json {options}".split())
+    designed = run("design", "teleportation", "--active", "auto", "-n", 4, "-T", 10000, "-o", "b.json")
+    assert Schedule.load("a.json") == Schedule.load("b.json") == design("teleportation", 4, active=4)
+    assert "does not help" not in advice.stdout
+    assert "too few" not in designed.stderr
+
+
+def test_the_sparse_topology_with_the_lowest_noise_is_marked(run):
+    lines = run("active-nodes", "ring", "complete", "hypercube", "-n", 10, "-T", 2).stdout.splitlines()
+    assert lines[0] == "Recommended: 8 of 10 nodes active on hypercube."
+    assert "20 % of the gradients and about 20 % of the messages" in lines[1]
+    assert [line.split()[0] for line in lines if line.endswith("chosen")] == ["hypercube"]
+
+
+def test_the_fewest_nodes_near_the_lowest_loss_may_need_another_rate(capsys):
+    from topokit_trainer.runner.search import Candidate, SearchResult
+
+    trials = []
+    for lr, losses in {0.4: (3.0, 1.5, 1.0), 0.1: (1.03, 1.015, 1.01)}.items():
+        candidates = [Candidate(k, loss, 0.5, 0.0, loss) for k, loss in zip((1, 2, 4), losses, strict=True)]
+        result = SearchResult(candidates, candidates[-1], design("ring", 4), [])
+        trials.append(Trial("ring", {"steps": 2, "lr": lr}, {0: result}))
+    TrialsResult(trials).print_report()
+    rows = [line.split() for line in capsys.readouterr().out.splitlines() if line.endswith(("best", "fewest"))]
+    assert [(*row[1:3], row[-1]) for row in rows] == [("0.4", "4", "best"), ("0.1", "2", "fewest")]
+    assert lowest_losses(trials, "ring", "validation_loss") == {1: 1.03, 2: 1.015, 4: 1.0}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("options", "panels"), [("", 2), ("--search", 3), ("--search --problem quadratic", 3)])
+def test_the_plot_has_a_panel_of_measurements_after_a_search(run, tmp_path, options, panels):
+    assert run(*f"active-nodes ring -n 4 -T 2 --plot a.svg {options}".split()).status == 0
+    assert (tmp_path / "a.svg").read_text().count('id="axes_') == panels

@@ -159,13 +159,13 @@ def test_design_takes_a_graph_from_a_file(run, tmp_path):
 def test_the_number_of_active_nodes_is_found(run, tmp_path):
     best = optimal_active_nodes(25, "ring", iterations=10_000)
     outcome = run(*f"active-nodes --nodes 25 --iterations 10000 --inner ring --inner complete {CONSTANTS}".split())
-    _, ring, _, conclusion, command = outcome.stdout.splitlines()
-    assert conclusion.startswith(f"By the bound, TELEPORTATION helps: {best.active} of 25 nodes active on ring are")
+    answer, _, _, ring, *_, command = outcome.stdout.splitlines()
+    assert answer == f"By the convergence bound: {best.active} of 25 nodes active on ring."
     assert ring.split()[:3] == ["ring", str(best.active), f"{best.bound:.4g}"]
     assert run(*command.split()[1:]).status == 0
     assert Schedule.load("schedule.json").rule.active == best.active
     teleportation = ("design", "--topology", "teleportation", "--nodes", 25, "-p", "inner=ring", "-o", "t.json")
-    for words, active in ((["auto", "--iterations", 10_000], [best.active]), (["1,2,4"], [1, 2, 4])):
+    for words, active in ((["auto", "--iterations", 10_000], [best.recommended]), (["1,2,4"], [1, 2, 4])):
         outcome = run(*teleportation, "--active", *words)
         assert outcome.status == 0
         assert ("without knowing your task" in outcome.stderr) == ("auto" in words)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from topokit.pictures.active_nodes import plot_active_nodes
 from topokit.pictures.comparison import plot_comparison, plot_sweep
 from topokit.pictures.consensus import plot_consensus
 from topokit.pictures.distances import plot_steady_distance
@@ -22,6 +23,7 @@ from topokit.pictures.style import save_figure
 __all__ = [
     "PLOTS",
     "caption",
+    "plot_active_nodes",
     "plot_comparison",
     "plot_consensus",
     "plot_graph",

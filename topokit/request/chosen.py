@@ -63,7 +63,7 @@ def _design_with_chosen_options(request: Request) -> Schedule:
 
 
 def _guess_active_nodes(request: Request) -> int:
-    """Minimize TELEPORTATION's bound with all constants set to 1."""
+    """Return the recommended number of active nodes, and say how to measure it."""
     assert request.entry is not None
     assert request.iterations is not None
     request.entry.read_parameters(["active=1"])  # raises an error if the topology has no active nodes
@@ -71,10 +71,10 @@ def _guess_active_nodes(request: Request) -> int:
     steps = request.iterations
     caller = request.caller
     inner = {**request.entry.parameters, **request.given_parameters}["inner"]
-    active = optimal_active_nodes(nodes, inner, iterations=steps, weights=request.weights, seed=request.seed).active
+    result = optimal_active_nodes(nodes, inner, iterations=steps, weights=request.weights, seed=request.seed)
+    active = result.recommended
     caller.note(
-        f"warning: {caller.name('active', 'auto')} chose {active} of {nodes} nodes without knowing your task, which "
-        "can be far too few"
+        f"{caller.name('active', 'auto')} chose the recommended {active} of {nodes} nodes, without knowing your task"
     )
     command = command_line("active-nodes", n=nodes, T=steps, inner=inner, weights=request.weights, search=True)
     caller.advise("Measure it", command)

@@ -1,5 +1,7 @@
 """TELEPORTATION: how many nodes should be active at once.
 
+The recommendation comes from `topokit.topologies.active_noise`. This module adds the paper's bound, a worst case.
+
 With k of n nodes active, mixing by a topology of k nodes whose effective mixing time is h_k, the mean squared gradient
 norm after T iterations is, up to constants, at most
 
@@ -17,7 +19,7 @@ Koloskova et al., "A Unified Theory of Decentralized SGD with Changing Topology 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import ceil, inf, pi
 from typing import Any
@@ -29,11 +31,20 @@ from topokit.building.find_weighting import find_weighting
 from topokit.errors import InputError, count
 from topokit.matrix import FloatArray, IntArray
 from topokit.registry import WeightsLike
+from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.system.integers import converts_numpy_arguments
 from topokit.system.sizes import ACTIVE_NODE_CHOICE_LIMIT
+from topokit.topologies.active_noise import (
+    CANDIDATE_COUNTS,
+    Prediction,
+    candidate_counts,
+    fewest_with_low_noise,
+    predict_noise,
+)
 from topokit.topologies.inner_mixing import mixing_times_by_size
 from topokit.topologies.teleportation import search_plan
+from topokit.topologies.underlying import underlying_schedule
 
 __all__ = ["ActiveNodes", "CandidatePlan", "candidate_plan", "conclusion", "optimal_active_nodes"]
 
@@ -75,13 +86,18 @@ class CandidatePlan:
 
 @dataclass(frozen=True, eq=False)
 class ActiveNodes:
-    """The number of active nodes with the lowest bound, and the bounds for all other numbers.
+    """The recommended number of active nodes, and the number with the lowest bound.
 
-    The bound's constant factors are set to 1, and L, r0, sigma and zeta are the user's estimates. Use the result as a
-    starting point, and let the search (`candidate_plan`) decide.
+    The bound's constant factors are set to 1, and L, r0, sigma and zeta are the user's estimates. The recommendation
+    does not depend on them.
 
     Attributes
     ----------
+    recommended : int
+        The fewest active nodes that are predicted to train about as well as the best number.
+    predictions : tuple of Prediction
+        For each number that the recommendation compared: ``active``, the ``noise`` that stays in a model, and the
+        ``messages`` of a step.
     active : int
         The k with the lowest bound, or n if the bound for n is at most 1.25 times the lowest.
     bound : float
@@ -125,6 +141,32 @@ class ActiveNodes:
     candidate: int
     weights: str | None = None
     refusal: str | None = None
+    recommended: int = 1
+    predictions: tuple[Prediction, ...] = field(default=(Prediction(1, noise=1.0, messages=1.0),), repr=False)
+
+    @property
+    def prediction(self) -> Prediction:
+        """The noise and the messages of the recommended number."""
+        return next(prediction for prediction in self.predictions if prediction.active == self.recommended)
+
+    @property
+    def lowest_noise(self) -> float:
+        """The lowest predicted noise of any compared number."""
+        return min(prediction.noise for prediction in self.predictions)
+
+    @property
+    def gradients_saved(self) -> float:
+        """The share of the gradients that the recommendation saves, compared with all nodes active."""
+        return 1 - self.recommended / self.nodes
+
+    @property
+    def messages_saved(self) -> float:
+        """The share of the messages that the recommendation saves, compared with all nodes active.
+
+        If n is not among the `predictions`, its messages per node are taken from the largest number that is.
+        """
+        largest = self.predictions[-1]
+        return 1 - self.prediction.messages / largest.messages * largest.active / self.nodes
 
     def lines(self) -> list[tuple[str, str]]:
         """Describe the result as pairs of a label and a text.
@@ -133,12 +175,16 @@ class ActiveNodes:
         --------
         >>> for label, text in optimal_active_nodes(25, "ring", iterations=10_000).lines():
         ...     print(f"{label}: {text}")
+        recommended: 24 of 25 nodes active on ring
         active nodes: 3 of 25 on ring, with a bound of 0.008093 after 10000 iterations (unit constants)
         growth: the best k grows like T^(1/7) and the bound falls like T^(-4/7), while k < 25
         search: try 1, 2, 4, 8 in one run, then 25; the best of these is 8
         """
         bound = f"a bound of {self.bound:.4g} after {self.iterations} iterations (unit constants)"
-        lines = [("active nodes", f"{self.active} of {self.nodes} on {self.inner}, with {bound}")]
+        lines = [
+            ("recommended", f"{self.recommended} of {self.nodes} nodes active on {self.inner}"),
+            ("active nodes", f"{self.active} of {self.nodes} on {self.inner}, with {bound}"),
+        ]
         if self.growth is not None:
             growth = f"the best k grows like {self.growth} and the bound falls like {self.rate}"
             lines.append(("growth", f"{growth}, while k < {self.nodes}"))
@@ -171,8 +217,7 @@ def _describe_sizes(sizes: Sequence[int]) -> str:
 def best_inner_result(results: Sequence[ActiveNodes]) -> ActiveNodes:
     """Return the result with the lowest bound, among the results for several inner topologies.
 
-    A result with inactive nodes is chosen only if its bound is lower by the factor `BOUND_TIE_FACTOR`. The complete
-    graph is chosen only if there is no other topology, because an all-reduce would be cheaper.
+    A result with inactive nodes is chosen only if its bound is lower by the factor `BOUND_TIE_FACTOR`.
     """
 
     def penalised_bound(result: ActiveNodes) -> float:
@@ -180,12 +225,23 @@ def best_inner_result(results: Sequence[ActiveNodes]) -> ActiveNodes:
             return result.bound
         return result.bound * BOUND_TIE_FACTOR
 
-    not_complete = [result for result in results if result.inner != "complete"]
-    return min(not_complete or results, key=penalised_bound)
+    return min(_without_complete_graph(results), key=penalised_bound)
+
+
+def recommended_inner_result(results: Sequence[ActiveNodes]) -> ActiveNodes:
+    """Return the result whose inner topology reaches the lowest noise. Of equal ones, the fewest messages win."""
+    return min(
+        _without_complete_graph(results), key=lambda result: (round(result.lowest_noise, 9), result.prediction.messages)
+    )
+
+
+def _without_complete_graph(results: Sequence[ActiveNodes]) -> Sequence[ActiveNodes]:
+    """Leave out the complete graph if there is another topology, because an all-reduce would be cheaper."""
+    return [result for result in results if result.inner != "complete"] or results
 
 
 def conclusion(found: Sequence[ActiveNodes]) -> str:
-    """Return a sentence on the best inner topology, its number of active nodes, and whether TELEPORTATION helps."""
+    """Return a sentence on the inner topology and the number of active nodes that the bound prefers."""
     best = best_inner_result(found)
     largest = int(best.counts[-1])
     on_inner = f"{best.nodes} nodes active on {best.inner}"
@@ -193,11 +249,11 @@ def conclusion(found: Sequence[ActiveNodes]) -> str:
         if max(best.left_out, default=0) > largest:
             return f"By the bound, {largest} of {on_inner} are best, but more were not compared"
         if largest == best.nodes:
-            return f"By the bound, TELEPORTATION does not help: keep all {on_inner}"
-        return f"By the bound, TELEPORTATION does not help: keep the largest possible number, {largest} of {on_inner}"
+            return f"By the bound, keep all {on_inner}"
+        return f"By the bound, keep the largest possible number, {largest} of {on_inner}"
     ratio = best.bound / float(best.bounds[-1])
     return (
-        f"By the bound, TELEPORTATION helps: {best.active} of {on_inner} are best, "
+        f"By the bound, {best.active} of {on_inner} are best, "
         f"with {ratio:.4g} times the bound of {largest} active nodes"
     )
 
@@ -227,17 +283,20 @@ def optimal_active_nodes(
     heterogeneity: float = 1.0,
     seed: int = 0,
 ) -> ActiveNodes:
-    """Find the number of active nodes of TELEPORTATION whose bound on the gradient norm is the lowest.
+    """Recommend a number of active nodes for TELEPORTATION, and find the number with the lowest bound.
 
     TELEPORTATION [1]_ trains on k of the n nodes in each iteration, and only these gossip.
 
-    Every k up to n for which the inner topology exists is compared. Closed forms or Fourier modes are used for ring,
-    torus, complete, exponential, hypercube, one-peer exponential and all exact families, which takes a tenth of a
-    second up to 1,000 nodes. For other families the matrices are built, for as many k as fit in a few seconds. A
-    learned graph takes seconds for each k, so only the powers of two and n are compared, up to 128. The result's
-    ``notes`` say which k were skipped.
+    The recommendation is the smallest k that leaves about as little gradient noise in the models as the best k. It
+    compares 1, 2, 3, 4, 6, 8, 12, ... 128 and 256, each rounded up to a size that exists and limited to n, and needs
+    none of the constants below. This rule is topokit's, and was fitted to small neural networks with tuned learning
+    rates. If only noise limits your loss, more nodes can still lower it.
 
-    The default constants describe no real task, and can give a k that is far too small.
+    The paper's bound is a worst case, and its k can be far too small. It is computed for every k up to n for which the
+    inner topology exists. Closed forms or Fourier modes are used for ring, torus, complete, exponential, hypercube,
+    one-peer exponential and all exact families. For other families the matrices are built, for as many k as fit in a
+    few seconds. A learned graph takes seconds for each k, so only the powers of two and n are compared, up to 128. The
+    result's ``notes`` say which k were skipped.
 
     Parameters
     ----------
@@ -265,8 +324,8 @@ def optimal_active_nodes(
     Returns
     -------
     ActiveNodes
-        Its ``active`` is the k with the lowest bound, or n if the bound for n is at most 1.25 times the lowest.
-        ``counts`` and ``bounds`` hold every k that was compared and its bound.
+        Its ``recommended`` is the number to train with. ``active`` is the k with the lowest bound, or n if the bound
+        for n is at most 1.25 times the lowest. ``counts`` and ``bounds`` hold every k that was compared and its bound.
 
     Raises
     ------
@@ -276,6 +335,7 @@ def optimal_active_nodes(
     See Also
     --------
     topokit.design : Create the schedule of a named topology.
+    topokit.pictures.plot_active_nodes : Plot the result against the number of active nodes.
     topokit_trainer.train : Run one experiment with the built-in training loop.
 
     References
@@ -285,6 +345,8 @@ def optimal_active_nodes(
 
     Examples
     --------
+    >>> optimal_active_nodes(100, "ring", iterations=1000).recommended
+    48
     >>> found = optimal_active_nodes(1000, "ring", iterations=10**7, heterogeneity=0)
     >>> found.active, found.closed_form, found.growth
     (18, 26, 'T^(1/7)')
@@ -305,7 +367,8 @@ def optimal_active_nodes(
         raise InputError("noise and heterogeneity are both 0: in that case one active node is as good as many")
     ACTIVE_NODE_CHOICE_LIMIT.check(nodes)
     topology = InnerTopology(inner, weights)
-    times, left_out, errors = mixing_times_by_size(topology, nodes, seed)
+    build = _builder_that_keeps_candidates(topology, nodes, seed)
+    times, left_out, errors = mixing_times_by_size(topology, nodes, seed, build)
     counts = np.flatnonzero(np.isfinite(times)) + 1
     if counts.size == 1 and errors:
         raise errors[max(errors)]  # the smallest sizes often fail for reasons of their own
@@ -325,6 +388,7 @@ def optimal_active_nodes(
     together = tuple(k for k in search_plan(nodes) if k in bound_by_count)
     plan = CandidatePlan(together, alone=nodes if nodes in bound_by_count else None)
     planned_bounds = {k: bound_by_count[k] for k in (*together, nodes) if k in bound_by_count}
+    predictions = predict_noise({k: times[k - 1] for k in candidate_counts(counts.tolist())}, build, iterations)
     return ActiveNodes(
         active=best_count,
         bound=bound_by_count[best_count],
@@ -342,7 +406,24 @@ def optimal_active_nodes(
         candidate=_best_active_count(planned_bounds, nodes),
         weights=None if weights is None else find_weighting(weights).name,
         refusal=_describe_build_errors(errors),
+        recommended=fewest_with_low_noise(predictions),
+        predictions=predictions,
     )
+
+
+def _builder_that_keeps_candidates(inner: InnerTopology, nodes: int, seed: int) -> Callable[[int], Schedule]:
+    """Return a function that designs the topology for a size, so that the bound and the noise share that work."""
+    schedules: dict[int, Schedule] = {}
+
+    def build(size: int) -> Schedule:
+        if size in schedules:
+            return schedules[size]
+        schedule = underlying_schedule(size, inner, seed)
+        if size in CANDIDATE_COUNTS or size == nodes:  # all sizes together could fill the memory
+            schedules[size] = schedule
+        return schedule
+
+    return build
 
 
 def _family_for_growth_laws(inner: InnerTopology) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import lru_cache, reduce
+from functools import lru_cache, partial, reduce
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,6 +15,7 @@ from topokit.convergence.transient import effective_mixing_time
 from topokit.errors import ConvergenceError
 from topokit.inputs import Inputs
 from topokit.matrix import FloatArray
+from topokit.schedule import Schedule
 from topokit.topologies.common import rectangle_sides
 from topokit.topologies.underlying import (
     inner_topology_size_error,
@@ -42,15 +43,18 @@ class MixingTimes(NamedTuple):
     errors: Mapping[int, Exception]  # why the topology could not be built for a size, if only trying shows that
 
 
-def mixing_times_by_size(topology: Any, nodes: int, seed: int = 0) -> MixingTimes:
+def mixing_times_by_size(
+    topology: Any, nodes: int, seed: int = 0, build: Callable[[int], Schedule] | None = None
+) -> MixingTimes:
     """Compute the mixing times of a topology, which is anything that `InnerTopology.of` accepts.
 
-    Powers of two and n are computed first, then the other sizes in ascending order.
+    Powers of two and n are computed first, then the other sizes in ascending order. A caller that needs the schedules
+    too can pass `build`, which designs the topology for a size, and keep them there.
     """
     inner = InnerTopology.of(topology)
     if isinstance(inner.topology, str) and is_built_in(inner.topology) and inner.weights is None:
         return _cached_mixing_times(inner.topology, nodes, seed)
-    return _compute_mixing_times(inner, nodes, seed)
+    return _compute_mixing_times(inner, nodes, seed, build)
 
 
 @lru_cache(maxsize=32)  # a user's function or file may change between two calls, so only names are cached
@@ -58,7 +62,10 @@ def _cached_mixing_times(name: str, nodes: int, seed: int) -> MixingTimes:
     return _compute_mixing_times(InnerTopology(name), nodes, seed)
 
 
-def _compute_mixing_times(inner: InnerTopology, nodes: int, seed: int) -> MixingTimes:
+def _compute_mixing_times(
+    inner: InnerTopology, nodes: int, seed: int, build: Callable[[int], Schedule] | None = None
+) -> MixingTimes:
+    build = build or partial(underlying_schedule, topology=inner, seed=seed)
     times = np.full(nodes, np.inf)
     times[0] = 1.0
     sizes = _supported_sizes(inner, nodes)
@@ -79,7 +86,7 @@ def _compute_mixing_times(inner: InnerTopology, nodes: int, seed: int) -> Mixing
             continue
         work_left -= estimate_work(k)
         try:
-            times[k - 1] = formula(k) if formula else _mixing_time_from_schedule(k, inner, seed)
+            times[k - 1] = formula(k) if formula else _mixing_time_from_schedule(build(k))
         except ConvergenceError:
             skipped.append(k)
         except Exception as error:
@@ -138,8 +145,7 @@ def _make_work_estimator(inner: InnerTopology, nodes: int, *, has_formula: bool)
     return estimate_work
 
 
-def _mixing_time_from_schedule(size: int, inner: InnerTopology, seed: int) -> float:
-    schedule = underlying_schedule(size, inner, seed)
+def _mixing_time_from_schedule(schedule: Schedule) -> float:
     contraction = schedule.claims.period_contraction
     if schedule.claims.exact_averaging:
         contraction = 0.0

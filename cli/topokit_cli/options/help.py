@@ -61,7 +61,7 @@ SHORT_HELPS = {
     ),
     "active-nodes": ShortHelp(
         (
-            *("nodes", "iterations", "search", "inner", "weights", "seed", "everything", "json", "out"),
+            *("nodes", "iterations", "search", "inner", "weights", "seed", "everything", "json", "out", "plot"),
             *("smoothness", "initial_gap", "noise", "heterogeneity"),
         ),
         "the data, model, convex problem, optimizer and learning rates of --search",

@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, fields
+from dataclasses import dataclass, fields
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import topokit
-from topokit.errors import join_with_and
+from topokit.errors import count
 from topokit.system.sizes import ACTIVE_NODE_CHOICE_LIMIT
 from topokit.text.commands import command_line
-from topokit_cli.commands.active_nodes.search import TrialsResult, run_trials
+from topokit_cli.commands.active_nodes.prediction import PredictionResult
+from topokit_cli.commands.active_nodes.search import Trial, TrialsResult, lowest_losses, run_trials
 from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.options.formats import ScheduleFormat
-from topokit_cli.options.shared import WEIGHTS, argument, option, refuse
-from topokit_cli.options.sources import check_schedule_path, is_topology_name, name_or_file, write_schedule
+from topokit_cli.options.shared import PLOT, WEIGHTS, argument, option, refuse
+from topokit_cli.options.sources import (
+    check_figure_path,
+    check_schedule_path,
+    name_or_file,
+    write_figure,
+    write_schedule,
+)
 from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
-from topokit_cli.printing.result import Result
 from topokit_trainer.runner.catalog import DIGIT_SAMPLES
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_groups import DataSettings, OptimizerSettings
@@ -40,12 +47,12 @@ SearchTaskOptions: Any = make_settings_dataclass({*TASK_OPTION_NAMES, "local_ste
 
 @dataclass(frozen=True, kw_only=True)
 class ActiveNodesOptions:
-    """The options that apply to both the bound and the search."""
+    """The options that apply to both the prediction and the search."""
 
     names: list[str] | None = argument("Topologies among the active nodes; the same as --inner.", "NAME...", None)
     nodes: int = option(..., "--nodes -n", "Number of nodes.", "N", min=2)
     iterations: int = option(..., "--iterations -T", "Number of training steps.", "T", min=1)
-    search: bool = option(False, "--search", "Measure the best number by training, instead of using the bound.")
+    search: bool = option(False, "--search", "Measure the best number by training, instead of predicting it.")
     inner: list[str] = option(
         [],
         "--inner --topology -t",
@@ -56,6 +63,7 @@ class ActiveNodesOptions:
     weights: str | None = WEIGHTS
     seed: str = option("0", "--seed", "Random seed; --search accepts several, such as 0,1,2.", "S")
     form: ScheduleFormat
+    plot: str | None = PLOT
 
     @property
     def inner_names(self) -> list[str]:
@@ -109,14 +117,14 @@ def active_nodes(
 
     \b
     Examples:
-      topokit active-nodes -n 100 -T 300 --search -o t.json
+      topokit active-nodes ring -n 100 -T 1000 -o t.json
       topokit active-nodes ring -n 24 -T 100 --search --seed 0,1,2
       topokit active-nodes -n 256 -T 100000 --sigma 5 --zeta 3
 
-    TELEPORTATION trains on only some of the N nodes in each step. With --search, the command trains with 1, 2, 4, ...
-    and N active nodes, and picks the number with the lowest validation loss. Otherwise, it minimizes a bound on the
-    gradient after T steps. Unless you pass the bound's constants L, R, SIGMA and ZETA, they are 1, and the result is
-    only a starting point. The bound's number can be far smaller than the measured one.
+    TELEPORTATION trains on only some of the N nodes in each step. The command recommends the fewest that are predicted
+    to train about as well as the best number. If you pass any of the constants L, R, SIGMA and ZETA, the paper's bound
+    decides instead, with the others set to 1. With --search, the command trains with 1, 2, 4, ... and N active nodes,
+    and picks the number with the lowest validation loss.
 
     The smaller numbers train at the same time on separate nodes, so a search takes at most three runs per topology,
     learning rate and seed. With several seeds, it compares the means, and says which numbers do not differ beyond their
@@ -141,12 +149,11 @@ def active_nodes(
     for name in request.inner_names:
         name_or_file(name)  # reject a misspelt name before any work
     check_schedule_path(request.form.out)
+    check_figure_path(request.plot)
     if request.search:
         _choose_by_search(request, task_options)
     else:
-        if task_options:  # without --search, these can only describe a problem
-            known_constants = _add_problem_constants(request, known_constants, task_options)
-        _choose_by_bound(request, known_constants, task_options)
+        _choose_without_training(request, known_constants, task_options)
 
 
 def _passed_options(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -169,9 +176,24 @@ def _choose_by_search(request: ActiveNodesOptions, options: Mapping[str, Any]) -
     request.form.show(TrialsResult(trials))
     if request.form.out is None:
         out.advise("Save it", _design_command(request, best.inner, best.best_active))
-        return
-    write_schedule(_build_schedule(request, best.inner, best.best_active), request.form.out)
-    _advise_training(request.form.out, best.options)
+    else:
+        _save_schedule(request, best.inner, best.best_active, "the best measured number")
+        _advise_training(request.form.out, best.options)
+    if request.plot is not None:
+        _plot_search(request, trials, request.plot)
+
+
+def _plot_search(request: ActiveNodesOptions, trials: Sequence[Trial], target: str) -> None:
+    from topokit.pictures import plot_active_nodes
+
+    best = trials[0]
+    constants = {}
+    if "problem" in best.options:
+        problem = {name: value for name, value in best.options.items() if name in PROBLEM_OPTION_NAMES}
+        constants = _add_problem_constants(request, {}, problem)
+    results = _predict(request, request.inner_names or DEFAULT_SEARCH_TOPOLOGIES, constants)
+    measured = [lowest_losses(trials, result.inner, best.criterion) for result in results]
+    write_figure(plot_active_nodes(results, measured, metric=best.metric_headings[best.criterion]), target)
 
 
 def _add_problem_constants(
@@ -189,57 +211,60 @@ def _add_problem_constants(
     return constants
 
 
-def _choose_by_bound(
-    request: ActiveNodesOptions, known_constants: Mapping[str, float], task: Mapping[str, Any]
-) -> None:
-    from topokit.topologies.active_nodes import best_inner_result, optimal_active_nodes
+def _predict(request: ActiveNodesOptions, names: Sequence[str], constants: Mapping[str, float]) -> list[ActiveNodes]:
+    options: dict[str, Any] = {"weights": request.weights, "seed": request.seeds[0], **constants}
+    results = []
+    for name in names:
+        out.status(f"comparing numbers of active nodes on {name}")
+        results.append(topokit.optimal_active_nodes(request.nodes, name, iterations=request.iterations, **options))
+    return results
 
-    nodes = request.nodes
-    seed = request.seeds[0]
-    optima = []
-    for name in request.inner_names or DEFAULT_BOUND_TOPOLOGIES:
-        out.status(f"computing the bound on {name}")
-        options: dict[str, Any] = {"weights": request.weights, "seed": seed, **known_constants}
-        optima.append(optimal_active_nodes(nodes, name, iterations=request.iterations, **options))
-    missing_flags = [option_flag(f.name) for f in fields(BoundConstants) if f.name not in known_constants]
-    best = best_inner_result(optima)
-    active = None if best.active == nodes else best.active  # if all nodes train, the models need not move
-    command = _design_command(request, best.inner, active)
-    request.form.show(BoundsResult(optima, command, is_guess=bool(missing_flags)))
-    _note_bound_caveats(optima, missing_flags)
+
+def _choose_without_training(
+    request: ActiveNodesOptions, passed_constants: Mapping[str, float], problem: Mapping[str, Any]
+) -> None:
+    constants = _add_problem_constants(request, passed_constants, problem) if problem else passed_constants
+    result = PredictionResult(
+        _predict(request, request.inner_names or DEFAULT_BOUND_TOPOLOGIES, constants),
+        bound_decides=bool(passed_constants),
+        missing_flags=[option_flag(f.name) for f in fields(BoundConstants) if f.name not in constants],
+        design_command=partial(_design_command, request),
+    )
+    inner = result.chosen.inner
+    request.form.show(result)
+    result.note_caveats()
     if request.form.out is not None:
-        write_schedule(_build_schedule(request, best.inner, active), request.form.out)
+        reason = "the bound's number" if result.bound_decides else "the recommended number"
+        _save_schedule(request, inner, result.active, reason)
     elif request.form.is_brief:
-        out.advise("Save it", command)
-    if task:
+        out.advise("Save it", _design_command(request, inner, result.active))
+    if request.plot is not None:
+        from topokit.pictures import plot_active_nodes
+
+        write_figure(plot_active_nodes(result.optima), request.plot)
+    if problem:
         out.note("To measure the number, add --search, and learning rates to try (--lr).")
     else:
-        _advise_after_bound(request, best.inner)
+        _advise_after_prediction(request, inner)
 
 
-def _build_schedule(request: ActiveNodesOptions, inner: str, active: int | None) -> topokit.Schedule:
-    nodes = request.nodes
-    weights = request.weights
-    seed = request.seeds[0]
-    if active is None:
-        return topokit.as_schedule(inner, nodes, weights=weights, seed=seed)
-    return topokit.design("teleportation", nodes, active=[active], inner=inner, weights=weights, seed=seed)
+def _save_schedule(request: ActiveNodesOptions, inner: str, active: int, reason: str) -> None:
+    schedule = topokit.design(
+        "teleportation", request.nodes, active=[active], inner=inner, weights=request.weights, seed=request.seeds[0]
+    )
+    out.note(f"Saving {reason}: TELEPORTATION with {count(active, 'active node')} on {inner}.")
+    write_schedule(schedule, request.form.out)
 
 
-def _design_command(request: ActiveNodesOptions, inner: str, active: int | None) -> str:
-    if active is not None:
-        topology = {"topology": "teleportation", "active": active, "p": f"inner={inner}"}
-    elif is_topology_name(inner):
-        topology = {"topology": inner}
-    else:
-        topology = {"graph": inner}
+def _design_command(request: ActiveNodesOptions, inner: str, active: int) -> str:
+    topology = {"topology": "teleportation", "active": active, "p": f"inner={inner}"}
     seed = request.seeds[0] or None
     return command_line(
         "design", nodes=request.nodes, **topology, weights=request.weights, seed=seed, o="schedule.json"
     )
 
 
-def _advise_after_bound(request: ActiveNodesOptions, inner: str) -> None:
+def _advise_after_prediction(request: ActiveNodesOptions, inner: str) -> None:
     """Print the commands that train and search on the default dataset, if it has a sample for each node."""
     if request.nodes > DIGIT_SAMPLES:
         out.note("To measure the number, pass --search and a dataset (--data) that has samples for every node.")
@@ -253,100 +278,3 @@ def _advise_after_bound(request: ActiveNodesOptions, inner: str) -> None:
 def _advise_training(file: str, options: Mapping[str, Any]) -> None:
     if file != "-":
         out.advise("Train with it", command_line("train", file, **options))
-
-
-def _bound_as_json(best: ActiveNodes) -> dict[str, Any]:
-    values = asdict(best)
-    plan = values.pop("plan")
-    candidate = values.pop("candidate")
-    return values | {"search": plan | {"candidate": candidate}}
-
-
-def _format_search_plan(best: ActiveNodes) -> str:
-    text = ",".join(map(str, best.plan.together))
-    if best.plan.alone is not None:
-        text += f" then {best.plan.alone}"
-    return text
-
-
-def _note_bound_caveats(optima: Sequence[ActiveNodes], missing_flags: Sequence[str]) -> None:
-    """Say which numbers were skipped, and how far the bound can be trusted."""
-    for best in optima:
-        for note in best.notes:
-            out.note(f"{best.inner}: {note}")
-    if missing_flags:
-        out.note(f"This starting point minimizes a bound with {join_with_and(missing_flags)} set to 1.")
-    out.note("The bound can favour far fewer active nodes than training does.")
-
-
-@dataclass(frozen=True)
-class BoundsResult(Result):
-    """The number of active nodes that minimizes the bound, for each inner topology."""
-
-    optima: Sequence[ActiveNodes]
-    command: str  # creates the best schedule
-    is_guess: bool  # whether some constants of the bound are unknown
-
-    def print_json(self) -> None:
-        """Print the bounds of all compared numbers."""
-        basis = "starting point" if self.is_guess else "bound"
-        out.json([_bound_as_json(optimum) | {"basis": basis} for optimum in self.optima], indent=2)
-
-    def print_report(self) -> None:
-        """Print all columns, the conclusion, and the command."""
-        from topokit.topologies.active_nodes import BOUND_TIE_FACTOR, conclusion
-
-        optima = self.optima
-        columns = ["inner", "best", "bound", "best grows", "bound falls", "search", "best of these"]
-        if out.terminal:
-            columns[3:] = ["best grows with T like", "bound falls like", "search tries", "best of those tried"]
-        rows = [
-            [
-                optimum.inner,
-                optimum.active,
-                optimum.bound,
-                optimum.growth,
-                optimum.rate,
-                _format_search_plan(optimum),
-                optimum.candidate,
-            ]
-            for optimum in optima
-        ]
-        out.table(columns, rows)
-        out.note(
-            f"best: the number of active nodes with the lowest bound; all {optima[0].nodes} nodes are preferred if "
-            f"their bound is at most {BOUND_TIE_FACTOR} times the lowest"
-        )
-        sentence = conclusion(optima)
-        if self.is_guess:
-            sentence += " (a starting point, for unit constants)"
-        out.text(sentence)
-        # A terminal wraps an indented command so that it still runs.
-        out.text(f"  {self.command}" if out.terminal else self.command)
-
-    def print_answer(self, everything: bool) -> None:
-        """Print the best number, and the bound of each topology."""
-        from topokit.topologies.active_nodes import BOUND_TIE_FACTOR, best_inner_result
-
-        if everything:
-            self.print_report()
-            return
-        optima = self.optima
-        best = best_inner_result(optima)
-        basis = "Starting point" if self.is_guess else "By the convergence bound"
-        out.answer(f"{basis}: {best.active} of {best.nodes} nodes active on {best.inner}.")
-        out.text()
-        out.table(
-            ["inner", "active", "bound on the squared gradient"],
-            [[optimum.inner, optimum.active, optimum.bound] for optimum in optima],
-        )
-        out.text()
-        if best.active == best.nodes and any(
-            optimum.bounds.min() < best.bound for optimum in optima if optimum.inner != "complete"
-        ):
-            out.note(
-                f"All {best.nodes} nodes are preferred: their bound is at most {BOUND_TIE_FACTOR} times that of fewer "
-                "nodes, which counts as equal because the bound omits constant factors."
-            )
-        if any(optimum.inner == "complete" and optimum.bound < best.bound for optimum in optima):
-            out.note("The complete graph is not chosen: an all-reduce gives the same mean with fewer bytes.")

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from dataclasses import asdict, dataclass
 from functools import cache
 from itertools import product
+from math import inf
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any, cast
 
@@ -232,14 +233,33 @@ def _search_with_seed(
         return search_active(schedule, config, world, report, all_powers=True, inner=inner, on_step=on_step)
 
 
-def _fewest_active_near_best(trial: Trial) -> int:
-    lowest = trial.losses[trial.best_active].value
-    tolerance = abs(lowest) * CLOSE_LOSS_PERCENT / 100
-    return min(active for active, loss in trial.losses.items() if loss.value - lowest <= tolerance)
+def lowest_losses(trials: Sequence[Trial], inner: str, metric: str) -> dict[int, float]:
+    """Return a metric for each number of active nodes on one topology, at the best learning rate for that number."""
+    lowest: dict[int, float] = {}
+    for trial in trials:
+        for active, mean in trial.seed_means(metric).items():
+            if trial.inner == inner and mean is not None:
+                lowest[active] = min(mean.value, lowest.get(active, inf))
+    return lowest
+
+
+def _fewest_active_near_best(trials: Sequence[Trial]) -> tuple[Trial, int]:
+    """Return the fewest active nodes that come close to the lowest loss of all trials, after their trial."""
+    best = trials[0]
+    lowest = best.losses[best.best_active].value
+    limit = lowest + abs(lowest) * CLOSE_LOSS_PERCENT / 100
+    comparable = [trial for trial in trials if trial.criterion == best.criterion]
+    fewest = min(active for trial in comparable for active, loss in trial.losses.items() if loss.value <= limit)
+    with_fewest = [trial for trial in comparable if fewest in trial.losses]
+    return min(with_fewest, key=lambda trial: trial.losses[fewest].value), fewest
+
+
+def _criterion_name(trial: Trial) -> str:
+    return trial.metric_headings[trial.criterion].replace("steps to", "number of steps to the")
 
 
 def _result_sentence(trial: Trial) -> str:
-    measure = trial.metric_headings[trial.criterion].replace("steps to", "number of steps to the")
+    measure = _criterion_name(trial)
     if trial.tied_with_best:
         numbers = join_with_and([str(active) for active in sorted([trial.best_active, *trial.tied_with_best])])
         return (
@@ -249,10 +269,12 @@ def _result_sentence(trial: Trial) -> str:
     return f"Measured: {trial.best_active} of {trial.nodes} nodes active on {trial.inner} gave the lowest {measure}."
 
 
-def _table_rows(trial: Trial, *, is_best: bool) -> Iterator[list[object]]:
+def _table_rows(trial: Trial, fewest: int | None, *, is_best: bool) -> Iterator[list[object]]:
     marks = {}
     if is_best:
         marks = {trial.best_active: "best"} | dict.fromkeys(trial.tied_with_best, "tied")
+    if fewest is not None and marks.get(fewest) != "best":
+        marks[fewest] = "fewest"
     validation, *tests = map(trial.seed_means, trial.metric_headings)
     for active, loss in validation.items():
         means = [None if mean is None else mean.value for mean in (test[active] for test in tests)]
@@ -265,28 +287,34 @@ class TrialsResult(Result):
 
     trials: Sequence[Trial]
 
+    def _fewest_in(self, trial: Trial) -> int | None:
+        """Return the fewest active nodes that come close to the lowest loss, if they do so in this trial."""
+        close_trial, fewest = _fewest_active_near_best(self.trials)
+        return fewest if trial is close_trial else None
+
     def print_json(self) -> None:
         """Print the trials with all their candidates."""
-        out.json([trial.to_dict() for trial in self.trials], indent=2)
+        out.json([trial.to_dict() | {"fewest": self._fewest_in(trial)} for trial in self.trials], indent=2)
 
     def print_report(self) -> None:
         """Print the best number of active nodes, and the losses of all candidates."""
         best_trial = self.trials[0]
         config = config_from_arguments(best_trial.options)
         out.answer(_result_sentence(best_trial))
-        rows = [row for trial in self.trials for row in _table_rows(trial, is_best=trial is best_trial)]
+        rows: list[list[object]] = []
+        for trial in self.trials:
+            rows += _table_rows(trial, self._fewest_in(trial), is_best=trial is best_trial)
         out.text()
         out.table(["inner", "lr", "active", *best_trial.metric_headings.values(), ""], rows)
         out.text()
         if config.target_distance and best_trial.criterion != "steps_to_target":
             out.text("No number reached --target-distance; try more steps or other rates.")
-        if not config.problem and not best_trial.tied_with_best:
-            fewest = _fewest_active_near_best(best_trial)
-            if fewest < best_trial.best_active:
-                out.text(
-                    f"With only {count(fewest, 'active node')}, "
-                    f"the loss is within {CLOSE_LOSS_PERCENT} % of the lowest."
-                )
+        _, fewest = _fewest_active_near_best(self.trials)
+        if fewest < best_trial.best_active:
+            subject = f"With only {count(fewest, 'active node')}, the {_criterion_name(best_trial)}"
+            out.text(f"{subject} is within {CLOSE_LOSS_PERCENT} % of the lowest.")
+        elif fewest > 1:
+            out.text(f"No smaller number comes within {CLOSE_LOSS_PERCENT} % of the best.")
         steps = count(config.steps, "step")
         if config.problem:
             task = f"{config.problem}, {steps}"

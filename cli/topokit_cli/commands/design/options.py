@@ -47,7 +47,7 @@ class DesignOptions:
     active: str | None = option(
         None,
         "--active",
-        "Number of active nodes for teleportation; see `topokit active-nodes`. 'auto' guesses it from --iterations.",
+        "Number of active nodes for teleportation; see `topokit active-nodes`. 'auto' predicts it from --iterations.",
         "K|auto",
     )
     iterations: int | None = option(

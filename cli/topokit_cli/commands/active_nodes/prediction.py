@@ -1,0 +1,161 @@
+"""The output of ``topokit active-nodes`` without training: the recommendation beside the paper's bound."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any
+
+from topokit.errors import join_with_and
+from topokit_cli.printing.output import out
+from topokit_cli.printing.result import Result
+
+if TYPE_CHECKING:
+    from topokit.topologies.active_nodes import ActiveNodes
+
+
+@dataclass(frozen=True)
+class PredictionResult(Result):
+    """The recommended number of active nodes and that of the bound, for each inner topology."""
+
+    optima: Sequence[ActiveNodes]
+    bound_decides: bool  # whether the user passed constants of the bound
+    missing_flags: Sequence[str]  # the bound's unknown constants
+    design_command: Callable[[str, int], str]  # creates the schedule of an inner topology and a number
+
+    @property
+    def chosen(self) -> ActiveNodes:
+        """The result of the best inner topology."""
+        from topokit.topologies.active_nodes import best_inner_result, recommended_inner_result
+
+        if self.bound_decides:
+            return best_inner_result(self.optima)
+        return recommended_inner_result(self.optima)
+
+    @property
+    def active(self) -> int:
+        """The number of active nodes that is the answer."""
+        return self.chosen.active if self.bound_decides else self.chosen.recommended
+
+    def print_json(self) -> None:
+        """Print the predictions and the bounds of all compared numbers."""
+        out.json([self._as_json(optimum) for optimum in self.optima], indent=2)
+
+    def _as_json(self, optimum: ActiveNodes) -> dict[str, Any]:
+        values = asdict(optimum)
+        plan = values.pop("plan")
+        candidate = values.pop("candidate")
+        return values | {
+            "gradients_saved": optimum.gradients_saved,
+            "messages_saved": optimum.messages_saved,
+            "search": plan | {"candidate": candidate},
+            "basis": "starting point" if self.missing_flags else "bound",
+            "chosen": self.active if optimum is self.chosen else None,
+        }
+
+    def print_report(self) -> None:
+        """Print the answer, the details of the bound, and the command."""
+        from topokit.topologies.active_nodes import conclusion
+
+        self._print_choice()
+        out.text(f"{conclusion(self.optima)}.")
+        out.text()
+        out.table(
+            ["topology", "bound", "its number grows like", "it falls like", "paper's search tries", "bound's pick"],
+            [
+                [one.inner, one.bound, one.growth, one.rate, _format_search_plan(one), one.candidate]
+                for one in self.optima
+            ],
+        )
+        out.text()
+        command = self.design_command(self.chosen.inner, self.active)
+        # A terminal wraps an indented command so that it still runs.
+        out.text(f"  {command}" if out.terminal else command)
+
+    def print_answer(self, everything: bool) -> None:
+        """Print the answer, and both numbers for each topology."""
+        if everything:
+            self.print_report()
+        else:
+            self._print_choice()
+
+    def _print_choice(self) -> None:
+        chosen = self.chosen
+        answer = f"{self.active} of {chosen.nodes} nodes active on {chosen.inner}."
+        if self.bound_decides:
+            basis = "Starting point" if self.missing_flags else "By the convergence bound"
+            out.answer(f"{basis}: {answer}")
+        else:
+            out.answer(f"Recommended: {answer}")
+            out.text(_describe_savings(chosen))
+        rows = [self._table_row(optimum) for optimum in self.optima]
+        out.text()
+        out.table(list(rows[0]), [list(row.values()) for row in rows])
+        out.text()
+
+    def _table_row(self, optimum: ActiveNodes) -> dict[str, object]:
+        row: dict[str, object] = {"topology": optimum.inner}
+        if self.bound_decides:
+            row["by the bound"] = optimum.active
+            row["squared gradient"] = optimum.bound
+            row["recommended"] = optimum.recommended
+        else:
+            row["recommended"] = optimum.recommended
+            row["lowest noise"] = optimum.lowest_noise
+            row["messages"] = round(optimum.prediction.messages)
+            row["by the bound"] = optimum.active
+        row[""] = "chosen" if optimum is self.chosen else ""
+        return row
+
+    def note_caveats(self) -> None:
+        """Say which numbers were skipped, and where the answer comes from."""
+        for optimum in self.optima:
+            out.notes(optimum.inner, optimum.notes)
+        if self.bound_decides:
+            self._note_bound_caveats()
+        else:
+            out.note(
+                "topokit's rule takes the fewest nodes that come close to the lowest noise, which is the share of the "
+                "gradients' noise that stays in a model. Messages are per step. The paper's bound is a worst case."
+            )
+        if self.chosen.inner != "complete" and any(optimum.inner == "complete" for optimum in self.optima):
+            out.note("The complete graph is not chosen: an all-reduce gives the same mean with fewer bytes.")
+
+    def _note_bound_caveats(self) -> None:
+        from topokit.topologies.active_nodes import BOUND_TIE_FACTOR
+
+        best = self.chosen
+        rivals = [optimum for optimum in self.optima if optimum.inner != "complete"]
+        if best.active == best.nodes and any(rival.bounds.min() < best.bound for rival in rivals):
+            out.note(
+                f"All {best.nodes} nodes are preferred: their bound is at most {BOUND_TIE_FACTOR} times that of fewer "
+                "nodes, which counts as equal because the bound omits constant factors."
+            )
+        if self.missing_flags:
+            out.note(f"This starting point minimizes a bound with {join_with_and(self.missing_flags)} set to 1.")
+        out.note("The paper's bound on the squared gradient decides, because you passed its constants.")
+        if best.active < best.recommended:
+            out.note("The bound can favour far fewer active nodes than training does.")
+
+
+def _describe_savings(result: ActiveNodes) -> str:
+    if result.recommended == result.nodes:
+        return "Fewer are predicted to train worse. The models still move to random nodes."
+    gradients = _format_share(result.gradients_saved)
+    if result.messages_saved <= 0:  # a topology can be denser on fewer nodes
+        return f"Compared with all nodes active, that saves {gradients} of the gradients, but no messages."
+    messages = _format_share(result.messages_saved)
+    if result.predictions[-1].active < result.nodes:
+        messages = f"about {messages}"
+    return f"Compared with all nodes active, that saves {gradients} of the gradients and {messages} of the messages."
+
+
+def _format_share(share: float) -> str:
+    return f"{min(share, 0.99) * 100:.0f} %"  # 100 % would say that nothing is left
+
+
+def _format_search_plan(best: ActiveNodes) -> str:
+    text = ",".join(map(str, best.plan.together))
+    if best.plan.alone is not None:
+        text += f" then {best.plan.alone}"
+    return text

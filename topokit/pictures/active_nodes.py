@@ -1,0 +1,95 @@
+"""The plot of TELEPORTATION's predicted noise, bound and measured loss against the number of active nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from topokit.errors import InputError
+from topokit.pictures.figures import CAPTIONS, add_legend, given_or_new_axes, use_log_scale_if_wide_range
+from topokit.pictures.style import line_styles
+from topokit.text.tables import add_weightings_to_labels
+
+if TYPE_CHECKING:
+    from topokit.topologies.active_nodes import ActiveNodes
+
+Curve = Mapping[int, float]  # a value for each number of active nodes
+
+
+def plot_active_nodes(
+    results: ActiveNodes | Sequence[ActiveNodes],
+    measured: Curve | Sequence[Curve] = (),
+    *,
+    metric: str = "validation loss",
+    width: float = 7.2,
+    ax: Any = None,
+) -> Any:
+    """Plot the predicted noise and the paper's bound against TELEPORTATION's number of active nodes.
+
+    Parameters
+    ----------
+    results : ActiveNodes or sequence of them
+        Results of `topokit.optimal_active_nodes`, one for each inner topology.
+    measured : dict or sequence of dict, optional
+        For each result, the measured loss by the number of active nodes. It is drawn in a third panel.
+    metric : str, default "validation loss"
+        The name of the measured values.
+    width, ax
+        As in `plot_consensus`. `ax` holds one Axes for each panel.
+
+    Examples
+    --------
+    >>> from topokit import optimal_active_nodes
+    >>> result = optimal_active_nodes(8, "ring", iterations=100)
+    >>> [axes.get_ylabel() for axes in plot_active_nodes(result, {2: 0.9, 8: 0.7}).axes]
+    ['predicted noise', "the paper's bound", 'measured validation loss']
+    """
+    if not isinstance(results, Sequence):
+        results = [results]
+    if isinstance(measured, Mapping):
+        measured = [measured]
+    if not results or not all(hasattr(result, "predictions") for result in results):
+        raise InputError("expected one or more results of topokit.optimal_active_nodes")
+    if measured and len(measured) != len(results):
+        raise InputError(f"measured must hold one dictionary for each result, {len(results)} in all")
+    panels = {
+        "predicted noise": [({p.active: p.noise for p in one.predictions}, one.recommended) for one in results],
+        "the paper's bound": [(_bound_curve(one), one.active) for one in results],
+    }
+    if measured:
+        panels[f"measured {metric}"] = [
+            (dict(losses), min(losses, key=losses.__getitem__, default=0)) for losses in measured
+        ]
+    labels = add_weightings_to_labels([one.inner for one in results], [one.weights for one in results])
+    if len(set(labels)) < len(labels):
+        labels = [f"{label}, n = {one.nodes}, T = {one.iterations}" for label, one in zip(labels, results, strict=True)]
+    with given_or_new_axes(ax, width, 0.42 * width, len(panels), len(panels)) as all_axes:
+        for axes, (ylabel, curves) in zip(all_axes, panels.items(), strict=True):
+            lines = _draw_panel(axes, ylabel, curves)
+        add_legend(all_axes[0], dict(zip(labels, lines, strict=True)), ax is None)
+        CAPTIONS[all_axes[0]] = "Lower is better. Circles mark the number of active nodes that each measure chooses."
+    return all_axes[0].figure if ax is None else ax
+
+
+def _bound_curve(result: ActiveNodes) -> dict[int, float]:
+    """Return the bound at a few numbers. Between them it can jump with each number's factors, and hide other curves."""
+    shown = {result.active, int(result.counts[-1]), *(prediction.active for prediction in result.predictions)}
+    bounds = zip(result.counts.tolist(), result.bounds.tolist(), strict=True)
+    return {active: bound for active, bound in bounds if active in shown or active.bit_count() == 1}
+
+
+def _draw_panel(axes: Any, ylabel: str, curves: Sequence[tuple[Curve, int]]) -> list[Any]:
+    """Draw curves with a circle around the chosen number of each, and return their lines."""
+    lines = []
+    for (curve, chosen), style in zip(curves, line_styles(len(curves)), strict=True):
+        counts = sorted(curve)
+        lines += axes.plot(counts, [curve[active] for active in counts], linewidth=1.2, markersize=3, **style)
+        if curve:  # all runs on a topology may have diverged
+            axes.scatter(chosen, curve[chosen], s=110, facecolors="none", edgecolors=style["color"], zorder=3)
+    axes.set_xscale("log", base=2)
+    axes.xaxis.set_major_formatter("{x:g}")
+    values = [value for curve, _ in curves for value in curve.values()]
+    if min(values, default=0) > 0:  # a logarithmic axis would hide a zero
+        use_log_scale_if_wide_range(axes.yaxis, values)
+    axes.set(xlabel="active nodes", ylabel=ylabel)
+    return lines
