@@ -68,9 +68,10 @@ def _method_parts(training: str, nodes: int, steps: int) -> DemoParts:
             f"--quiet train one-peer-exponential -n {nodes} --partition sorted --momentum-mixing local,mixed "
             f"{training} --eval-every 10 --plot training.png",
         ],
-        "Active nodes. TELEPORTATION trains on a smaller ring, whose nodes it draws at random in each step. Measure "
-        "how many nodes reach the optimum of a quadratic soonest, and save that schedule.": [
-            f"active-nodes ring -n {nodes} -T {steps} --search {PROBLEM_OPTIONS} -o active.json",
+        "Active nodes. TELEPORTATION trains on a smaller ring, whose nodes it draws at random in each step. Choose "
+        "their number by topokit's rule, which is not the paper's. Then measure it on a quadratic.": [
+            f"active-nodes ring -n {nodes} -T {steps} -o active.json",
+            f"active-nodes ring -n {nodes} -T {steps} --search {PROBLEM_OPTIONS}",
         ],
         "SQuARM-SGD sends compressed changes every five steps, and skips the small ones. With A2CiD2, random pairs "
         "of neighbours average without waiting for the others.": [

@@ -62,7 +62,7 @@ def root(
       topokit design grid -n 12 --weights sdp       # optimal mixing weights
       topokit compare grid -n 12 --weights metropolis,laplacian,sdp
       topokit design --learn -n 10 --max-degree 3   # learn a topology
-      topokit active-nodes -n 100 -T 300 --search   # for TELEPORTATION
+      topokit active-nodes ring -n 100 -T 1000      # for TELEPORTATION
       topokit plot ring torus -n 16 --spectra -o spectra.png
       topokit train best.json --steps 200 --out run
     """

@@ -22,7 +22,13 @@ def advised(outcome):
 
 
 @pytest.mark.parametrize(
-    ("options", "label"), [("", "Recommended"), ("--sigma 1", "Starting point"), (CONSTANTS, "By the convergence bound"), ("--search", "Measured")]
+    ("options", "label"),
+    [
+        ("", "Recommended"),
+        ("--sigma 1", "Starting point"),
+        (CONSTANTS, "By the convergence bound"),
+        ("--search", "Measured"),
+    ],
 )
 def test_search_prints_the_best_number_first_and_saves_its_schedule(screen, options, label):
     words = f"active-nodes ring -n 12 -T 2 {options}".split()
