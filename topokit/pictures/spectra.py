@@ -281,7 +281,6 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
         xlabel = "modulus of the eigenvalue"
         axes.set_xticks([0, 0.5, 1], ["0", "0.5", "1"])
         axes.spines["bottom"].set_bounds(0, x_limit)
-        axes.xaxis.label.set(x=1, horizontalalignment="right")
     if periodic:
         xlabel += ", per round"
     axes.set_xlabel(xlabel)

@@ -86,8 +86,8 @@ def test_gaps_of_directed_matrices_are_in_the_order_of_their_rounds():
         errors = [eye - 1 / 30]
         while np.linalg.norm(errors[-1], 2) > 1e-3:
             errors.append(W @ errors[-1])
-        assert report.gap_per_round == pytest.approx(1 - np.linalg.norm(errors[-1], 2) ** (1 / (len(errors) - 1)))
-        assert 1 - report.beta < report.gap_per_round < 1 - max(abs(np.linalg.eigvals(W - 1 / 30)))
+        assert report.gap_per_round == pytest.approx(1 - np.abs(np.linalg.eigvals(errors[1])).max())
+        assert 1 - report.beta < 1 - np.linalg.norm(errors[-1], 2) ** (1 / (len(errors) - 1)) < report.gap_per_round
 
 
 def test_a_note_says_if_a_smaller_gap_needs_fewer_rounds():
