@@ -145,7 +145,7 @@ class RateMetrics(StructureMetrics):
 
     @cached_property
     def spectral_gap(self) -> float | None:
-        """The same number as `gap_per_round`."""
+        """The same number as `gap_per_round`, which is also the key to read in `Report.to_dict`."""
         return self.gap_per_round
 
     @cached_property

@@ -79,7 +79,8 @@ class Report(ReportFields):
         Whether every round is symmetric, doubly stochastic and nonnegative (None if that depends on the random draw),
         and whether the union of all rounds is strongly connected.
     spectral_gap : float or None
-        The same number as `gap_per_round`.
+        The same number as `gap_per_round`. In `to_dict` and in JSON, read the key ``gap_per_round``: the key
+        ``spectral_gap`` is 1 - SLEM of a single matrix, and so is None for a period of several rounds.
     weighting : str or None
         The rule that computed the weights, if there is one.
     optimality : Optimality or None
@@ -192,14 +193,15 @@ class Report(ReportFields):
 
         Notes
         -----
-        The keys ``spectral_gap`` and ``gap_per_round`` hold the same number. Only a single matrix has a ``slem``.
+        Read the spectral gap from the key ``gap_per_round``, which equals the attribute `Report.spectral_gap`. The key
+        ``spectral_gap`` is 1 - ``slem``. It is None without a SLEM, for example if the period has several rounds.
 
         Examples
         --------
         >>> from topokit import analyze, design
         >>> report = analyze("one-peer-exponential", 20)
         >>> values = report.to_dict()
-        >>> round(report.spectral_gap, 3), round(values["spectral_gap"], 3), values["slem"]
+        >>> round(report.spectral_gap, 3), round(values["gap_per_round"], 3), values["spectral_gap"]
         (0.283, 0.283, None)
         >>> analyze(design("hypercube", 16)).to_dict()["rounds_to_shrink"]
         {'factor': 1000, 'worst_case': 14, 'simulated': 13, 'seed': 0}
@@ -224,7 +226,7 @@ class Report(ReportFields):
             }
         if self.push_pull is not None:
             values["push_pull"] = self.push_pull.to_dict()
-        values["spectral_gap"] = self.gap_per_round
+        values["spectral_gap"] = None if self.slem is None else self.gap_per_round
         message_keys = [key for key in values if key.startswith("messages_")]
         values["messages"] = {key.removeprefix("messages_"): values.pop(key) for key in message_keys}
         values["rounds_to_shrink"] = {
