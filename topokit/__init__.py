@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from topokit.schedule import Claims, Schedule
     from topokit.topologies.active_nodes import optimal_active_nodes
 
-__version__ = "0.12.0"
+__version__ = "0.13.0.dev0"
 
 __all__ = [
     "AveragingProof",
