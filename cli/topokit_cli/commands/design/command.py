@@ -243,7 +243,8 @@ def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
     best, *others = (candidate for candidate in ranking.candidates if candidate.ranked)
     if best.schedule is None or best.schedule.trees is None:
         return
-    out.note("trees work with the mixers, local-sgd and outer steps, but not with dsgd or `topokit export`")
+    unsupported = "dsgd" if ranking.on_links else "dsgd or `topokit export`"  # on a graph, they export as exact rounds
+    out.note(f"trees work with the mixers, local-sgd and outer steps, but not with {unsupported}")
     gossip = next((candidate for candidate in others if candidate.schedule is not None), None)
     if gossip is not None and ranking.on_links:
         out.note("for a gossip schedule on these links, pass --fewest rounds or --fewest messages")
