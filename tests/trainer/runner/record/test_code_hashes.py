@@ -56,6 +56,7 @@ CELLS = [
     "a = topokit.design('path', 11, weights='fmmc')\nf = lambda: a.round(0)",
     "a = topokit.analyze('ring', 11, seed=77)\nf = lambda: a.spectral_gap",
     "a = [topokit.analyze('ring-lattice:degree=' + str(11 % 5 * 2), 7, seed=77)]\nf = lambda: a[0].slem",
+    "a, k = topokit.analyze(nx.circulant_graph(7, [1, 11 - 10])), 'slem'\nf = lambda: getattr(a, k)",
     "g = {1: topokit.slem, 0: topokit.beta}[11 % 2]\nf = lambda: g",
     "a = [np.exp, torch.exp, torch.float32, np.float32(11), re.compile('a')]\nf = lambda: a",
     "a = pathlib.Path('11')\nf = lambda: a",
@@ -239,6 +240,15 @@ def test_released_hashes_of_code_that_uses_topokit_fit_until_it_is_edited(cell, 
         UserCodeHashes(TrainConfig(), {"loss": cell(code).f}, tmp_path).require_same()
         with pytest.raises(InputError, match="the code of loss"):
             UserCodeHashes(TrainConfig(), {"loss": cell(code.replace("11", "12")).f}, tmp_path).require_same()
+
+
+@pytest.mark.parametrize("reading", ["a.to_dict(), a.nodes", "str(a)"])
+def test_code_that_reads_a_whole_report_resumes_with_a_warning(cell, tmp_path, reading):
+    script = cell(f"a = topokit.analyze('ring', 4)\nf = lambda: ({reading})")
+    hashes = UserCodeHashes(TrainConfig(), {"loss": script.f}, tmp_path)
+    store(tmp_path, hashes.record)
+    with pytest.warns(RuntimeWarning, match="cannot check whether the Report in loss changed"):
+        hashes.require_same()
 
 
 def test_hashes_do_not_depend_on_how_topokit_is_written(cell, tmp_path, monkeypatch):

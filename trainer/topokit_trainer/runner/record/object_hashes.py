@@ -145,6 +145,7 @@ class ObjectHashes:
         self._values_by_name: dict[str, Any] = {}
         self._queued_names: deque[str] = deque()
         self._words_in_code: set[str] = set()  # the operations, names and strings in the code
+        self._strings: set[str] = set()  # those in variables too, which may name a metric, as in getattr(report, key)
         self._options: list[dict[str, str]] = []  # for each group of options, the names of their hashes by their keys
         self._weights: list[tuple[str, list[Any]]] = []  # the hash and the floats of each parameter
         self._queue_for_hashing("", root)
@@ -190,10 +191,15 @@ class ObjectHashes:
         """Give a hash to each metric of a report that the code names. Versions add and correct the others."""
         while self._reports:
             name, report = self._reports.pop()
-            for word in sorted(self._words_in_code):
+            members = {word for word in dir(report) if not word.startswith("_")}
+            named = members & (self._words_in_code | self._strings)
+            metrics = {word for word in named if _is_public_value(report, word)}
+            methods = (named - metrics) & self._words_in_code
+            if methods or not metrics:  # as in report.to_dict() or str(report), which may read any metric
+                self.unreadable.add(type(report).__name__)
+            for word in sorted(metrics):
                 with suppress(Exception):  # a metric may not apply to this report
-                    if _is_public_value(report, word):
-                        self._queue_for_hashing(f"{name}.{word}", getattr(report, word))
+                    self._queue_for_hashing(f"{name}.{word}", getattr(report, word))
 
     def _hash_unnamed(self, root: Any) -> str:
         """Hash an object that has no name, such as a member of a set."""
@@ -218,6 +224,8 @@ class ObjectHashes:
                 text = f"{value!a},".encode()
                 digest.update(text)
                 outline.update(text)
+                if type(value) is str:
+                    self._strings.add(value)
             elif _is_user_code(value):
                 stack.append(self._queue_for_hashing(value.__qualname__, value))
             elif id(value) in seen:
