@@ -32,7 +32,10 @@ P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
 
 # Arguments and fields that do not change a design.
-IGNORED_NAMES = {"progress", "caller", "workers", "notes", "note", "origin", "by_position", "elapsed"}
+IGNORED_NAMES = {
+    *("progress", "tell", "on_better", "caller", "workers", "notes", "note", "origin", "by_position"),
+    *("elapsed", "deadline"),  # readings of a clock, which differ in each run
+}
 INPUTS_ATTRIBUTE = "_hash_of_inputs"  # of a search's result that is not a schedule yet
 
 

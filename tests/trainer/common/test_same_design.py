@@ -1,21 +1,27 @@
 """Runs, sweeps, races, mixers and ranks keep one result of a design, and refuse the results of other requests."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 
 import networkx as nx
 import numpy as np
 import pytest
+from torch.distributed import HashStore
 
 from topokit import Schedule, design, recommend
 from topokit.errors import InputError
-from topokit.learned import Limits, graph_schedule, learn
+from topokit.learned import Limits, graph_schedule, learn, learn_sequence, sequence_schedule
 from topokit.request import Request, answer
 from topokit.schedule.recipe import recipe_of, with_recipe
 from topokit_cli.main import main
-from topokit_trainer import compare_runs, sweep, train
+from topokit_trainer import TrainConfig, compare_runs, sweep, train
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.same_design import is_same_design
-from topokit_trainer.compat.stored_schedules import match_stored_schedule
+from topokit_trainer.compat.stored_schedules import doubt_about_match, match_stored_schedule
+from topokit_trainer.runner.asynchronous.worker import _agree_through_store
 from topokit_trainer.runner.schedules import ScheduleCache
 
 from support.cases import other_results
@@ -87,6 +93,42 @@ def test_a_search_in_python_is_known_by_its_arguments():
     assert not is_same_design(stored, graph_schedule(replace(found, edges=found.edges[1:])))
 
 
+def test_callbacks_and_the_time_of_day_are_no_inputs_of_a_search():
+    def search():
+        callbacks = {"tell": lambda _: None, "on_better": lambda _: None}
+        return sequence_schedule(learn_sequence(5, period=2, steps=5, deadline=time.monotonic() + 600, **callbacks))
+
+    plain = sequence_schedule(learn_sequence(5, period=2, steps=5))
+    assert recipe_of(search()) == recipe_of(plain)
+
+
+@pytest.mark.parametrize(
+    ("name", "options"), [("path", {"link_failures": 0.1}), ("teleportation", {"active": [4], "inner": "path"})]
+)
+def test_a_released_run_warns_if_unrecorded_options_of_its_weights_may_have_changed(name, options):
+    def bounded(upper):
+        return design(name, 5, weights="fmmc", weight_options={"upper": upper}, **options)
+
+    stored = bounded(0.2)
+    released = replace(stored, provenance={k: v for k, v in stored.provenance.items() if k != "recipe"})
+    assert "does not record all inputs of its solver" in doubt_about_match(released, bounded(0.3))
+    assert not doubt_about_match(released, bounded(0.2 + 1e-6))  # as close as the results of two processors
+
+
+def test_a_rank_that_restarts_with_another_graph_waits_for_no_other_rank():
+    store = HashStore()
+    store.set_timeout(timedelta(seconds=20))
+
+    def start(rank, graph="path"):
+        _, claims = _agree_through_store(design("pairwise", 3, graph=graph), TrainConfig(), World(rank, 3, store=store))
+        return len({claim.rounds for claim in claims})
+
+    with ThreadPoolExecutor(3) as ranks:
+        assert list(ranks.map(start, range(3))) == [1, 1, 1]
+    assert start(1, "ring") == 2  # the recorder then refuses it
+    assert start(1) == 1
+
+
 def test_a_guessed_number_of_active_nodes_stays():
     guessed = answer(Request.of("teleportation", 8, active="auto", iterations=100)).schedule
     active = guessed.rule.teams[0].active
@@ -127,6 +169,7 @@ def test_a_run_continues_as_if_it_had_not_stopped(designs, result, tmp_path):
         ("learned:degree=2:searches=1", {"algorithm": "async-gossip"}),
     ],
 )
+@pytest.mark.filterwarnings("ignore:.*does not record all inputs of its solver")
 def test_new_seeds_of_a_sweep_join_the_stored_ones(name, options, result, tmp_path, monkeypatch):
     options = TASK | options | {"nodes": 4}
     with monkeypatch.context() as patch:

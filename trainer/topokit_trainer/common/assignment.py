@@ -65,6 +65,13 @@ def agree_on_schedule(
     """
     if len({claim.rounds for claim in claims}) == 1:
         return schedule, list(claims)
+    return exchange_schedule(schedule, claims, rank, gather)
+
+
+def exchange_schedule(
+    schedule: Schedule, claims: Sequence[Claim], rank: int, gather: Callable[[Any], list[Any]]
+) -> tuple[Schedule, list[Claim]]:
+    """Like `agree_on_schedule`, but call `gather` twice, whatever the claims are."""
     text = gather(schedule.dumps() if rank == 0 else None)[0]
     if claims[rank].rounds != claims[0].rounds:
         first = Schedule.loads(text, "the schedule of rank 0")

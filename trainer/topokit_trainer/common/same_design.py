@@ -61,21 +61,21 @@ def in_place_of(schedule: Schedule, stored: Schedule) -> Schedule:
     return replace(stored, placement=schedule.placement)
 
 
-def differ_by_rounding(one: Schedule, other: Schedule) -> bool:
+def differ_by_rounding(one: Schedule, other: Schedule, tolerance: float = ROUNDING_TOLERANCE) -> bool:
     """Return whether two schedules have the same messages, and weights that are equal up to rounding errors."""
     if (one.kind, one.nodes, one.period) != (other.kind, other.nodes, other.period):
         return False
-    return _are_close(one.rule.content(), other.rule.content())
+    return _are_close(one.rule.content(), other.rule.content(), tolerance)
 
 
-def _are_close(one: Any, other: Any) -> bool:
+def _are_close(one: Any, other: Any, tolerance: float) -> bool:
     if one == other:
         return True
     if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(_are_close(one[key], other[key]) for key in one)
+        return one.keys() == other.keys() and all(_are_close(one[key], other[key], tolerance) for key in one)
     if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(_are_close, one, other))
-    return isinstance(one, float) and isinstance(other, float) and abs(one - other) <= ROUNDING_TOLERANCE
+        return len(one) == len(other) and all(_are_close(a, b, tolerance) for a, b in zip(one, other, strict=True))
+    return isinstance(one, float) and isinstance(other, float) and abs(one - other) <= tolerance
 
 
 def _is_renumbered(schedule: Schedule) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from topokit.kinds.failing import Failing
+from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
 from topokit.schedule.origin import RECIPE_KEY
 from topokit.schedule.recipe import without_failures
@@ -12,6 +13,7 @@ from topokit_trainer.common.released_schedules import is_same_with_unsorted_node
 from topokit_trainer.common.same_design import differ_by_rounding, in_place_of, is_same_design
 
 COMPARED_RANDOM_ROUNDS = 20
+SOLVER_TOLERANCE = 1e-3  # optimal weights that differ by less give no reason to suspect other options
 
 
 def match_stored_schedule(stored: Schedule, schedule: Schedule) -> Schedule | None:
@@ -38,12 +40,25 @@ def doubt_about_match(stored: Schedule, schedule: Schedule) -> str:
         return (
             "began before weight functions got the graph's attributes and the seed, and resumes with its stored weights"
         )
-    is_fitted = stored.origin.parameters is None and "search" in stored.provenance
-    if is_fitted and RECIPE_KEY not in stored.provenance:
+    if step := _step_with_unrecorded_inputs(stored, schedule):
         return (
-            "resumes with its stored schedule, which does not record all inputs of its search; if you have changed "
+            f"resumes with its stored schedule, which does not record all inputs of its {step}; if you have changed "
             "them, pass another --out"
         )
+    return ""
+
+
+def _step_with_unrecorded_inputs(stored: Schedule, schedule: Schedule) -> str:
+    """Return "search" or "solver" if other inputs to it may be why the two differ, and otherwise an empty string."""
+    if RECIPE_KEY in stored.provenance:
+        return ""
+    if stored.origin.parameters is None and "search" in stored.provenance:
+        return "search"
+    weights = stored.origin.weights
+    is_solved = weights is not None and weights in WEIGHTS and WEIGHTS[weights].optimise is not None
+    # Only the certificate has the solver's options. Failures and TELEPORTATION drop it.
+    if is_solved and "optimality" not in stored.provenance:
+        return "" if differ_by_rounding(stored, schedule, SOLVER_TOLERANCE) else "solver"
     return ""
 
 

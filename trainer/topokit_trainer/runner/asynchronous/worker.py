@@ -19,7 +19,7 @@ from typing import Any, cast
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.assignment import Claim, agree_on_schedule, assign_nodes_to_ranks
+from topokit_trainer.common.assignment import Claim, assign_nodes_to_ranks, exchange_schedule
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.peers import Peers
@@ -96,7 +96,8 @@ def _agree_through_store(schedule: Schedule, config: TrainConfig, world: World) 
         return gather(world.store, next(keys), world.rank, world.size, value)
 
     claims = [Claim(*claim) for claim in gather_next(Claim.of(schedule, config.node))]
-    return agree_on_schedule(schedule, claims, world.rank, gather_next)
+    # Even ranks that agree write all keys. Otherwise, one that restarts with another schedule would wait for them.
+    return exchange_schedule(schedule, claims, world.rank, gather_next)
 
 
 class AsyncWorker:
