@@ -307,3 +307,12 @@ def test_a_curve_over_seeds_reaches_the_target():
     step, loss = plot_runs(runs).axes[0].lines[0].get_xydata()[-1]
     assert step == pytest.approx(np.mean(ends))
     assert loss <= 1.2
+
+
+def test_a_race_with_own_loss_rates_keeps_its_released_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("field.csv").write_text("source,target,loss\na,b,0.5\nb,c,0.2\nc,a,0.1\nc,d,0.3\n")
+    methods = {"Ours": {"schedule": "field.csv"}, "Ring": {"schedule": "ring"}}
+    first, *_ = plan_race({"nodes": 4, "steps": 2, "methods": methods}, {}, Path("race"))
+    assert first.config.out == Path("race/runs/5904ce04/Ours-seed0")  # as in topokit 0.12.0
+    assert first.label == "Ours"

@@ -337,6 +337,7 @@ class Runs:
             curves[name] = steps, values
         suffix = ", own loss rates"  # topokit 0.11.0 had it in the name of a row too
         renamed = {name + suffix: name for name, label in self.labels.items() if label.endswith(suffix)}
+        renamed |= {name + suffix: name for name in _rows_with_loss_rates(self.methods)}  # users' labels lack it
         return with_deprecated_keys(curves, renamed)
 
     @property
@@ -444,10 +445,14 @@ class Runs:
         return to_html(*self.table(labelled=True))
 
 
+def _rows_with_loss_rates(methods: Mapping[str, Sequence[Record]]) -> list[str]:
+    schedules = {name: runs[0].schedule for name, runs in methods.items()}
+    return [name for name, schedule in schedules.items() if schedule and schedule.origin.loss_rates == "applied"]
+
+
 def _notes_on_link_loss_rates(methods: Mapping[str, Sequence[Record]]) -> list[str]:
     """Say which rows fail at their graph's loss rates, if others do not. Their names do not show that."""
-    schedules = {name: runs[0].schedule for name, runs in methods.items()}
-    lossy = [name for name, schedule in schedules.items() if schedule and schedule.origin.loss_rates == "applied"]
+    lossy = _rows_with_loss_rates(methods)
     if not 0 < len(lossy) < len(methods):
         return []
     return [f"{join_with_and(lossy)}: the links fail at their own loss rates, which the other rows do not have"]

@@ -49,6 +49,7 @@ class SweepRun:
     parts: Mapping[str, Any] = field(default_factory=dict)  # a script's own objects, as keyword arguments of `train`
     criterion: Criterion | None = None  # what chooses the learning rate, if a script has set it
     released_draw: Callable[[int], Schedule] | None = None  # see `ScheduleCache.released_draw`
+    has_own_loss_rates: bool = False  # whether its links fail at measured rates that other rows do not share
 
     @property
     def has_released_graph(self) -> bool:
@@ -169,10 +170,11 @@ def expand_to_runs(
         if plotted and "eval_every" not in options:
             config = replace(config, eval_every=_eval_interval_for_plots(config))
         run = _make_named_run(method, options, config, schedules, shows_weights)
-        run = replace(run, parts=own, criterion=criterion)
+        has_own_loss_rates = not share_loss_rates and bool(schedules.measured_loss_rates(options))
+        run = replace(run, parts=own, criterion=criterion, has_own_loss_rates=has_own_loss_rates)
         is_labelled = method.label or has_own_label(options["schedule"])
         # No option shows that the failures differ. Beside the user's own labels, a note of the table says so.
-        if not (share_loss_rates or is_labelled) and schedules.measured_loss_rates(options):
+        if has_own_loss_rates and not is_labelled:
             run = replace(run, label=run.label + OWN_LOSS_RATES_SUFFIX)
         if method.varies("seed") and config.seed == method.values["seed"][0]:
             schedules.note_if_unseeded(options)
