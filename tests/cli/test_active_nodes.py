@@ -205,3 +205,9 @@ def test_the_fewest_nodes_near_the_lowest_loss_may_need_another_rate(capsys):
 def test_the_plot_has_a_panel_of_measurements_after_a_search(run, tmp_path, options, panels):
     assert run(*f"active-nodes ring -n 4 -T 2 --plot a.svg {options}".split()).status == 0
     assert (tmp_path / "a.svg").read_text().count('id="axes_') == panels
+
+
+@pytest.mark.parametrize(("options", "is_guess"), [("", True), ("--sigma 2", True), (CONSTANTS, False)])
+def test_the_full_report_says_if_constants_of_the_bound_are_unknown(run, options, is_guess):
+    report = run(*f"active-nodes ring -n 6 -T 10 {options}".split()).stdout
+    assert ("unknown constants are set to 1" in report) == is_guess

@@ -58,7 +58,10 @@ class PredictionResult(Result):
         from topokit.topologies.active_nodes import conclusion
 
         self._print_choice()
-        out.text(f"{conclusion(self.optima)}.")
+        sentence = conclusion(self.optima)
+        if self.missing_flags:
+            sentence += " (unknown constants are set to 1)"
+        out.text(f"{sentence}.")
         out.text()
         out.table(
             ["topology", "bound", "its number grows like", "it falls like", "paper's search tries", "bound's pick"],
