@@ -184,6 +184,12 @@ def test_a_comparison_draws_weights_for_each_seed(what):
     assert len({row["gap_per_round"] for row in rows}) == 4
 
 
+def test_a_comparison_does_not_draw_the_functions_own_seed_twice():
+    rows = topokit.compare("ring", 5, weights=lambda graph, seed=1: drawn_weights(graph, seed), seeds=3).rows
+    assert [row["seed"] for row in rows] == [0, 1, 2]
+    assert len({row["gap_per_round"] for row in rows}) == 3
+
+
 @pytest.mark.parametrize("source", [["ring", "-n", "5"], ["ring.txt"]])
 def test_the_command_design_passes_its_seed(source, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -191,6 +197,33 @@ def test_the_command_design_passes_its_seed(source, tmp_path, monkeypatch):
     options = ["--weights", "support.cases.own_parts:drawn_weights", "--seed", "7", "-o", "out.json"]
     assert main(["design", *source, *options]) == 0
     assert topokit.Schedule.load("out.json") == topokit.design("ring", 5, weights=partial(drawn_weights, seed=7))
+
+
+TRUSTING_MODULE = """
+def weights(graph):
+    label = graph.nodes(data="label")
+    return {(u, v): trust / (label[u] + label[v]) for u, v, trust in graph.edges(data="trust", default=0.1)}
+"""
+
+
+@pytest.mark.parametrize("file", ["links.graphml", "rounds.csv"])
+def test_a_learned_graph_keeps_the_attributes_of_the_allowed_links(tmp_path, monkeypatch, capsys, file):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "trusting.py").write_text(TRUSTING_MODULE)
+    graph = nx.complete_graph([10, 11, 12, 13])
+    nx.set_edge_attributes(graph, {(u, v): v - u for u, v in graph.edges}, "trust")
+    nx.write_graphml(graph, "links.graphml")
+    rows = [f"{k % 2},{u},{v},{v - u}\n" for k, (u, v) in enumerate(graph.edges)]
+    (tmp_path / "rounds.csv").write_text("round,source,target,trust\n" + "".join(rows))
+    assert main(["design", file, "--learn", "--max-degree=2", "--weights=trusting:weights", "-o", "out.json"]) == 0
+    W = topokit.Schedule.load("out.json").round(0).to_dense()
+    u, v = np.nonzero(np.triu(W, 1))
+    assert len(u) == 4
+    np.testing.assert_allclose(W[u, v], (v - u) / (20 + u + v))
+    notes = capsys.readouterr().err
+    assert notes.count("renumbered") == 1
+    assert "were ignored" not in notes
 
 
 PATH_WEIGHTS = [[0.9, 0.1, 0], [0.1, 0.6, 0.3], [0, 0.3, 0.7]]

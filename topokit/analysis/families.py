@@ -134,7 +134,7 @@ def _list_points(
     for nodes, rule, seed in product(sizes, rules, seeds):
         if is_drawn or seed == seeds[0] or takes_seed(rule):
             graph_seed = seed if is_drawn else seeds[0]
-            points.append((nodes, with_seed(rule, seed), graph_seed))
+            points.append((nodes, with_seed(rule, seed, seeds), graph_seed))
     return points
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -117,10 +117,13 @@ def takes_seed(weights: WeightsLike | None) -> bool:
     return find_weighting(weights).takes_seed
 
 
-def with_seed(weights: WeightsLike | None, seed: int | np.random.Generator | None) -> WeightsLike | None:
+def with_seed(
+    weights: WeightsLike | None, seed: int | np.random.Generator | None, all_seeds: Collection[int] = ()
+) -> WeightsLike | None:
     """Fix the seed of a weighting that `takes_seed`, so that later calls do not change it.
 
-    Callers pass 0 if the user has chosen no seed, so 0 leaves the function's own default.
+    Callers pass 0 if the user has chosen no seed, so 0 leaves the function's own default. If that default is among
+    `all_seeds` of a comparison, 0 replaces it, or one draw would count twice.
 
     Examples
     --------
@@ -130,7 +133,9 @@ def with_seed(weights: WeightsLike | None, seed: int | np.random.Generator | Non
     if weights is None or seed is None or not takes_seed(weights):
         return weights
     rule = find_weighting(weights)
-    chosen = to_python_number(seed) or rule.seed
+    chosen = to_python_number(seed)
+    if not chosen and rule.seed not in all_seeds:
+        chosen = rule.seed
     return replace(rule, build=partial(rule.build, seed=chosen), takes_seed=False, seed=chosen)
 
 

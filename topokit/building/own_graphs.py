@@ -8,7 +8,7 @@ import networkx as nx
 
 from topokit.errors import warn_user
 from topokit.graphs.attributes import all_attributes, graph_attributes, keep_edge_attributes
-from topokit.graphs.links import Links
+from topokit.graphs.links import Links, as_networkx
 from topokit.matrix import Graph
 from topokit.node_names import name_as_integer
 
@@ -63,6 +63,20 @@ def _copy_attributes(original: Graph, graph: Graph, number: Mapping[Hashable, in
     if graph.is_directed() and not original.is_directed():
         original = original.to_directed(as_view=True)
     keep_edge_attributes(graph, ((number.get(u), number.get(v), data) for u, v, data in original.edges(data=True)))
+
+
+def with_attributes_of_links(subgraph: Graph, links: Links) -> Graph:
+    """Copy a graph that has some of the links, and give it their attributes and those of their nodes."""
+    given = graph_for_function(as_networkx(links.graph))
+    graph = subgraph.copy()
+    graph.graph.update(given.graph)
+    graph.add_nodes_from(given.nodes(data=True))
+    graph.add_edges_from((u, v, given.edges[u, v]) for u, v in subgraph.edges)
+    if links.round_attributes:  # the links of all rounds were merged
+        number = links.round_attributes.number
+        listed = (edge for original in links.round_attributes.graphs() for edge in original.edges(data=True))
+        keep_edge_attributes(graph, ((number.get(u), number.get(v), data) for u, v, data in listed))
+    return graph
 
 
 def warn_of_changes(weighting: str, graph: Graph) -> None:

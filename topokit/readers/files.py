@@ -80,7 +80,8 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
         -> v means that u sends to v. Duplicate edges are merged, and self-loops without a weight are dropped, as
         are edges of weight 0. Measured delivery or loss rates become the attribute ``loss`` of each link (see
         `topokit.with_failures`), and a node's second name, such as its id, ``alias``. Warnings about ambiguous input
-        are in ``graph["notes"]``. Other attributes, and columns with a heading, keep their names.
+        are in ``graph["notes"]``. Other attributes, and columns with a heading, keep their names, but are dropped if
+        rounds are merged.
 
     Raises
     ------

@@ -55,6 +55,8 @@ def renumber_links(links: Links, new_numbers: Sequence[int]) -> Links:
     renumbered.add_nodes_from(sorted((new_numbers[node], data) for node, data in graph.nodes(data=True)))
     renumbered.add_edges_from((new_numbers[u], new_numbers[v], data) for u, v, data in graph.edges(data=True))
     nx.set_node_attributes(renumbered, {new_numbers[node]: label for node, label in labels.items()}, "label")
+    if links.round_attributes:
+        links = replace(links, round_attributes=links.round_attributes.renumbered(dict(enumerate(new_numbers))))
     return replace(links, graph=renumbered)
 
 

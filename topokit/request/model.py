@@ -12,6 +12,7 @@ from typing import Any, get_args
 import networkx as nx
 
 from topokit.building.find_topology import find_topology, user_function_path
+from topokit.building.find_weighting import find_weighting
 from topokit.building.links import design_links
 from topokit.building.named import design_named_topology
 from topokit.compat import deprecated_property
@@ -175,6 +176,11 @@ class Request(
             self.topology, self.nodes, None, None, self.seed, self.given_parameters, Inputs()
         ).measured
 
+    @property
+    def has_own_weighting(self) -> bool:
+        """Whether the weights come from a user's function."""
+        return self.weights is not None and find_weighting(self.weights).is_own
+
     def _merged_links(self) -> Links | None:
         """Return the links. A search or a topology uses those of all rounds."""
         links = self.links
@@ -184,6 +190,8 @@ class Request(
         graph.name = links.name
         if self.learn or self.topology:
             for note in graph.graph["notes"]:
+                if note in links.notes_for_built_in_rules and self.has_own_weighting:
+                    continue
                 self.caller.note(f"{self.caller.origin('graph')}: {note}")
             links = replace(links, graph=graph, rounds=())
         return links

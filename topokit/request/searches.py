@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from topokit.building.find_weighting import find_weighting, with_seed
+from topokit.building.own_graphs import warn_of_changes, warn_of_self_loops, with_attributes_of_links
 from topokit.errors import GraphError, InputError, describe_choices
 from topokit.graphs.edge_weights import is_weighted
 from topokit.graphs.provenance import graph_provenance
@@ -27,7 +28,9 @@ from topokit.learned import (
     learn_sequence,
 )
 from topokit.learned.schedules import graph_schedule, sequence_schedule
+from topokit.matrix import Graph, MixingMatrix
 from topokit.network import Network, allreduce_seconds, consensus_seconds
+from topokit.registry import WeightsLike
 from topokit.request.caller import RefusedError
 from topokit.request.links import EDGE_VALUES_IGNORED_NOTE, removed_and_listing_provenance
 from topokit.request.model import SEARCH_TIME_SHARE, SEQUENCE_WEIGHTS, Request, Search
@@ -100,7 +103,7 @@ def _build_limits(request: Request) -> Limits:
                     "{learn} needs an undirected graph, but this one is directed: omit {directed}"
                 )
             )
-        if is_weighted(graph):
+        if is_weighted(graph) and not request.has_own_weighting:
             caller.note(f"{caller.origin('graph')}: {EDGE_VALUES_IGNORED_NOTE}")
         allowed = [(min(pair), max(pair)) for pair in graph.edges if pair[0] != pair[1]]
     spellings = {limit: caller.name(limit) for limit in ("max_degree", *request.edge_limits)}
@@ -150,13 +153,30 @@ def _learn_one_graph(limits: Limits, request: Request) -> tuple[Schedule, Learne
     if all(constraint is None for constraint in constraints):
         advice = "without a limit, the complete graph mixes fastest; for a sparse one, pass {max_degree} or {edges}"
         request.caller.note(request.caller.fill_in_option_names(advice))
-    schedule = graph_schedule(learned_graph, with_seed(request.weights, request.seed), weight_options=weight_options)
+    schedule = graph_schedule(learned_graph, _weights_of_learned_graph(request), weight_options=weight_options)
     if is_named:
         notes = short_search_notes(learned_graph)
         if notes:
             request.caller.note(f"{request.topology}: {notes[0]}")
             schedule = schedule.recording(notes=notes)
     return schedule, learned_graph
+
+
+def _weights_of_learned_graph(request: Request) -> WeightsLike | None:
+    """Return the chosen weighting. A user's function gets the names and attributes, which the search does not keep."""
+    links = request.links
+    weights = with_seed(request.weights, request.seed)
+    if links is None or weights is None or not (rule := find_weighting(weights)).is_own:
+        return weights
+    if links.had_self_loops:
+        warn_of_self_loops(rule.name)
+
+    def build(learned: Graph) -> MixingMatrix:
+        graph = with_attributes_of_links(learned, links)
+        warn_of_changes(rule.name, graph)
+        return rule.build(graph)
+
+    return replace(rule, build=build)
 
 
 def _learn_graph_for_data(limits: Limits, request: Request) -> Schedule:
@@ -235,7 +255,7 @@ def _learn_fastest_on_network(limits: Limits, request: Request, network: Network
         if sequence is None:
             raise
         return sequence_schedule(replace(sequence, stopped="interrupt"))
-    one_graph = graph_schedule(graph, with_seed(request.weights, request.seed))
+    one_graph = graph_schedule(graph, _weights_of_learned_graph(request))
     if sequence is None or sequence.seconds is None:
         return one_graph
     if graph.graph.stopped == "interrupt":
