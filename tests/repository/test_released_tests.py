@@ -23,7 +23,7 @@ GUARDED = [
     "tests/cli/test_*.py",
     "tests/topokit/**/test_*.py",
     "tests/trainer/gossip/test_*.py",
-    "tests/trainer/runner/test_*.py",
+    "tests/trainer/runner/**/test_*.py",
 ]
 EXPECTED_FAILURES = Path(__file__).with_name("expected_failures.toml")
 KINDS_OF_REASONS = {"corrected-result", "private-name", "wording"}

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from topokit.building.find_topology import InnerTopology, nested_topology_families
 from topokit.graphs.adjacency import GraphLike
+from topokit.kinds import Teleport
 from topokit.registry import WEIGHTS, Topology
 from topokit.schedule import Schedule
 from topokit.schedule.recipe import (
     hash_of_inputs,
     is_part_of_topokit,
     links_of_graph,
+    recipe_of,
     with_recipe,
     without_defaults,
 )
@@ -28,6 +30,15 @@ def with_recipe_of_weights(schedule: Schedule, graph: GraphLike, options: Mappin
     return with_recipe(schedule, inputs, unused=sorted(map(list, unused)))
 
 
+def recipe_provenance_of_teams(kind: Teleport, teams: Sequence[Schedule]) -> Mapping[str, Any]:
+    """Return TELEPORTATION's recipe from those of its teams, which know the links of a user's file or function."""
+    recipes = list(filter(None, map(recipe_of, teams)))
+    if not recipes:
+        return {}
+    unused = [link for recipe in recipes for link in recipe.unused]
+    return with_recipe(Schedule(kind), hash_of_inputs(kind.name, kind.nodes, teams), unused=unused).provenance
+
+
 def with_recipe_of_topology(
     schedule: Schedule, entry: Topology, arguments: Mapping[str, Any], options: Mapping[str, Any] | None
 ) -> Schedule:
@@ -39,6 +50,8 @@ def with_recipe_of_topology(
         return with_recipe(schedule, hash_of_inputs(packing["message_bytes"], packing["certificate"]["links"]))
     nested = InnerTopology.of(arguments.get(entry.nested or "graph"))
     inner = nested.topology
+    if entry.passes_weights and not isinstance(inner, str):  # it has the recipe of its teams
+        return schedule
     families = [entry]
     if isinstance(inner, str):
         for family in nested_topology_families(inner):

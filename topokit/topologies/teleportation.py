@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from topokit.building.find_topology import InnerTopology
+from topokit.building.recipes import recipe_provenance_of_teams
 from topokit.errors import InputError
 from topokit.kinds import Cyclic, Teleport
 from topokit.matrix import MixingMatrix
@@ -130,7 +131,8 @@ def teleportation_topology(
     """
     teams = [_team_schedule(k, inner, seed) for k in _parse_team_sizes(active or ())]
     kind = Teleport(nodes, [team.rounds for team in teams], seed)
+    kind.remarks = recipe_provenance_of_teams(kind, teams)
     distinct_notes = list(dict.fromkeys(note for team in teams for note in team.notes))
     if distinct_notes:
-        kind.remarks = {"notes": distinct_notes}
+        kind.remarks = {**kind.remarks, "notes": distinct_notes}
     return kind

@@ -74,6 +74,19 @@ def test_a_result_stands_for_its_own_request_and_no_other(designs, result):
     assert matches == [[k] for k in range(len(designs))]
 
 
+@any_version
+@pytest.mark.parametrize("form", ["graph", "function", "file"])
+def test_teleportation_is_known_by_the_links_of_the_users_inner_graph(form, result, tmp_path):
+    def on(graph):
+        nx.write_edgelist(graph, tmp_path / "inner.txt", data=False)
+        inner = {"graph": graph, "function": lambda nodes: graph, "file": str(tmp_path / "inner.txt")}[form]
+        return design("teleportation", 8, active=[6], inner=inner, weights="fmmc")
+
+    stored = Schedule.loads(result(on(GRAPH)).dumps())
+    assert is_same_design(stored, on(GRAPH))
+    assert not is_same_design(stored, on(EDITED))
+
+
 def test_requests_keep_the_hashes_that_runs_have_stored(designs):
     hashes = [recipe_of(designs[k]).inputs[0][:8] for k in (0, 9, 11, 13, 15, 17)]
     assert hashes == ["8d8a7905", "e1f85dc7", "fbf0c8c8", "3a6b6739", "6ebf94b0", "ca8762c2"]

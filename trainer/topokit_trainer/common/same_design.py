@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from topokit.convergence.messages import max_messages_per_round
-from topokit.kinds import Cyclic
+from topokit.kinds import Cyclic, Teleport
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
 from topokit.schedule.claims import compute_claims
@@ -152,6 +152,9 @@ def _limits(schedule: Schedule) -> tuple[Any, ...]:
 
 def _uses_same_links(stored: Schedule, schedule: Schedule, recipe: Recipe) -> bool:
     """Return whether `stored` has the links of `schedule`, or is another optimum on the same graph."""
+    if isinstance(stored.rule, Teleport) and isinstance(schedule.rule, Teleport):
+        teams = [[Schedule(Cyclic(team.rounds)) for team in rule.teams] for rule in (stored.rule, schedule.rule)]
+        return all(_uses_same_links(old, new, recipe) for old, new in zip(*teams, strict=False))
     if not isinstance(stored.rule, Cyclic) or stored.period != schedule.period:
         return False
     stored_links, links = ([links_of_graph(W.to_csr().T) for W in each.rounds] for each in (stored, schedule))

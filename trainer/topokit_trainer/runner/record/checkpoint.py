@@ -238,9 +238,10 @@ def require_same_settings(out: Path, stored: dict[str, Any], current: dict[str, 
     for name, value in current.items():
         is_extension = name == "steps" and stored["steps"] < value
         if _strip_lambda_counter(stored.get(name)) != _strip_lambda_counter(value) and not is_extension:
+            cause = ", so its links, weights or nodes differ" if name == "schedule" else ""
             raise InputError(
-                f"{out} holds a run with {name.replace('_', '-')} {stored.get(name)!r}, not {value!r}; pass its "
-                "original settings, a different --out, or --overwrite"
+                f"{out} holds a run with {name.replace('_', '-')} {stored.get(name)!r}, not {value!r}{cause}; "
+                "pass its original settings, a different --out, or --overwrite"
             )
     return int(stored["steps"])
 

@@ -18,7 +18,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.recipe import recipe_of, with_recipe
 from topokit.topologies.learned import LEARNED
 from topokit_trainer.common.same_design import differ_by_rounding
-from topokit_trainer.compat.stored_schedules import doubt_about_match, match_stored_schedule
+from topokit_trainer.compat.stored_schedules import SOLVER_TOLERANCE, doubt_about_match, match_stored_schedule
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.stored_run import StoredRun
 
@@ -44,8 +44,8 @@ def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:
 
 
 def notes_on_kept_schedule(kept: Schedule, asked: Schedule) -> list[str]:
-    """Return a note if a run keeps a schedule that differs from today's by more than rounding."""
-    if kept == asked or doubt_about_match(kept, asked) or differ_by_rounding(kept, asked):
+    """Return a note if a run keeps a schedule that differs from today's by more than a solver's last digits."""
+    if kept == asked or doubt_about_match(kept, asked) or differ_by_rounding(kept, asked, SOLVER_TOLERANCE):
         return []
     return [f"continuing with the stored {kept.name}; the same design now gives other weights or links"]
 
