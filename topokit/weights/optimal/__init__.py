@@ -1,8 +1,9 @@
 """Optimal mixing weights, with a certificate that bounds their distance from the optimum.
 
 `weights` chooses the method for a `problem`. The solvers are `interior_point` (on `central_path` and `affine`),
-`first_order` for larger graphs, and cvxpy's `sdp` (on `cliques`). Symmetry reduces a problem to a linear program
-(`characters`) or to `one_weight`. Each solver returns a `certificate`, which `recheck` verifies from a schedule file.
+`first_order` for larger graphs, `admm` for dense ones, and cvxpy's `sdp` (on `cliques`). Symmetry reduces a problem to
+a linear program (`characters`) or to `one_weight`. Each solver returns a `certificate`, which `recheck` verifies from a
+schedule file.
 `connectivity`, `period` and `on_network` solve other problems by the same interior-point method.
 """
 
@@ -13,6 +14,7 @@ from topokit.system.search import Progress
 
 if TYPE_CHECKING:
     from topokit.weights.optimal import connectivity as connectivity
+    from topokit.weights.optimal import weights as weights
     from topokit.weights.optimal.certificate import Certificate
     from topokit.weights.optimal.connectivity import Connectivity, fastest_mixing_process, optimal_rates
     from topokit.weights.optimal.on_network import NetworkWeights, network_weights

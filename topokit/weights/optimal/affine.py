@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import operator
 from dataclasses import dataclass, replace
+from functools import reduce
 
 import numpy as np
 from scipy import sparse
@@ -11,7 +13,9 @@ from topokit.matrix import EPS, FloatArray, IntArray
 from topokit.weights.optimal.central_path import LinearConstraints, Matrices, PrimalDualPoint
 from topokit.weights.optimal.problem import WeightProblem
 
-MAX_BLOCK_ENTRIES = 4_000_000  # entries of the Newton system that are computed at a time, to limit memory
+# The Newton system is computed in blocks of rows that stay in the cache.
+MAX_BLOCK_ENTRIES = 30_000
+MIN_BLOCK_ROWS = 32
 
 
 class LaplacianProgram:
@@ -41,6 +45,10 @@ class LaplacianProgram:
         self.groups = groups[order]
         self.limits = limits
         self._group_sums = group_sum_matrix(self.groups)
+        block_rows = max(MIN_BLOCK_ROWS, MAX_BLOCK_ENTRIES // m)
+        self._blocks = [slice(first, first + block_rows) for first in range(0, m, block_rows)]
+        self._incidence = _incidence_matrix(n, self.graph.edges)
+        self._weighted_transpose = self._incidence.T  # gets new entries for each product; building it takes longer
         J = np.full((n, n), 1 / n)
         self.constant_terms = [J]
         self._signs = [1]  # the sign of L in each matrix
@@ -50,9 +58,36 @@ class LaplacianProgram:
 
     def linear_terms(self, s: float, x: FloatArray) -> Matrices:
         """Return the part of each constraint matrix that is linear in the objective `s` and the weights `x`."""
-        L = self.graph.laplacian(x[self.groups])
-        objective_term = s * (np.eye(self.graph.nodes) - 1 / self.graph.nodes)
-        return [objective_term + sign * L for sign in self._signs]
+        n = self.graph.nodes
+        u, v = self.graph.edges.T
+        places = np.concatenate((u * n + v, v * n + u))
+        terms = []
+        for sign in self._signs:
+            weights = sign * x[self.groups]
+            term = np.full(n * n, -s / n)
+            np.subtract.at(term, places, np.concatenate((weights, weights)))
+            term[:: n + 1] += s + self.graph.node_sums(weights)
+            terms.append(term.reshape(n, n))
+        return terms
+
+    def multiply_linear_terms(self, s: float, x: FloatArray, matrices: Matrices) -> Matrices:
+        """Return the product of each of the `linear_terms` with its matrix.
+
+        L M is computed as the sum of w_e a_e (a_e^T M). Near the optimum, neighbours often have nearly equal rows in M,
+        and subtracting them first gives the method up to three more digits.
+        """
+        n = self.graph.nodes
+        block_size = max(MIN_BLOCK_ROWS, 4 * MAX_BLOCK_ENTRIES // self.groups.size)
+        products = []
+        for sign, M in zip(self._signs, matrices, strict=True):
+            self._weighted_transpose.data = sign * x[self.groups].repeat(2) * self._incidence.data
+            product = M - np.full(n, 1 / n) @ M
+            product *= s
+            for first in range(0, n, block_size):
+                columns = slice(first, first + block_size)
+                product[:, columns] += self._weighted_transpose @ (self._incidence @ M[:, columns])
+            products.append(product)
+        return products
 
     def apply_adjoint(self, matrices: Matrices) -> FloatArray:
         """Apply the adjoint of `linear_terms` to one matrix M per constraint.
@@ -60,37 +95,67 @@ class LaplacianProgram:
         The first entry of the result is the sum of <I - J, M>. Each other entry is the signed sum of <L_k, M>, where
         L_k is the Laplacian of edge group k.
         """
-        u, v = self.graph.edges.T
         total = np.zeros(1 + self.limits.low.size)
         for sign, M in zip(self._signs, matrices, strict=True):
-            diagonal = np.diag(M)
-            total[0] += diagonal.sum() - M.mean() * len(M)
-            total[1:] += sign * (self._group_sums @ (diagonal[u] + diagonal[v] - M[u, v] - M[v, u]))
+            total[0] += M.trace() - M.sum() / len(M)
+            total[1:] += sign * np.bincount(self.groups, self.graph.edge_gains(M))
         return total
+
+    def apply_adjoint_to_products(self, symmetric: Matrices, others: Matrices) -> FloatArray:
+        """Return `apply_adjoint` of the products X Z, from a_e^T X Z a_e = (X a_e)^T (Z a_e)."""
+        at_edges = np.zeros(self.groups.size)
+        for sign, X, Z in zip(self._signs, symmetric, others, strict=True):
+            transposed = np.ascontiguousarray(Z.T)
+            for part in self._blocks:
+                at_edges[part] += sign * np.vecdot(self._edge_rows(X, part), self._edge_rows(transposed, part))
+        return np.append(_sum_centred_traces(symmetric, others), np.bincount(self.groups, at_edges))
 
     def newton_matrix(self, inverses: Matrices, duals: Matrices) -> FloatArray:
         """Return the matrix of the Newton system (the Schur complement); see `SemidefiniteProgram.newton_matrix`."""
-        u, v = self.graph.edges.T
         K, m = self._group_sums.shape
         system = np.zeros((1 + K, 1 + K))
-        system[0] = system[:, 0] = self.apply_adjoint([X @ Y for X, Y in zip(inverses, duals, strict=True)])
-        block_size = max(1, MAX_BLOCK_ENTRIES // m)
-        for X, Y in zip(inverses, duals, strict=True):
-            for first in range(0, m, block_size):
-                part = slice(first, first + block_size)
-                entries = _edge_bilinear_forms(X, u, v, part)
-                entries *= _edge_bilinear_forms(Y, u, v, part)
-                if m == K:  # every edge is its own group
-                    system[1:, 1 + first : 1 + first + block_size] += entries
-                else:
-                    system[1:, 1:] += np.asarray(self._group_sums[:, part] @ (self._group_sums @ entries).T)
+        of_weights = system[1:, 1:]
+        with_objective = np.zeros(m)  # X commutes with J, so a_e^T X (I - J) Y a_e = (X a_e)^T (Y a_e)
+        incidence = self._incidence
+        for part in self._blocks:
+            if m == K and part.start:  # every edge is its own group, so the earlier edges lie below the diagonal
+                incidence = _incidence_matrix(self.graph.nodes, self.graph.edges[part.start :])
+            terms = []
+            for sign, X, Y in zip(self._signs, inverses, duals, strict=True):
+                X_rows = self._edge_rows(X, part)
+                Y_rows = self._edge_rows(Y, part)
+                with_objective[part] += sign * np.vecdot(X_rows, Y_rows)
+                term = incidence @ X_rows.T
+                term *= incidence @ Y_rows.T
+                terms.append(term)
+            entries = reduce(operator.iadd, terms)
+            if m == K:
+                of_weights[part, part.start :] = entries.T
+            else:
+                groups, first_edges = np.unique(self.groups[part], return_index=True)
+                of_weights[groups] += np.add.reduceat((self._group_sums @ entries).T, first_edges)
+        system[0, 0] = _sum_centred_traces(inverses, duals)
+        system[0, 1:] = np.bincount(self.groups, with_objective)
         return system
 
+    def _edge_rows(self, matrix: FloatArray, part: slice) -> FloatArray:
+        """Return the row a_e^T M for each edge e in `part`."""
+        rows = matrix.take(self.graph.edges[part, 0], axis=0)
+        rows -= matrix.take(self.graph.edges[part, 1], axis=0)
+        return rows
 
-def _edge_bilinear_forms(matrix: FloatArray, u: IntArray, v: IntArray, part: slice) -> FloatArray:
-    """Return a_e^T M a_f for all edges e and the edges f in `part`, shape (m, edges in `part`)."""
-    columns = np.ascontiguousarray((matrix[u[part]] - matrix[v[part]]).T)
-    return np.asarray(columns[u] - columns[v], dtype=np.float64)
+
+def _incidence_matrix(nodes: int, edges: IntArray) -> sparse.csr_array:
+    """Return the matrix with the rows a_e^T."""
+    m = len(edges)
+    return sparse.csr_array((np.tile([1.0, -1.0], m), edges.flatten(), 2 * np.arange(m + 1)), shape=(m, nodes))
+
+
+def _sum_centred_traces(symmetric: Matrices, others: Matrices) -> float:
+    """Return the sum of <I - J, X Z> over the pairs of a symmetric X and any Z."""
+    ones = np.ones(len(symmetric[0]))
+    pairs = zip(symmetric, others, strict=True)
+    return sum(float(np.vdot(X, Z) - (X @ ones) @ (Z @ ones) / ones.size) for X, Z in pairs)
 
 
 @dataclass
@@ -154,6 +219,14 @@ class SpectralNormProgram:
         T = matrices[0]
         n = len(self.constant)
         return np.append(np.trace(T), self.gradient_of_inner_product(T[:n, n:] + T[n:, :n].T))
+
+    def multiply_linear_terms(self, s: float, x: FloatArray, matrices: Matrices) -> Matrices:
+        """Return the product of the linear part of the block matrix with ``matrices[0]``."""
+        return [self.linear_terms(s, x)[0] @ matrices[0]]
+
+    def apply_adjoint_to_products(self, symmetric: Matrices, others: Matrices) -> FloatArray:
+        """Return `apply_adjoint` of the product of the two matrices."""
+        return self.apply_adjoint([symmetric[0] @ others[0]])
 
     def newton_matrix(self, inverses: Matrices, duals: Matrices) -> FloatArray:
         """Return the matrix of the Newton system (the Schur complement); see `SemidefiniteProgram.newton_matrix`."""

@@ -11,7 +11,8 @@ goes to 0. A `SemidefiniteProgram` exploits the structure of the matrices to com
 tr(A_ki S_k^-1 A_kj Y_k) of each step's linear system. A general solver would need n times as much work for them.
 
 The steps use Mehrotra's predictor-corrector method with the direction of Helmberg, Kojima and Monteiro (HKM). About 15
-steps give eight digits, regardless of the size.
+steps give eight digits, regardless of the size. For Laplacians, a direction needs two dense products for each
+constraint. `ExactSteps` or `TrialSteps` decides where a step aims, and how far it goes.
 
 .. [1] S. Mehrotra, "On the implementation of a primal-dual interior point method", SIAM J. Optim. 2(4), 1992.
 .. [2] C. Helmberg, F. Rendl, R. J. Vanderbei, H. Wolkowicz, "An interior-point method for semidefinite programming",
@@ -38,6 +39,11 @@ STALL_WINDOW = 8  # the number of iterates over which progress is measured
 STALL_RATIO = 0.5  # stop unless the duality gap shrinks by this factor over those iterates
 STEP_TO_BOUNDARY_FRACTION = 0.98  # step length, as a fraction of the distance to the boundary
 BACKTRACK_FACTORS = 0.8 ** np.arange(40)  # needed because the distance to the boundary is only an estimate
+# The distances to the boundary that `TrialSteps` tries. The first allows a full step.
+STEP_LENGTHS = (1.05, 1.0, 0.94, 0.85, 0.75, 0.63, 0.5, 0.38, 0.27, 0.18, *(0.1 / 2**k for k in range(20)))
+# It aims to multiply the duality gap by a ratio in this range.
+MIN_GAP_RATIO = 0.03
+MAX_GAP_RATIO = 0.6
 
 
 class SemidefiniteProgram(Protocol):
@@ -56,10 +62,16 @@ class SemidefiniteProgram(Protocol):
     def apply_adjoint(self, matrices: Matrices) -> FloatArray:
         """Apply the adjoint of `linear_terms`: return sum_k <A_ki, M_k> for each variable i, where variable 0 is s."""
 
+    def multiply_linear_terms(self, s: float, x: FloatArray, matrices: Matrices) -> Matrices:
+        """Return the product of each of the `linear_terms` with its matrix."""
+
+    def apply_adjoint_to_products(self, symmetric: Matrices, others: Matrices) -> FloatArray:
+        """Return `apply_adjoint` of the products ``symmetric[k] @ others[k]``, which need not be formed."""
+
     def newton_matrix(self, inverses: Matrices, duals: Matrices) -> FloatArray:
         """Return the matrix of the Newton system, whose entry (i, j) is sum_k tr(A_ki X_k A_kj Y_k).
 
-        X_k are the `inverses` of the constraint matrices, and Y_k are the `duals`.
+        X_k are the `inverses` of the constraint matrices, and Y_k are the `duals`. Only the upper triangle counts.
         """
 
 
@@ -84,17 +96,21 @@ class PrimalDualPoint:
 
 
 def follow_central_path(
-    program: SemidefiniteProgram, x: FloatArray, optimum: float, accuracy: float = 0.0
+    program: SemidefiniteProgram, x: FloatArray, optimum: float, accuracy: float = 0.0, rule: TrialSteps | None = None
 ) -> Iterator[PrimalDualPoint]:
     """Yield the iterates of the interior-point method, starting from the strictly feasible weights `x`.
 
     `optimum` is the smallest feasible objective s at the initial weights. Once the relative duality gap reaches
     `accuracy`, further steps only improve centrality. The iteration ends when rounding errors prevent further progress.
+    Without a `rule`, the steps are `ExactSteps`.
     """
-    s = optimum + max(abs(optimum) / 2, 1e-9)
+    steps = rule or ExactSteps()
+    s = optimum + max(steps.initial_margin * abs(optimum), 1e-9)
     inverses = [_inverse_from_cholesky(_cholesky(S)) for S in _constraint_matrices(program, s, x)]
     mu = 1 / float(program.apply_adjoint(inverses)[0])
-    point = PrimalDualPoint(program, s, x, [mu * inverse for inverse in inverses], mu / program.limits.slacks(x))
+    multipliers = steps.initial_multiplier_scale * mu / program.limits.slacks(x)
+    point = PrimalDualPoint(program, s, x, [mu * inverse for inverse in inverses], multipliers)
+    del inverses  # the generator would hold their memory until its end
     yield point
     gaps = [point.duality_gap]
     while len(gaps) <= MAX_ITERATIONS:
@@ -102,7 +118,7 @@ def follow_central_path(
         if not is_progressing:
             return
         try:
-            point = _predictor_corrector_step(program, point, accuracy * abs(point.s))
+            point = _predictor_corrector_step(program, point, steps, accuracy * abs(point.s))
         except linalg.LinAlgError:
             return
         yield point
@@ -118,68 +134,145 @@ def _sum_inner_products(one: Matrices, other: Matrices) -> float:
 
 
 class _SearchDirection(NamedTuple):
-    """A search direction for all variables, and the largest feasible primal and dual step lengths."""
+    """A search direction for the variables of a `PrimalDualPoint`."""
 
-    step: FloatArray
-    matrices: Matrices
+    s: float
+    x: FloatArray
     duals: Matrices
     slacks: FloatArray
     multipliers: FloatArray
-    max_primal_step: float
-    max_dual_step: float
 
 
-def _predictor_corrector_step(program: SemidefiniteProgram, point: PrimalDualPoint, min_gap: float) -> PrimalDualPoint:
+class ExactSteps:
+    """Mehrotra's rule, with distances to the boundary from eigenvalues.
+
+    The last digits of a solution depend on the rule. Named schedules, such as MATCHA's, must keep this one, because
+    sites and their logs identify a schedule by its name alone.
+    """
+
+    initial_margin = 0.5  # of the objective above its smallest feasible value
+    initial_multiplier_scale = 1.0
+    short_step_margin = 0.08  # the shortest steps stay farther from the boundary, by this fraction
+
+    def gap_ratio(self, program: SemidefiniteProgram, point: PrimalDualPoint, predictor: _SearchDirection) -> float:
+        """Return the factor by which the step should shrink the duality gap."""
+        a, b = (min(1.0, STEP_TO_BOUNDARY_FRACTION * length) for length in self.max_lengths(program, point, predictor))
+        changes = program.linear_terms(predictor.s, predictor.x)
+        gap = _sum_inner_products(_add_scaled(point.matrices, changes, a), _add_scaled(point.duals, predictor.duals, b))
+        gap += float((point.slacks + a * predictor.slacks) @ (point.multipliers + b * predictor.multipliers))
+        # If the predictor's steps are short, the corrector aims more at centrality and less at the optimum.
+        predicted_ratio = min(max(gap / point.duality_gap, 1e-6), 1.0)
+        exponent = max(1.0, 3 * min(a, b) ** 2)
+        return float(predicted_ratio**exponent)
+
+    def max_lengths(
+        self, program: SemidefiniteProgram, point: PrimalDualPoint, direction: _SearchDirection
+    ) -> tuple[float, float]:
+        """Return how far the primal and the dual variables can follow a direction."""
+        changes = program.linear_terms(direction.s, direction.x)
+        primal_limit = _max_nonnegative_step(point.slacks, direction.slacks)
+        dual_limit = _max_nonnegative_step(point.multipliers, direction.multipliers)
+        primal = min(primal_limit, *map(_max_psd_step, point.factors, changes))
+        dual = min(dual_limit, *map(_max_psd_step, point.dual_factors, direction.duals))
+        return primal, dual
+
+
+class TrialSteps:
+    """A cheaper rule, without eigenvalues, for one run: it expects each step to be about as long as the last."""
+
+    initial_margin = 0.25
+    initial_multiplier_scale = 0.2  # most limits of weights end inactive
+    short_step_margin = 0.15
+
+    def __init__(self) -> None:
+        self.primal_length = 0.75
+        self.dual_length = 0.75
+
+    def gap_ratio(self, *_: object) -> float:
+        """Return the factor by which the step should shrink the duality gap. After a short step, it is larger."""
+        return max(MIN_GAP_RATIO, MAX_GAP_RATIO * (1 - min(self.primal_length, self.dual_length)))
+
+    def max_lengths(
+        self, program: SemidefiniteProgram, point: PrimalDualPoint, direction: _SearchDirection
+    ) -> tuple[float, float]:
+        """Return and remember how far the primal and the dual variables can follow a direction, in `STEP_LENGTHS`."""
+        changes = program.linear_terms(direction.s, direction.x)
+        primal_limit = _max_nonnegative_step(point.slacks, direction.slacks)
+        dual_limit = _max_nonnegative_step(point.multipliers, direction.multipliers)
+        self.primal_length = _find_step_length(point.matrices, changes, primal_limit, self.primal_length)
+        self.dual_length = _find_step_length(point.duals, direction.duals, dual_limit, self.dual_length)
+        return self.primal_length, self.dual_length
+
+
+def _predictor_corrector_step(
+    program: SemidefiniteProgram, point: PrimalDualPoint, rule: ExactSteps | TrialSteps, min_gap: float
+) -> PrimalDualPoint:
     """Take one predictor-corrector step, aiming at a duality gap of at least `min_gap`."""
-    G = program.limits.slack_jacobian
-    z = point.slacks
-    y = point.multipliers
-    inverses = [_inverse_from_cholesky(factor) for factor in point.factors]
-    system = program.newton_matrix(inverses, point.duals)
-    system[1:, 1:] = system[1:, 1:] + G.T @ (G * (y / z)[:, None])
-    solve = _factorise_newton_system(system, program.basis)
+    system = _NewtonSystem(program, point)
+    predictor = system.find_direction(0.0)
+    target_gap = max(rule.gap_ratio(program, point, predictor) * point.duality_gap, min_gap)
+    mu = target_gap / (sum(map(len, point.matrices)) + point.slacks.size)
+    corrector = system.find_direction(mu, predictor)
+    del system, predictor  # the next point can use their memory
 
-    def newton_direction(mu: float, second_order: Matrices, second_order_z: FloatArray | float) -> _SearchDirection:
-        target = [mu * X - M for X, M in zip(inverses, second_order, strict=True)]
-        target_z = mu / z - second_order_z
-        rhs = program.apply_adjoint(target)
-        rhs[0] -= 1
-        rhs[1:] += G.T @ target_z
-        step = solve(rhs)
-        dS = program.linear_terms(float(step[0]), step[1:])
-        dz = G @ step[1:]
-        dY = [T - Y - _symmetrise(X @ (D @ Y)) for T, Y, X, D in zip(target, point.duals, inverses, dS, strict=True)]
-        dy = target_z - y - dz * y / z
-        primal = min(_max_nonnegative_step(z, dz), *map(_max_psd_step, point.factors, dS))
-        dual = min(_max_nonnegative_step(y, dy), *map(_max_psd_step, point.dual_factors, dY))
-        return _SearchDirection(step, dS, dY, dz, dy, primal, dual)
-
-    predictor = newton_direction(0.0, [np.zeros(())] * len(inverses), 0.0)
-    a = min(1.0, STEP_TO_BOUNDARY_FRACTION * predictor.max_primal_step)  # the primal step length
-    b = min(1.0, STEP_TO_BOUNDARY_FRACTION * predictor.max_dual_step)  # the dual step length
-    predicted_gap = _sum_inner_products(
-        _add_scaled(point.matrices, predictor.matrices, a), _add_scaled(point.duals, predictor.duals, b)
-    )
-    predicted_gap += float((z + a * predictor.slacks) @ (y + b * predictor.multipliers))
-    # If the predictor's steps are short, the corrector aims more at centrality and less at the optimum.
-    predicted_ratio = min(max(predicted_gap / point.duality_gap, 1e-6), 1.0)
-    exponent = max(1.0, 3 * min(a, b) ** 2)
-    target_gap = max(predicted_ratio**exponent * point.duality_gap, min_gap)
-    mu = target_gap / (sum(map(len, inverses)) + z.size)
-    second_order = [
-        _symmetrise(X @ (D @ dY)) for X, D, dY in zip(inverses, predictor.matrices, predictor.duals, strict=True)
-    ]
-    corrector = newton_direction(mu, second_order, predictor.slacks * predictor.multipliers / z)
-    max_step = min(1.0, corrector.max_primal_step, corrector.max_dual_step)
-    step_fraction = STEP_TO_BOUNDARY_FRACTION - 0.08 * (1 - max_step)  # short steps stay farther from the boundary
-    full_lengths = np.minimum(1.0, [step_fraction * corrector.max_primal_step, step_fraction * corrector.max_dual_step])
+    max_lengths = rule.max_lengths(program, point, corrector)
+    step_fraction = STEP_TO_BOUNDARY_FRACTION - rule.short_step_margin * (1 - min(1.0, *max_lengths))
+    full_lengths = [min(1.0, step_fraction * length) for length in max_lengths]
     for a, b in np.outer(BACKTRACK_FACTORS, full_lengths):
-        s = point.s + float(a * corrector.step[0])
-        x = point.x + a * corrector.step[1:]
+        s = point.s + float(a * corrector.s)
+        x = point.x + a * corrector.x
         with suppress(linalg.LinAlgError):
             duals = _add_scaled(point.duals, corrector.duals, b)
-            return PrimalDualPoint(program, s, x, duals, y + b * corrector.multipliers)
+            return PrimalDualPoint(program, s, x, duals, point.multipliers + b * corrector.multipliers)
     raise linalg.LinAlgError("no step length keeps the point feasible")
+
+
+class _NewtonSystem:
+    """The equations of the central path, linearised at a point and factorised."""
+
+    def __init__(self, program: SemidefiniteProgram, point: PrimalDualPoint) -> None:
+        self.program = program
+        self.point = point
+        self.inverses = [_inverse_from_cholesky(factor) for factor in point.factors]
+        system = program.newton_matrix(self.inverses, point.duals)
+        program.limits.add_newton_terms(system[1:, 1:], point.multipliers / point.slacks)
+        self.solve = _factorise_newton_system(system, program.basis)
+
+    def find_direction(self, mu: float, predictor: _SearchDirection | None = None) -> _SearchDirection:
+        """Return the direction to the path's point for `mu`, with the second-order terms of the `predictor`."""
+        program = self.program
+        duals = self.point.duals
+        z = self.point.slacks
+        y = self.point.multipliers
+        rhs = mu * program.apply_adjoint(self.inverses)
+        target_z = mu / z
+        second_order: Matrices = ()
+        if predictor is not None:
+            second_order = program.multiply_linear_terms(predictor.s, predictor.x, predictor.duals)
+            rhs -= program.apply_adjoint_to_products(self.inverses, second_order)
+            target_z -= predictor.slacks * predictor.multipliers / z
+        rhs[0] -= 1
+        rhs[1:] += program.limits.transposed_jacobian @ target_z
+
+        step = self.solve(rhs)
+        ds = float(step[0])
+        dx = step[1:]
+        products = program.multiply_linear_terms(ds, dx, duals)
+        for product, term in zip(products, second_order, strict=False):
+            np.add(product, term, out=product)
+        dY = [_dual_change(X, Y, product, mu) for X, Y, product in zip(self.inverses, duals, products, strict=True)]
+        dz = program.limits.slack_jacobian @ dx
+        return _SearchDirection(ds, dx, dY, dz, target_z - y - dz * y / z)
+
+
+def _dual_change(inverse: FloatArray, dual: FloatArray, product: FloatArray, mu: float) -> FloatArray:
+    """Return the symmetric part of ``inverse @ (mu I - product) - dual``. This overwrites `product`."""
+    product.flat[:: len(product) + 1] -= mu
+    half = inverse @ product
+    change: FloatArray = np.add(half, half.T, out=product)
+    change *= -0.5
+    change -= dual
+    return change
 
 
 def _add_scaled(matrices: Matrices, directions: Matrices, length: float) -> list[FloatArray]:
@@ -187,42 +280,46 @@ def _add_scaled(matrices: Matrices, directions: Matrices, length: float) -> list
 
 
 def _factorise_newton_system(system: FloatArray, basis: FloatArray | None) -> Callable[[FloatArray], FloatArray]:
-    """Factorise the Newton system. It is scaled to a unit diagonal, because weights near a bound give huge entries."""
+    """Factorise the Newton system in place, from its upper triangle, and return a function that solves it."""
     full_basis = None
     if basis is not None:
         full_basis = linalg.block_diag(np.ones((1, 1)), basis)  # the objective is not constrained
-        system = full_basis.T @ system @ full_basis
-    scale = 1 / np.sqrt(np.maximum(np.diag(system), np.finfo(np.float64).tiny))
-    system = system * scale * scale[:, None]
-    factor = _cholesky(system + len(system) * EPS * np.eye(len(system)))  # the shift offsets rounding errors
+        system = full_basis.T @ linalg.blas.dsymm(1.0, system.T, full_basis, lower=1)
+    diagonal = np.maximum(system.diagonal(), np.finfo(np.float64).tiny)
+    np.fill_diagonal(system, diagonal * (1 + len(system) * EPS))  # the shift offsets rounding errors
+    factor, failed = linalg.lapack.dpotrf(system.T, lower=1, overwrite_a=1, clean=0)
+    if failed:
+        raise linalg.LinAlgError("rounding errors have made the Newton system indefinite")
+
+    def solve_shifted(rhs: FloatArray) -> FloatArray:
+        return np.asarray(linalg.blas.dtrsv(factor, linalg.blas.dtrsv(factor, rhs, lower=1), lower=1, trans=1))
 
     def solve(rhs: FloatArray) -> FloatArray:
         if full_basis is not None:
             rhs = full_basis.T @ rhs
-        scaled = scale * rhs
-        solution = linalg.cho_solve((factor, True), scaled, check_finite=False)
-        residual = scaled - system @ solution  # for one step of iterative refinement
-        solution += linalg.cho_solve((factor, True), residual, check_finite=False)
-        solution *= scale
+        solution = solve_shifted(rhs)
+        solution += solve_shifted(len(system) * EPS * diagonal * solution)  # undoes the shift, to first order
         if full_basis is not None:
             solution = full_basis @ solution
-        return np.asarray(solution)
+        return solution
 
     return solve
 
 
-def _symmetrise(matrix: FloatArray) -> FloatArray:
-    return np.asarray((matrix + matrix.T) / 2, dtype=np.float64)
-
-
 def _cholesky(matrix: FloatArray) -> FloatArray:
-    return np.asarray(linalg.cholesky(matrix, lower=True, check_finite=False), dtype=np.float64)
+    """Return the lower factor of a symmetric matrix. The transpose has LAPACK's layout, which is faster to copy."""
+    factor, failed = linalg.lapack.dpotrf(matrix.T, lower=1)
+    if failed:
+        raise linalg.LinAlgError("the matrix is not positive definite")
+    return np.asarray(factor)
 
 
 def _inverse_from_cholesky(factor: FloatArray) -> FloatArray:
     """Return the inverse of F F^T."""
-    lower = np.tril(linalg.lapack.dpotri(factor, lower=1)[0])
-    return np.asarray(lower + np.tril(lower, -1).T, dtype=np.float64)
+    lower = linalg.lapack.dpotri(factor, lower=1)[0]
+    inverse: FloatArray = np.add(lower, lower.T, order="C")
+    np.fill_diagonal(inverse, lower.diagonal())
+    return inverse
 
 
 def _max_nonnegative_step(values: FloatArray, direction: FloatArray) -> float:
@@ -249,6 +346,35 @@ def _max_psd_step(factor: FloatArray, direction: FloatArray) -> float:
     return float(-1 / smallest)
 
 
+def _find_step_length(matrices: Matrices, directions: Matrices, limit: float, guess: float) -> float:
+    """Return the longest of `STEP_LENGTHS`, up to `limit`, that keeps all matrices positive definite.
+
+    A few trial factorisations around the `guess` cost less than the eigenvalue that gives the exact length.
+    """
+    lengths = [length for length in STEP_LENGTHS if length <= limit]
+    index = sum(length > guess for length in lengths)
+    for matrix, direction in zip(matrices, directions, strict=True):
+        start = index
+        while index < len(lengths) and not _is_definite_after_step(matrix, direction, lengths[index]):
+            index += 1
+        if index == len(lengths):
+            raise linalg.LinAlgError("no step length keeps the point feasible")
+        if index == start:
+            while index > 0 and _is_definite_after_step(matrix, direction, lengths[index - 1]):
+                index -= 1
+        # The next matrix can only shorten the step.
+        lengths = lengths[index:]
+        index = 0
+    return lengths[0]
+
+
+def _is_definite_after_step(matrix: FloatArray, direction: FloatArray, length: float) -> bool:
+    trial = length * direction
+    trial += matrix
+    _, failed = linalg.lapack.dpotrf(trial.T, lower=1, overwrite_a=1, clean=0)
+    return not failed
+
+
 @dataclass(frozen=True)
 class LinearConstraints:
     """Linear constraints on a vector x: ``low <= x <= high`` and ``sums @ x <= max_sums``."""
@@ -261,12 +387,37 @@ class LinearConstraints:
     @cached_property
     def slack_jacobian(self) -> Any:
         """The Jacobian of `slacks` with respect to x. It is a dense array if it is small, and sparse otherwise."""
-        eye = sparse.eye_array(self.low.size, format="csr")
-        rows = eye[np.isfinite(self.low)], -eye[np.isfinite(self.high)], -self.sums
-        jacobian = sparse.csr_array(sparse.vstack(rows))
-        if jacobian.shape[0] * jacobian.shape[1] <= 100_000:
+        has_low = np.flatnonzero(np.isfinite(self.low))
+        has_high = np.flatnonzero(np.isfinite(self.high))
+        num_bounds = has_low.size + has_high.size
+        sums = self.sums.tocsr()
+        values: FloatArray = np.concatenate((np.ones(has_low.size), -np.ones(has_high.size), -sums.data))
+        columns = np.concatenate((has_low, has_high, sums.indices))
+        row_starts = np.concatenate((np.arange(num_bounds), num_bounds + sums.indptr))
+        jacobian = sparse.csr_array((values, columns, row_starts), shape=(row_starts.size - 1, self.low.size))
+        if jacobian.shape[0] * jacobian.shape[1] <= 25_000:
             return jacobian.toarray()
         return jacobian
+
+    def add_newton_terms(self, system: FloatArray, ratios: FloatArray) -> None:
+        """Add G^T diag(ratios) G to `system`, for the `slack_jacobian` G."""
+        if not ratios.size:
+            return
+        G = self.slack_jacobian
+        if isinstance(G, np.ndarray):
+            system += (G.T * ratios) @ G
+            return
+        scaled = G.copy()
+        scaled.data *= ratios.repeat(np.diff(G.indptr))
+        terms = self.transposed_jacobian @ scaled
+        rows = np.arange(len(system)).repeat(np.diff(terms.indptr))
+        system[rows, terms.indices] += terms.data
+
+    @cached_property
+    def transposed_jacobian(self) -> Any:
+        """The transpose of `slack_jacobian`, which takes longer to build than to apply."""
+        G = self.slack_jacobian
+        return G.T if isinstance(G, np.ndarray) else G.T.tocsr()
 
     @cached_property
     def _slacks_at_zero(self) -> FloatArray:

@@ -30,10 +30,12 @@ from topokit.errors import ScheduleError
 from topokit.matrix import EPS, FloatArray
 from topokit.weights.optimal.problem import WeightProblem
 
+DEFAULT_CERTIFICATE_WIDTH = 1e-6
 ROUNDING_ALLOWANCE_ULPS = 32  # number of rounding errors that a bound allows for, plus one per column of the factors
 MIN_FLOAT32_ARRAY_SIZE = 2_000_000  # arrays with at least this many entries are stored in single precision
 # smaller weights count as 0, because solvers leave tiny weights on edges that the optimum does not use
 MIN_USED_WEIGHT = 1e-6
+MAX_BLOCK_TERMS = 16_000  # terms of a bound that are computed at a time, so that they stay in the cache
 MAX_TRUNCATION_LOSS = 0.05  # fraction of the duality gap that truncating a certificate may cost
 NEGLIGIBLE_GAP_FRACTION = 1e-8  # fraction of the spectral gap that truncation may always cost
 
@@ -104,20 +106,30 @@ class Certificate:
         if not 0 < norm < np.inf:
             return 0.0
         left = left / norm
-        u, v = self.problem.edges.T
-        # Row e of the terms sums to y_e.
-        if self.problem.directed:
-            terms = left[v] * (right[v] - right[u])
-            if self.potentials is not None:
-                terms = np.column_stack((terms, self.potentials[u], -self.potentials[v]))
-        else:
-            terms = (left[v] - left[u]) * (right[v] - right[u])
+        edge_gains = np.empty(len(self.problem.edges))
+        term_sizes = np.empty(len(self.problem.edges))
+        block_size = max(1, MAX_BLOCK_TERMS // left.shape[1])
+        for first in range(0, edge_gains.size, block_size):
+            part = slice(first, first + block_size)
+            terms = self._terms_of_edge_gains(left, right, part)
+            edge_gains[part] = terms.sum(axis=1)
+            term_sizes[part] = np.abs(terms).sum(axis=1)
         trace = float(np.vdot(left, right) - left.sum(axis=0) @ right.sum(axis=0) / self.problem.nodes)
         # Rounding errors of sums are at most the unit roundoff times the number of terms and the sum of their sizes.
         _, max_weights = self.problem.box(slem)
-        sizes = float(max_weights @ np.abs(terms).sum(axis=1))
+        sizes = float(max_weights @ term_sizes)
         rounding = EPS * (left.size + ROUNDING_ALLOWANCE_ULPS + (left.shape[1] + ROUNDING_ALLOWANCE_ULPS) * sizes)
-        return dual_bound(self.problem, trace - rounding, terms.sum(axis=1), self.prices, slem)
+        return dual_bound(self.problem, trace - rounding, edge_gains, self.prices, slem)
+
+    def _terms_of_edge_gains(self, left: FloatArray, right: FloatArray, part: slice) -> FloatArray:
+        """Return a row that sums to y_e for each edge e in `part`, given the scaled factors of Y."""
+        u, v = self.problem.edges[part].T
+        if not self.problem.directed:
+            return np.asarray((left[v] - left[u]) * (right[v] - right[u]))
+        terms: FloatArray = left[v] * (right[v] - right[u])
+        if self.potentials is None:
+            return terms
+        return np.column_stack((terms, self.potentials[u], -self.potentials[v]))
 
     def to_dict(self) -> dict[str, Any]:
         """Return JSON values that `from_dict` can read back. Large certificates are stored in single precision.
@@ -233,18 +245,30 @@ def truncate_certificate(certificate: Certificate, upper: float) -> Certificate:
     left, right = (factor - factor.mean(axis=0) for factor in (certificate.left, certificate.right))
     basis, triangle = np.linalg.qr(left)
     values, vectors = np.linalg.eigh(triangle @ (right.T @ basis))
+    values /= (left * left).sum()  # the scale to which the prices refer
+    return _certificate_from_eigenpairs(certificate.problem, values, basis @ vectors, certificate.prices, upper)
+
+
+def factorise_dual_matrix(problem: WeightProblem, dual: FloatArray, prices: FloatArray, upper: float) -> Certificate:
+    """Return a low-rank certificate for a symmetric dual matrix Y, and `prices` on the same scale."""
+    means = dual.mean(axis=0)
+    values, vectors = np.linalg.eigh(dual - means - means[:, None] + means.mean())
+    return _certificate_from_eigenpairs(problem, values, vectors, prices, upper)
+
+
+def _certificate_from_eigenpairs(
+    problem: WeightProblem, values: FloatArray, vectors: FloatArray, prices: FloatArray, upper: float
+) -> Certificate:
+    """Keep as few eigenpairs of Y as prove nearly the same bound as all of them."""
     order = np.argsort(-np.abs(values))
     values = values[order]
-    vectors = basis @ vectors[:, order]
-    norm = np.abs(values).sum() / (left * left).sum()  # nuclear norm of Y, relative to its bound from the old factors
-    columns = vectors * np.sqrt(np.abs(values))
+    norm = np.abs(values).sum() or 1.0  # Y may be 0 if the weights average exactly
+    columns = np.ascontiguousarray(vectors[:, order] * np.sqrt(np.abs(values)))
     signs = np.sign(values)
 
     def truncated_to_rank(count: int) -> Certificate:
         leading_columns = columns[:, :count]
-        return Certificate(
-            certificate.problem, leading_columns, leading_columns * signs[:count], certificate.prices / norm
-        )
+        return Certificate(problem, leading_columns, leading_columns * signs[:count], prices / norm)
 
     full_bound = truncated_to_rank(len(values)).bound(upper)
     min_bound = full_bound - max(MAX_TRUNCATION_LOSS * (upper - full_bound), NEGLIGIBLE_GAP_FRACTION * (1 - upper))

@@ -38,6 +38,8 @@ MAX_LINEAR_PROGRAMS = 60  # maximum number of linear programs to solve
 
 def find_cayley_group_shape(problem: WeightProblem) -> tuple[int, ...] | None:
     """Return the shape of a product of cyclic groups whose shifts preserve the edges and their bounds, or None."""
+    if np.ptp(problem.degrees()):
+        return None
     bounds = np.zeros(len(problem.edges)) if problem.upper is None else problem.upper
     _, bound_index = np.unique(bounds, return_inverse=True)
     colours = bound_index.astype(np.float64) + 1  # edges with equal bounds get equal, nonzero weights

@@ -57,7 +57,7 @@ def first_order_iterates(problem: WeightProblem) -> Iterator[SolverIterate]:
             steps = 0
 
 
-class _FeasibilityProjector:
+class FeasibilityProjector:
     """Feasible initial weights, and a map from any weights to nearby feasible ones."""
 
     def __init__(self, problem: WeightProblem) -> None:
@@ -71,6 +71,7 @@ class _FeasibilityProjector:
             self.start, self.fixed = strictly_feasible_weights(problem)
 
     def __call__(self, weights: FloatArray) -> FloatArray:
+        """Return feasible weights near `weights`."""
         problem = self.problem
         if problem.self_weights != "zero":
             return problem.repaired(weights)
@@ -96,7 +97,7 @@ class _AugmentedLagrangianSolver:
 
     def __init__(self, problem: WeightProblem) -> None:
         self.problem = problem
-        self.make_feasible = _FeasibilityProjector(problem)
+        self.make_feasible = FeasibilityProjector(problem)
         self.weights = self.make_feasible.start
         self.upper = np.inf
         self.lower = 0.0

@@ -19,8 +19,8 @@ from topokit.errors import GraphError
 from topokit.matrix import BoolArray, FloatArray
 from topokit.weights.directed import balanced_weights
 from topokit.weights.optimal.affine import LaplacianProgram, SpectralNormProgram
-from topokit.weights.optimal.central_path import LinearConstraints, PrimalDualPoint, follow_central_path
-from topokit.weights.optimal.certificate import Certificate, SolverIterate, dual_bound, truncate_certificate
+from topokit.weights.optimal.central_path import LinearConstraints, PrimalDualPoint, TrialSteps, follow_central_path
+from topokit.weights.optimal.certificate import Certificate, SolverIterate, dual_bound, factorise_dual_matrix
 from topokit.weights.optimal.problem import WeightProblem, infeasible_weights_error
 
 INITIAL_BOUND_MARGIN = 0.1  # relative margin between the initial weights and their bounds
@@ -30,11 +30,14 @@ MAX_DIRECTED_NODES = 1000
 MAX_DIRECTED_EDGES = 5000
 
 
-def interior_point_iterates(problem: WeightProblem) -> Iterator[SolverIterate]:
-    """Yield strictly feasible iterates that converge to the optimum. Each holds the best weights and bound so far."""
+def interior_point_iterates(problem: WeightProblem, *, exact_steps: bool = False) -> Iterator[SolverIterate]:
+    """Yield strictly feasible iterates that converge to the optimum. Each holds the best weights and bound so far.
+
+    With `exact_steps`, and on directed graphs, the step lengths and the SLEM come from eigenvalues, which is slower.
+    """
     best: SolverIterate | None = None
-    solver = _directed_iterates if problem.directed else _undirected_iterates
-    for iterate in solver(problem):
+    iterates = _directed_iterates(problem) if problem.directed else _undirected_iterates(problem, exact_steps)
+    for iterate in iterates:
         best = iterate.best_of_both(best)
         yield best
 
@@ -48,23 +51,26 @@ def _linear_constraints(problem: WeightProblem, fixed: BoolArray) -> LinearConst
     return LinearConstraints(np.where(fixed, -np.inf, low), np.where(fixed, np.inf, high), sums, np.ones(sums.shape[0]))
 
 
-def _undirected_iterates(problem: WeightProblem) -> Iterator[SolverIterate]:
+def _undirected_iterates(problem: WeightProblem, exact_steps: bool) -> Iterator[SolverIterate]:
     start, fixed = strictly_feasible_weights(problem)
     program = LaplacianProgram(problem, _linear_constraints(problem, fixed), both_ends=True)
     margin = 0.0
     if problem.self_weights == "zero":
         program.basis = linalg.null_space(np.vstack((problem.sums.toarray(), np.eye(fixed.size)[fixed])))
         margin = 0.1  # initial weights without self weights may not mix at all, so start well above their SLEM
-    for point in follow_central_path(program, start, problem.dense_slem(start) - 1 + margin):
-        yield _iterate_from_point(problem, program, point)
+    rule = None if exact_steps else TrialSteps()
+    for point in follow_central_path(program, start, problem.dense_slem(start) - 1 + margin, rule=rule):
+        upper = problem.dense_slem(point.x) if exact_steps else 1 + point.s  # the Cholesky factors prove the latter
+        yield _iterate_from_point(problem, program, point, upper)
 
 
-def _iterate_from_point(problem: WeightProblem, program: LaplacianProgram, point: PrimalDualPoint) -> SolverIterate:
-    """Convert a point of the central path to a `SolverIterate`: its weights, their SLEM, and the dual bound."""
-    upper = problem.dense_slem(point.x)
+def _iterate_from_point(
+    problem: WeightProblem, program: LaplacianProgram, point: PrimalDualPoint, upper: float
+) -> SolverIterate:
+    """Convert a point of the central path, whose SLEM is at most `upper`, to a `SolverIterate` with the dual bound."""
     adjoint = program.apply_adjoint(point.duals)
     scale = 1 / adjoint[0]
-    positive, negative = (np.trace(Y - Y.mean()) for Y in point.duals)
+    positive, negative = (Y.trace() - Y.sum() / len(Y) for Y in point.duals)
     edge_gains = scale * adjoint[1:]
     prices = np.zeros(problem.nodes)
     if problem.self_weights == "nonnegative":
@@ -74,11 +80,8 @@ def _iterate_from_point(problem: WeightProblem, program: LaplacianProgram, point
         prices = -solution.eqlin.marginals
     lower = dual_bound(problem, float(positive - negative) * scale, edge_gains, prices, upper)
 
-    def certificate() -> Certificate:
-        full_certificate = Certificate.symmetric(problem, point.dual_factors[0], point.dual_factors[1], prices)
-        return truncate_certificate(full_certificate, upper)
-
-    return SolverIterate(point.x, upper, lower, certificate)
+    dual = point.duals[0] - point.duals[1]
+    return SolverIterate(point.x, upper, lower, lambda: factorise_dual_matrix(problem, scale * dual, prices, upper))
 
 
 def strictly_feasible_weights(problem: WeightProblem) -> tuple[FloatArray, BoolArray]:

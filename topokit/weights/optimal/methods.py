@@ -1,13 +1,15 @@
-"""Select the solver for a problem of optimal weights: the requested one, or the first that is applicable."""
+"""Select the solver for a problem of optimal weights: the requested one, or the one that should be fastest."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import inf, log, log10
 from typing import NamedTuple, TypeAlias
 
 from topokit.errors import GraphError, InputError
 from topokit.system.search import Search
-from topokit.weights.optimal.certificate import SolverIterate
+from topokit.weights.optimal.admm import STEPS_PER_ITERATE, admm_iterates
+from topokit.weights.optimal.certificate import DEFAULT_CERTIFICATE_WIDTH, SolverIterate
 from topokit.weights.optimal.characters import find_cayley_group_shape, optimise_cayley_weights
 from topokit.weights.optimal.first_order import first_order_iterates
 from topokit.weights.optimal.interior_point import interior_point_iterates
@@ -15,36 +17,47 @@ from topokit.weights.optimal.one_weight import FEASIBILITY_TOLERANCE, best_const
 from topokit.weights.optimal.problem import WeightProblem
 from topokit.weights.optimal.sdp import sdp_iterates
 
-METHODS = ("auto", "closed-form", "characters", "interior-point", "first-order", "sdp")
+METHODS = ("auto", "closed-form", "characters", "interior-point", "first-order", "admm", "sdp")
 # `auto` tries the closed form only up to this many nodes, because it needs all eigenvectors
 MAX_CLOSED_FORM_NODES = 1000
 MAX_CLOSED_FORM_WIDTH = 1e-7  # a certificate of at most this width proves optimality, up to rounding errors
 # Above these sizes, the interior-point method is too slow.
 MAX_INTERIOR_POINT_NODES = 2500
 MAX_INTERIOR_POINT_EDGES = 10_000
-MAX_NODES_TO_PREFER_INTERIOR_POINT = 250  # up to this size, it is the fastest method
-
-
-class _WidthTarget(NamedTuple):
-    """A certificate width to reach within a number of iterations."""
-
-    iterations: int
-    width: float
-
-
-# `auto` leaves the first-order method if it misses one of these.
-FIRST_ORDER_WIDTH_TARGETS = (_WidthTarget(iterations=400, width=1e-2), _WidthTarget(iterations=1000, width=0.0))
+ROUGH_WIDTH = 1e-2  # the interior-point method is used only if it can reach this width within the time limit
+MAX_EDGES_TO_PREFER_INTERIOR_POINT = 400  # up to this size, no method is much faster, and it is the most accurate
+MIN_ADMM_DENSITY = 0.06  # with a smaller share of all pairs as edges, the first-order method is better than ADMM
+MAX_ADMM_NODES = 2000  # it holds about 50 matrices of n^2 numbers
+MIN_TRIAL_ITERATIONS = 6  # the first iterations of both methods say little about their pace
+# As shares of the interior-point method's time: how long another method is tried, and how long it may then still need.
+MIN_TRIAL_SHARE = 0.2
+MAX_REMAINING_SHARE = 0.7
 
 NamedIterates: TypeAlias = Iterator[tuple[str, SolverIterate]]
 
 
-def solver_iterates(problem: WeightProblem, method: str, search: Search[SolverIterate]) -> NamedIterates:
+class _CostEstimate(NamedTuple):
+    """What a method needs on a graph that suits it. The seconds are those of one 2 GHz core, and are never measured."""
+
+    method: str
+    iterations: float
+    iteration_seconds: float
+
+    @property
+    def seconds(self) -> float:
+        return self.iterations * self.iteration_seconds
+
+
+def solver_iterates(
+    problem: WeightProblem, method: str, search: Search[SolverIterate], width: float = DEFAULT_CERTIFICATE_WIDTH
+) -> NamedIterates:
     """Run a solver, and yield its name and its iterate after each iteration.
 
+    "auto" chooses the solver that should reach the certificate `width` first.
     Raises `InputError` if `method` is not applicable to the problem.
     """
     if method == "auto":
-        return _iterates_of_best_method(problem, search)
+        return _iterates_of_best_method(problem, search, width)
     if method == "characters":
         shape = find_cayley_group_shape(problem)
         if shape is None:
@@ -59,6 +72,8 @@ def solver_iterates(problem: WeightProblem, method: str, search: Search[SolverIt
         raise GraphError(f"{method} needs an undirected graph; the default solver of --weights fdla and fmmc does not")
     if method == "first-order":
         return ((method, iterate) for iterate in first_order_iterates(problem))
+    if method == "admm":
+        return ((method, iterate) for iterate in admm_iterates(problem))
     if method == "sdp":
         return ((method, iterate) for iterate in sdp_iterates(problem, search))
     closed_form = _closed_form_if_optimal(problem)
@@ -70,20 +85,29 @@ def solver_iterates(problem: WeightProblem, method: str, search: Search[SolverIt
     return iter([(method, closed_form)])
 
 
-def _iterates_of_best_method(problem: WeightProblem, search: Search[SolverIterate]) -> NamedIterates:
+def solve_by_symmetry(problem: WeightProblem, search: Search[SolverIterate]) -> tuple[str, SolverIterate] | None:
+    """Return the name and the result of a method that uses the graph's symmetry, or None if none applies."""
     if find_cayley_group_shape(problem) is not None:
-        return solver_iterates(problem, "characters", search)
+        return next(solver_iterates(problem, "characters", search))
+    if problem.directed or problem.nodes > MAX_CLOSED_FORM_NODES:
+        return None
+    closed_form = _closed_form_if_optimal(problem)
+    return None if closed_form is None else ("closed-form", closed_form)
+
+
+def _iterates_of_best_method(problem: WeightProblem, search: Search[SolverIterate], width: float) -> NamedIterates:
+    solution = solve_by_symmetry(problem, search)
+    if solution is not None:
+        return iter([solution])
     if problem.directed:
         return solver_iterates(problem, "interior-point", search)
-    if problem.nodes <= MAX_CLOSED_FORM_NODES:
-        closed_form = _closed_form_if_optimal(problem)
-        if closed_form is not None:
-            return iter([("closed-form", closed_form)])
+    alternative = _estimate_alternative(problem, width)
     if not _is_interior_point_affordable(problem, search.time_left):
-        return solver_iterates(problem, "first-order", search)
-    if problem.nodes <= MAX_NODES_TO_PREFER_INTERIOR_POINT:
+        return solver_iterates(problem, alternative.method, search)
+    seconds = _estimate_interior_point(problem, width).seconds
+    if len(problem.edges) <= MAX_EDGES_TO_PREFER_INTERIOR_POINT or seconds <= alternative.seconds:
         return solver_iterates(problem, "interior-point", search)
-    return _first_order_then_interior_point(problem)
+    return _try_before_interior_point(problem, alternative, search, width)
 
 
 def _closed_form_if_optimal(problem: WeightProblem) -> SolverIterate | None:
@@ -95,24 +119,61 @@ def _closed_form_if_optimal(problem: WeightProblem) -> SolverIterate | None:
 
 
 def _is_interior_point_affordable(problem: WeightProblem, seconds: float | None) -> bool:
-    """Return whether the problem is small enough for the interior-point method to run five iterations in time."""
+    """Return whether the problem is small enough for the interior-point method to find good weights in time."""
     if problem.nodes > MAX_INTERIOR_POINT_NODES or len(problem.edges) > MAX_INTERIOR_POINT_EDGES:
         return False
-    n = problem.nodes / 1024
-    m = len(problem.edges) / 2048
-    iteration_seconds = 0.4 * n**3 + 0.3 * m**2 + 0.2 * m**3  # seconds on one 2 GHz core
-    return seconds is None or 5 * iteration_seconds <= seconds
+    return seconds is None or _estimate_interior_point(problem, ROUGH_WIDTH).seconds <= seconds
 
 
-def _first_order_then_interior_point(problem: WeightProblem) -> NamedIterates:
-    """Run the first-order method, and switch to the interior-point method if it is slow, as on graphs with hubs.
+def _estimate_interior_point(problem: WeightProblem, width: float) -> _CostEstimate:
+    n = problem.nodes / 1000
+    m = len(problem.edges) / 1000
+    iterations = (6 - log10(width)) * _slowdown_by_limits(problem)
+    return _CostEstimate("interior-point", iterations, 0.2 * n**2 + 0.35 * n**3 + 0.025 * m**2 + 0.007 * m**3)
+
+
+def _estimate_alternative(problem: WeightProblem, width: float) -> _CostEstimate:
+    """Choose between the two methods with many cheap steps: ADMM for dense graphs, and otherwise "first-order"."""
+    n = problem.nodes / 1000
+    m = len(problem.edges) / 1000
+    digits = -log10(width)
+    density = 2 * len(problem.edges) / problem.nodes**2
+    if density >= MIN_ADMM_DENSITY and problem.nodes <= MAX_ADMM_NODES:
+        step_seconds = 0.0004 + 0.16 * n**2 + 0.13 * n**3
+        return _CostEstimate("admm", 4 + 0.08 * digits**2 / density, STEPS_PER_ITERATE * step_seconds)
+    degrees = problem.degrees()
+    slowdown = (1 + 4 * degrees.std() / degrees.mean()) * _slowdown_by_limits(problem)
+    return _CostEstimate("first-order", 25 * digits**1.4 * slowdown, 0.004 + 0.022 * n + 0.004 * m)
+
+
+def _slowdown_by_limits(problem: WeightProblem) -> float:
+    return 1.4 if problem.nonnegative or problem.upper is not None else 1.0
+
+
+def _try_before_interior_point(
+    problem: WeightProblem, trial: _CostEstimate, search: Search[SolverIterate], width: float
+) -> NamedIterates:
+    """Run the method of `trial`, and switch to the interior-point method if that would reach the `width` sooner.
 
     The switch depends on the iteration count, not on the time, so the result is reproducible.
     """
+    break_even = _estimate_interior_point(problem, width).seconds / trial.iteration_seconds
+    min_iterations = max(MIN_TRIAL_ITERATIONS, MIN_TRIAL_SHARE * break_even, trial.iterations / 2)
     best: SolverIterate | None = None
-    for k, best in enumerate(first_order_iterates(problem)):
-        yield "first-order", best
-        if any(k >= target.iterations and best.width > target.width for target in FIRST_ORDER_WIDTH_TARGETS):
+    widths = []
+    for iteration, (method, best) in enumerate(solver_iterates(problem, trial.method, search)):
+        yield method, best
+        widths.append(best.width)
+        if iteration >= min_iterations and _extrapolate_iterations(widths, width) > MAX_REMAINING_SHARE * break_even:
             break
     for iterate in interior_point_iterates(problem):
         yield "interior-point", iterate.best_of_both(best)
+
+
+def _extrapolate_iterations(widths: list[float], target: float) -> float:
+    """Return how many more iterations reach the `target`, at the pace of the second half of the `widths`."""
+    half = len(widths) // 2
+    earlier = widths[-1 - half]
+    if not 0 < widths[-1] < earlier:
+        return inf
+    return half * log(widths[-1] / target) / log(earlier / widths[-1])

@@ -108,6 +108,11 @@ class WeightProblem:
             off_diagonal = off_diagonal + off_diagonal.T
         return np.diag(self.node_sums(weights)) - off_diagonal
 
+    def edge_gains(self, matrix: FloatArray) -> FloatArray:
+        """Return <matrix, L_e> for each undirected edge e. This is the transpose of `laplacian`."""
+        u, v = self.edges.T
+        return np.asarray(self.ends_sum(matrix.diagonal()) - matrix[u, v] - matrix[v, u])
+
     def dense_slem(self, weights: FloatArray) -> float:
         """Compute ||W - J||_2 of symmetric weights from all eigenvalues, for sizes at which that is cheap."""
         W = np.eye(self.nodes) - 1 / self.nodes - self.laplacian(weights)

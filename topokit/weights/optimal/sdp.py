@@ -35,6 +35,7 @@ GOOD_ENOUGH_WIDTH = 1e-4  # with a certificate of this width, a result is not wo
 MAX_ACCEPTED_WIDTH = 1e-2  # the widest certificate with which a result is returned if Clarabel is too costly
 
 MAX_NODES_TO_PREFER_CLARABEL = 50  # up to this size, Clarabel is fast enough for any graph
+MIN_GAP_TO_PREFER_SCS = 0.35  # with this gap of Metropolis-Hastings weights, SCS is faster on such graphs, too
 MIN_EXPECTED_SCS_RUNS = 4  # SCS seldom needs fewer, so it is skipped if Clarabel takes no longer
 # times n^2: the `CliqueTree.solver_work` for which Clarabel takes as long as one run of SCS
 CLARABEL_WORK_PER_SCS_RUN = 100
@@ -58,7 +59,7 @@ def sdp_iterates(problem: WeightProblem, search: Search[SolverIterate]) -> Itera
     obstacle = _why_clarabel_cannot_run(cliques)
     clarabel_cost_in_runs = np.inf if obstacle else cliques.solver_work / (CLARABEL_WORK_PER_SCS_RUN * problem.nodes**2)
     best: SolverIterate | None = None
-    if obstacle or (problem.nodes > MAX_NODES_TO_PREFER_CLARABEL and clarabel_cost_in_runs > MIN_EXPECTED_SCS_RUNS):
+    if obstacle or _should_try_scs(problem, clarabel_cost_in_runs):
         widths = []
         for iterate in _scs_iterates(_build_dense_program(problem), search):
             best = iterate.best_of_both(best)
@@ -68,7 +69,8 @@ def sdp_iterates(problem: WeightProblem, search: Search[SolverIterate]) -> Itera
                 break
     is_costly = obstacle or (problem.nodes > MAX_CLARABEL_CLIQUE_SIZE and clarabel_cost_in_runs > MAX_SCS_RUNS)
     max_width = MAX_ACCEPTED_WIDTH if is_costly else GOOD_ENOUGH_WIDTH
-    if best is not None and best.width <= max_width:
+    is_cheap = not obstacle and problem.nodes <= MAX_NODES_TO_PREFER_CLARABEL
+    if best is not None and best.width <= max_width and not is_cheap:
         return
     if obstacle:
         raise ConvergenceError(
@@ -83,6 +85,15 @@ def sdp_iterates(problem: WeightProblem, search: Search[SolverIterate]) -> Itera
             raise KeyboardInterrupt
         if best.width <= GOOD_ENOUGH_WIDTH and problem.nodes > MAX_NODES_TO_PREFER_CLARABEL:
             return
+
+
+def _should_try_scs(problem: WeightProblem, clarabel_cost_in_runs: float) -> bool:
+    """Return whether SCS is likely to be faster than Clarabel."""
+    if clarabel_cost_in_runs <= MIN_EXPECTED_SCS_RUNS:
+        return False
+    if problem.nodes > MAX_NODES_TO_PREFER_CLARABEL:
+        return True
+    return 1 - problem.dense_slem(problem.metropolis_weights()) >= MIN_GAP_TO_PREFER_SCS
 
 
 def _should_give_up_scs(widths: list[float], clarabel_cost_in_runs: float) -> bool:

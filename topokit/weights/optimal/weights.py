@@ -16,22 +16,23 @@ from topokit.system.search import ProgressMessage, Search, Tell, deadline_of
 from topokit.system.threads import limit_blas_threads
 from topokit.text.bounds import format_lower_bound, format_upper_bound
 from topokit.weights.optimal.certificate import (
+    DEFAULT_CERTIFICATE_WIDTH,
     MIN_USED_WEIGHT,
     Certificate,
     SolverIterate,
     relative_duality_gap,
     truncate_certificate,
 )
-from topokit.weights.optimal.interior_point import project_onto_circulations
-from topokit.weights.optimal.methods import METHODS, solver_iterates
+from topokit.weights.optimal.interior_point import interior_point_iterates, project_onto_circulations
+from topokit.weights.optimal.methods import METHODS, solve_by_symmetry, solver_iterates
 from topokit.weights.optimal.one_weight import best_closed_form_weights
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
 
-DEFAULT_CERTIFICATE_WIDTH = 1e-6
 MIN_SPECTRAL_GAP = 1e-10  # a SLEM or a lower bound this close to 1 counts as 1
 MIN_GAP_IF_UNCONVERGED = 1e-5  # the same for a lower bound, if no converging weights were found
 MAX_UNCOMPACTED_ENTRIES = 1_500_000  # certificates with more entries take megabytes in a file, so they are compacted
 MAX_PRUNING_GAP_LOSS = 1e-9  # fraction of the spectral gap that dropping tiny weights may cost
+MAX_DIRECTLY_MEASURED_NODES = 300
 
 Stop = Literal["width", "end", "time", "interrupt"]
 
@@ -136,11 +137,13 @@ def optimal_weights(
         Tolerance: stop when the relative duality gap (SLEM - bound)/(1 - SLEM) is at most this.
     time_limit : float, optional
         Stop after this many seconds, at the end of an iteration, with the best weights so far. Ctrl-C does the same.
-    method : {"auto", "closed-form", "characters", "interior-point", "first-order", "sdp"}
+    method : {"auto", "closed-form", "characters", "interior-point", "first-order", "admm", "sdp"}
         The solver. By default, the first that applies: "characters" (a linear program) for circulant graphs, tori and
-        hypercubes; "closed-form" if all edges are equivalent by symmetry; "interior-point" up to 250 nodes, and for
-        directed graphs; and otherwise "first-order" (an augmented Lagrangian method). "sdp" needs cvxpy: it
-        uses Clarabel up to 50 nodes and for graphs that a few nodes separate, and otherwise SCS. If SCS is too slow,
+        hypercubes; "closed-form" if all edges are equivalent by symmetry; "interior-point" for directed graphs.
+        Otherwise, the size and the `width` decide between "interior-point", "admm" (for dense graphs) and
+        "first-order" (an augmented Lagrangian method for large sparse graphs). If one of the last two starts slowly,
+        "interior-point" takes over, up to 2,500 nodes and 10,000 edges. "sdp" needs cvxpy: it uses Clarabel for graphs
+        that a few nodes separate, and up to 50 nodes unless the gap is large, and otherwise SCS. If SCS is too slow,
         Clarabel takes over, which can need many minutes and gigabytes. On very long rings, "sdp" misses the `width`.
     progress : callable, optional
         Called after every iteration with a `Progress` that also has the bounds `upper` and `lower`.
@@ -178,15 +181,18 @@ def optimal_weights(
         certificate = Certificate.symmetric(problem, np.zeros((1, 0)), np.zeros((1, 0)), np.zeros(1))
         return OptimalWeights(problem, np.zeros(0), 0.0, 0.0, certificate, "closed-form")
     with search.running(problem.nodes):
-        for iterations, (solver_name, iterate) in enumerate(solver_iterates(problem, method, search)):
+        for iterations, (solver_name, iterate) in enumerate(solver_iterates(problem, method, search, width)):
             search.offer(iterate, iterate.upper - iterate.lower)
             if progress is not None:
                 bound = format_lower_bound(iterate.lower, 8)
                 message = f"{solver_name} {iterations}: {problem.metric} {iterate.upper:.8g}, lower bound {bound}"
                 progress(SlemBoundsProgress(search.seconds, message, iterate.upper, iterate.lower))
-            if _is_within_width(iterate, width) and _is_within_width(_with_round_tripped_certificate(iterate), width):
-                search.stopped = "bound"
-                break
+            if _is_within_width(iterate, width):
+                stored = _with_round_tripped_certificate(iterate)
+                if _is_within_width(stored, width):
+                    search.best = stored
+                    search.stopped = "bound"
+                    break
             if iterate.lower > 1 + MIN_SPECTRAL_GAP or search.timed_out:
                 break
     stopped: Stop = "width" if search.stopped == "bound" else search.stopped
@@ -197,10 +203,30 @@ def optimal_weights(
             simple = best_closed_form_weights(problem)
             if simple is not None and simple.slem < slem:
                 weights, slem = simple
-        certificate = _with_round_tripped_certificate(search.best).certificate()
-    lower = min(certificate.bound(slem), slem)
+        if stopped != "width":
+            search.best = _with_round_tripped_certificate(search.best)
+        certificate = search.best.certificate()
+        lower = min(certificate.bound(slem), slem)
     _require_convergent_and_feasible(problem, weights, slem, lower, stopped)
     return OptimalWeights(problem, weights, slem, lower, certificate, solver_name, iterations, search.seconds, stopped)
+
+
+def fdla_for_named_schedule(graph: GraphLike) -> MixingMatrix:
+    """Return FDLA weights of a small graph that are the same in every release, even if the optimum is not unique.
+
+    Sites and their logs identify a schedule by its name alone, so it must not depend on which solver is fastest.
+    """
+    problem = weight_problem(graph, "fdla")
+    width = DEFAULT_CERTIFICATE_WIDTH
+    with limit_blas_threads(problem.nodes):
+        solution = solve_by_symmetry(problem, Search())
+        if solution is not None:
+            _, iterate = solution
+            return problem.matrix(iterate.weights)
+        for iterate in interior_point_iterates(problem, exact_steps=True):
+            if _is_within_width(iterate, width) and _is_within_width(_with_round_tripped_certificate(iterate), width):
+                break
+    return problem.matrix(iterate.weights)
 
 
 def _is_within_width(iterate: SolverIterate, max_width: float) -> bool:
@@ -222,18 +248,26 @@ def _prune_tiny_weights(problem: WeightProblem, best: SolverIterate, width: floa
     Directed weights from the interior-point method must then be rebalanced. This may raise the SLEM, as long as the
     certificate stays within `width`.
     """
-    slem = beta(problem.matrix(best.weights))
+    slem = _measure_slem(problem, best.weights)
     if problem.nonnegative and problem.self_weights != "zero":
         pruned = np.where(best.weights < MIN_USED_WEIGHT, 0.0, best.weights)
         max_slem = slem + MAX_PRUNING_GAP_LOSS * (1 - slem)
         if problem.directed and width is not None:
             pruned = project_onto_circulations(problem, pruned)
             max_slem = max(max_slem, (best.lower + width) / (1 + width))
-        if problem.excess(pruned) <= 1e-9:
-            pruned_slem = beta(problem.matrix(pruned))
+        if not np.array_equal(pruned, best.weights) and problem.excess(pruned) <= 1e-9:
+            pruned_slem = _measure_slem(problem, pruned)
             if pruned_slem <= max_slem:
                 return pruned, pruned_slem
     return best.weights, slem
+
+
+def _measure_slem(problem: WeightProblem, weights: FloatArray) -> float:
+    """Compute ||W - J||_2. On a small graph, `beta` takes longer to look for a symmetry than to find eigenvalues."""
+    may_be_circulant = not np.ptp(problem.degrees())
+    if problem.directed or may_be_circulant or problem.nodes > MAX_DIRECTLY_MEASURED_NODES:
+        return beta(problem.matrix(weights))
+    return problem.dense_slem(weights)
 
 
 def _require_convergent_and_feasible(

@@ -89,8 +89,8 @@ class DesignOptions:
     method: str | None = option(
         None,
         "--method",
-        "Solver for optimal weights: 'auto', 'characters', 'closed-form', 'first-order', 'interior-point' or 'sdp' "
-        "(needs cvxpy).",
+        "Solver for optimal weights: 'auto', 'admm', 'characters', 'closed-form', 'first-order', 'interior-point' "
+        "or 'sdp' (needs cvxpy).",
         "NAME",
     )
     width: float | None = SOLVER_TOLERANCE
