@@ -182,8 +182,15 @@ def test_all_nodes_active_is_still_teleportation(run, options):
 def test_the_sparse_topology_with_the_lowest_noise_is_marked(run):
     lines = run("active-nodes", "ring", "complete", "hypercube", "-n", 10, "-T", 2).stdout.splitlines()
     assert lines[0] == "Recommended: 8 of 10 nodes active on hypercube."
-    assert "20 % of the gradients and about 20 % of the messages" in lines[1]
+    assert lines[1] == "That saves 20 % of the gradients of 10 nodes."
     assert [line.split()[0] for line in lines if line.endswith("chosen")] == ["hypercube"]
+
+
+def test_the_savings_name_their_baseline_and_the_advice_keeps_the_seed(run):
+    outcome = run("active-nodes", "ring", "-n", 12, "-T", 2, "--seed", 3)
+    assert "TELEPORTATION on all nodes, that saves 50 % of the gradients and 50 % of the messages" in outcome.stdout
+    assert "18 per step, and plain gossip 24" in outcome.stdout
+    assert advised(outcome)[-1][-2:] == ["--seed", "3"]
 
 
 def test_the_fewest_nodes_near_the_lowest_loss_may_need_another_rate(capsys):

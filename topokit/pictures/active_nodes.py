@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from topokit.errors import InputError
 from topokit.pictures.figures import CAPTIONS, add_legend, given_or_new_axes, use_log_scale_if_wide_range
 from topokit.pictures.style import line_styles
 from topokit.text.tables import add_weightings_to_labels
-
-if TYPE_CHECKING:
-    from topokit.topologies.active_nodes import ActiveNodes
+from topokit.topologies.active_nodes import BOUND_TIE_FACTOR, ActiveNodes
+from topokit.topologies.active_noise import NOISE_TOLERANCE
 
 Curve = Mapping[int, float]  # a value for each number of active nodes
 
@@ -48,7 +47,7 @@ def plot_active_nodes(
         results = [results]
     if isinstance(measured, Mapping):
         measured = [measured]
-    if not results or not all(hasattr(result, "predictions") for result in results):
+    if not results or not all(isinstance(result, ActiveNodes) for result in results):
         raise InputError("expected one or more results of topokit.optimal_active_nodes")
     if measured and len(measured) != len(results):
         raise InputError(f"measured must hold one dictionary for each result, {len(results)} in all")
@@ -67,7 +66,10 @@ def plot_active_nodes(
         for axes, (ylabel, curves) in zip(all_axes, panels.items(), strict=True):
             lines = _draw_panel(axes, ylabel, curves)
         add_legend(all_axes[0], dict(zip(labels, lines, strict=True)), ax is None)
-        CAPTIONS[all_axes[0]] = "Lower is better. Circles mark the number of active nodes that each measure chooses."
+        CAPTIONS[all_axes[0]] = (
+            f"Lower is better. Circles mark each choice: the fewest nodes within {NOISE_TOLERANCE} of the lowest "
+            f"noise; the lowest bound, or all nodes if theirs is at most {BOUND_TIE_FACTOR} times as large."
+        )
     return all_axes[0].figure if ax is None else ax
 
 
@@ -86,6 +88,8 @@ def _draw_panel(axes: Any, ylabel: str, curves: Sequence[tuple[Curve, int]]) -> 
         lines += axes.plot(counts, [curve[active] for active in counts], linewidth=1.2, markersize=3, **style)
         if curve:  # all runs on a topology may have diverged
             axes.scatter(chosen, curve[chosen], s=110, facecolors="none", edgecolors=style["color"], zorder=3)
+            if len(curves) == 1:  # several labels would overlap
+                axes.annotate(str(chosen), (chosen, curve[chosen]), (0, 9), textcoords="offset points", ha="center")
     axes.set_xscale("log", base=2)
     axes.xaxis.set_major_formatter("{x:g}")
     values = [value for curve, _ in curves for value in curve.values()]

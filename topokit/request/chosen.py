@@ -76,7 +76,9 @@ def _guess_active_nodes(request: Request) -> int:
     caller.note(
         f"{caller.name('active', 'auto')} chose the recommended {active} of {nodes} nodes, without knowing your task"
     )
-    command = command_line("active-nodes", n=nodes, T=steps, inner=inner, weights=request.weights, search=True)
+    command = command_line(
+        "active-nodes", n=nodes, T=steps, inner=inner, weights=request.weights, search=True, seed=request.seed or None
+    )
     caller.advise("Measure it", command)
     return active
 

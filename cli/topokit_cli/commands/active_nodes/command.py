@@ -272,7 +272,7 @@ def _advise_after_prediction(request: ActiveNodesOptions, inner: str) -> None:
     if request.form.out is not None:
         _advise_training(request.form.out, request.train_options)
     options = {"n": request.nodes, "T": request.iterations, "weights": request.weights, "search": True}
-    out.advise("Measure it", command_line("active-nodes", inner, **options))
+    out.advise("Measure it", command_line("active-nodes", inner, **options, seed=request.seeds[0] or None))
 
 
 def _advise_training(file: str, options: Mapping[str, Any]) -> None:

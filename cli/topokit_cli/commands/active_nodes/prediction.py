@@ -45,7 +45,9 @@ class PredictionResult(Result):
         values = asdict(optimum)
         plan = values.pop("plan")
         candidate = values.pop("candidate")
-        return values | {
+        return {
+            "recommended": optimum.recommended,
+            **values,
             "gradients_saved": optimum.gradients_saved,
             "messages_saved": optimum.messages_saved,
             "search": plan | {"candidate": candidate},
@@ -98,28 +100,34 @@ class PredictionResult(Result):
 
     def _table_row(self, optimum: ActiveNodes) -> dict[str, object]:
         row: dict[str, object] = {"topology": optimum.inner}
+        mark = "chosen"
         if self.bound_decides:
+            mark = f"{self.active} chosen"
             row["by the bound"] = optimum.active
             row["squared gradient"] = optimum.bound
             row["recommended"] = optimum.recommended
         else:
             row["recommended"] = optimum.recommended
-            row["lowest noise"] = optimum.lowest_noise
+            row["noise"] = round(optimum.prediction.noise, 3)
+            row["lowest"] = round(optimum.lowest_noise, 3)
             row["messages"] = round(optimum.prediction.messages)
             row["by the bound"] = optimum.active
-        row[""] = "chosen" if optimum is self.chosen else ""
+        row[""] = mark if optimum is self.chosen else ""
         return row
 
     def note_caveats(self) -> None:
         """Say which numbers were skipped, and where the answer comes from."""
+        from topokit.topologies.active_noise import NOISE_TOLERANCE
+
         for optimum in self.optima:
             out.notes(optimum.inner, optimum.notes)
         if self.bound_decides:
             self._note_bound_caveats()
         else:
             out.note(
-                "topokit's rule takes the fewest nodes that come close to the lowest noise, which is the share of the "
-                "gradients' noise that stays in a model. Messages are per step. The paper's bound is a worst case."
+                "Noise is the share of the gradients' noise that stays in a model. topokit's rule takes the fewest "
+                f"nodes whose noise is at most {NOISE_TOLERANCE} above the lowest. Messages are per step. The paper's "
+                "bound is a worst case."
             )
         if self.chosen.inner != "complete" and any(optimum.inner == "complete" for optimum in self.optima):
             out.note("The complete graph is not chosen: an all-reduce gives the same mean with fewer bytes.")
@@ -135,7 +143,7 @@ class PredictionResult(Result):
                 "nodes, which counts as equal because the bound omits constant factors."
             )
         if self.missing_flags:
-            out.note(f"This starting point minimizes a bound with {join_with_and(self.missing_flags)} set to 1.")
+            out.note(f"This starting point comes from the bound with {join_with_and(self.missing_flags)} set to 1.")
         out.note("The paper's bound on the squared gradient decides, because you passed its constants.")
         if best.active < best.recommended:
             out.note("The bound can favour far fewer active nodes than training does.")
@@ -143,14 +151,23 @@ class PredictionResult(Result):
 
 def _describe_savings(result: ActiveNodes) -> str:
     if result.recommended == result.nodes:
-        return "Fewer are predicted to train worse. The models still move to random nodes."
-    gradients = _format_share(result.gradients_saved)
+        return f"The next smaller candidate, {result.predictions[-2].active}, is predicted to train worse."
+    gradients = f"{_format_share(result.gradients_saved)} of the gradients"
+    if result.nodes not in (result.counts[-1], *result.left_out):  # the topology does not exist for all nodes
+        return f"That saves {gradients} of {result.nodes} nodes."
+    largest = result.predictions[-1]
+    about = "about " if largest.active < result.nodes else ""
+    messages = f"{about}{_format_share(result.messages_saved)}"
     if result.messages_saved <= 0:  # a topology can be denser on fewer nodes
-        return f"Compared with all nodes active, that saves {gradients} of the gradients, but no messages."
-    messages = _format_share(result.messages_saved)
-    if result.predictions[-1].active < result.nodes:
-        messages = f"about {messages}"
-    return f"Compared with all nodes active, that saves {gradients} of the gradients and {messages} of the messages."
+        messages = "none"
+    without_handovers = (largest.messages / largest.active - 1) * result.nodes
+    plain_gossip = f"{about}{without_handovers:.0f}"
+    if about:  # the degree may grow beyond the largest compared number
+        plain_gossip += " or more"
+    return (
+        f"Compared with TELEPORTATION on all nodes, that saves {gradients} and {messages} of the messages. "
+        f"It sends {result.prediction.messages:.0f} per step, and plain gossip {plain_gossip}."
+    )
 
 
 def _format_share(share: float) -> str:
