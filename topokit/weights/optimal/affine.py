@@ -59,14 +59,14 @@ class LaplacianProgram:
     def linear_terms(self, s: float, x: FloatArray) -> Matrices:
         """Return the part of each constraint matrix that is linear in the objective `s` and the weights `x`."""
         n = self.graph.nodes
-        u, v = self.graph.edges.T
-        places = np.concatenate((u * n + v, v * n + u))
+        weights = x[self.groups]
+        off_diagonal = np.concatenate((weights, weights))
+        sums = self.graph.node_sums(weights)
         terms = []
         for sign in self._signs:
-            weights = sign * x[self.groups]
             term = np.full(n * n, -s / n)
-            np.subtract.at(term, places, np.concatenate((weights, weights)))
-            term[:: n + 1] += s + self.graph.node_sums(weights)
+            np.subtract.at(term, self.graph.edge_places[2:].ravel(), sign * off_diagonal)
+            term[:: n + 1] += s + sign * sums
             terms.append(term.reshape(n, n))
         return terms
 

@@ -43,7 +43,7 @@ BACKTRACK_FACTORS = 0.8 ** np.arange(40)  # needed because the distance to the b
 STEP_LENGTHS = (1.05, 1.0, 0.94, 0.85, 0.75, 0.63, 0.5, 0.38, 0.27, 0.18, *(0.1 / 2**k for k in range(20)))
 # It aims to multiply the duality gap by a ratio in this range.
 MIN_GAP_RATIO = 0.03
-MAX_GAP_RATIO = 0.6
+MAX_GAP_RATIO = 0.3
 
 
 class SemidefiniteProgram(Protocol):
@@ -79,7 +79,13 @@ class PrimalDualPoint:
     """Primal and dual variables with their Cholesky factors. Raises LinAlgError unless the point is interior."""
 
     def __init__(
-        self, program: SemidefiniteProgram, s: float, x: FloatArray, duals: Matrices, multipliers: FloatArray
+        self,
+        program: SemidefiniteProgram,
+        s: float,
+        x: FloatArray,
+        duals: Matrices,
+        multipliers: FloatArray,
+        factorise_duals: bool,
     ) -> None:
         self.s = s
         self.x = x
@@ -90,7 +96,7 @@ class PrimalDualPoint:
         if min(self.slacks.min(initial=1), multipliers.min(initial=1)) <= 0:
             raise linalg.LinAlgError("rounding errors have made the point infeasible")
         self.factors = [_cholesky(S) for S in self.matrices]
-        self.dual_factors = [_cholesky(Y) for Y in duals]
+        self.dual_factors = [_cholesky(Y) for Y in duals] if factorise_duals else []
         # The duality gap sum_k <S_k, Y_k> + z^T y. Once the dual is feasible, it bounds how far s is from optimal.
         self.duality_gap = _sum_inner_products(self.matrices, duals) + float(self.slacks @ multipliers)
 
@@ -109,7 +115,9 @@ def follow_central_path(
     inverses = [_inverse_from_cholesky(_cholesky(S)) for S in _constraint_matrices(program, s, x)]
     mu = 1 / float(program.apply_adjoint(inverses)[0])
     multipliers = steps.initial_multiplier_scale * mu / program.limits.slacks(x)
-    point = PrimalDualPoint(program, s, x, [mu * inverse for inverse in inverses], multipliers)
+    point = PrimalDualPoint(
+        program, s, x, [mu * inverse for inverse in inverses], multipliers, steps.needs_dual_factors
+    )
     del inverses  # the generator would hold their memory until its end
     yield point
     gaps = [point.duality_gap]
@@ -153,6 +161,7 @@ class ExactSteps:
     initial_margin = 0.5  # of the objective above its smallest feasible value
     initial_multiplier_scale = 1.0
     short_step_margin = 0.08  # the shortest steps stay farther from the boundary, by this fraction
+    needs_dual_factors = True
 
     def gap_ratio(self, program: SemidefiniteProgram, point: PrimalDualPoint, predictor: _SearchDirection) -> float:
         """Return the factor by which the step should shrink the duality gap."""
@@ -182,7 +191,8 @@ class TrialSteps:
 
     initial_margin = 0.25
     initial_multiplier_scale = 0.2  # most limits of weights end inactive
-    short_step_margin = 0.15
+    short_step_margin = 0.3
+    needs_dual_factors = False  # a trial has shown that even a longer step is feasible
 
     def __init__(self) -> None:
         self.primal_length = 0.75
@@ -223,7 +233,9 @@ def _predictor_corrector_step(
         x = point.x + a * corrector.x
         with suppress(linalg.LinAlgError):
             duals = _add_scaled(point.duals, corrector.duals, b)
-            return PrimalDualPoint(program, s, x, duals, point.multipliers + b * corrector.multipliers)
+            return PrimalDualPoint(
+                program, s, x, duals, point.multipliers + b * corrector.multipliers, rule.needs_dual_factors
+            )
     raise linalg.LinAlgError("no step length keeps the point feasible")
 
 
@@ -244,7 +256,7 @@ class _NewtonSystem:
         duals = self.point.duals
         z = self.point.slacks
         y = self.point.multipliers
-        rhs = mu * program.apply_adjoint(self.inverses)
+        rhs = mu * program.apply_adjoint(self.inverses) if mu else np.zeros(1 + self.point.x.size)
         target_z = mu / z
         second_order: Matrices = ()
         if predictor is not None:

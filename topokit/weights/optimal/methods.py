@@ -28,6 +28,7 @@ ROUGH_WIDTH = 1e-2  # the interior-point method is used only if it can reach thi
 MAX_EDGES_TO_PREFER_INTERIOR_POINT = 400  # up to this size, no method is much faster, and it is the most accurate
 MIN_ADMM_DENSITY = 0.06  # with a smaller share of all pairs as edges, the first-order method is better than ADMM
 MAX_ADMM_NODES = 2000  # it holds about 50 matrices of n^2 numbers
+MAX_REGULAR_DEGREE_SPREAD = 0.12  # as in grids; the first-order method is slow if the degrees vary more
 MIN_TRIAL_ITERATIONS = 6  # the first iterations of both methods say little about their pace
 # As shares of the interior-point method's time: how long another method is tried, and how long it may then still need.
 MIN_TRIAL_SHARE = 0.2
@@ -128,7 +129,9 @@ def _is_interior_point_affordable(problem: WeightProblem, seconds: float | None)
 def _estimate_interior_point(problem: WeightProblem, width: float) -> _CostEstimate:
     n = problem.nodes / 1000
     m = len(problem.edges) / 1000
-    iterations = (6 - log10(width)) * _slowdown_by_limits(problem)
+    iterations = 6 - log10(width)
+    if problem.nonnegative or problem.upper is not None:
+        iterations *= 1.6
     return _CostEstimate("interior-point", iterations, 0.2 * n**2 + 0.35 * n**3 + 0.025 * m**2 + 0.007 * m**3)
 
 
@@ -142,12 +145,9 @@ def _estimate_alternative(problem: WeightProblem, width: float) -> _CostEstimate
         step_seconds = 0.0004 + 0.16 * n**2 + 0.13 * n**3
         return _CostEstimate("admm", 4 + 0.08 * digits**2 / density, STEPS_PER_ITERATE * step_seconds)
     degrees = problem.degrees()
-    slowdown = (1 + 4 * degrees.std() / degrees.mean()) * _slowdown_by_limits(problem)
+    spread = degrees.std() / degrees.mean()
+    slowdown = 1 if spread <= MAX_REGULAR_DEGREE_SPREAD else 1 + 5 * spread
     return _CostEstimate("first-order", 25 * digits**1.4 * slowdown, 0.004 + 0.022 * n + 0.004 * m)
-
-
-def _slowdown_by_limits(problem: WeightProblem) -> float:
-    return 1.4 if problem.nonnegative or problem.upper is not None else 1.0
 
 
 def _try_before_interior_point(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Literal
 
 import numpy as np
@@ -110,8 +111,15 @@ class WeightProblem:
 
     def edge_gains(self, matrix: FloatArray) -> FloatArray:
         """Return <matrix, L_e> for each undirected edge e. This is the transpose of `laplacian`."""
+        entries = matrix.take(self.edge_places)
+        return np.asarray(entries[0] + entries[1] - entries[2] - entries[3])
+
+    @cached_property
+    def edge_places(self) -> IntArray:
+        """The flat indices of the entries uu, vv, uv and vu of each edge in an n x n matrix, shape (4, m)."""
+        n = self.nodes
         u, v = self.edges.T
-        return np.asarray(self.ends_sum(matrix.diagonal()) - matrix[u, v] - matrix[v, u])
+        return np.array((u * n + u, v * n + v, u * n + v, v * n + u))
 
     def dense_slem(self, weights: FloatArray) -> float:
         """Compute ||W - J||_2 of symmetric weights from all eigenvalues, for sizes at which that is cheap."""
