@@ -153,8 +153,23 @@ def test_auto_starts_with_the_method_that_suits_the_graph(monkeypatch):
         (nx.barabasi_albert_graph(1000, 2, seed=1), 1e-3, "interior-point"),
         (nx.random_regular_graph(4, 1000, seed=1), 1e-3, "first-order"),
         (nx.gnp_random_graph(200, 0.3, seed=1), 1e-6, "admm"),
+        (nx.barbell_graph(101, 10), 1e-6, "first-order"),
     ):
         assert set(methods_used_by_auto(monkeypatch, graph, width, pace=0.9)) == {method}
+
+
+def test_the_first_order_method_takes_over_if_admm_stalls(monkeypatch):
+    first = next(methods.admm_iterates(weight_problem(DENSE, "fdla")))
+    monkeypatch.setattr(methods, "MAX_INTERIOR_POINT_EDGES", 0)
+    monkeypatch.setattr(methods, "admm_iterates", lambda _: [first])
+    messages = []
+    found = optimal_weights(DENSE, width=0.05, progress=messages.append)
+    assert messages[0].text.startswith("admm")
+    assert (found.method, found.stopped) == ("first-order", "width")
+
+
+def test_an_optimal_start_is_kept():
+    assert optimal_weights(nx.complete_graph(5), "fmmc", method="interior-point").slem < 1e-14
 
 
 @pytest.mark.parametrize("pace", [0.99, 1.0])

@@ -59,8 +59,10 @@ def _undirected_iterates(problem: WeightProblem, exact_steps: bool) -> Iterator[
         program.basis = linalg.null_space(np.vstack((problem.sums.toarray(), np.eye(fixed.size)[fixed])))
         margin = 0.1  # initial weights without self weights may not mix at all, so start well above their SLEM
     rule = None if exact_steps else TrialSteps()
-    for point in follow_central_path(program, start, problem.dense_slem(start) - 1 + margin, rule=rule):
-        upper = problem.dense_slem(point.x) if exact_steps else 1 + point.s  # the Cholesky factors prove the latter
+    upper = problem.dense_slem(start)
+    for steps, point in enumerate(follow_central_path(program, start, upper - 1 + margin, rule=rule)):
+        if steps:
+            upper = problem.dense_slem(point.x) if exact_steps else 1 + point.s  # the Cholesky factors prove the latter
         yield _iterate_from_point(problem, program, point, upper)
 
 

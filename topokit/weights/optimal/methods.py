@@ -27,6 +27,7 @@ MAX_INTERIOR_POINT_EDGES = 10_000
 ROUGH_WIDTH = 1e-2  # the interior-point method is used only if it can reach this width within the time limit
 MAX_EDGES_TO_PREFER_INTERIOR_POINT = 400  # up to this size, no method is much faster, and it is the most accurate
 MIN_ADMM_DENSITY = 0.06  # with a smaller share of all pairs as edges, the first-order method is better than ADMM
+MIN_ADMM_GAP = 0.02  # the same for a smaller spectral gap of Metropolis-Hastings weights
 MAX_ADMM_NODES = 2000  # it holds about 50 matrices of n^2 numbers
 MAX_REGULAR_DEGREE_SPREAD = 0.12  # as in grids; the first-order method is slow if the degrees vary more
 MIN_TRIAL_ITERATIONS = 6  # the first iterations of both methods say little about their pace
@@ -102,11 +103,13 @@ def _iterates_of_best_method(problem: WeightProblem, search: Search[SolverIterat
         return iter([solution])
     if problem.directed:
         return solver_iterates(problem, "interior-point", search)
+    is_affordable = _is_interior_point_affordable(problem, search.time_left)
+    if is_affordable and len(problem.edges) <= MAX_EDGES_TO_PREFER_INTERIOR_POINT:
+        return solver_iterates(problem, "interior-point", search)
     alternative = _estimate_alternative(problem, width)
-    if not _is_interior_point_affordable(problem, search.time_left):
-        return solver_iterates(problem, alternative.method, search)
-    seconds = _estimate_interior_point(problem, width).seconds
-    if len(problem.edges) <= MAX_EDGES_TO_PREFER_INTERIOR_POINT or seconds <= alternative.seconds:
+    if not is_affordable:
+        return _end_with_first_order(problem, alternative.method, search)
+    if _estimate_interior_point(problem, width).seconds <= alternative.seconds:
         return solver_iterates(problem, "interior-point", search)
     return _try_before_interior_point(problem, alternative, search, width)
 
@@ -136,18 +139,29 @@ def _estimate_interior_point(problem: WeightProblem, width: float) -> _CostEstim
 
 
 def _estimate_alternative(problem: WeightProblem, width: float) -> _CostEstimate:
-    """Choose between the two methods with many cheap steps: ADMM for dense graphs, and otherwise "first-order"."""
+    """Choose between the two methods with many cheap steps: ADMM for dense graphs that mix well, or "first-order"."""
     n = problem.nodes / 1000
     m = len(problem.edges) / 1000
     digits = -log10(width)
     density = 2 * len(problem.edges) / problem.nodes**2
-    if density >= MIN_ADMM_DENSITY and problem.nodes <= MAX_ADMM_NODES:
+    is_dense = density >= MIN_ADMM_DENSITY and problem.nodes <= MAX_ADMM_NODES
+    if is_dense and 1 - problem.dense_slem(problem.metropolis_weights()) >= MIN_ADMM_GAP:
         step_seconds = 0.0004 + 0.16 * n**2 + 0.13 * n**3
         return _CostEstimate("admm", 4 + 0.08 * digits**2 / density, STEPS_PER_ITERATE * step_seconds)
     degrees = problem.degrees()
     spread = degrees.std() / degrees.mean()
     slowdown = 1 if spread <= MAX_REGULAR_DEGREE_SPREAD else 1 + 5 * spread
     return _CostEstimate("first-order", 25 * digits**1.4 * slowdown, 0.004 + 0.022 * n + 0.004 * m)
+
+
+def _end_with_first_order(problem: WeightProblem, method: str, search: Search[SolverIterate]) -> NamedIterates:
+    """Run `method`. If that is ADMM, and it stalls, the first-order method takes over."""
+    best: SolverIterate | None = None
+    for _, best in solver_iterates(problem, method, search):
+        yield method, best
+    if method == "admm":
+        for iterate in first_order_iterates(problem):
+            yield "first-order", iterate.best_of_both(best)
 
 
 def _try_before_interior_point(

@@ -140,8 +140,8 @@ def optimal_weights(
     method : {"auto", "closed-form", "characters", "interior-point", "first-order", "admm", "sdp"}
         The solver. By default, the first that applies: "characters" (a linear program) for circulant graphs, tori and
         hypercubes; "closed-form" if all edges are equivalent by symmetry; "interior-point" for directed graphs.
-        Otherwise, the size and the `width` decide between "interior-point", "admm" (for dense graphs) and
-        "first-order" (an augmented Lagrangian method for large sparse graphs). If one of the last two starts slowly,
+        Otherwise, the size and the `width` decide between "interior-point", "admm" (dense, with a large gap) and
+        "first-order" (an augmented Lagrangian method for other large graphs). If one of the last two starts slowly,
         "interior-point" takes over, up to 2,500 nodes and 10,000 edges. "sdp" needs cvxpy: it uses Clarabel for graphs
         that a few nodes separate, and up to 50 nodes unless the gap is large, and otherwise SCS. If SCS is too slow,
         Clarabel takes over, which can need many minutes and gigabytes. On very long rings, "sdp" misses the `width`.
