@@ -1,18 +1,30 @@
-"""How well does the recommended number of active nodes train?"""
+"""How well does the recommended number of active nodes train?
 
+``make reproduce NAME=active`` trains the runs that results/active.jsonl lacks, and writes the tables. Repeating all
+runs takes about an hour of one core. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
+
+Each setting trains with the powers of two, all nodes, and the numbers that the rules choose. Each number has three
+seeds, and the learning rate whose mean validation loss beats those at sqrt(2) times more and less. The tables compare
+the mean test losses of the averaged models. The rule's constants were fixed before NEURAL and CONVEX were trained.
+"""
+
+import argparse
 import json
+from functools import cache
 from math import inf, isfinite
 from pathlib import Path
 from statistics import fmean
 
 import torch
 from active_runs import Setting, final_losses
-from results_page import command
-from training_runs import RESULTS_FOLDER, rounded
+from results_page import command, documented
+from training_runs import RESULTS_FOLDER, Table, rounded
 
 from topokit import optimal_active_nodes
+from topokit.topologies.active_nodes import ActiveNodes
 
 RESULTS = RESULTS_FOLDER / "active.jsonl"
+PAGE = RESULTS_FOLDER / "README.md"
 CALIBRATION = (
     Setting("base-2", 256, 150, "perceptron", "SGD", 16, 0.1),
     Setting("ring", 128, 150, "perceptron", "AdamW", 8, 0.1),
@@ -81,10 +93,17 @@ class Losses:
                 print(json.dumps(row), file=file)
 
 
+@cache
+def advice_for(setting: Setting) -> ActiveNodes:
+    return optimal_active_nodes(setting.nodes, setting.inner, iterations=setting.steps)
+
+
 def numbers_to_train(setting: Setting) -> list[int]:
-    advice = optimal_active_nodes(setting.nodes, setting.inner, iterations=setting.steps)
-    powers = [k for k in advice.counts.tolist() if k.bit_count() == 1]
-    return sorted({*powers, advice.active, setting.nodes})
+    advice = advice_for(setting)
+    numbers = {k for k in advice.counts.tolist() if k.bit_count() == 1} | {advice.active, setting.nodes}
+    if setting not in CALIBRATION:
+        numbers.add(advice.recommended)
+    return sorted(numbers)
 
 
 def train_missing(losses: Losses, setting: Setting) -> None:
@@ -96,11 +115,79 @@ def train_missing(losses: Losses, setting: Setting) -> None:
         exponent = losses.best_exponent(setting, active)
 
 
+def finished(losses: Losses, settings: tuple[Setting, ...]) -> list[Setting]:
+    """Return the settings in which every number has a tuned rate."""
+    return [one for one in settings if not any(losses.missing_exponents(one, k) for k in numbers_to_train(one))]
+
+
+def choices(losses: Losses, setting: Setting) -> dict[str, int]:
+    """Return the number of active nodes that each rule chooses."""
+    advice = advice_for(setting)
+    searched = (*advice.plan.together, setting.nodes)
+    return {
+        "recommended": advice.recommended,
+        "bound": advice.active,
+        "all nodes": setting.nodes,
+        "paper's search": min(searched, key=lambda active: losses.tuned(setting, active, "validation")),
+        "32 nodes": min(32, setting.nodes),
+        "64 nodes": min(64, setting.nodes),
+    }
+
+
+def best_number(losses: Losses, setting: Setting) -> int:
+    return min(numbers_to_train(setting), key=lambda active: losses.tuned(setting, active))
+
+
+def excess(losses: Losses, setting: Setting, rule: str) -> float:
+    """Return by how many percent a rule's test loss exceeds that of the best number."""
+    lowest = losses.tuned(setting, best_number(losses, setting))
+    return 100 * (losses.tuned(setting, choices(losses, setting)[rule]) / lowest - 1)
+
+
+def active_share(losses: Losses, rule: str) -> float:
+    """Return the mean percentage of active nodes in the neural settings with at least 100 nodes."""
+    return fmean(
+        100 * choices(losses, setting)[rule] / setting.nodes
+        for setting in finished(losses, NEURAL)
+        if setting.nodes >= 100
+    )
+
+
+def tables(losses: Losses) -> dict[str, Table]:
+    rules = list(choices(losses, NEURAL[0]))
+    summary = []
+    for rule in rules:
+        neural = [excess(losses, setting, rule) for setting in finished(losses, NEURAL)]
+        convex = [excess(losses, setting, rule) for setting in finished(losses, CONVEX)]
+        percentages = [f"{value:.1f}" for value in (fmean(neural), max(neural), fmean(convex))]
+        summary.append([rule, *percentages, f"{active_share(losses, rule):.0f}"])
+    details = []
+    for setting in finished(losses, NEURAL + CONVEX):
+        best = best_number(losses, setting)
+        row = [str(setting), str(best), f"{losses.tuned(setting, best):.4f}"]
+        for rule, active in choices(losses, setting).items():
+            row += [str(active), f"{excess(losses, setting, rule):.1f}"]
+        details.append(row)
+    headings = [heading for rule in rules for heading in (rule, f"{rule}: % above the best")]
+    mean = f"mean ({len(finished(losses, NEURAL))} of {len(NEURAL)} neural settings are trained)"
+    return {
+        "active": Table(["rule", mean, "worst", "convex", "active"], summary),
+        "active-settings": Table(["setting", "best number", "its test loss", *headings], details),
+    }
+
+
 def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--results", type=Path, default=RESULTS, help="another file leaves the manual unchanged")
+    options = parser.parse_args()
     torch.set_flush_denormal(True)  # the momentum of inactive units would otherwise slow every step
-    losses = Losses(RESULTS)
+    losses = Losses(options.results)
     for setting in CALIBRATION + NEURAL + CONVEX:
         train_missing(losses, setting)
+    if options.results.resolve() == RESULTS:
+        for path, text in documented(tables(losses), PAGE).items():
+            path.write_text(text)
+    print(tables(losses)["active"].markdown)
     return 0
 
 
