@@ -176,7 +176,7 @@ def test_an_optimal_start_is_kept():
 def test_auto_soon_leaves_a_slow_method(monkeypatch, pace):
     *tried, last = methods_used_by_auto(monkeypatch, nx.random_regular_graph(4, 1000, seed=1), 1e-3, pace)
     assert last == "interior-point"
-    assert 0 < len(tried) < 100
+    assert 0 < len(tried) < 150
 
 
 @integration

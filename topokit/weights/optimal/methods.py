@@ -151,7 +151,7 @@ def _estimate_alternative(problem: WeightProblem, width: float) -> _CostEstimate
     degrees = problem.degrees()
     spread = degrees.std() / degrees.mean()
     slowdown = 1 if spread <= MAX_REGULAR_DEGREE_SPREAD else 1 + 5 * spread
-    return _CostEstimate("first-order", 25 * digits**1.4 * slowdown, 0.004 + 0.022 * n + 0.004 * m)
+    return _CostEstimate("first-order", 45 * digits**1.4 * slowdown, 0.0022 + 0.0122 * n + 0.0022 * m)
 
 
 def _end_with_first_order(problem: WeightProblem, method: str, search: Search[SolverIterate]) -> NamedIterates:
