@@ -10,7 +10,9 @@ tried, these settings are faster than its defaults.
 
 import re
 import resource
+import signal
 import subprocess
+from functools import partial
 from itertools import combinations_with_replacement
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -75,10 +77,14 @@ def _children_cpu_seconds() -> float:
 
 
 def _run(folder: Path, limit: float, *options: str) -> tuple[str, float]:
-    """Run DSDP on the files in a folder, and give its output and its CPU seconds."""
+    """Run DSDP on the files in a folder, and give its output and its CPU seconds. A `limit` of 0 means none."""
     command = [PROGRAM, "problem.dat-s", "-y0", "start", *SETTINGS, *options]
     before = _children_cpu_seconds()
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=limit, check=True)
+    limit_cpu = partial(signal.setitimer, signal.ITIMER_PROF, limit)
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, preexec_fn=limit_cpu)
+    if done.returncode == -signal.SIGPROF:
+        raise TimeoutError(f"DSDP needs more than {limit:g} s of CPU time")
+    done.check_returncode()
     return done.stdout, _children_cpu_seconds() - before
 
 
@@ -94,9 +100,9 @@ def solve(graph: nx.Graph, objective: str, limit: float, width: float) -> tuple[
         (folder / "problem.dat-s").write_text(sdpa_text(graph, objective))
         start = [str(-value) for value in feasible_start(graph)]  # DSDP's y is -x
         (folder / "start").write_text(" ".join(start) + "\n")
-        output, total_cpu = _run(folder, limit, *tolerance)
-        _, starting_cpu = _run(folder, limit, "-maxit", "0")
-        _run(folder, limit, *tolerance, "-save", "solution")
+        _, starting_cpu = _run(folder, 0, "-maxit", "0")
+        output, total_cpu = _run(folder, starting_cpu + limit, *tolerance)
+        _run(folder, 0, *tolerance, "-save", "solution")
         variables = np.loadtxt(folder / "solution", max_rows=1)
     seconds = float(re.findall(r"Preparation and Solve Time: +(\S+)", output)[0])
     return mixing_matrix(graph, variables[:-1]), {"seconds": seconds, "cpu": total_cpu - starting_cpu}

@@ -4,7 +4,9 @@ import dsdp_peer
 import networkx as nx
 import numpy as np
 import pytest
-from bench_weights import METHODS, bench, build, judge, main
+from bench_weights import METHODS, bench, build, judge, main, steady_distance
+
+import topokit
 
 pytestmark = pytest.mark.integration
 
@@ -20,6 +22,11 @@ def test_matrices_are_judged_by_their_entries():
     negative = W - 0.5 * (np.eye(4)[[1, 0, 3, 2]] - np.eye(4))
     assert judge(graph, "fmmc", negative)[1] == pytest.approx(1 / 6)
     assert judge(graph, "fdla", negative)[1] < 1e-12
+
+
+def test_the_distance_is_that_of_topokit():
+    W = topokit.design("grid", 12).round(0).to_dense()
+    assert steady_distance(W) == pytest.approx(topokit.steady_distance(W), rel=1e-3)
 
 
 def test_methods_agree():
