@@ -402,8 +402,8 @@ class LinearConstraints:
         has_low = np.flatnonzero(np.isfinite(self.low))
         has_high = np.flatnonzero(np.isfinite(self.high))
         num_bounds = has_low.size + has_high.size
-        sums = self.sums.tocsr()
-        values: FloatArray = np.concatenate((np.ones(has_low.size), -np.ones(has_high.size), -sums.data))
+        sums: Any = self.sums.tocsr()
+        values = np.concatenate((np.ones(has_low.size), -np.ones(has_high.size), -sums.data))
         columns = np.concatenate((has_low, has_high, sums.indices))
         row_starts = np.concatenate((np.arange(num_bounds), num_bounds + sums.indptr))
         jacobian = sparse.csr_array((values, columns, row_starts), shape=(row_starts.size - 1, self.low.size))
