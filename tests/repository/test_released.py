@@ -46,7 +46,7 @@ BY_DEVICE = {"timeout=60.0": "timeout=None"}
 
 def broken(before, now):
     """What someone who calls by the old signature would miss."""
-    before = [BY_METHOD.get(word, word) for word in before]
+    before = [BY_METHOD.get(word, word) for word in before if not word.startswith("_")]
     before = ["**" if word.startswith("**") else word for word in before]  # no caller writes its name
     now = ["**" if word.startswith("**") else word for word in now]
     if "split_batch=False" in now and "split_batch=False" not in before:

@@ -118,7 +118,7 @@ def schedule_after_node_loss(
     after = replace(after, provenance={"labels": list(remaining.living), **after.provenance})
     loss = NodeLoss.between(schedule, after, remaining.lost)
     given = (facts.links or facts.topology_links) if facts else None
-    weights = with_seed(weights, schedule.provenance.get("weights_seed"))
+    weights = with_seed(weights, schedule.origin.weights_seed)
     return after, _with_remaining_gap(loss, schedule, remaining.lost, weights, given)
 
 

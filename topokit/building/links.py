@@ -32,6 +32,7 @@ from topokit.matrix.trace import Trace
 from topokit.readers.matrix_files import is_matrix_file
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule import Schedule
+from topokit.schedule.origin import Origin
 from topokit.schedule.recipe import hash_of_inputs, with_recipe, without_defaults
 from topokit.system.search import make_value_reporter
 from topokit.system.sizes import TRACE_NODE_ROUNDS_LIMIT
@@ -108,7 +109,7 @@ def design_links(
 def _notes_for_own_weighting(links: Links) -> list[str]:
     """Return the notes on how links were read, for a function that gets the values which other rules ignore."""
     notes = [note for note in links.notes if note not in links.notes_for_built_in_rules]
-    if links.has_columns and links.provenance["columns"]["ignored"]:
+    if links.has_columns and Origin.of(links.provenance).ignored_columns:
         notes.append("your weighting gets ignored columns as edge attributes, if they have a heading other than weight")
     return notes
 

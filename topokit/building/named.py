@@ -39,6 +39,8 @@ from topokit.matrix import Graph, MixingMatrix
 from topokit.network.losses import LossTable, measured_losses
 from topokit.registry import TOPOLOGIES, Topology, WeightsLike
 from topokit.schedule import Schedule
+from topokit.schedule.origin import RECIPE_KEY
+from topokit.schedule.recipe import is_part_of_topokit
 from topokit.system.own_code import is_function
 from topokit.text.frames import is_frame
 
@@ -76,6 +78,8 @@ def design_named_topology(
     entry, preset = find_topology(topology)
     size = require_nodes(topology, nodes)
     weights = with_seed(weights, seed)
+    if is_part_of_topokit(entry):  # programs pass a provenance back as keywords, and its recipe is no parameter
+        parameters = {name: value for name, value in parameters.items() if name != RECIPE_KEY}
     if duplicates := sorted(set(preset) & set(parameters)):
         raise InputError(
             f"the name {topology} already sets {duplicates[0]} = {preset[duplicates[0]]}: omit the parameter, "

@@ -46,7 +46,7 @@ def with_recipe_of_topology(
     if not is_part_of_topokit(entry):
         return schedule
     if schedule.origin.is_packed:  # the argument may be the name of a file, whereas the certificate has its content
-        packing = schedule.provenance["packing"]
+        packing = schedule.origin.packing
         return with_recipe(schedule, hash_of_inputs(packing["message_bytes"], packing["certificate"]["links"]))
     nested = InnerTopology.of(arguments.get(entry.nested or "graph"))
     inner = nested.topology

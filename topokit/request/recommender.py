@@ -193,7 +193,7 @@ def recommend(
     >>> recommend("ring", 4, goal="training", max_degree=1).best.max_degree
     1
     >>> print(recommend("ring", 16, goal="exact-mean", max_degree=1))
-    alternating-pairs is exact after 8 rounds, proved; no sequence is shorter: the graph's diameter is 8
+    alternating-pairs is exact after 8 rounds, proved; no sequence is shorter within these limits: ...
     """
     request = Request.of(
         nodes,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -52,6 +52,10 @@ class Origin:
         do badly at these rates.
     designed_for, first_draws
         A key of the data that a run designed it for, and the hash of seed 0's draw for the hash of another draw.
+    recipe, packing
+        The entries on the request to a solver or a search, and on packed trees.
+    version, weights_seed, ignored_columns
+        The version of topokit, the seed of a user's weight function, and the columns of its table that have no role.
 
     Examples
     --------
@@ -79,6 +83,11 @@ class Origin:
     warning: str | None
     designed_for: str | None
     first_draws: Mapping[str, str]
+    recipe: Mapping[str, Any]
+    packing: Mapping[str, Any]
+    version: str | None
+    weights_seed: int | None
+    ignored_columns: Collection[Any]
 
     @classmethod
     def of(cls, provenance: Mapping[str, Any]) -> Origin:
@@ -103,6 +112,11 @@ class Origin:
             tree_bound=_get_if_type(provenance.get("packing"), "bound", int | float),
             round_seconds=_get_if_type(provenance.get("trace"), "round_seconds", int | float),
             first_draws=_get_if_type(provenance, "draw_of_seed_0", Mapping) or {},
+            recipe=_get_if_type(provenance, RECIPE_KEY, Mapping) or {},
+            packing=_get_if_type(provenance, "packing", Mapping) or {},
+            version=_get_if_type(provenance, "topokit", str),
+            weights_seed=_get_if_type(provenance, "weights_seed", int),
+            ignored_columns=_get_if_type(provenance.get("columns"), "ignored", Collection) or (),
         )
 
     def was_stopped_by(self, reason: str) -> bool:

@@ -73,8 +73,8 @@ def recipe_of(schedule: Schedule) -> Recipe | None:
     >>> recipe_of(design("path", 4, weights="fmmc")).is_named, recipe_of(design("path", 4))
     (True, None)
     """
-    entry = schedule.provenance.get(RECIPE_KEY)
-    if not isinstance(entry, Mapping) or not isinstance(entry.get("inputs"), list) or not entry["inputs"]:
+    entry = schedule.origin.recipe
+    if not isinstance(entry.get("inputs"), list) or not entry["inputs"]:
         return None
     if entry.get("result") != without_failures(schedule).content_hash:
         return None

@@ -91,7 +91,7 @@ def _ignores_loss_rates(stored: Schedule, schedule: Schedule) -> bool:
     rule = schedule.rule
     if schedule.origin.loss_rates != "applied" or not isinstance(rule, Failing) or rule.node_failures:
         return False
-    version = [int(part) for part in re.findall(r"\d+", str(stored.provenance.get("topokit")))]
+    version = [int(part) for part in re.findall(r"\d+", stored.origin.version or "")]
     is_from_function = stored.origin.parameters is not None
     if is_from_function and version < [0, 12] and is_same_design(stored, without_failures(schedule)):
         return True
