@@ -48,7 +48,7 @@ def broken(before, now):
     """What someone who calls by the old signature would miss."""
     before = [BY_METHOD.get(word, word) for word in before if not word.startswith("_")]
     before = ["**" if word.startswith("**") else word for word in before]  # no caller writes its name
-    now = ["**" if word.startswith("**") else word for word in now]
+    now = ["**" if word.startswith("**") else word for word in now if not word.startswith("_")]
     if "split_batch=False" in now and "split_batch=False" not in before:
         before = [BY_SPLIT.get(word, word) for word in before]
     if "loader_workers=0" in now:
