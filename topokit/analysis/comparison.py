@@ -74,12 +74,8 @@ from topokit.text.tables import Mean, weightings_differ
 UNUSED_WEIGHTS_WARNING = (
     "the chosen weights were not used, because a comparison applies them only to graphs; these rows have their own"
 )
-DEFAULT_COLUMNS_WITH_FAILURES = (
-    "expected_rounds",
-    "rounds_margin",
-    "messages_to_shrink",
-    "drift",
-)  # the default columns
+# The columns that a comparison with failures shows by default.
+DEFAULT_COLUMNS_WITH_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")
 
 
 @checks_argument_types

@@ -73,12 +73,10 @@ class StructureMetrics:
 
         self._matrices: Sequence[MixingMatrix] = ()  # the rounds of a period
         self._is_random = not isinstance(rule, Cyclic)
-        self._is_plain_averaging = (
-            False  # whether rounds are x <- W x with doubly stochastic W, as all convergence rates assume
-        )
-        self._preserves_mean = (
-            False  # whether a period preserves the mean, or has two copies per node and averages the first
-        )
+        # Whether rounds are x <- W x with doubly stochastic W, as all convergence rates assume.
+        self._is_plain_averaging = False
+        # Whether a period preserves the mean, or has two copies per node and averages the first.
+        self._preserves_mean = False
         if isinstance(rule, Cyclic):
             self._inspect_period(rule)
         else:

@@ -40,9 +40,8 @@ from topokit.matrix import FloatArray
 from topokit.spectral import is_symmetric
 
 CORRECTION_LEAK = 0.02
-MIN_GAIN_LIMIT = (
-    4 * CORRECTION_LEAK
-)  # a smaller gain corrects little, and its instability grows too slowly to be simulated
+# A smaller gain corrects little, and its instability grows too slowly to be simulated.
+MIN_GAIN_LIMIT = 4 * CORRECTION_LEAK
 MAX_GAIN = 2.0  # half of it is the gain of exact diffusion
 # On five graphs, training was best with about this limit, and got worse if the scale had to be lower than this for it.
 TARGET_GAIN_LIMIT = 0.5
@@ -110,9 +109,8 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True, rounds_per_
     0.495
     """
     steps = StepOperators(rule, check_rounds_per_step(rounds_per_step))
-    can_scale = not preserves_mean_only_over_several_rounds(
-        rule
-    )  # the product of such rounds would no longer preserve the mean
+    # The product of such rounds would no longer preserve the mean.
+    can_scale = not preserves_mean_only_over_several_rounds(rule)
     if scale_weights and can_scale:
         correction = _rule_with_best_scale(steps)
     else:

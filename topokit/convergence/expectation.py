@@ -28,9 +28,8 @@ from topokit.spectral.lanczos import LanczosSettings
 from topokit.spectral.laplacians import bound_algebraic_connectivity
 from topokit.spectral.periods import squared_fourier_moduli
 
-LANCZOS_SETTINGS = LanczosSettings(
-    tolerance=1e-9, failure=1e-9, max_seconds=10.0
-)  # stopping criteria of the iterative eigensolver
+# Stopping criteria of the iterative eigensolver.
+LANCZOS_SETTINGS = LanczosSettings(tolerance=1e-9, failure=1e-9, max_seconds=10.0)
 # No value is returned if the eigenvalue's bounds are wider than this, relative to its distance from 1.
 MAX_RELATIVE_WIDTH = 1e-6
 MAX_GRAM_WORK = 1e8  # limit on the multiplications that compute E[W^T W] from sparse matrices

@@ -38,9 +38,8 @@ def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
     nodes = rounds[0].nodes
     limit = ROUNDING_SLACK / factor
     affordable_periods = int(MAX_WORK_PER_PASS / sum(W.nonzeros + WORK_PER_ROUND for W in rounds))
-    max_periods = max(
-        affordable_periods, nodes.bit_length() // len(rounds) + 1
-    )  # with one peer, a value spreads in log2(n) rounds
+    # With one peer, a value spreads in log2(n) rounds.
+    max_periods = max(affordable_periods, nodes.bit_length() // len(rounds) + 1)
 
     @cache
     def norm(periods: int) -> float:

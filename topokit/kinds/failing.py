@@ -20,9 +20,8 @@ from topokit.kinds.trees import Trees
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.traffic import MessageList, Traffic
 
-FAILURE_RANDOM_STREAM = (
-    1  # failures have their own random words, so that they are independent of a base with the same seed
-)
+# Failures have their own random words, so that they are independent of a base with the same seed.
+FAILURE_RANDOM_STREAM = 1
 
 
 class Failing(Kind):

@@ -274,9 +274,8 @@ def pair_averages(nodes: int, edges: IntArray, weight: Number) -> MixingMatrix:
     return MixingMatrix.from_entries(nodes, target[keep], source[keep], values[keep])
 
 
-EntryBlock: TypeAlias = tuple[
-    Any, Any, Fraction
-]  # target nodes, their source nodes, and the weight of all these entries
+# Target nodes, their source nodes, and the weight of all these entries.
+EntryBlock: TypeAlias = tuple[Any, Any, Fraction]
 
 
 def means_within(groups: IntArray) -> list[EntryBlock]:

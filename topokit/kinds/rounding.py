@@ -22,9 +22,8 @@ from topokit.kinds.kind import Mixing, is_matrix, rounds_of
 from topokit.matrix import MixingMatrix
 from topokit.matrix.trace import Trace
 
-SHORT_ROW_SUM_TOLERANCE = (
-    2e-3  # the largest error of a sum that counts as rounding: enough for three decimals in a sparse row
-)
+# The largest error of a sum that counts as rounding: enough for three decimals in a sparse row.
+SHORT_ROW_SUM_TOLERANCE = 2e-3
 ENTRY_ROUNDING_ERROR = 5e-5  # the error of four decimals, which long rows may have in each entry
 MAX_SUM_ERROR = 2e-2  # even in the longest rows, a larger error is a mistake
 MAX_CG_STEPS = 5000

@@ -209,9 +209,8 @@ class SpectralBarrier:
             ) / 2
             linear = xy_entry - ab_entry
             linear[: moves.swaps] = 2 * cross_entry[: moves.swaps]
-            ratio = (
-                1 + linear + cross_entry * cross_entry - ab_entry * xy_entry
-            )  # det(L + U K U^T - level I) / det(L - level I)
+            # det(L + U K U^T - level I) / det(L - level I)
+            ratio = 1 + linear + cross_entry * cross_entry - ab_entry * xy_entry
             is_allowed &= ratio > MIN_DETERMINANT_RATIO
             product *= ratio
         (allowed,) = is_allowed.nonzero()

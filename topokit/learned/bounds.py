@@ -319,8 +319,7 @@ def _polynomial_maxima(degree: int, f: FloatArray, low: float, high: float) -> t
     slope = Chebyshev.interpolate(
         lambda x: _evaluate_orthonormal_polynomials(degree, terms, x) @ f, terms, (low, high)
     ).deriv()
-    stationary = (
-        slope.trim(1e-14 * np.abs(slope.coef).max()).roots().real
-    )  # includes real roots that rounding made complex
+    # Includes real roots that rounding made complex.
+    stationary = slope.trim(1e-14 * np.abs(slope.coef).max()).roots().real
     points = np.append(stationary[(low < stationary) & (stationary < high)], (low, high))
     return points, _evaluate_orthonormal_polynomials(degree, terms, points) @ f

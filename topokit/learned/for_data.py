@@ -119,9 +119,8 @@ def learn_for_data(
 
     if restarts is None and time_limit is None:
         restarts = next(default for max_nodes, default in RESTARTS_BY_SIZE if limits.nodes <= max_nodes)
-    searches = Restarts(
-        restarts or 10**9, ZERO_DISAGREEMENT, deadline, report
-    )  # without a number, until the time limit
+    # Without a number of restarts, search until the time limit.
+    searches = Restarts(restarts or 10**9, ZERO_DISAGREEMENT, deadline, report)
     annealing = _GraphAnnealing(limits, bias_gram_matrix(counts), directed, seed)
     searches.run(annealing, min(workers, searches.count), limits.nodes)
     linked = searches.best.solution

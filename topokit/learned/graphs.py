@@ -35,9 +35,8 @@ RESTARTS_BY_SIZE = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize
 NON_MONOTONE_OBJECTIVES = ("laplacian", "metropolis-hastings", "eigenratio", "mixing-time")
 MAX_SMALL_NODES = 32  # above this many nodes, every second restart tries symmetry
 MAX_MEDIUM_NODES = 256  # above this many nodes, every restart does
-MAX_ALWAYS_REFINED_NODES = (
-    1500  # above this many nodes, only every second restart refines its graph, because a step takes seconds
-)
+# Above this many nodes, only every second restart refines its graph, because a step takes seconds.
+MAX_ALWAYS_REFINED_NODES = 1500
 MAX_LOCAL_SEARCH_NODES = 4000  # maximum number of nodes for local search, which uses dense matrices
 SYMMETRY_TIME_FRACTION = 0.75  # fraction of the remaining time that the search for graphs with symmetry may use
 # Pairs of (maximum number of nodes, number of restarts that take their steps together). Larger batches are no faster,
@@ -248,9 +247,8 @@ def learn(
             )
         num_restarts = 1
     bound = lower_bound(cost_function, limits, time_limit or math.inf)
-    target_cost = bound.cost + 2e-6 * max(
-        1e-3, abs(bound.cost)
-    )  # a cost within this relative tolerance meets the bound
+    # A cost within this relative tolerance meets the bound.
+    target_cost = bound.cost + 2e-6 * max(1e-3, abs(bound.cost))
     bound_text = ""
     if bound.name != "trivial":
         unreachable = _describe_unreachable(objective, cost_function.value_from_cost(bound.cost))

@@ -26,9 +26,8 @@ HALVING_REDUCTION_FACTOR = 3  # one climb in three continues to the next stage o
 FIRST_STAGE_STEPS = 60  # steps of a climb before it is first compared
 MAX_CLIMBS_PER_GROUP = 4  # maximum number of climbs per group
 RESTART_PATIENCE = 0.05  # steps without progress before a climb starts again, relative to the number of possible moves
-SOFT_EXTREME_TEMPERATURE = (
-    56  # temperature of the soft extremes of the spectrum, in units of sqrt(degree - 1)/nodes^1.2
-)
+# Temperature of the soft extremes of the spectrum, in units of sqrt(degree - 1)/nodes^1.2.
+SOFT_EXTREME_TEMPERATURE = 56
 MIN_ROWS_TO_SCREEN = 8  # for blocks with at least this many rows, a factorisation is much cheaper than the eigenvalues
 MAX_FAILED_DRAWS = 8  # after this many random orbits in a row do not fit, another orbit is removed from the graph
 COST_TOLERANCE = 1e-9  # costs that differ by less than this count as equal
@@ -235,9 +234,8 @@ def _successive_halving(nodes: int, degree: int, cost: SpectralCost, rng: random
     # groups that are far from Abelian.
     circulant, *others = candidate_symmetry_groups(nodes)
     others.sort(key=lambda group: rng.random() * group.rows * group.k / group.order_of_r)
-    stage_budget = (
-        1000 * min(40 * nodes**0.85, 14_000) / HALVING_STAGES
-    )  # work budget per stage, in nominal microseconds
+    # Work budget per stage, in nominal microseconds.
+    stage_budget = 1000 * min(40 * nodes**0.85, 14_000) / HALVING_STAGES
     climbs: list[HillClimb] = []
     spent = 0.0
     for group in [circulant, *others * MAX_CLIMBS_PER_GROUP]:

@@ -15,12 +15,8 @@ from topokit.learned.moves import EdgeListGraph, GraphBatch
 from topokit.weights.optimal.weights import optimal_weights
 
 SLEM_TOLERANCE = 1e-5  # during the search, the SLEM of optimal weights is computed to this certified accuracy
-SLEM_OBJECTIVES = (
-    "laplacian",
-    "metropolis-hastings",
-    "fmmc",
-    "fdla",
-)  # the objectives that are the SLEM with these weights
+# The objectives that are the SLEM with these weights.
+SLEM_OBJECTIVES = ("laplacian", "metropolis-hastings", "fmmc", "fdla")
 
 
 @dataclass(frozen=True)

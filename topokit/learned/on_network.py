@@ -32,14 +32,8 @@ from topokit.weights import laplacian_weights
 from topokit.weights.optimal.on_network import rounds_to_reduce_error
 from topokit.weights.optimal.weights import optimal_weights
 
-MESSAGES_PER_ROUND_CHOICES = (
-    1,
-    2,
-    3,
-    4,
-    6,
-    8,
-)  # limits to try on the number of messages that the slowest network card sends per round
+# Limits to try on the number of messages that the slowest network card sends per round.
+MESSAGES_PER_ROUND_CHOICES = (1, 2, 3, 4, 6, 8)
 SLOW_LINK_FACTOR = 2  # a link is far if it takes this many times as long as one message
 NUM_SLOW_LINK_BUDGETS = 4  # the number of limits to try on the seconds of far links
 SLEM_TOLERANCE = 1e-4  # the SLEM of optimal weights is computed to this certified accuracy

@@ -19,9 +19,8 @@ from topokit.errors import TopokitError
 from topokit.system.search import Search
 from topokit.system.threads import limit_blas_threads
 
-COST_SIGNIFICANT_DIGITS = (
-    10  # significant digits for comparing costs, because renumbering a graph changes the rounding of its cost
-)
+# Significant digits for comparing costs, because renumbering a graph changes the rounding of its cost.
+COST_SIGNIFICANT_DIGITS = 10
 
 
 class RestartResult(NamedTuple):
@@ -88,9 +87,8 @@ def _run_in_processes(restart: RestartFunction, restarts: Restarts, workers: int
     """Run the restarts in P worker processes. Process k runs restarts k, k + P, k + 2 P, ..."""
     context = multiprocessing.get_context("spawn")
     answers: Any = context.Queue()
-    seconds_left = (
-        restarts.deadline - time.monotonic()
-    )  # pass a duration, because monotonic clocks may differ between processes
+    # Pass a duration, because monotonic clocks may differ between processes.
+    seconds_left = restarts.deadline - time.monotonic()
     processes = [
         context.Process(
             target=_run_worker,

@@ -25,12 +25,8 @@ REQUIRED_COLUMNS = {
     "site": SITE_COLUMNS[:2],
 }
 MEASUREMENT_COLUMNS = ("bandwidth", "latency", "rtt")  # the measurements of a link; rtt is the round-trip time
-QUANTITY_COLUMNS = {
-    *HOST_COLUMNS[2:],
-    "fabric",
-    "overhead",
-    *MEASUREMENT_COLUMNS,
-}  # the columns that hold rates or times
+# The columns that hold rates or times.
+QUANTITY_COLUMNS = {*HOST_COLUMNS[2:], "fabric", "overhead", *MEASUREMENT_COLUMNS}
 
 # These headings may or may not have the meaning beside them.
 AMBIGUOUS_HEADINGS = {

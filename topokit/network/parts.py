@@ -14,11 +14,8 @@ from topokit.matrix import FloatArray, IntArray
 Duplex = Literal["full", "half"]
 LinkEnd = int | str | None  # a link's source or target: a node number, a host name, or None for all nodes
 
-RESERVED_HOST_NAMES = {
-    "host",
-    "fabric",
-    "from",
-}  # these words start table headers in a links file, so they cannot name a host
+# These words start table headers in a links file, so they cannot name a host.
+RESERVED_HOST_NAMES = {"host", "fabric", "from"}
 DEFAULT_TCP_WINDOW_BYTES = 4.0 * 2**20  # bytes; Linux's largest TCP send buffer by default (net.ipv4.tcp_wmem)
 
 
@@ -113,9 +110,8 @@ class LinkTable:
         self._ends = n + len(end_index)
         # Three endpoints match each node: the node itself, its host, and the wildcard.
         self._fitting = np.arange(n), n + group_index_per_node(hosts, n), np.full(n, end_index[None])
-        last_link_by_key = {
-            self._ends**2: -1
-        }  # a sentinel above all real keys keeps the binary search within the array
+        # A sentinel above all real keys keeps the binary search within the array.
+        last_link_by_key = {self._ends**2: -1}
         for k, link in enumerate(links):
             source, target = (end if isinstance(end, int) else end_index[end] for end in (link.source, link.target))
             last_link_by_key[source * self._ends + target] = k

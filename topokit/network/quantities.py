@@ -24,9 +24,8 @@ BYTE_UNITS = {f"{prefix}B": factor for prefix, factor in {**DECIMAL_PREFIXES, **
     "KB": Decimal(1000)
 }
 BIT_UNITS = {f"{prefix}bit": factor / 8 for prefix, factor in (DECIMAL_PREFIXES | {"K": Decimal(1000)}).items()}
-RATE_UNITS = {
-    f"{unit}/s": factor for unit, factor in (BIT_UNITS | BYTE_UNITS).items()
-} | BIT_UNITS  # "1Gbit" can only be a rate
+# "1Gbit" can only be a rate.
+RATE_UNITS = {f"{unit}/s": factor for unit, factor in (BIT_UNITS | BYTE_UNITS).items()} | BIT_UNITS
 # Also accept the spellings that iperf, ethtool and data sheets use.
 RATE_UNITS |= {
     f"{unit[:-3]}{end}": factor for unit, factor in BIT_UNITS.items() for end in ("bits/sec", "bits/s", "bps")

@@ -196,9 +196,8 @@ class StepTimeSimulator:
         rounds_ahead = np.zeros_like(self._rounds_ahead)
         if early and self._waiting != "published":
             rounds_ahead = self._rounds_ahead
-        round_starts = np.zeros(
-            (rounds_ahead.max() + 1, rounds_ahead.size)
-        )  # when each node has begun its latest rounds
+        # When each node has begun its latest rounds.
+        round_starts = np.zeros((rounds_ahead.max() + 1, rounds_ahead.size))
         round_durations = np.zeros((EARLY_REQUEST_ROUNDS, rounds_ahead.size))  # the seconds of its latest rounds
         round_durations[0] = np.inf
         nodes = np.arange(rounds_ahead.size)

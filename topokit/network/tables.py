@@ -47,9 +47,8 @@ from topokit.text.files import Row, Table, match_rows_to_column_names, read_numb
 
 Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # a table's rows: each row's line number and cells by column
 
-MIN_PLAUSIBLE_BYTES_PER_SECOND = (
-    1000  # bytes per second. If only a column's name implies bit/s, a lower rate suggests a different unit
-)
+# If only a column's name implies bit/s, a lower rate suggests a different unit.
+MIN_PLAUSIBLE_BYTES_PER_SECOND = 1000
 
 
 def read_tables(table: Table, measurements: Measurements, header: str | None = None) -> dict[str, Rows]:
@@ -308,7 +307,7 @@ def _is_table_start(rows: list[Row], k: int) -> bool:
 
 
 def _have_common_names(column_names: Sequence[str], row_names: Sequence[str]) -> bool:
-    """Return whether the cells `above` are names, some of which also start the rows below."""
+    """Return whether the cells `column_names` are names, some of which also start the rows below."""
     return bool({*column_names} & {*row_names}) and not any(
         re.match(r"[0-9.]+\s*[a-zA-Z/]+$", cell) for cell in column_names
     )

@@ -45,9 +45,8 @@ class SweepLine(NamedTuple):
     failures: str  # the end of its label, if failures distinguish it from other curves
 
 
-SweepValues: TypeAlias = dict[
-    SweepLine, dict[Any, list[float]]
-]  # for each line and each number of nodes, one value per seed
+# For each line and each number of nodes, one value per seed.
+SweepValues: TypeAlias = dict[SweepLine, dict[Any, list[float]]]
 
 
 @checks_argument_types

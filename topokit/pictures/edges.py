@@ -14,9 +14,8 @@ from topokit.pictures.layouts import GraphLayout
 ARROWHEAD_WIDTH_RATIO = 0.8  # width of an arrowhead, as a fraction of its length
 MIN_ARROWHEAD_WIDTH = 3.0  # as a multiple of the width of its line
 MAX_ARCH_HEIGHT = 0.15  # the highest arch that stays inside the panel
-MAX_BENDING_WORK = (
-    4e5  # edges are not bent if edges times nodes exceeds this, because they are too dense to distinguish
-)
+# Edges are not bent if edges times nodes exceeds this, because they are too dense to distinguish.
+MAX_BENDING_WORK = 4e5
 # Candidate control points of a curve: offsets along the edge and perpendicular to it, as fractions of its length.
 CONTROL_POINT_OFFSETS = (
     (0.5, 0.0),
@@ -60,9 +59,8 @@ def edge_bezier_curves(pairs: IntArray, layout: GraphLayout, point: float, node_
     start, end = layout.positions[pairs[:, 0]], layout.positions[pairs[:, 1]]
     middle = (start + end) / 2
     if layout.name == "circle":
-        clearance = max(
-            1.3 * node_diameter * point, 0.11
-        )  # a chord this far inside the circle does not touch the nodes
+        # A chord this far inside the circle does not touch the nodes.
+        clearance = max(1.3 * node_diameter * point, 0.11)
         depth = 1 - np.linalg.norm(middle, axis=1)
         half_chord = np.linalg.norm(end - start, axis=1) / 2
         are_adjacent = half_chord <= np.sin(np.pi / len(layout.positions)) * 1.01

@@ -54,22 +54,16 @@ COMMON_TOPOLOGIES = (
 )
 LIGHT_COLOUR_INDICES = (0, 1, 2, 3, 4, 5)  # indices into COLOURS
 BLACK_INDEX = len(COMMON_TOPOLOGIES)  # for the user's own topology
-UNCOMMON_COLOUR_INDICES = range(
-    BLACK_INDEX + 1, len(COLOURS)
-)  # the colours of all other topologies, which no common topology takes
+# The colours of all other topologies, which no common topology takes.
+UNCOMMON_COLOUR_INDICES = range(BLACK_INDEX + 1, len(COLOURS))
 GREY_INDEX = COMMON_TOPOLOGIES.index("all-reduce")
 # Grey and black are not free: grey marks the all-reduce and the legend's "worst case", and black the user's topology.
 FREE_COLOUR_INDICES = (*LIGHT_COLOUR_INDICES, *UNCOMMON_COLOUR_INDICES, *range(GREY_INDEX + 1, BLACK_INDEX))
-RIVAL_COLOUR_INDICES = {
-    f"rival {k}": colour for k, colour in enumerate(FREE_COLOUR_INDICES, start=1)
-}  # of a design, as its ranking numbers them
+# The colours of a design's rivals, as its ranking numbers them.
+RIVAL_COLOUR_INDICES = {f"rival {k}": colour for k, colour in enumerate(FREE_COLOUR_INDICES, start=1)}
 PLAIN_LINE_STYLE = {"linewidth": 1.2, "markersize": 4.5}
-BOLD_LINE_STYLE = {
-    "linewidth": 2.4,
-    "markersize": 8,
-    "linestyle": "-",
-    "zorder": 1.9,
-}  # below the lines that it would hide
+# A bold line is drawn below the lines that it would hide.
+BOLD_LINE_STYLE = {"linewidth": 2.4, "markersize": 8, "linestyle": "-", "zorder": 1.9}
 # The spacing of a legend below the curves, in units of the font size.
 LEGEND_HANDLE_LENGTH = 1.8
 LEGEND_HANDLE_PAD = 0.5

@@ -31,21 +31,11 @@ from topokit.text.times import RoundLength, detect_time_format
 
 ENDPOINT_ROLES = ("source", "target")
 UNAMBIGUOUS_SOURCE_HEADINGS = {"source", "from", "src"}  # any other heading may also be the name of a node
-ENDPOINT_HEADING_PAIRS = [
-    ("host", "peer"),
-    ("node1", "node2"),
-    ("u", "v"),
-    ("i", "j"),
-]  # these are headings only together
+# These are headings only together.
+ENDPOINT_HEADING_PAIRS = [("host", "peer"), ("node1", "node2"), ("u", "v"), ("i", "j")]
 NETWORK_ATTRIBUTES = {"bandwidth", "capacity", "delay", "latency", "rtt"}  # edge attributes that are not mixing weights
-ONE_SIMULATOR_MESSAGE_EVENTS = {
-    "C",
-    "S",
-    "DE",
-    "A",
-    "DR",
-    "R",
-}  # the ONE simulator's events that concern messages, not links
+# The ONE simulator's events that concern messages, not links.
+ONE_SIMULATOR_MESSAGE_EVENTS = {"C", "S", "DE", "A", "DR", "R"}
 EDGES_OR_MATRIX_ADVICE = (
     "for edges, pass --header source,target,weight; for a matrix, name its rows and columns, or save it as .npy"
 )

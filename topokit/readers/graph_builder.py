@@ -50,9 +50,8 @@ from topokit.text.columns import IGNORED_ROLE, InputColumn
 from topokit.text.files import MISSING_VALUE_WORDS, read_number
 
 ID_ATTRIBUTES = {"id", "index", "key", "label", "name"}  # edge attributes whose numbers are no quantities
-GENERATED_ID_PATTERN = re.compile(
-    "n?[0-9]+"
-)  # node ids that programs generate, such as "n0"; the real name is then an attribute
+# Node ids that programs generate, such as "n0"; the real name is then an attribute.
+GENERATED_ID_PATTERN = re.compile("n?[0-9]+")
 
 
 class NamedEdge(NamedTuple):

@@ -40,12 +40,10 @@ from topokit.text.tables import escape_spreadsheet_formula
 NUMBER_PATTERN = re.compile(r"[-+0-9.,/eE]+")
 LOADMAT_TRIAL_SCRIPT = "import io, sys, scipy.io; scipy.io.loadmat(io.BytesIO(sys.stdin.buffer.read()))"
 TEXT_SUFFIXES = (".csv", ".tsv", ".txt", ".dat")
-NESTED_LIST_PATTERN = re.compile(
-    r"\s*(\w+\()?\[\s*\["
-)  # the start of a list of rows: in JSON, or as NumPy and PyTorch print it
-LIST_CELL_PATTERN = re.compile(
-    r"""'[^']*'|"[^"]*"|[^\s,"']+"""
-)  # in a list of rows; a name in quotes may contain spaces
+# The start of a list of rows: in JSON, or as NumPy and PyTorch print it.
+NESTED_LIST_PATTERN = re.compile(r"\s*(\w+\()?\[\s*\[")
+# A cell in a list of rows; a name in quotes may contain spaces.
+LIST_CELL_PATTERN = re.compile(r"""'[^']*'|"[^"]*"|[^\s,"']+""")
 SAVE_MATRIX_ADVICE = "save the matrix alone, as .npy or CSV"
 
 

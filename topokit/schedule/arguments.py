@@ -47,13 +47,8 @@ TYPE_CHECKS = {
     ),
 }
 CLASSES_CHECKED_BY_NAME = ("Schedule", "Network", "Limits", "Comparison", "WeightProblem", "TrainConfig")
-NON_SCHEDULE_CLASSES = (
-    "Network",
-    "Limits",
-    "TrainConfig",
-    "Module",
-    "Optimizer",
-)  # often passed beside a schedule or a table
+# These are often passed beside a schedule or a table.
+NON_SCHEDULE_CLASSES = ("Network", "Limits", "TrainConfig", "Module", "Optimizer")
 ARGUMENT_DESCRIPTIONS = {"nodes": "the number of nodes", "what": "the schedule"}
 
 

@@ -26,11 +26,8 @@ CLAIM_TOLERANCE = 1e-9  # tolerance on numeric claims: absolute up to 1, and rel
 MAX_PROOF_WORK = 2e9  # limit on the multiplications of a proof, which then takes a few seconds
 MAX_ITERATED_ROWS = 10_000  # above this, the norm of rounds without a symmetry takes more than a few seconds
 MAX_ACID_NODES = 3000  # above this, effective resistances take more than a few seconds
-EXACTNESS_BY_PROOF_STATUS = {
-    "proved": True,
-    "numerical": None,
-    "false": False,
-}  # exactness that holds only up to rounding is not claimed
+# Exactness that holds only up to rounding is not claimed.
+EXACTNESS_BY_PROOF_STATUS = {"proved": True, "numerical": None, "false": False}
 ACID_CLAIM_NAMES = ("chi1", "chi2", "eta", "alpha", "alpha_tilde")
 
 # The proofs of long periods, which a report would otherwise repeat.

@@ -30,9 +30,8 @@ from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule.model import Schedule
 
 NEGLIGIBLE_WEIGHT = 1e-12  # entries up to this size are rounding errors, and count as zero
-CONNECTIVITY_SAMPLE_ROUNDS = (
-    256  # number of random rounds that are sampled to check whether the survivors are connected
-)
+# Number of random rounds that are sampled to check whether the survivors are connected.
+CONNECTIVITY_SAMPLE_ROUNDS = 256
 
 
 def stochastic_complement(matrix: MixingMatrix, lost: Iterable[int]) -> MixingMatrix:

@@ -28,9 +28,8 @@ from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.skew.decay_factors import DATA_DECAY
 from topokit.system.threads import limit_blas_threads
 
-OWN_BIAS_SQUARED_NORM = (
-    0.02  # the squared length of a node's own bias; the label bias of a node with one class has nearly 1
-)
+# The squared length of a node's own bias; the label bias of a node with one class has nearly 1.
+OWN_BIAS_SQUARED_NORM = 0.02
 # Random schedules are simulated for so many rounds.
 BURN_IN_ROUNDS = 500
 MEASURED_ROUNDS = 1000

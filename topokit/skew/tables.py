@@ -48,9 +48,8 @@ class RawLabelCounts(NamedTuple):
 
 def count_dicts_to_rows(nodes: Sequence[Mapping[Any, Any]]) -> tuple[list[list[Any]], list[str]]:
     """Convert one ``{label: count}`` per node to rows of equal length, and their labels. A missing label counts 0."""
-    as_number = map_texts_to_equal_numbers(
-        {label for node in nodes for label in node}
-    )  # JSON turns the label 3 into "3"
+    # JSON turns the label 3 into "3".
+    as_number = map_texts_to_equal_numbers({label for node in nodes for label in node})
     nodes = [{as_number.get(label, label): number for label, number in node.items()} for node in nodes]
     labels = sorted({label for node in nodes for label in node}, key=repr)
     LABEL_COUNT_NODES_LIMIT.check(len(nodes))

@@ -17,9 +17,8 @@ from typing import Any
 from topokit.errors import InputError
 from topokit.system.pipes import printing_to_stderr
 
-_UNIMPORTABLE_OBJECTS: dict[
-    str, Any
-] = {}  # objects that were passed in Python and cannot be imported, by the path they were given
+# Objects that were passed in Python and cannot be imported, by the path they were given.
+_UNIMPORTABLE_OBJECTS: dict[str, Any] = {}
 _IMPORTED_USER_MODULES: set[str] = set()  # the modules that `import_object` was asked for
 _IS_STDOUT_RESERVED = ContextVar("is_stdout_reserved", default=False)
 

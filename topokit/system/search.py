@@ -14,9 +14,8 @@ from topokit.system.threads import limit_blas_threads
 
 Stopped: TypeAlias = Literal["end", "bound", "time", "interrupt"]
 Tell: TypeAlias = "Callable[[Progress], None]"
-ValueCallback: TypeAlias = Callable[
-    [float, float], None
-]  # called with each improved value and the seconds since the start
+# Called with each improved value and the seconds since the start.
+ValueCallback: TypeAlias = Callable[[float, float], None]
 T = TypeVar("T")
 
 STOP_REASON_SUFFIXES = {"time": "; stopped at the time limit", "interrupt": "; interrupted"}

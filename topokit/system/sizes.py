@@ -43,9 +43,8 @@ DENSE_ARRAY_NODES_LIMIT = SizeLimit(
     "the array of a schedule", 20_000, advice="schedule.round(0).to_csr() is the sparse matrix"
 )
 TRACE_ROUNDS_LIMIT = SizeLimit("a trace of links", 200_000, "rounds")
-TRACE_NODE_ROUNDS_LIMIT = TRACE_ROUNDS_LIMIT._replace(
-    most=20_000_000, unit="rounds times nodes"
-)  # each round stores all self weights
+# Each round stores all self weights.
+TRACE_NODE_ROUNDS_LIMIT = TRACE_ROUNDS_LIMIT._replace(most=20_000_000, unit="rounds times nodes")
 TRACE_CONTACTS_LIMIT = TRACE_ROUNDS_LIMIT._replace(most=5_000_000, unit="links in all rounds of its intervals")
 UNPACKED_BYTES_LIMIT = SizeLimit("a compressed graph or matrix", 2_000_000_000, "bytes when unpacked")
 RANKING_NODES_LIMIT = SizeLimit(

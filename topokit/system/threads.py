@@ -14,9 +14,8 @@ from threadpoolctl import ThreadpoolController
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 # The files that hold a container's CPU quota and period in microseconds, for cgroup v2 and for cgroup v1.
 CPU_QUOTA_FILES = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
-MAX_SINGLE_THREAD_ROWS = (
-    1500  # up to this many matrix rows, extra BLAS threads gain less time than they can lose waiting for each other
-)
+# Up to this many matrix rows, extra BLAS threads gain less time than they can lose waiting for each other.
+MAX_SINGLE_THREAD_ROWS = 1500
 
 
 def limit_blas_threads(order: int) -> AbstractContextManager[object]:

@@ -67,14 +67,12 @@ NAME_AND_UNIT_PATTERN = re.compile(
     rf"(?i)(.*?)(?:\s*[\[(]\s*([^\[(]+?)\s*[\])]|(?:^|[\s_.-]+)(?:in[ _])?({BANDWIDTH_UNIT_REGEX}|{TIME_UNIT_REGEX}))"
 )
 TIME_UNIT_WORD_PATTERN = re.compile(r"(?i)(?<![a-z])((milli)?second|minute|hour|day)s$|^(minute|hour|day)$")
-NUMERIC_CELL_PATTERN = re.compile(
-    rf"[-+]?[0-9.][-+0-9.,:/eTZ ]*(?i:{BANDWIDTH_UNIT_REGEX}|{TIME_UNIT_REGEX})?"
-)  # a number, a quantity, a date or a time
+# A number, a quantity, a date or a time.
+NUMERIC_CELL_PATTERN = re.compile(rf"[-+]?[0-9.][-+0-9.,:/eTZ ]*(?i:{BANDWIDTH_UNIT_REGEX}|{TIME_UNIT_REGEX})?")
 GROUPED_DIGITS_PATTERN = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[0-9]{3})*")
 PERCENT_PATTERN = re.compile(r"(?i)%|percent|pct")
-SHARE_UNIT_PATTERN = re.compile(
-    rf"(?i)({SHARE_QUALIFIERS}|fraction|share|proportion|pdr|prr|plr|per|p|to|[\W01])*"
-)  # as in "loss (0-1)"
+# The unit of a share, as in "loss (0-1)".
+SHARE_UNIT_PATTERN = re.compile(rf"(?i)({SHARE_QUALIFIERS}|fraction|share|proportion|pdr|prr|plr|per|p|to|[\W01])*")
 MAX_TITLE_ROWS = 4  # the most rows above a header
 
 

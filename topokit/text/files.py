@@ -22,15 +22,13 @@ from topokit.errors import InputError
 
 ATTRIBUTE_DICT_PATTERN = re.compile(r"\{[^{}\n]*\}")  # attributes of an edge, as networkx writes them
 TRAILING_COMMENT_PATTERN = re.compile(r"\s+#\s.*$")
-DECIMAL_COMMA_PATTERN = re.compile(
-    r"[-+]?(?![1-9][0-9]{0,2},[0-9]{3}$)[0-9]*,[0-9]+(?:[eE][-+]?[0-9]+)?"
-)  # not "1,000"
+# Matches "0,5", but not "1,000".
+DECIMAL_COMMA_PATTERN = re.compile(r"[-+]?(?![1-9][0-9]{0,2},[0-9]{3}$)[0-9]*,[0-9]+(?:[eE][-+]?[0-9]+)?")
 GRID_NODE_PATTERN = re.compile(r"-?[0-9]+(?:,-?[0-9]+)+")  # the name of a node in a grid, such as 0,1
 NAME_WITH_COMMAS_PATTERN = re.compile(r'[^\s,;|"]+(?:,[^\s,;|"]+)+')  # any name with commas, such as rack1,gpu0
 TUPLE_REGEX = r'\((?=[^)\n]*,)(?:[^()"\n]|\([^()"\n]*\))*\)'  # such as (0, 1) or ((0, 1), 2)
-TUPLE_EDGE_PATTERN = re.compile(
-    rf"(?m)^ *(?:[0-9.]+[,;|\s] *)?{TUPLE_REGEX}[,;|\t ]+{TUPLE_REGEX}"
-)  # an edge of a grid, after any time
+# An edge of a grid, after any time.
+TUPLE_EDGE_PATTERN = re.compile(rf"(?m)^ *(?:[0-9.]+[,;|\s] *)?{TUPLE_REGEX}[,;|\t ]+{TUPLE_REGEX}")
 QUOTED_CELL_PATTERN = re.compile(r'"[^"\n]*"')
 TUPLE_CELL_PATTERN = re.compile(
     rf"{ATTRIBUTE_DICT_PATTERN.pattern}|{QUOTED_CELL_PATTERN.pattern}|({TUPLE_REGEX})(?: +(?=[,;|\t]))?"
@@ -38,18 +36,8 @@ TUPLE_CELL_PATTERN = re.compile(
 FRACTION_PATTERN = re.compile(r"[-+]?[0-9]+/[0-9]+")
 MARKDOWN_RULE_PATTERN = re.compile(r" *\|?(?: *:?-{3,}:? *\|)+(?: *:?-{3,}:?)? *")  # the line below a header
 MARKDOWN_MARKUP_PATTERN = re.compile(r"^ *\||\*\*|`")  # the left border of a table, bold and code
-MISSING_VALUE_WORDS = {
-    "n/a",
-    "na",
-    "#n/a",
-    "<na>",
-    "nan",
-    "null",
-    "none",
-    "-",
-    "--",
-    "?",
-}  # cells without a value, in lower case
+# Cells without a value, in lower case.
+MISSING_VALUE_WORDS = {"n/a", "na", "#n/a", "<na>", "nan", "null", "none", "-", "--", "?"}
 SEPARATOR_SAMPLE_LINES = 5000  # the lines that decide on the separator
 MOVE_RETRIES = 20 if os.name == "nt" else 0  # Windows refuses to rename a file while a reader has it or its target open
 

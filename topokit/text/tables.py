@@ -24,9 +24,8 @@ INLINE_MATH_PATTERN = re.compile(r"(\$(?!\s)[^$\n]+(?<![\s\\])\$(?!\d))")
 UNSAFE_LATEX_PATTERN = re.compile(
     r"[%&#]|\^\^|\\(\\|input|include|open|read|write|csname|catcode|[egx]?def|let|begin|end)"
 )
-LABEL_WITH_DETAILS_PATTERN = re.compile(
-    r"(?P<name>.*) \((?P<details>.*)\)(?P<primes>'*)"
-)  # as `make_labels_unique` writes it
+# A label as `make_labels_unique` writes it.
+LABEL_WITH_DETAILS_PATTERN = re.compile(r"(?P<name>.*) \((?P<details>.*)\)(?P<primes>'*)")
 # Labels use the short name that ``--weights`` accepts, so that a legend fits one column of a paper.
 SHORT_WEIGHTING_NAMES = {"metropolis-hastings": "metropolis"}
 MAX_FIXED_POINT_DIGITS = 7  # a column of LaTeX whose numbers would need more digits uses powers of ten

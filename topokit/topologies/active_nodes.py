@@ -62,10 +62,8 @@ GROWTH_LAWS = {
     ),
     **dict.fromkeys(("hypercube", "one-peer-hypercube", "hyper-hypercube"), LOG_DEGREE_GROWTH_LAW),
 }
-MIXING_TIME_POWER_LAWS = {
-    "ring": (3 / (8 * pi**2), 2),
-    "torus": (5 / (8 * pi**2), 1),
-}  # c and a of h_k = c k^a, for large k
+# c and a of h_k = c k^a, for large k.
+MIXING_TIME_POWER_LAWS = {"ring": (3 / (8 * pi**2), 2), "torus": (5 / (8 * pi**2), 1)}
 
 
 @dataclass(frozen=True)

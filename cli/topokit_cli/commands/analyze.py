@@ -236,7 +236,7 @@ def _infer_node_count(
 def _pair_with_networks(
     survivors: list[tuple[topokit.Schedule, NodeLoss | None]], network: NetworkOptions, loaded_network: Network | None
 ) -> list[ScheduleOnNetwork]:
-    """Return each schedule with its network. `linked` is the network if it was already read."""
+    """Return each schedule with its network. `loaded_network` is the network if it was already read."""
     read_network = cache(network.read)
     networks = []
     for schedule, loss in survivors:

@@ -24,11 +24,8 @@ if TYPE_CHECKING:
 
 EXACT_MEAN_LABEL = "exact mean"  # the name of its row
 TIME_TO_TARGET_METRICS = (SECONDS_TO_TARGET, STEPS_TO_TARGET)
-RANKABLE_METRICS = (
-    *MODEL_METRICS,
-    *PROBLEM_METRICS,
-    "consensus_distance",
-)  # of other metrics, it is unknown whether lower is better
+# Of other metrics, it is unknown whether lower is better.
+RANKABLE_METRICS = (*MODEL_METRICS, *PROBLEM_METRICS, "consensus_distance")
 
 
 def choose_race_metric(runs: Runs, plotted: Sequence[str]) -> str:

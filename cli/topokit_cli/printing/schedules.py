@@ -69,7 +69,7 @@ def show_matrix(schedule: Schedule) -> None:
 
 
 def format_node_numbers(names: Sequence[object], max_names: int = 8) -> str:
-    """Format the first `most` names with their indices, as in ``0 = oslo, 1 = lima``."""
+    """Format the first `max_names` names with their indices, as in ``0 = oslo, 1 = lima``."""
     shown = [f"{node} = {name}" for node, name in enumerate(names[:max_names])]
     if len(names) > max_names:
         shown.append("...")

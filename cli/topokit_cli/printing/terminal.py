@@ -16,9 +16,8 @@ COLUMN_GAP = 2  # spaces between two columns
 MAX_UNWRAPPED_CELL_WIDTH = 26  # cells up to this length stay on one line
 WORD_PATTERN = re.compile(r"\s*(?:`[^`]*`|(?<=: )topokit .*|\S)+")  # a quoted or advised command counts as one word
 COMMAND_PATTERN = re.compile(r" +(?:\w+=\S+ )*(?:topokit|torchrun|python) |topokit [a-z-]+ -")
-CODE_PIECE_PATTERN = re.compile(
-    r'#.*|(?:"(?:\\.|[^"\\])*"|[^,#"])+(?:, )?'
-)  # a comment, or code up to a comma outside strings
+# A comment, or code up to a comma outside strings.
+CODE_PIECE_PATTERN = re.compile(r'#.*|(?:"(?:\\.|[^"\\])*"|[^,#"])+(?:, )?')
 SHELL_WORD_PATTERN = re.compile(r"""\s*(?:-[\w-]+ (?!-))?(?:'[^']*'|"[^"]*"|\S)+""")  # an option stays with its value
 
 

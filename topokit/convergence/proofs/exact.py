@@ -44,9 +44,8 @@ PRIME_UPPER_BOUND = 1 << 20  # small enough that a sum of 2^23 products of two r
 NUM_PROBE_VECTORS = 4
 # Up to this many multiplications, Python's integers are no slower than merging duplicate rows.
 MAX_PYTHON_INTEGER_WORK = 50_000
-LONG_PERIOD_ROUNDS = (
-    64  # a longer run is proved by an exact part of it, because the work grows with the square of the length
-)
+# A longer run is proved by an exact part of it, because the work grows with the square of the length.
+LONG_PERIOD_ROUNDS = 64
 PROBE_WORK_PER_ROUND = 25_000  # fixed cost of a round in a test with random vectors, in multiplications
 PROOF_WORK_PER_ROUND = 200_000  # the same in a proof
 MAX_BLOCK_ENTRIES = 1 << 19  # maximum number of entries of a dense product that are in memory at once

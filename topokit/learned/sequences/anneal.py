@@ -73,9 +73,8 @@ class UndirectedPeriods:
         self.has_free_weights = has_free_weights
         self.nonnegative = nonnegative
         self.deadline = deadline
-        self.tried_stubs: set[bytes] = (
-            set()
-        )  # stub arrays for which the search has already tried to solve for exact weights
+        # Stub arrays for which the search has already tried to solve for exact weights.
+        self.tried_stubs: set[bytes] = set()
         self.pairs = np.argwhere(np.triu(allowed, 1))
         stubs = np.repeat(np.arange(len(allowed)), degree)
         self.edges = stubs.size // 2

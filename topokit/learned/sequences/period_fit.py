@@ -28,9 +28,8 @@ from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 Exchange = tuple[int, int, Fraction | float]  # two nodes, and the weight of their edge
 
 MAX_ABS_WEIGHT = 100.0  # maximum absolute weight, if negative weights are allowed
-MAX_BATCHED_WEIGHTS = (
-    500  # periods with more weights are fitted one at a time, because one step for a whole batch takes seconds
-)
+# Periods with more weights are fitted one at a time, because one step for a whole batch takes seconds.
+MAX_BATCHED_WEIGHTS = 500
 MAX_DENOMINATOR = 5_000
 FRACTION_TOLERANCE = 1e-10  # tolerance for recognising a fraction; a random number passes in about 1 of 300 cases
 MAX_SIMPLE_DENOMINATOR = 6  # largest denominator of the fractions that free weights are set to

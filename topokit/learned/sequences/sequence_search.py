@@ -44,9 +44,8 @@ class SequenceSearch:
         self.nodes = len(self.allowed)
         self.degree = min(self.degree, self.nodes - 1)
         self.bound = least_rounds(self.nodes, self.degree, directed=self.directed)
-        self.known_sequences: list[
-            tuple[str, tuple[MixingMatrix, ...]]
-        ] = []  # named exact sequences, which exist for every n
+        # Named exact sequences, which exist for every n.
+        self.known_sequences: list[tuple[str, tuple[MixingMatrix, ...]]] = []
         if self.has_free_weights and self.allowed.sum() == self.nodes * (self.nodes - 1):
             self.known_sequences = [(f"base-{self.degree + 1}", base_graph(self.nodes, peers=self.degree))]
             if self.degree == 1:

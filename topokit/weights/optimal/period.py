@@ -389,9 +389,8 @@ class _PeriodOptimiser:
             norm = self.norm
             trial, predicted_norm, _ = self._minimise_linearised_norm(range(len(self.rounds)), radius, 0.05 * norm)
             trial_norm = self._period_norm(trial)
-            gain_ratio = (norm - trial_norm) / max(
-                norm - predicted_norm, EPS * norm
-            )  # the actual gain over the predicted one
+            # The actual gain over the predicted one.
+            gain_ratio = (norm - trial_norm) / max(norm - predicted_norm, EPS * norm)
             if gain_ratio < 0.25:
                 radius /= 4
             elif gain_ratio > 0.75:

@@ -151,9 +151,8 @@ def _build_sparse_program(problem: WeightProblem, cliques: CliqueTree) -> _Cvxpy
     mean, pattern = sparse_averaging_form(cliques)
     rows = mean.shape[0]
     is_node = np.arange(rows) < n
-    scale = sparse.diags_array(
-        np.where(is_node, 1, typical_gap**-0.5)
-    )  # gives the flows entries as large as those of L
+    # Gives the flows entries as large as those of L.
+    scale = sparse.diags_array(np.where(is_node, 1, typical_gap**-0.5))
     zeros = 1e-30 * pattern  # Clarabel takes its cliques from the stored entries, and cvxpy would drop exact zeros
     lifted = _laplacian_expression(problem, weights, rows) + (gap + typical_gap) * (scale @ mean @ scale)
     sides = [

@@ -89,7 +89,7 @@ class SecondMoments(OptimizerBuffers):
         return {k: x.to("cpu", copy=True) for k, (parameter, x) in enumerate(places.items()) if parameter not in states}
 
     def load_unsaved_moments(self, saved: dict[int, Tensor]) -> None:
-        """Restore the result of `relayed`."""
+        """Restore the result of `unsaved_moments`."""
         if self.uses_adam:
             self._rows = StateRows(self._replica.rows)
             places = list(self._rows.places.values())

@@ -21,9 +21,8 @@ from topokit_trainer.runner.record.telemetry import Metrics
 DIVERGING_LOSS_FACTOR = 2  # a loss of this many times the initial one counts as diverging
 OPTIMUM_TOLERANCE = 1e-12  # a problem's metric that starts below this is at its optimum, so any noise multiplies it
 MAX_NODE_LOSS_EXCESS = 0.25  # nodes whose loss exceeds that of the averaged model by this fraction are clearly worse
-MAX_DISTANCE_IN_ROUNDING_ERRORS = (
-    1.5  # if only the rounding keeps nodes apart, their consensus error is 0.7 to 1.1 times its error
-)
+# If only the rounding keeps nodes apart, their consensus error is 0.7 to 1.1 times its error.
+MAX_DISTANCE_IN_ROUNDING_ERRORS = 1.5
 
 
 def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:

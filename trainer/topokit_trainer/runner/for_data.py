@@ -20,9 +20,8 @@ from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.data import labels_of, partition
 from topokit_trainer.runner.stored_run import StoredRun
 
-_SCHEDULE_CACHE: dict[
-    str, Schedule
-] = {}  # the runs of a sweep that differ only in their learning rate share one search
+# The runs of a sweep that differ only in their learning rate share one search.
+_SCHEDULE_CACHE: dict[str, Schedule] = {}
 
 
 def label_counts(

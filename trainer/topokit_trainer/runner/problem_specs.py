@@ -20,9 +20,8 @@ PROBLEM_SETTINGS = {
 }
 INTEGER_SETTINGS = ("dimension", "samples", "batch")
 POSITIVE_SETTINGS = (*INTEGER_SETTINGS, "smoothness")
-VALUE_LIST_PATTERN = re.compile(
-    r"(?P<key>\w+)=(?P<first>[^,]*), *(?P<second>[-+.\d][^,]*)(, *[-+.\d][^,]*)*"
-)  # sigma=0,1,3
+# Several values for one key, as in sigma=0,1,3.
+VALUE_LIST_PATTERN = re.compile(r"(?P<key>\w+)=(?P<first>[^,]*), *(?P<second>[-+.\d][^,]*)(, *[-+.\d][^,]*)*")
 MAX_SETTING_VALUE = 1e100  # the square of a setting must be finite
 WHY_OPTION_IS_UNUSED = {
     **dict.fromkeys(("data", "model", "loss", "loader_workers", "for_data"), "it replaces the data and the model"),

@@ -25,11 +25,8 @@ if TYPE_CHECKING:
     from topokit.building.find_topology import InnerTopology
     from topokit_trainer.runner.search import SearchResult
 
-MODEL_METRIC_HEADINGS = {
-    "validation_loss": "validation loss",
-    "loss": "test loss",
-    "accuracy": "accuracy",
-}  # metrics and headings
+# The heading of each metric's column.
+MODEL_METRIC_HEADINGS = {"validation_loss": "validation loss", "loss": "test loss", "accuracy": "accuracy"}
 PROBLEM_METRIC_HEADINGS = {
     "steps_to_target": "steps to target",
     "distance_to_optimum": "distance to optimum",

@@ -68,9 +68,8 @@ if TYPE_CHECKING:
 
 BOOLEAN_SETTINGS = [name for name, kind in SETTING_TYPES.items() if kind is bool and name not in UNSWEPT_OPTIONS]
 METRICS = (*MODEL_METRICS, *PROBLEM_METRICS, *MIXING_METRICS)
-SETTINGS_FILE_KEY = (
-    "topokit.train.settings"  # the key under which the command's context stores the settings file's contents
-)
+# The key under which the command's context stores the settings file's contents.
+SETTINGS_FILE_KEY = "topokit.train.settings"
 
 
 TrainSettings: Any = make_settings_dataclass()

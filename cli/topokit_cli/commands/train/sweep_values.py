@@ -24,13 +24,8 @@ SEPARATOR_PATTERNS = {
 }
 # Several values for a setting of the user's class, as in "own:Class,beta=0.1,0.3".
 CLASS_SETTING_LIST_PATTERN = re.compile(r"([\w.]+:\w+(?:,\w+=[^,]*)*?,\w+=)([^,]*), *([-+.0-9][^,]*|true|false)")
-UNSPLIT_OPTIONS = (
-    "schedule",
-    "data_path",
-    "header",
-    "without",
-    *UNSWEPT_OPTIONS,
-)  # never split, because they may have commas
+# These are never split, because their values may have commas.
+UNSPLIT_OPTIONS = ("schedule", "data_path", "header", "without", *UNSWEPT_OPTIONS)
 EXPECTED_NUMBER_TEXTS = {
     int: "a whole number, or several such as 0,1,2",
     float: "a number, or several such as 0.03,0.1,0.3",

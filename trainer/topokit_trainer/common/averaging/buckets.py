@@ -45,13 +45,11 @@ from topokit_trainer.common.transport.interface import Transport
 # The columns of a block in its bucket, and a function that averages those gradients, given the turn and a transport.
 BlockAverager: TypeAlias = tuple[slice, Callable[[Tensor, int, RankTransport], None]]
 
-GRADIENT_SPIKE_FACTOR = (
-    100  # times the last step's norm; from here on, even the error of 4 bits is ten times a usual gradient
-)
+# From this multiple of the last step's norm on, even the error of 4 bits is ten times a usual gradient.
+GRADIENT_SPIKE_FACTOR = 100
 MAX_NCCL_BLOCK_VALUES = 1 << 25  # values; this bounds the memory in DDP's first step, whose bucket is the whole model
-MAX_PIECES_PER_BLOCK = (
-    8  # the most pieces of a block; each one adds a stage, and lets more levels of a tree work at the same time
-)
+# The most pieces of a block; each one adds a stage, and lets more levels of a tree work at the same time.
+MAX_PIECES_PER_BLOCK = 8
 COMPRESSOR_OF_HALF_DTYPE = {torch.bfloat16: "bf16", torch.float16: "fp16"}
 
 

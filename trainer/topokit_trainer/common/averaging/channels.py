@@ -193,9 +193,8 @@ class LinkEnds:
         edges = edges[np.lexsort((first_use, edges % n))]
         neighbour, owner = np.divmod(edges, n)
         ascending = np.argsort(edges)
-        opposite_end = ascending[
-            np.searchsorted(edges, owner * n + neighbour, sorter=ascending)
-        ]  # the other end of each link
+        # The other end of each link.
+        opposite_end = ascending[np.searchsorted(edges, owner * n + neighbour, sorter=ascending)]
         bounds = np.searchsorted(owner, np.arange(self.local.start, self.local.stop + 1)).tolist()
         self._local_ends = slice(bounds[0], bounds[-1])
         self.owner = owner[self._local_ends]

@@ -41,9 +41,8 @@ CANDIDATE_STEP_SIZES = tuple(float(f"{step:.3g}") for step in np.logspace(-3, 0,
 COARSE_SEARCH_STRIDE = 3  # every third step size is tried first, and then the neighbours of the best one
 TRIAL_ROUNDS_RANGE = (60, 400)  # the minimum and maximum number of rounds in a trial of one step size
 TRIAL_LENGTH_FACTOR = 4  # a trial runs this many times 1 / omega rounds, clamped to TRIAL_ROUNDS_RANGE
-SIGNIFICANT_OMEGA_RATIO = (
-    0.7  # a full-size contraction above this fraction of the trial's contraction is not treated as smaller
-)
+# A full-size contraction above this fraction of the trial's contraction is not treated as smaller.
+SIGNIFICANT_OMEGA_RATIO = 0.7
 MAX_FULL_SIZE_SAMPLES = 32  # the maximum number of full-size random vectors on which the contraction is measured
 TRIAL_TENSOR_COUNT = 3  # the number of the model's tensors that a trial uses
 TRIAL_VALUE_COUNT = 1 << 16  # the approximate number of values in a trial, over all nodes
@@ -261,7 +260,7 @@ def _consensus_distance(x: Tensor) -> float:
 
 
 def _shrink_shapes(shapes: Sequence[torch.Size], budget: int) -> list[Piece]:
-    """Shrink tensor shapes so that together they have about `room` elements.
+    """Shrink tensor shapes so that together they have about `budget` elements.
 
     `shapes` is sorted by size. Each tensor gets at most an equal part of the elements that remain, and all its
     dimensions shrink by the same factor.

@@ -18,9 +18,8 @@ from topokit_trainer.common.transport.interface import Receive, Transport
 
 Results: TypeAlias = dict[tuple[int, int], list[Tensor | None]]  # recorded messages, by block and piece
 
-MIN_PIPELINE_LAG = (
-    2  # the minimum number of pieces in flight per pipeline stage, so that links stay busy during processing
-)
+# The minimum number of pieces in flight per pipeline stage, so that links stay busy during processing.
+MIN_PIPELINE_LAG = 2
 BLOCKS_IN_FLIGHT = 8  # the number of blocks that may be in flight at once, for a small model
 BLOCKS_IN_FLIGHT_DIVISOR = 16  # a larger model may have its number of blocks, divided by this, in flight at once
 

@@ -34,13 +34,8 @@ from topokit_trainer.common.specs import is_four_bits
 from topokit_trainer.common.transport.interface import Transport
 
 MEAN_BUDGET_IN_ROUNDS = 1.9  # the rest of two rounds is left for fingerprints and headers
-CANDIDATE_COMPRESSORS = (
-    None,
-    "int:8",
-    "int:7",
-    "int:6",
-    "int:5",
-)  # all keep zeros, so unchanged weights stay as they are
+# All keep zeros, so unchanged weights stay as they are.
+CANDIDATE_COMPRESSORS = (None, "int:8", "int:7", "int:6", "int:5")
 COARSEST_COMPRESSOR = "int:4"
 DETERMINISTIC_KEYS = [(0,)]  # the key of one row, for compressors that are not random
 

@@ -35,9 +35,8 @@ MAX_THIN_MATRIX_ROWS = 16  # rows; a CPU transposes such matrices faster than it
 MAX_FLOAT32_ERROR = 0.005  # the relative error that is accepted from eigenvalues in float32
 
 # The Newton-Schulz iterations:
-LINEAR_PHASE_TARGET = (
-    0.1  # they raise `SINGULAR_VALUE_FLOOR` to about this value, with all smaller values in proportion
-)
+# They raise `SINGULAR_VALUE_FLOOR` to about this value, with all smaller values in proportion.
+LINEAR_PHASE_TARGET = 0.1
 CORNER_RELATIVE_WIDTH = 0.04  # they round off the corner of f within this fraction of `SINGULAR_VALUE_FLOOR`
 NEWTON_SCHULZ_TOLERANCE = 1e-3  # of the values that they raise to 1
 MAX_SINGULAR_VALUE = 1.01  # they accept singular values up to this, because rounding can lift a value above 1

@@ -99,9 +99,8 @@ class OuterSteps:
         self._choose_optimizer(averaging.members.living, averaging.effective_nodes, turn=0)
         self._devices = [stack.device for stack in stacks]
         self._under_way: PendingExchange | None = None
-        self._frozen_ranges: list[
-            list[int]
-        ] = []  # the stack, the first column and the end of each parameter that is held
+        # The stack, the first column and the end of each parameter that is held.
+        self._frozen_ranges: list[list[int]] = []
         by_tensor = step.is_isotropic or averaging.unit == "tensors"
         self.fragments = layout.fragments([stack.shape[1] for stack in stacks], step.fragments, by_tensor)
         self._blocks = [fragment.blocks(by_tensor, averaging.shares) for fragment in self.fragments]

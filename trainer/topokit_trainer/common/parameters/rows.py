@@ -24,9 +24,8 @@ from topokit_trainer.common.torch_private import copy_each_
 
 ALIGNMENT_BYTES = 64  # bytes; parameters are aligned for vector instructions
 MAX_SAMPLED_TENSORS = 16
-SAMPLED_VALUES_PER_TENSOR = (
-    128  # the approximate number of values that `sample_parameter_values` takes from each sampled tensor
-)
+# The approximate number of values that `sample_parameter_values` takes from each sampled tensor.
+SAMPLED_VALUES_PER_TENSOR = 128
 NEW_MIXER_ADVICE = (
     "create the mixer after any such change. During a run, load mixer.average_state_dict() into the model, change the "
     "model on all ranks, and create a new mixer"

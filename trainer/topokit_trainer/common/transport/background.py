@@ -27,9 +27,8 @@ from torch import Tensor
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.distributed import RankTransport
 
-ExchangeJob: TypeAlias = Callable[
-    [RankTransport], None
-]  # a blocking exchange, which sends only through the given transport
+# A blocking exchange, which sends only through the given transport.
+ExchangeJob: TypeAlias = Callable[[RankTransport], None]
 TaskQueue: TypeAlias = SimpleQueue[tuple[Callable[[], None], Future[None]] | None]
 
 WORKER_THREADS = 8  # the most exchanges in flight, which bounds the memory of their messages

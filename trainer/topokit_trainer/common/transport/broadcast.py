@@ -77,9 +77,8 @@ def communicating_pairs(schedule: Schedule, ranks: int | None = None) -> list[tu
     pairs: list[tuple[int, int]] = []
     first = 0
     for matrix in stored_matrices(matrices):
-        rows = np.array(
-            off_diagonal_entries(matrix)[:2]
-        )  # rows beyond the number of nodes are further copies of the nodes
+        # Rows beyond the number of nodes are further copies of the nodes.
+        rows = np.array(off_diagonal_entries(matrix)[:2])
         if isinstance(matrices, Trace):
             nodes = matrices.members[first + rows]
         else:

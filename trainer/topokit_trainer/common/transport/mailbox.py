@@ -124,9 +124,8 @@ class Mailbox:
     def _post_operation(self, world: World, operation: str, peer: int, data: Tensor, size: int = 0) -> dist.Work:
         """Post a "send" or a "recv" that counts as a message of `size` bytes, by default those of `data`."""
         size = size or data.nbytes
-        tag = FIRST_TAG + min(
-            size, EARLY_REQUEST_MAX_BYTES + 1 + size % (FIRST_TAG // 2 - 1)
-        )  # only sizes that are never early share tags
+        # Only sizes that are never early share tags.
+        tag = FIRST_TAG + min(size, EARLY_REQUEST_MAX_BYTES + 1 + size % (FIRST_TAG // 2 - 1))
         world.connect(world.rank_of(peer))
         # The call is lazy, so that no KeyboardInterrupt can come between counting it, making it and keeping its result.
         posting = zip(map(getattr(message_group(world.group), operation), [[data]], [peer], [tag]), [peer], strict=True)

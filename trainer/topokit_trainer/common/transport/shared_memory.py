@@ -165,7 +165,7 @@ class SharedMemory:
         return places
 
     def _wait_for_counter(self, peer: int, counter: int, count: int) -> None:
-        """Sleep until the counter `which` of `peer` has reached `count`."""
+        """Sleep until the given `counter` of `peer` has reached `count`."""
         block = self._blocks[peer]
         if block.counts[counter] >= count:
             return

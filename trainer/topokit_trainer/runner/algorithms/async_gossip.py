@@ -190,9 +190,8 @@ class AsyncGossip(Configured):
         local = nodes.batches.local
         split = nodes.world.split(nodes.schedule.nodes)
         local_pairs: list[tuple[int, int]] = []
-        remote_pairs: dict[
-            int, list[tuple[int, int]]
-        ] = {}  # for each other rank: pairs of (local row, row on that rank)
+        # For each other rank: pairs of (local row, row on that rank).
+        remote_pairs: dict[int, list[tuple[int, int]]] = {}
         for time, i, j in zip(wave.times.tolist(), wave.node.tolist(), wave.partner.tolist(), strict=True):
             local_rows = [node - local.start for node in (i, j) if node in local]
             self._mix_copies_until(local_rows, [time] * len(local_rows))

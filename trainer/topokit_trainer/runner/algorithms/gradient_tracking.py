@@ -28,9 +28,9 @@ from topokit_trainer.runner.algorithms.algorithm import (
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
 
-STABILITY_TEST_LR = (
-    0.75  # times 1 - momentum, on the loss x^2 / 2; a ring allows about 2, but rounds that swap models only 0.05
-)
+# This rate times 1 - momentum is tried on the loss x^2 / 2.
+# A ring allows about 2, but rounds that swap models only 0.05.
+STABILITY_TEST_LR = 0.75
 
 
 class GradientTracking(Algorithm):

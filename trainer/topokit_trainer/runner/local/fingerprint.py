@@ -20,9 +20,8 @@ from topokit_trainer.runner.local.samples import Samples
 Fingerprint = dict[str, dict[str, Any]]
 
 CHECKED_SAMPLES = 32  # samples of each dataset
-MAX_DIFFERING_FRACTION = (
-    0.1  # this share of them may differ, because a rare augmentation can go unnoticed in two readings
-)
+# This share of them may differ, because a rare augmentation can go unnoticed in two readings.
+MAX_DIFFERING_FRACTION = 0.1
 NO_FINGERPRINT_NOTE = (
     "the checkpoint has no fingerprint of its data. If your function splits the data at random without a seed of its "
     "own, the test set now has samples that were trained on; in that case, start again with --overwrite"

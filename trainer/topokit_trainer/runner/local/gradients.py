@@ -118,18 +118,16 @@ class VmapGradients:
     def __init__(self, stacks: NodeStacks, loss: LossFunction, autocast: bool = False) -> None:
         self.stacks = stacks
         self._loop = LoopGradients(stacks, loss, autocast=autocast)  # for batches that cannot be stacked
-        model = stacks.copier.copy_sharing(
-            {}
-        )  # not the template, because a model may keep vmap's tensors as attributes
+        # Use a copy of the template, because a model may keep vmap's tensors as attributes.
+        model = stacks.copier.copy_sharing({})
         # vmap loops over operators that have no batching rule, and `choose_engine` measures whether it still pays.
         warnings.filterwarnings("ignore", "There is a performance drop because we have not yet implemented")
 
         device = stacks.stacks[0].device
         set_parameters = parameter_setter(model, [slot.name for slot in stacks.all_slots])
         self._values_per_node = sum(stack.shape[1] for stack in stacks.all_stacks)
-        self._stack_addresses: list[
-            tuple[int, int]
-        ] = []  # of the stacks that `_parameter_and_gradient_views` has split
+        # The addresses of the stacks that `_parameter_and_gradient_views` has split.
+        self._stack_addresses: list[tuple[int, int]] = []
 
         # The functions below must not refer to `self`: the cycle would keep the stacks of a trial in memory.
         layers = FastVmapLayersMode(image_rules=True)

@@ -18,9 +18,8 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.samples import Samples, is_unmodified_dataset
 
-_DATASETS_READ_WITHOUT_WORKERS: WeakValueDictionary[int, Any] = (
-    WeakValueDictionary()
-)  # the datasets of runs without workers, by their ids
+# The datasets of runs without workers, by their ids.
+_DATASETS_READ_WITHOUT_WORKERS: WeakValueDictionary[int, Any] = WeakValueDictionary()
 
 
 def with_workers(data: Data, config: TrainConfig, world: World) -> Data:

@@ -34,13 +34,8 @@ RESHAPING_OPS = (
     "Transpose",
     "Clone",
 )
-PROBABILITY_PRESERVING_OPS = (
-    *RESHAPING_OPS,
-    "ToCopy",
-    "Clamp",
-    "Mean",
-    "Amax",
-)  # the operations that may follow a sigmoid
+# The operations that may follow a sigmoid.
+PROBABILITY_PRESERVING_OPS = (*RESHAPING_OPS, "ToCopy", "Clamp", "Mean", "Amax")
 
 
 @dataclass(frozen=True)

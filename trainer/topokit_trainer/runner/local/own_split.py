@@ -29,9 +29,8 @@ from topokit_trainer.runner.local.samples import Samples
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.stored_run import rules_of_run
 
-NUMBERED_CLASS_PATTERN = re.compile(
-    r"(?:(?:class|label|digit)[\W_]*)?([0-9]+)(?:\.0)?", re.IGNORECASE
-)  # a heading such as class_3
+# A heading such as class_3.
+NUMBERED_CLASS_PATTERN = re.compile(r"(?:(?:class|label|digit)[\W_]*)?([0-9]+)(?:\.0)?", re.IGNORECASE)
 IMAGE_DATASETS = ("digits", "mnist", "fashion-mnist", "cifar10")
 
 

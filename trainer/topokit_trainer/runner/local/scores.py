@@ -22,11 +22,8 @@ from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.losses import Loss, cross_entropy, logits_of, possible_class_axes
 
 IGNORE_INDEX = -100  # by PyTorch's losses
-PROBE_WEIGHT_SCALES = (
-    1e-3,
-    -1e-3,
-    1.0,
-)  # of the weights of a model that computes its own loss; tiny ones give almost equal logits
+# Scales for the weights of a model that computes its own loss; tiny ones give almost equal logits.
+PROBE_WEIGHT_SCALES = (1e-3, -1e-3, 1.0)
 
 # Flattens logits and targets into single predictions, of the shapes (predictions, classes) and (predictions,).
 PredictionLayout = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]

@@ -104,9 +104,8 @@ class ProblemGradients:
         self.problem = problem
         self.stacks = stacks
         self._nodes = np.arange(nodes)[:, None]
-        self._noise = NodeRandomStreams(
-            seed, "gradient noise", nodes, -(-problem.dimension // 4)
-        )  # four values per word
+        # Four values per word.
+        self._noise = NodeRandomStreams(seed, "gradient noise", nodes, -(-problem.dimension // 4))
         self._noise_values = _normal_quantiles() * problem.sigma / sqrt(problem.dimension)
         self._batches = NodeRandomStreams(seed, "batches", nodes, problem.batch or 1)
         self._no_losses = torch.empty(0)

@@ -34,9 +34,8 @@ TARGET_MESSAGE_SECONDS = 0.2  # the target transfer time of the largest test mes
 MIN_MESSAGE_SECONDS = 0.005
 MAX_MESSAGE_BYTES = 64e6  # the maximum size of a test message in bytes, unless --size is given
 MAX_LOAD_PEERS = 8  # the maximum number of hosts that one host exchanges messages with in a load test
-BOTTLENECK_SLOWDOWN = (
-    1.1  # a shared bottleneck is assumed if all hosts together take this many times the predicted time
-)
+# A shared bottleneck is assumed if all hosts together take this many times the predicted time.
+BOTTLENECK_SLOWDOWN = 1.1
 SIGNIFICANT_DIGITS = 4
 
 Pair = tuple[int, int]

@@ -15,14 +15,12 @@ from torch import Tensor
 from topokit_trainer.common.ranks.debug_tools import message_group
 from topokit_trainer.common.ranks.world import World
 
-FIRST_MESSAGE_BYTES = (
-    64 * 1024
-)  # the first message size, in bytes, in the search for a message that is large enough to time
+# The first message size, in bytes, in the search for a message that is large enough to time.
+FIRST_MESSAGE_BYTES = 64 * 1024
 MAX_PINGS = 30  # the maximum number of round trips that measure the latency of a pair of ranks
 PINGS_PER_BURST = 3  # the number of round trips that the sender announces at a time
-MIN_ROUND_TRIPS_PER_MESSAGE = (
-    4  # a test message must take at least this many round-trip times, so that bandwidth dominates its time
-)
+# A test message must take at least this many round-trip times, so that bandwidth dominates its time.
+MIN_ROUND_TRIPS_PER_MESSAGE = 4
 SMALL_MESSAGE_REPEATS = 15  # the number of repeats when all ranks exchange small messages
 SLOW_START_FACTOR = 1.1  # TCP's slow start can make a link look slower by this factor
 MAX_SIZE_SEARCHES = 3

@@ -41,9 +41,8 @@ from topokit_trainer.runner.ranks.process_group import tcp_connections
 Result = TypeVar("Result")
 
 WATCHDOG_POLL_SECONDS = 1.0  # the maximum seconds between two checks of the watchdog
-RENDEZVOUS_SECONDS = (
-    4.0  # seconds that the survivors have to create their new process group, in addition to `lost_after`
-)
+# Seconds that the survivors have to create their new process group, in addition to `lost_after`.
+RENDEZVOUS_SECONDS = 4.0
 
 
 def require_recoverable(config: TrainConfig, world: World) -> None:

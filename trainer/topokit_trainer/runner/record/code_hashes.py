@@ -204,7 +204,7 @@ class UserCodeHashes:
             )
 
     def _changed_names(self, stored_hashes: Mapping[str, str]) -> list[str]:
-        """Return the names of the hashes that differ from the stored ones, `then`. Changed files hide other changes."""
+        """Return the names of the hashes that differ from `stored_hashes`. Changed files hide other changes."""
         hashes = {name: digest for name, digest in self.record.items() if name != FLOAT_SUMS_KEY}
         version = hashes.pop(PYTHON_VERSION_KEY)
         if PYTHON_VERSION_KEY in stored_hashes:

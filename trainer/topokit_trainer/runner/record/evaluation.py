@@ -126,9 +126,8 @@ class Evaluator:
         _, first_targets = Samples.of(dataset).read(BatchRequest([0]))
         targets = tensors_in(first_targets)
         self._targets_per_sample = max(1, targets[0].numel()) if targets else 1
-        self.batch_size = min(
-            MAX_BATCH_SAMPLES, max(1, MAX_BATCH_TARGETS // self._targets_per_sample)
-        )  # samples per batch
+        # Samples per batch.
+        self.batch_size = min(MAX_BATCH_SAMPLES, max(1, MAX_BATCH_TARGETS // self._targets_per_sample))
         self._train_batch_size = train_batch_size
         self._max_forward_samples: int | None = None  # what fits into memory, if that is known
         self.autocast = autocast

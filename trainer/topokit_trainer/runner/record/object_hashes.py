@@ -62,10 +62,8 @@ INVERSE_JUMPS = {"POP_JUMP_IF_TRUE": "POP_JUMP_IF_FALSE", "POP_JUMP_IF_NOT_NONE"
 EXIT_OPCODES = {"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"}
 POPPING_OPCODES = {"STORE_FAST", "POP_TOP"}
 CLASS_METADATA_NAMES = {"__firstlineno__", "__static_attributes__"}  # what Python stores in the body of a class
-ANNOTATION_FUNCTIONS = {
-    "__annotate__",
-    "__annotate_func__",
-}  # Python 3.14's functions, which read the class's whole namespace
+# Python 3.14's functions, which read the class's whole namespace.
+ANNOTATION_FUNCTIONS = {"__annotate__", "__annotate_func__"}
 
 
 class ObjectHash(NamedTuple):

@@ -47,11 +47,8 @@ X_AXIS_LABELS = {
     "predicted": "predicted seconds",
     "nodes": "nodes",
 }
-COST_AXIS_METRICS = {
-    "bytes": "bytes_sent_per_node",
-    "seconds": "seconds",
-    "predicted": PREDICTED_SECONDS,
-}  # curves differ in length
+# On these axes, the curves differ in length.
+COST_AXIS_METRICS = {"bytes": "bytes_sent_per_node", "seconds": "seconds", "predicted": PREDICTED_SECONDS}
 LOG_AXIS_LENGTH_RATIO = 4  # if one curve is this many times as long as another, the axis is logarithmic
 MAX_EVALUATIONS_OF_SHORT_RUN = 10  # the axes always show the start of a run with at most this many further evaluations
 FLOAT32_NOISE_FLOOR = 1e-5  # float32 leaves a consensus error below this after exact averaging

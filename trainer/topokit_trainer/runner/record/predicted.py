@@ -22,9 +22,8 @@ from topokit_trainer.runner.record.telemetry import Metrics
 NEEDS_DESIGNED_SCHEDULE_ERROR = (
     "--for-data stores its schedule in --out; predict the seconds of that folder with `topokit compare-runs`"
 )
-MAX_ROUNDS_FOR_DELIVERY_RATE = (
-    500  # of a run with failures; the later ones are taken to lose the same share of their messages
-)
+# In a run with failures, later rounds are taken to lose the same share of their messages.
+MAX_ROUNDS_FOR_DELIVERY_RATE = 500
 
 
 def with_predicted_seconds(

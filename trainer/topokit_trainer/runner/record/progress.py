@@ -11,13 +11,8 @@ from topokit.text.tables import is_terminal
 from topokit_trainer.runner.record.telemetry import EvaluationLine, Reporter
 
 UPDATE_INTERVAL_SECONDS = 0.5  # seconds between two updates
-ROUTINE_LINE_PREFIXES = (
-    "step ",
-    "device: ",
-    "gradients: ",
-    "loss: ",
-    "messages: ",
-)  # how the lines that every run prints begin
+# How the lines that every run prints begin.
+ROUTINE_LINE_PREFIXES = ("step ", "device: ", "gradients: ", "loss: ", "messages: ")
 
 
 class ProgressLine:

@@ -202,9 +202,8 @@ class TimeLeft:
         """Return the words to append to a run's number, or nothing before the first run has finished."""
         if not self._seconds_per_sample or not self._samples:
             return ""
-        rate = fmean(
-            self._seconds_per_sample[1:] or self._seconds_per_sample
-        )  # the first run also loads libraries, or was resumed
+        # The first run also loads libraries, or was resumed.
+        rate = fmean(self._seconds_per_sample[1:] or self._seconds_per_sample)
         seconds = ceil(rate * sum(self._samples.values()))
         return f", about {timedelta(seconds=seconds)} left"
 

@@ -41,9 +41,8 @@ class SweepRun:
     source: str  # the topology or file that was passed
     schedule: Schedule
     config: TrainConfig
-    draw: Callable[
-        [int], Schedule
-    ]  # the schedule of each seed; until `with_schedule_of_seed` is called, `schedule` is that of seed 0
+    # The schedule of each seed; until `with_schedule_of_seed` is called, `schedule` is that of seed 0.
+    draw: Callable[[int], Schedule]
     search: str = ""  # in a sweep, a key that the runs of a search for active nodes share
     label: str = ""  # the method in words, for tables and legends
     parts: Mapping[str, Any] = field(default_factory=dict)  # a script's own objects, as keyword arguments of `train`
