@@ -52,8 +52,7 @@ if TYPE_CHECKING:
     from topokit.request.recommender import Recommendation, recommend
     from topokit.schedule import Claims, Schedule
     from topokit.topologies.active_nodes import optimal_active_nodes
-
-__version__ = "0.13.0.dev0"
+    from topokit.version import __version__
 
 __all__ = [
     "AveragingProof",
@@ -124,6 +123,7 @@ _EXPORTS_BY_MODULE = {
     "request.recommender": ("Recommendation", "recommend"),
     "schedule": ("Claims", "Schedule"),
     "topologies.active_nodes": ("optimal_active_nodes",),
+    "version": ("__version__",),
 }
 
 _SUBMODULES = [module.name for module in iter_modules(__path__)]

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 
 import typer
 
-from topokit import __version__
 from topokit.system.garbage import postpone_first_full_collection
 from topokit.system.own_code import has_imported_own_code, reserving_stdout
 from topokit.system.pipes import discard_output, ignoring_closed_pipes
+from topokit.version import __version__
 from topokit_cli.commands.index import LazyGroup
 from topokit_cli.exit_status import BAD_INPUT, BAD_USAGE, INTERRUPTED, explain_error
 from topokit_cli.options.shared import option

@@ -14,6 +14,17 @@ from topokit_cli.main import main
 assert main(sys.argv[1:]) == 0
 print(*sys.modules)
 """
+SEARCH_WITHOUT_TOPOLOGIES = """
+import sys
+import topokit
+from topokit.learned import Limits, learn_for_data, learn_sequence, place_for_data
+counts = [[9, 0], [9, 0], [0, 9], [0, 9]]
+ring = learn_for_data(Limits(4, max_degree=2), counts, undirected=True)
+assert learn_sequence(6).exact
+assert "topokit.topologies" not in sys.modules
+expected = place_for_data(topokit.design("ring", 4), counts)
+assert (ring.name, ring.content_hash) == (expected.name, expected.content_hash)
+"""
 UNUSED_BY_BOTH = [
     *("cvxpy", "matplotlib", "pandas", "sklearn", "scipy.optimize", "scipy.spatial", "scipy.stats"),
     *("topokit.learned", "topokit.pictures", "topokit.planner", "topokit.request", "topokit.trees.packing"),
@@ -56,3 +67,10 @@ def test_a_command_does_not_import_what_it_does_not_use(command, unused, tmp_pat
 def test_a_lazy_package_has_all_its_names(name):
     package = import_module(name)
     assert [each for each in package.__all__ if not hasattr(package, each)] == []
+
+
+@pytest.mark.integration
+def test_the_searches_work_without_the_topologies():
+    """import-linter does not notice if a search looks up a topology by its name."""
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    subprocess.run([sys.executable, "-c", SEARCH_WITHOUT_TOPOLOGIES], env=environment, check=True)

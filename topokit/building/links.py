@@ -11,7 +11,6 @@ from typing import Any, TypeGuard
 import networkx as nx
 from scipy import sparse
 
-from topokit import __version__
 from topokit.building.find_weighting import find_weighting, record_weighting
 from topokit.building.own_graphs import graphs_of_rounds, has_attributes, warn_of_changes, warn_of_self_loops
 from topokit.building.recipes import with_recipe_of_weights
@@ -37,6 +36,7 @@ from topokit.schedule.recipe import hash_of_inputs, with_recipe, without_default
 from topokit.system.search import make_value_reporter
 from topokit.system.sizes import TRACE_NODE_ROUNDS_LIMIT
 from topokit.text.files import read_bytes
+from topokit.version import __version__
 from topokit.weights import optimal
 from topokit.weights.by_round import weighted_rounds
 from topokit.weights.smallest_slem import check_option_names, refuse_unknown_options

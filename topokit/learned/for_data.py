@@ -13,14 +13,14 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+import networkx as nx
 import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
-from topokit.building.links import design_plain_graph
-from topokit.building.named import design_named_topology
+from topokit.building.find_weighting import find_weighting
+from topokit.building.links import apply_weights, design_plain_graph
 from topokit.errors import GraphError, InputError
-from topokit.inputs import Inputs
 from topokit.learned.limits import Limits
 from topokit.learned.moves import GraphBatch, candidate_moves
 from topokit.learned.placement.for_data import place_for_data
@@ -110,8 +110,7 @@ def learn_for_data(
     limits.require()
     directed = not undirected and _limits_only_the_degree(limits)
     if not directed and limits.regular == 2:  # the only such graph is the ring, which most moves would cut in two
-        ring = design_named_topology("ring", limits.nodes, None, None, None, {}, Inputs()).schedule
-        return place_for_data(ring, counts, seed=seed, time_limit=time_limit, progress=progress)
+        return place_for_data(_ring(limits.nodes), counts, seed=seed, time_limit=time_limit, progress=progress)
 
     def report(found: RestartResult) -> None:
         if progress is not None:
@@ -141,6 +140,12 @@ def learn_for_data(
     if counts.names:
         return schedule.recording(search=entry, labels=list(counts.names))
     return schedule.recording(search=entry)
+
+
+def _ring(nodes: int) -> Schedule:
+    """Return the schedule of ``design("ring", nodes)``, without the registry of topologies, which may be empty."""
+    provenance = {"topology": "ring", "parameters": {}}
+    return apply_weights(nx.cycle_graph(nodes), find_weighting("uniform"), None, provenance)
 
 
 def _limits_only_the_degree(limits: Limits) -> bool:

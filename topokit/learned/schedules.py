@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from topokit import __version__
 from topokit.building.links import design_plain_graph
 from topokit.learned.graphs import LearnedGraph
 from topokit.learned.on_network import NetworkGraph
@@ -13,6 +12,7 @@ from topokit.learned.sequences.learned_sequence import LearnedSequence
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.recipe import records_recipe
+from topokit.version import __version__
 
 
 @records_recipe

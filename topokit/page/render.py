@@ -14,7 +14,6 @@ from pathlib import Path
 from string import Template
 from typing import TYPE_CHECKING, Any
 
-from topokit import __version__
 from topokit.analysis.comparison import names_with_incomparable_transients
 from topokit.analysis.figures import FIGURES
 from topokit.analysis.goals import best_for_goal_sentence
@@ -38,6 +37,7 @@ from topokit.text.answers import describe_best
 from topokit.text.commands import command_line
 from topokit.text.files import write_text
 from topokit.text.tables import format_for_display, make_labels_unique, weightings_differ
+from topokit.version import __version__
 from topokit.weights.optimal.recheck import provenance_without_certificates
 
 if TYPE_CHECKING:

@@ -9,7 +9,6 @@ from functools import partial
 import networkx as nx
 import numpy as np
 
-from topokit import __version__
 from topokit.designer import design, design_graph
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import sorted_edges
@@ -26,6 +25,7 @@ from topokit.skew.decay_factors import AGREEMENT_DECAY, DEFAULT_DECAY
 from topokit.spectral import DENSE_LIMIT
 from topokit.system.sizes import ROUND_SEARCH_SIZE_LIMIT
 from topokit.topologies.matcha import fastest_matcha_rounds
+from topokit.version import __version__
 
 # The names of candidates.
 ALL_LINKS = "all-links"

@@ -14,7 +14,6 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from topokit import __version__
 from topokit.errors import InputError, ScheduleError, by_name, count, prefixing_errors
 from topokit.graphs.adjacency import graph_of_edges
 from topokit.graphs.links import (
@@ -59,6 +58,7 @@ from topokit.system.own_code import is_function
 from topokit.text.files import Table, decode_text, read_bytes, read_json
 from topokit.text.frames import frame_node_names, is_frame
 from topokit.text.times import RoundLength
+from topokit.version import __version__
 
 OTHER_FORMATS_HINT = (
     "expected a schedule, a matrix or an edge list; pass bandwidths and latencies with --links FILE, or name the "

@@ -6,6 +6,10 @@ decorator states which numbers are supported. For an unsupported number, the bui
 nearest supported ones. For an invalid parameter, it raises `InputError`. A `seed` is an integer from 0 to 2^64 - 1.
 """
 
+# These imports set the order of the registry, which begins with the hyper-cuboids.
+from topokit.topologies.hypercuboid import hyper_cuboid, hyper_hypercube
+
+# isort: split
 from topokit.topologies.base_k import base_graph, simple_base_graph
 from topokit.topologies.chebyshev import chebyshev_topology
 from topokit.topologies.classic import (
@@ -27,7 +31,6 @@ from topokit.topologies.equitopo import d_equistatic, equistatic_shifts, u_equis
 from topokit.topologies.euclid import euclid_sequence
 from topokit.topologies.exponential import k_peer_exponential, one_peer_exponential, one_peer_hypercube
 from topokit.topologies.hosts import inner_outer_exponential, two_level
-from topokit.topologies.hypercuboid import hyper_cuboid, hyper_hypercube
 from topokit.topologies.learned import learned_graph
 from topokit.topologies.matcha import matcha_topology
 from topokit.topologies.named_graphs import (

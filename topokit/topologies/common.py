@@ -1,14 +1,14 @@
-"""Helpers shared by several families: sorted edges, rectangles, circulant rounds and Kronecker products."""
+"""Helpers shared by several families: sorted edges, rectangles and circulant rounds."""
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import ceil, isqrt, log10, prod
 from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
 
+from topokit.constructions.products import kronecker_with_identities as kronecker_with_identities  # a released path
 from topokit.errors import InputError, count
 from topokit.graphs.adjacency import sorted_edges
 from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
@@ -46,17 +46,6 @@ def circulant_matrix(
     return MixingMatrix.from_quotients(
         nodes, node_ids.repeat(distance.size), source, weight.ravel(), denominator or distance.size
     )
-
-
-def kronecker_with_identities(outer: int, W: MixingMatrix, inner: int) -> MixingMatrix:
-    """Return I_outer (x) W (x) I_inner, which runs copies of a round in parallel. Exact weights stay exact."""
-    node_ids = np.arange(outer * W.nodes * inner).reshape(outer, W.nodes, inner)
-    if W.filter is not None and outer == 1:
-        return MixingMatrix.from_filter(node_ids.size, replace(W.filter, shift=W.filter.shift * inner))
-    entry_of_original = np.tile(np.arange(W.nonzeros).repeat(inner), outer)
-    target = node_ids[:, W.target].ravel()
-    source = node_ids[:, W.source].ravel()
-    return W.between(node_ids.size, target, source, entry_of_original)
 
 
 def round_to_six_digits(values: FloatArray) -> FloatArray:

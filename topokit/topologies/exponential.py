@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 
+from topokit.constructions.products import hyper_cuboid_rounds
 from topokit.matrix import MixingMatrix
 from topokit.matrix.factors import floor_log
 from topokit.registry import Promise, topology
 from topokit.topologies.common import circulant_matrix, power_of_two_size_error, too_few_nodes_error
-from topokit.topologies.hypercuboid import hyper_cuboid_rounds
 
 
 def _one_peer_promise(nodes: int) -> Promise:

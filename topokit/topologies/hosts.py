@@ -10,10 +10,10 @@ from math import lcm
 import numpy as np
 
 from topokit.building.find_topology import find_topology
+from topokit.constructions.products import hyper_cuboid_rounds, kronecker_with_identities
 from topokit.matrix import MixingMatrix
 from topokit.registry import Promise, topology
-from topokit.topologies.common import kronecker_with_identities, rectangle_sides, rectangle_size_error
-from topokit.topologies.hypercuboid import hyper_cuboid_rounds
+from topokit.topologies.common import rectangle_sides, rectangle_size_error
 from topokit.topologies.underlying import inner_topology_size_error, underlying_rounds
 
 

@@ -1,6 +1,6 @@
 """Hyper-cuboids: nodes are numbered in mixed radix, and in round t those that differ only in digit t average.
 
-With sides of at most k + 1 this is the k-peer hyper-hypercube, whose rounds `topokit.topologies.base_k` builds on.
+With sides of at most k + 1 this is the k-peer hyper-hypercube, whose rounds `topokit.constructions.base_k` builds on.
 """
 
 from __future__ import annotations
@@ -8,34 +8,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 
-import numpy as np
-
+from topokit.constructions.products import hyper_cuboid_rounds
 from topokit.errors import InputError, count
-from topokit.kinds.kind import means_within, round_of_parts
-from topokit.matrix import IntArray, MixingMatrix
+from topokit.matrix import MixingMatrix
 from topokit.matrix.factors import prime_factors, shortest_factorisation
 from topokit.registry import Promise, topology
-
-
-def cliques_along_digit(size: int, side: int, stride: int) -> IntArray:
-    """Group the numbers 0 to `size` - 1 that differ only in one mixed-radix digit, with one group per row.
-
-    The digit has the radix `side` and the place value `stride`.
-    """
-    return np.arange(size).reshape(-1, side, stride).swapaxes(1, 2).reshape(-1, side)
-
-
-def hyper_cuboid_rounds(sides: Sequence[int], stride: int = 1) -> tuple[MixingMatrix, ...]:
-    """Build the rounds of a hyper-cuboid with the given sides, starting with the lowest digit.
-
-    With `stride` above 1, that many interleaved copies run in parallel: node i belongs to copy ``i % stride``.
-    """
-    nodes = stride * prod(sides)
-    rounds = []
-    for t, side in enumerate(sides):
-        groups = cliques_along_digit(nodes, side, stride * prod(sides[:t]))
-        rounds.append(round_of_parts(nodes, means_within(groups)))
-    return tuple(rounds)
 
 
 def _hyper_hypercube_size_error(nodes: int, peers: int = 1) -> str | None:

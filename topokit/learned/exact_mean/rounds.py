@@ -7,13 +7,13 @@ from collections.abc import Sequence
 import networkx as nx
 import numpy as np
 
-from topokit import __version__
 from topokit.convergence.proofs.exact import LONG_PERIOD_ROUNDS
 from topokit.kinds import Cyclic
 from topokit.learned.exact_mean.broadcast import Broadcast
 from topokit.matrix import Graph, MixingMatrix
 from topokit.matrix.tree_mean import tree_mean_rounds
 from topokit.schedule import Claims, Schedule
+from topokit.version import __version__
 
 TREE_MEAN_NAME = "tree-mean"
 ALTERNATING_PAIRS_NAME = "alternating-pairs"

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from topokit import __version__
 from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges, reachable_mask
 from topokit.graphs.edge_colouring import decompose_into_matchings
 from topokit.learned.rounds.weights import mixing_matrix
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
 from topokit.skew.steady import MAX_PERIOD_ROUNDS
+from topokit.version import __version__
 
 RANDOM_PAIRS_PERIOD = 60  # random pairs repeat after this many rounds, long after a deviation has decayed
 

@@ -16,7 +16,6 @@ from typing import NamedTuple
 import numpy as np
 from scipy.sparse import csgraph
 
-from topokit import __version__
 from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges, sorted_edges
 from topokit.graphs.edge_colouring import decompose_into_matchings
 from topokit.graphs.matchings import approximate_max_weight_matching
@@ -31,6 +30,7 @@ from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.skew.disagreement import OWN_BIAS_SQUARED_NORM
 from topokit.system.search import Search, Tell, deadline_of
 from topokit.system.sizes import ROUND_SEARCH_SIZE_LIMIT
+from topokit.version import __version__
 
 LEARNED_ROUNDS_NAME = "learned-rounds"
 DEFAULT_PERIOD = 6  # periods of 4 to 12 rounds trained equally well

@@ -20,10 +20,10 @@ from fractions import Fraction
 from functools import cache, lru_cache
 from itertools import combinations, zip_longest
 
+from topokit.constructions.base_k import base_rounds
+from topokit.constructions.euclid import euclid_rounds
 from topokit.learned.sequences.period_fit import Exchange
 from topokit.matrix import MixingMatrix
-from topokit.topologies import base_graph
-from topokit.topologies.euclid import euclid_sequence
 
 MAX_PEERS = 4  # maximum number of peers per round inside a group, except in an all-to-all round
 MAX_ALL_TO_ALL_HOSTS = 8  # maximum number of hosts in an all-to-all round
@@ -38,8 +38,8 @@ def exact_averaging_rounds(nodes: int, peers: int) -> tuple[MixingMatrix, ...]:
     if nodes == 1:
         return ()
     if peers == 1:
-        return euclid_sequence(nodes)
-    return base_graph(nodes, peers=min(peers, nodes - 1))
+        return euclid_rounds(nodes)
+    return base_rounds(nodes, peers=min(peers, nodes - 1))
 
 
 def fastest_tiered_rounds(

@@ -9,6 +9,9 @@ from fractions import Fraction
 
 import numpy as np
 
+from topokit.constructions.base_k import base_rounds
+from topokit.constructions.euclid import euclid_rounds
+from topokit.constructions.products import kronecker_with_identities
 from topokit.errors import ConvergenceError, GraphError
 from topokit.kinds.kind import pair_averages
 from topokit.learned.rounds.baselines import edge_colouring_links
@@ -16,9 +19,6 @@ from topokit.learned.sequences.anneal import DirectedPeriods, UndirectedPeriods,
 from topokit.learned.sequences.learned_sequence import BestSequenceTracker, LearnedSequence, least_rounds
 from topokit.learned.sequences.period_fit import matrices_from_edges, refine_to_exact_weights
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
-from topokit.topologies import base_graph
-from topokit.topologies.common import kronecker_with_identities
-from topokit.topologies.euclid import euclid_sequence
 from topokit.weights.optimal.period import period_weights
 
 DEFAULT_ANNEALING_STEPS = 1000  # default number of annealing moves per chain
@@ -47,9 +47,9 @@ class SequenceSearch:
         # Named exact sequences, which exist for every n.
         self.known_sequences: list[tuple[str, tuple[MixingMatrix, ...]]] = []
         if self.has_free_weights and self.allowed.sum() == self.nodes * (self.nodes - 1):
-            self.known_sequences = [(f"base-{self.degree + 1}", base_graph(self.nodes, peers=self.degree))]
+            self.known_sequences = [(f"base-{self.degree + 1}", base_rounds(self.nodes, peers=self.degree))]
             if self.degree == 1:
-                self.known_sequences.append(("euclid", euclid_sequence(self.nodes)))
+                self.known_sequences.append(("euclid", euclid_rounds(self.nodes)))
 
     def find_shortest(self) -> LearnedSequence:
         """Search for the shortest exact sequence or, if none is found, for the sequence with the best contraction."""

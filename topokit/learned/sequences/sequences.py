@@ -2,7 +2,7 @@
 
 With one peer per round and one copy of the values, base-2 averages exactly in about 2 log2 n rounds if n is not a power
 of two. Other weights need fewer rounds. For each choice of pairs, these weights solve a system of polynomial equations,
-and the search is over the pairs. The search starts from `topokit.topologies.euclid`, a construction that generalises
+and the search is over the pairs. The search starts from `topokit.constructions.euclid`, which generalises
 the sequences found for small n.
 """
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from topokit import __version__
+from topokit.version import __version__
 
 # Stored runs name their rules by these texts, so they must not follow the package's version. Add one when rules change.
 RELEASES = ("0.9", "0.10", "0.11")  # the first also stands for all earlier ones
