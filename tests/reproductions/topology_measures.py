@@ -1,4 +1,4 @@
-"""How well the spectral gap and the steady distance predict the losses of `topology_runs`."""
+"""How well the gap, the effective neighbours and the steady distance predict the losses of `topology_runs`."""
 
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -65,19 +65,19 @@ class Setting:
     @cached_property
     def summary(self) -> dict[str, str]:
         above = [self.above_best(name_of(recommended(self.first, peers)), peers) for peers in LIMITS]
+        neighbours = [found.value for found in self.measured(effective_neighbours)]
         return {
             "setting": self.name,
             "nodes": str(self.first.nodes),
             "gap": f"{-self.correlation(self.measured(spectral_gap)):.2f}",
+            "effective neighbours": f"{-self.correlation(neighbours):.2f}",
             "distance": f"{self.correlation(self.distances()):.2f}",
             "above the best, %": " / ".join(above),
         }
 
     def details(self) -> dict[str, str]:
-        neighbours = [found.value for found in self.measured(effective_neighbours)]
         fastest = name_of(recommend(self.first.nodes, max_degree=4).best)
         return self.summary | {
-            "effective neighbours": f"{-self.correlation(neighbours):.2f}",
             "distance and averaged model": f"{self.correlation(self.distances(), 'averaged'):.2f}",
             "fastest agreement above the best of 4 peers, %": self.above_best(fastest, 4),
             **dict(
