@@ -19,6 +19,7 @@ from topokit.analysis.conditions import (
 )
 from topokit.analysis.costs import SIMULATED_VECTOR_LENGTH, diverges_with_failures
 from topokit.analysis.families import (
+    ComparedItem,
     RowName,
     design_families,
     expand_to_family,
@@ -201,10 +202,7 @@ def compare(
     if message_bytes is not None:
         model_bytes = parse_size(message_bytes, "the size of the model")
     items = read_compared_items(what, rules[0], inputs)
-    if rules not in ([None], ["given"]) and not any(item.source.takes_weights for item in items):
-        warn_user(UNUSED_WEIGHTS_WARNING)
-    if weight_options and not any(rule is not None and find_weighting(rule).optimise for rule in rules):
-        warn_of_unused_options(weight_options)
+    _warn_of_unused_weights(items, rules, weight_options)
     if network:
         network = without_removed_hosts(network, removed_node_names(item.source for item in items))
     network_options = _network_options(network, model_bytes)
@@ -248,6 +246,16 @@ def compare(
         goal,
     )
     return replace(table, answer=best_schedule_sentence(table))
+
+
+def _warn_of_unused_weights(
+    items: Sequence[ComparedItem], rules: list[WeightsLike | None], weight_options: Mapping[str, Any] | None
+) -> None:
+    """Warn if no item takes the weightings, or if no weighting takes the options."""
+    if rules not in ([None], ["given"]) and not any(item.source.takes_weights for item in items):
+        warn_user(UNUSED_WEIGHTS_WARNING)
+    if weight_options and not any(rule is not None and find_weighting(rule).optimise for rule in rules):
+        warn_of_unused_options(weight_options)
 
 
 def _read_inputs(keywords: Mapping[str, Any], label_counts: LabelCountsLike | None) -> Inputs:

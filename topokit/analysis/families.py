@@ -181,11 +181,7 @@ def design_families(
 def name_rows(members: Sequence[FamilyMember], is_sweep: bool, several_rules: bool) -> list[RowName]:
     """Name each row. In a sweep, the rows of a family share a name, because other columns distinguish them."""
     if is_sweep:
-        families = [member.family for member in members]
-        return [
-            RowName(family.label or family.name, family.label or name_in_words(family.name), bool(family.label))
-            for family in families
-        ]
+        return [_name_in_sweep(member.family) for member in members]
     sizes = {member.schedule.nodes for member in members}
     common_suffix = f"-{sizes.pop()}" if len(sizes) == 1 else ""
     names = []
@@ -200,12 +196,7 @@ def name_rows(members: Sequence[FamilyMember], is_sweep: bool, several_rules: bo
         if several_rules and rule is not None:
             weighting = name_of_weighting(rule)
         name_qualifiers.append(weighting or family.name)
-        family_in_words = parameters_in_words(family.name) or family.name
-        has_namesake = any(other.schedule.name == schedule.name and other.family is not family for other in members)
-        if weighting and has_namesake:
-            label_qualifiers.append(f"{family_in_words}, {weighting}")
-        else:
-            label_qualifiers.append(weighting or family_in_words)
+        label_qualifiers.append(_label_qualifier(family, schedule.name, weighting, members))
     own_labels = [bool(member.family.label) for member in members]
     return list(
         map(
@@ -215,3 +206,18 @@ def name_rows(members: Sequence[FamilyMember], is_sweep: bool, several_rules: bo
             own_labels,
         )
     )
+
+
+def _name_in_sweep(family: ScheduleFamily) -> RowName:
+    return RowName(family.label or family.name, family.label or name_in_words(family.name), bool(family.label))
+
+
+def _label_qualifier(family: ScheduleFamily, name: str, weighting: str | None, members: Sequence[FamilyMember]) -> str:
+    """Return what tells the schedule `name` from others with its label: its parameters, its weighting, or both."""
+    family_in_words = parameters_in_words(family.name) or family.name
+    if not weighting:
+        return family_in_words
+    has_namesake = any(other.schedule.name == name and other.family is not family for other in members)
+    if has_namesake:
+        return f"{family_in_words}, {weighting}"
+    return weighting

@@ -94,17 +94,7 @@ def design_named_topology(
     else:
         inputs.check_keywords_apply([], name_of(topology))
     entry.require(size, **arguments)
-    provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _arguments_as_json(arguments)}
-    if entry.searches:  # its seed is an ordinary parameter, which the seeds of runs do not change
-        provenance["parameters"]["seed"] = arguments["seed"]
-    elif "seed" in arguments:
-        provenance["seed"] = None if isinstance(arguments["seed"], np.random.Generator) else arguments["seed"]
-    provenance |= graph_provenance(arguments.get("graph"), with_links=True)
-    if removed:
-        provenance["removed"] = removed
-    provenance |= listing
-    if entry.name == "grid" and not any(arguments.values()) and size > 3 and _is_prime(size):
-        provenance["notes"] = [f"{size} is prime, so this grid has one row and is a path"]
+    provenance = _topology_provenance(entry, size, arguments, removed, listing)
     if entry.passes_weights and weights is not None:
         assert entry.nested is not None
         arguments[entry.nested] = InnerTopology(arguments[entry.nested], weights, weight_options)
@@ -123,6 +113,24 @@ def design_named_topology(
     schedule = _schedule_from_builder_result(built, entry, arguments, weights, weight_options, provenance)
     schedule = with_recipe_of_topology(schedule, entry, arguments, weight_options)
     return BuiltTopology(schedule, measured_losses(built), links)
+
+
+def _topology_provenance(
+    entry: Topology, size: int, arguments: dict[str, Any], removed: Sequence[int | str], listing: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the provenance that is known before a topology is built: its name, parameters, seed and given graph."""
+    provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _arguments_as_json(arguments)}
+    if entry.searches:  # its seed is an ordinary parameter, which the seeds of runs do not change
+        provenance["parameters"]["seed"] = arguments["seed"]
+    elif "seed" in arguments:
+        provenance["seed"] = None if isinstance(arguments["seed"], np.random.Generator) else arguments["seed"]
+    provenance |= graph_provenance(arguments.get("graph"), with_links=True)
+    if removed:
+        provenance["removed"] = removed
+    provenance |= listing
+    if entry.name == "grid" and not any(arguments.values()) and size > 3 and _is_prime(size):
+        provenance["notes"] = [f"{size} is prime, so this grid has one row and is a path"]
+    return provenance
 
 
 def _build(entry: Topology, nodes: int, arguments: Mapping[str, Any]) -> Any:

@@ -263,12 +263,18 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
         heading += "\nper round"
     axes.text(1.02, 1, heading, fontsize=size, linespacing=1, va="bottom", transform=axes.transAxes)
     axes.set(xlim=(-x_limit, x_limit), ylim=(-heights.sum(), 0))
-    axes.set_xticks([-1, -0.5, 0, 0.5, 1], ["-1", "-0.5", "0", "0.5", "1"])
     labels = [wrap_schedule_label(label, max(width / 3.5, size / 9), size, 3) for label in spectra]
     axes.set_yticks(middles, labels, fontsize=size, linespacing=1)
     axes.tick_params(axis="y", length=0)
     axes.grid(axis="y", visible=False)
     axes.spines["left"].set_visible(False)
+    _label_x_axis(axes, shown, x_limit, periodic)
+    CAPTIONS[axes] = _spectra_caption(shown, has_strip=any(map(_has_ticks_beyond_gap, spectra.values())))
+
+
+def _label_x_axis(axes: Axes, shown: list[SpectrumOfPeriod], x_limit: float, periodic: bool) -> None:
+    """Name the quantities that the rows show. If all are moduli, omit the negative half of the axis."""
+    axes.set_xticks([-1, -0.5, 0, 0.5, 1], ["-1", "-0.5", "0", "0.5", "1"])
     quantities = ["eigenvalue"]
     if any(each.has_circle for each in shown):
         quantities.append("modulus")
@@ -284,7 +290,6 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     if periodic:
         xlabel += ", per round"
     axes.set_xlabel(xlabel)
-    CAPTIONS[axes] = _spectra_caption(shown, has_strip=any(map(_has_ticks_beyond_gap, spectra.values())))
 
 
 def _row_annotation(row: SpectrumRow) -> str:

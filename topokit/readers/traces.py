@@ -217,15 +217,7 @@ def _read_contact_trace(table: EdgeTable, needs_unit: bool, directed: bool, note
     if clock.role != "round" and not other_time_roles.isdisjoint(table.columns_by_role):
         needs_unit = True
     clock_times = _read_times_or_dates(clock, lines) if needs_unit else _read_times_for_ordering(clock, lines)
-    starts = clock_times
-    if clock.role == "time" and "date" in table.columns_by_role:
-        dates = table.columns_by_role["date"]
-        days = _read_times_or_dates(
-            dates._replace(cells=[TIME_IN_DATE_PATTERN.sub("", cell) for cell in dates.cells]), lines
-        )
-        starts = [day + time for day, time in zip(days, clock_times, strict=True)]
-    elif detect_time_format(clock.cells[0]) == "time of day":
-        _refuse_midnight_wraparound(clock_times, lines)
+    starts = _start_times(table, clock, clock_times, lines)
     nodes = len({*table.columns_by_role["source"].cells, *table.columns_by_role["target"].cells} - {""})
     if "state" in table.columns_by_role:
         contacts = _contacts_from_events(table, starts, directed, notes)
@@ -238,6 +230,18 @@ def _read_contact_trace(table: EdgeTable, needs_unit: bool, directed: bool, note
     contacts = [Contact(row, starts[row], ends[row]) for row, is_link in enumerate(table.row_is_link) if is_link]
     times = sorted(dict.fromkeys(starts))
     return ContactTrace(contacts, times, max({times[-1], *ends} - {INFINITE_TIME}), nodes)
+
+
+def _start_times(table: EdgeTable, clock: InputColumn, clock_times: list[Decimal], lines: list[int]) -> list[Decimal]:
+    """Add each row's date to its time, if the table has both. Times of day without dates must not pass midnight."""
+    if clock.role == "time" and "date" in table.columns_by_role:
+        dates = table.columns_by_role["date"]
+        cells = [TIME_IN_DATE_PATTERN.sub("", cell) for cell in dates.cells]
+        days = _read_times_or_dates(dates._replace(cells=cells), lines)
+        return [day + time for day, time in zip(days, clock_times, strict=True)]
+    if detect_time_format(clock.cells[0]) == "time of day":
+        _refuse_midnight_wraparound(clock_times, lines)
+    return clock_times
 
 
 def _read_times_for_ordering(clock: InputColumn, lines: Sequence[int]) -> list[Decimal]:

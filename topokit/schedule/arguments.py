@@ -122,12 +122,8 @@ def _suggest_argument(value: object, parameters: Collection[str], argument: str 
         if "weights" in parameters:
             return f"; pass weights={value!r}"
         return f"; pass weights={value!r} to topokit.as_schedule first"
-    if isinstance(value, float) and value < 1 and "link_failures" in parameters:
-        return f"; for a probability, pass link_failures={value}"
-    if isinstance(value, int) and "iterations" in parameters and argument == "inner":
-        return f"; for the number of steps, pass iterations={value}"
-    if isinstance(value, int) and "nodes" in parameters:
-        return f"; for the number of nodes, pass nodes={value}"
+    if isinstance(value, int | float):
+        return _suggest_argument_for_number(value, parameters, argument)
     if argument == "network" and (isinstance(value, PathLike) or is_frame(value)):
         return "; read it with topokit.network.Network.load"
     if annotation == "Schedule" and isinstance(value, SCHEDULE_LIKE_TYPES):
@@ -145,4 +141,14 @@ def _suggest_argument(value: object, parameters: Collection[str], argument: str 
         and isinstance(value, SCHEDULE_LIKE_TYPES | Iterable)
     ):
         return "; for several, use topokit.compare or a plot, and pass several schedules as a list, as in [a, b]"
+    return ""
+
+
+def _suggest_argument_for_number(value: float, parameters: Collection[str], argument: str) -> str:
+    if isinstance(value, float) and value < 1 and "link_failures" in parameters:
+        return f"; for a probability, pass link_failures={value}"
+    if isinstance(value, int) and "iterations" in parameters and argument == "inner":
+        return f"; for the number of steps, pass iterations={value}"
+    if isinstance(value, int) and "nodes" in parameters:
+        return f"; for the number of nodes, pass nodes={value}"
     return ""
