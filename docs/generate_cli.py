@@ -1,9 +1,10 @@
 """Write docs/cli.md from the help texts of the commands: ``python docs/generate_cli.py``."""
 
 import os
+import re
 import sys
 import textwrap
-from collections import Counter
+from collections import Counter, defaultdict
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -40,7 +41,6 @@ def page() -> str:
     from typer.main import get_command
 
     from topokit_cli.main import HELP_EPILOG, app
-    from topokit_cli.options.help import simplify_help_record
 
     group = get_command(app)
     top = group.make_context("topokit", [], resilient_parsing=True)
@@ -49,11 +49,14 @@ def page() -> str:
         [p for p in command.params if p.param_type_name == "option" and p.name not in command.unlisted]
         for command in commands
     ]
-    found = Counter(option.get_help_record(top) for own in options for option in own)
-    shared = {record for record, commands_with_it in found.items() if commands_with_it > 1}
+    commands_by_record = defaultdict(list)
+    for command, own in zip(commands, options, strict=True):
+        for option in own:
+            commands_by_record[option.get_help_record(top)].append(command.name)
+    shared = {record: names for record, names in commands_by_record.items() if len(names) > 1}
     formatter = top.make_formatter()
     with formatter.indentation():
-        formatter.write_dl(sorted(map(simplify_help_record, shared)))
+        formatter.write_dl(_shared_rows(shared))
     about = group.get_help(top).partition("  -h, --help")[0] + "\n" + HELP_EPILOG.replace("\b\n", "")
     parts = [HEAD, _section("topokit", about), _section("Options shared by several commands", formatter.getvalue())]
     for command, own in zip(commands, options, strict=True):
@@ -65,6 +68,21 @@ def page() -> str:
         also = "\n\n" + textwrap.fill(names, 98, subsequent_indent="  ", break_on_hyphens=False) if others else ""
         parts.append(_section(f"topokit {command.name}", text.rstrip() + also))
     return "\n".join([*parts, TAIL])
+
+
+def _shared_rows(shared: dict[tuple[str, str], list[str]]) -> list[tuple[str, str]]:
+    """Return the name and the text of each shared option. If a flag has several texts, each names its commands."""
+    from topokit_cli.options.help import simplify_help_record
+
+    flags = {name: re.findall(r"--[\w-]+", name) for name, _ in shared}
+    times_listed = Counter(flag for name, _ in shared for flag in flags[name])
+    rows = []
+    for record, commands in shared.items():
+        name, text = record
+        if any(times_listed[flag] > 1 for flag in flags[name]):
+            text = f"({', '.join(commands)}) {text}"
+        rows.append(simplify_help_record((name, text)))
+    return sorted(rows)
 
 
 def _section(title: str, text: str) -> str:

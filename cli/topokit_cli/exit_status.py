@@ -72,7 +72,10 @@ def _explain_usage_error(error: BaseException) -> tuple[int, str] | None:
     for pattern, replacement in MESSAGE_REPLACEMENTS.items():
         message = re.sub(pattern, replacement, message)
     message = _with_suggestion(message, context)
-    return getattr(error, "exit_code", BAD_USAGE), f"{message}\nsee: {command} --help"
+    help_flag = "--help"
+    if context is not None and hasattr(context.command, "help_flag_for"):
+        help_flag = context.command.help_flag_for(message)
+    return getattr(error, "exit_code", BAD_USAGE), f"{message}\nsee: {command} {help_flag}"
 
 
 def _with_suggestion(message: str, context: Any) -> str:

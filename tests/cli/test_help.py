@@ -179,3 +179,23 @@ def test_the_help_of_compare_says_how_to_get_exactness_for_several_node_counts(r
 
 def test_the_help_of_compare_says_which_command_writes_the_page(run):
     assert "`topokit analyze A B --html FILE`" in " ".join(run("compare", "--help").stdout.split())
+
+
+@pytest.mark.parametrize(
+    ("line", "help_flag"),
+    [
+        ("design --nodes x", "--help"),
+        ("design --nodes", "--help"),
+        ("design --workers x", "--help-all"),
+        ("design --workers", "--help-all"),
+        ("design -T", "--help-all"),
+        ("design --worker 2", "--help-all"),
+        ("design --min-edges 3 -n 8", "--help-all"),
+        ("train --eval-every x ring -n 4", "--help-all"),
+        ("measure --backend x", "--help"),
+    ],
+)
+def test_a_usage_error_points_to_the_help_that_has_the_option(run, line, help_flag):
+    name, flag, *others = line.split()
+    assert run(name, flag, *others).stderr.endswith(f"see: topokit {name} {help_flag}\n")
+    assert flag in run(name, help_flag).stdout

@@ -102,6 +102,7 @@ LIST_SEPARATORS_BY_COMMAND = {
     "compare-runs": {"columns": ","},
 }
 REPEATED_OPTIONS_KEY = "topokit.repeated"  # key in the context of a command: all values of each repeated option
+FLAG_PATTERN = re.compile(r"(?<![\w-])--?[a-zA-Z][\w-]*")
 EXAMPLES_PATTERN = re.compile(r"Examples:\n(?:  .*\n?)+")
 # Typer appends bounds such as x>=2 to the help of a number. They are removed, because the error for an out-of-range
 # value states the bounds.
@@ -133,7 +134,23 @@ class Command(TyperCommand):
         ctx.meta[REPEATED_OPTIONS_KEY] = values_of_repeated_options(words, flags, names)
         separators = self.list_separators(words)
         lists = [ListOption(option.opts, separators[option.name]) for option in options if option.name in separators]
-        return super().parse_args(ctx, merge_repeated_options(words, flags, lists))
+        try:
+            return super().parse_args(ctx, merge_repeated_options(words, flags, lists))
+        except Exception as error:
+            # Typer's error for an option without a value does not say which command it belongs to.
+            if hasattr(error, "ctx") and error.ctx is None:
+                error.ctx = ctx
+            raise
+
+    def help_flag_for(self, message: str) -> str:
+        """Return ``--help-all`` if an error message names an option that ``--help`` omits, and otherwise ``--help``."""
+        if self.name not in SHORT_HELPS:
+            return "--help"
+        common = SHORT_HELPS[self.name].parameters
+        common_flags = {flag for parameter in self.params if parameter.name in common for flag in parameter.opts}
+        if common_flags.issuperset(FLAG_PATTERN.findall(message)):
+            return "--help"
+        return "--help-all"
 
     def list_separators(self, words: Collection[str]) -> dict[str, str]:
         """Return the parameters whose text lists several values, each with the character between them."""

@@ -194,7 +194,7 @@ class TimingOptions:
     """The options from which the seconds of training runs are predicted."""
 
     step_time: str | None = option(
-        None, "--step-time", "Compute time per step, such as 10ms.", "TIME", "Predicted seconds"
+        None, "--step-time", "Compute time per step, such as 120ms.", "TIME", "Predicted seconds"
     )
     model_size: str | None = option(
         None, "--model-size", "Predict for a model of this size, such as 100MB; default: the trained one.", "SIZE"

@@ -62,14 +62,11 @@ def design(options: DesignOptions) -> None:
       topokit design teleportation --nodes 100 --active 8 -o active.json
 
     Without a topology, a graph or --learn, the command ranks all topologies that fit N nodes and your limits, and picks
-    the best. A given graph gets its default weights, or those of --weights. With --for, the command instead ranks
-    weights and rounds on the graph's links. No file is written unless you pass -o.
+    the best. A named or given graph gets its default weights, or those of --weights. With --for, label counts, a
+    network or a lower --max-degree, weights and rounds on its links are ranked instead. No file is written without -o.
 
     A ranking of topologies counts the messages that the busiest node sends to reduce the consensus error 1000-fold.
     With a network, it predicts the seconds instead. With --link-failures, it uses the expected error.
-
-    A file or a named graph stands for the links that exist. They get their default weights, unless you pass a goal
-    (--for), label counts, a network or a lower --max-degree: then weights and rounds on these links are ranked.
 
     With --for training, it ranks by the steady distance between the nodes' models, which predicts the order of their
     losses. Without --max-degree, it tries up to log2 N peers, and stops where more hardly help. On given links, or with
