@@ -99,7 +99,7 @@ class ChannelPlans:
     ----------
     rows : int
         The number of local rows. Row ``c * len(local) + k`` is channel c of this rank's k-th node.
-    everything : Route
+    route_of_all_channels : Route
         The route of a round in which all channels are open.
     arriving : list of (int, int)
         The node and the channel of each row that this rank receives in any round.

@@ -148,7 +148,7 @@ class Int8Rounding(Rounding):
     """Rounds each group of values to 256 levels, as `int8_grids` describes.
 
     No group has values of two parameters, whose scales may differ by orders of magnitude. A message has the headers of
-    all grids, followed by one byte per value. It is viewed as float32, so that `finite` can mark it like any other.
+    all grids, followed by one byte per value. It is viewed as float32, so that it can be marked like any other.
 
     Parameters
     ----------

@@ -112,7 +112,7 @@ class ObjectHashes:
 
     Attributes
     ----------
-    found : dict
+    by_name : dict
         The hashes by name. The name of the object itself is empty.
     floats : dict
         By the same names: the hash of a variable without the values of its floats, and those floats and their arrays.
