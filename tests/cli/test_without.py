@@ -140,3 +140,11 @@ def test_a_saved_schedule_keeps_its_rule_or_names_the_other(monkeypatch):
     for schedule in (optimal, optimal.recording(weights="mine:lazy"), topokit.design("ring", 8, weights="uniform")):
         assert "metropolis-hastings weights give them" in topokit.analyze(schedule, without=3).without.headline()
     assert topokit.analyze("ring", 8, weights="fmmc", without=3).without.remaining_weights == "fmmc"
+
+
+@pytest.mark.integration
+def test_the_provenance_on_the_page_names_the_lost_nodes(run, tmp_path):
+    (tmp_path / "cities.csv").write_text("source,target\noslo,lima\nlima,rome\nrome,bern\nbern,oslo\n")
+    assert run("analyze", "cities.csv", "--without", "bern", "--html", "a.html").status == 0
+    row = (tmp_path / "a.html").read_text().split(">without</th>")[1].split("</tr>")[0]
+    assert "bern" in row

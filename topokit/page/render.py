@@ -331,6 +331,8 @@ def _provenance_without_repeats(schedule: Schedule) -> dict[str, Any]:
 def _provenance_html(schedule: Schedule, report: Report) -> str:
     verified = [name for name in schedule.claims.to_dict() if name not in schedule.unchecked]
     provenance = _provenance_without_repeats(schedule)
+    if report.without is not None and report.without.is_repaired:  # the provenance has only their former ranks
+        provenance["without"] = list(report.without.lost)
     parts = []
     if verified:  # their values are among the metrics
         parts.append(f"<p>Verified: {count(len(verified), 'claim')} of the schedule about the metrics above.</p>")
