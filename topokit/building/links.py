@@ -314,8 +314,8 @@ def _note_ignored_edge_weights(graph: object, rule: str, *, is_chosen: bool) -> 
         note += "; to use the values as mixing weights, pass the matrix to topokit.design_matrix"
     elif rule in WEIGHTS:
         note += (
-            '; pass --weights given (in Python, weights="given") to use the values as mixing weights, or --links if '
-            "they are latencies or bandwidths"
+            '; pass --weights given (in Python, weights="given") to use the values as mixing weights, '
+            "--weights module:function to compute weights from them, or --links if they are latencies or bandwidths"
         )
     if not is_chosen:
         warn_of_edge_weights(note)

@@ -210,7 +210,7 @@ class GraphBuilder:
         if ignored:
             self._note_for_built_in_rules(
                 f"the numbers in {ignored} were ignored; edge weights must have the name 'weight', rounds 'round', and "
-                "the rates of one graph 'delivery' or 'loss'"
+                "the rates of one graph 'delivery' or 'loss'; --weights module:function can read any attribute"
             )
 
     def _build_numbered_links(self, graph: Graph, names: Mapping[Hashable, Any]) -> Links:
