@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from textwrap import indent
 
 import networkx as nx
 import numpy as np
@@ -29,6 +30,21 @@ BLOCKS = re.findall(r"^```python\n# (\S+)\n(.*?)^```$", PAGE, re.DOTALL | re.MUL
 CODE = {Path(path).stem: code for path, code in BLOCKS}
 # The tests that can notice a new entry in a registry.
 READS_A_REGISTRY = re.compile(r"\b(TOPOLOGIES|WEIGHTS|ALGORITHMS|EQUATIONS|recommend|reproduce_topologies)\b")
+# The hypercube of 16 nodes has the gap 2/5.
+USE_THE_METRIC = """
+from pathlib import Path
+import topokit
+from topokit.analysis.report import main_lines
+from topokit.network import Network
+from topokit_cli.main import main
+report = topokit.analyze("hypercube", 16)
+assert ("relaxation time", "2.5 rounds") in main_lines(report)
+assert round(report.to_dict()["relaxation_time"], 6) == 2.5
+table = topokit.compare("hypercube", 16, network=Network.uniform(16, bandwidth=1e8), message_bytes=1e6)
+assert [round(row["relaxation_time"], 6) for row in table.rows[:2]] == [2.5, 1]
+main(["analyze", "hypercube", "-n", "16", "--html", "page.html"])
+assert "<dd>The inverse of the spectral gap.</dd>" in Path("page.html").read_text("utf-8")
+"""
 
 
 def remove_after_the_test(monkeypatch, registry, name):
@@ -93,6 +109,23 @@ def test_the_outer_method_is_sgd_with_momentum(monkeypatch):
         expected.grad = gradient.clone()
         sgd.step()
     torch.testing.assert_close(slow, expected)
+
+
+@pytest.mark.integration
+def test_the_metric_reaches_reports_comparisons_and_pages(tmp_path):
+    shutil.copytree(ROOT / "topokit", tmp_path / "topokit")
+    block = PAGE.split("## Add a metric")[1].split("```")[1]
+    _, metric, field, line = re.split(r"(?m)^# .*\n", block)
+    for name, place, code in [
+        ("costs.py", "    @cached_property\n", indent(metric, "    ")),
+        ("fields.py", "    effective_neighbours:", indent(field, "    ")),
+        ("lines.py", '@report_line("resistance")', line),
+        ("report.py", '*("steady distance",', '"relaxation time", '),
+        ("baselines.py", '"period": 1,', '"relaxation_time": 1.0, '),
+    ]:
+        file = tmp_path / "topokit" / "analysis" / name
+        file.write_text(file.read_text("utf-8").replace(place, code + place, 1), "utf-8")
+    subprocess.run([sys.executable, "-c", USE_THE_METRIC], cwd=tmp_path, check=True)
 
 
 def follow_the_recipes(folder):
