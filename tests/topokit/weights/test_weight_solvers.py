@@ -1,5 +1,6 @@
 """The solvers of optimal weights: their algebra against dense matrices, their accuracy, and the choice between them."""
 
+from dataclasses import replace
 from itertools import count
 from math import cos, pi
 
@@ -110,6 +111,45 @@ def test_admm_chooses_an_optimum_that_averages_noise_well():
     graph = nx.gnp_random_graph(36, 0.85, seed=1)
     found, centre = (optimal_weights(graph, "fmmc", method=method).matrix for method in ("admm", "interior-point"))
     assert steady_distance(found) <= 1.01 * steady_distance(centre)
+
+
+@pytest.mark.parametrize(
+    ("graph", "objective", "width"),
+    [
+        (nx.complete_multipartite_graph(2, *[1] * 18), "fmmc", 1e-6),
+        (nx.gnp_random_graph(10, 0.9, seed=10), "fdla", 1e-6),
+        (nx.karate_club_graph(), "fdla", 1e-3),
+        (nx.barabasi_albert_graph(10, 2, seed=10), "fdla", 1e-2),
+    ],
+)
+def test_cheap_steps_keep_the_steady_distance_of_exact_steps(graph, objective, width):
+    found = optimal_weights(graph, objective, width=width)
+    iterates = methods.interior_point_iterates(found.problem, exact_steps=True)
+    exact = next(iterate for iterate in iterates if iterate.width <= width)
+    assert steady_distance(found.matrix) <= 1.01 * steady_distance(found.problem.matrix(exact.weights))
+    assert width_proved_by_file(found) <= width
+
+
+def test_edges_that_the_optimum_does_not_use_send_no_messages():
+    found = optimal_weights(nx.karate_club_graph(), "fmmc")
+    assert not found.weights.all()
+    assert found.weights[found.weights > 0].min() > 1e-5
+    assert width_proved_by_file(found) <= 1e-6
+
+
+@pytest.mark.parametrize("method", ["interior-point", "admm"])
+@pytest.mark.parametrize("width", [1e-2, 1e-6])
+def test_progress_claims_no_more_than_the_certificate_proves(method, width):
+    messages = []
+    found = optimal_weights(DENSE, method=method, width=width, progress=messages.append)
+    assert 0 < max(message.lower for message in messages) <= found.lower
+
+
+def test_a_bound_of_zero_is_not_called_a_proof():
+    options = {"method": "interior-point", "time_limit": 1e-9}
+    schedule = design(nx.lollipop_graph(8, 1), weights="fmmc", weight_options=options)
+    proof = replace(check_optimality(schedule), lower=0.0)
+    assert proof.sentence() == "no lower bound on the SLEM was found (interior-point); stopped at the time limit"
 
 
 def test_admm_stops_early_with_feasible_weights_and_a_true_bound():

@@ -14,6 +14,7 @@ the first steps also penalise the Frobenius norm of W - J, and the later ones fi
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -46,10 +47,11 @@ def admm_iterates(problem: WeightProblem) -> Iterator[SolverIterate]:
     step = splitting.evaluate(splitting.start)
     acceleration = _AndersonAcceleration(step.state.size)
     best: SolverIterate | None = None
-    gaps = []
+    gaps: list[float] = []
     while True:
         best = splitting.compute_bounds(step).best_of_both(best)
-        yield best
+        # The start ignores the SLEM. Its bound is withheld, so that a loose width does not end the search there.
+        yield best if gaps else replace(best, lower=0.0)
         gaps.append(best.upper - best.lower)
         has_stalled = len(gaps) > STALL_WINDOW and gaps[-1] > STALL_RATIO * gaps[-STALL_WINDOW]
         if has_stalled or gaps[-1] <= MIN_DUALITY_GAP:
@@ -160,7 +162,8 @@ class _Splitting:
         dual /= norm
         prices /= norm
         lower = dual_bound(problem, float(np.vdot(dual, self.centring)), problem.edge_gains(dual), prices, upper)
-        return SolverIterate(weights, upper, lower, partial(factorise_dual_matrix, problem, dual, prices, upper))
+        certificate = partial(factorise_dual_matrix, problem, dual, prices, upper)
+        return SolverIterate(weights, upper, lower, certificate, self.matrix_fit.solve)
 
 
 def _clip_eigenvalues(matrix: FloatArray, total: float) -> FloatArray:

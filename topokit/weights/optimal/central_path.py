@@ -99,6 +99,19 @@ class PrimalDualPoint:
         self.dual_factors = [_cholesky(Y) for Y in duals] if factorise_duals else []
         # The duality gap sum_k <S_k, Y_k> + z^T y. Once the dual is feasible, it bounds how far s is from optimal.
         self.duality_gap = _sum_inner_products(self.matrices, duals) + float(self.slacks @ multipliers)
+        # Solves the Newton system of the step that led here, until the next step needs its memory.
+        self.solve: Callable[[FloatArray], FloatArray] | None = None
+
+    def precondition(self, gradient: FloatArray) -> FloatArray:
+        """Return the Newton direction of the weights for a `gradient`, at a fixed objective, or 0 without `solve`.
+
+        The Newton system is stiff towards nearby boundaries, so the direction runs along them.
+        """
+        if self.solve is None:
+            return np.zeros_like(gradient)
+        step = self.solve(np.append(0.0, gradient))
+        objective_step = self.solve(np.append(1.0, np.zeros_like(gradient)))
+        return np.asarray(step[1:] - step[0] / objective_step[0] * objective_step[1:])
 
 
 def follow_central_path(
@@ -218,11 +231,13 @@ def _predictor_corrector_step(
     program: SemidefiniteProgram, point: PrimalDualPoint, rule: ExactSteps | TrialSteps, min_gap: float
 ) -> PrimalDualPoint:
     """Take one predictor-corrector step, aiming at a duality gap of at least `min_gap`."""
+    point.solve = None
     system = _NewtonSystem(program, point)
     predictor = system.find_direction(0.0)
     target_gap = max(rule.gap_ratio(program, point, predictor) * point.duality_gap, min_gap)
     mu = target_gap / (sum(map(len, point.matrices)) + point.slacks.size)
     corrector = system.find_direction(mu, predictor)
+    solve = system.solve
     del system, predictor  # the next point can use their memory
 
     max_lengths = rule.max_lengths(program, point, corrector)
@@ -233,9 +248,10 @@ def _predictor_corrector_step(
         x = point.x + a * corrector.x
         with suppress(linalg.LinAlgError):
             duals = _add_scaled(point.duals, corrector.duals, b)
-            return PrimalDualPoint(
-                program, s, x, duals, point.multipliers + b * corrector.multipliers, rule.needs_dual_factors
-            )
+            multipliers = point.multipliers + b * corrector.multipliers
+            following = PrimalDualPoint(program, s, x, duals, multipliers, rule.needs_dual_factors)
+            following.solve = solve
+            return following
     raise linalg.LinAlgError("no step length keeps the point feasible")
 
 

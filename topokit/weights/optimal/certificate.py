@@ -216,12 +216,15 @@ class SolverIterate:
     """The state of a solver: feasible weights, an upper bound on their SLEM, and a lower bound on the optimum.
 
     ``certificate()`` returns the dual point that proves `lower`. It can be slow, so it is computed on demand.
+    `precondition` turns a gradient into a change of the weights that affects the SLEM and the limits little. Only some
+    solvers have it, and it is valid until their next step.
     """
 
     weights: FloatArray
     upper: float
     lower: float
     certificate: Callable[[], Certificate]
+    precondition: Callable[[FloatArray], FloatArray] | None = None
 
     @property
     def width(self) -> float:
@@ -229,12 +232,19 @@ class SolverIterate:
         return relative_duality_gap(self.upper, self.lower)
 
     def best_of_both(self, other: SolverIterate | None) -> SolverIterate:
-        """Combine two iterates: keep the better weights and the better lower bound."""
+        """Combine this iterate with an earlier one: keep the better weights and the better lower bound."""
         if other is None:
             return self
         best_primal = min(self, other, key=lambda iterate: iterate.upper)
         best_dual = max(self, other, key=lambda iterate: iterate.lower)
-        return SolverIterate(best_primal.weights, best_primal.upper, best_dual.lower, best_dual.certificate)
+        return SolverIterate(
+            best_primal.weights, best_primal.upper, best_dual.lower, best_dual.certificate, self.precondition
+        )
+
+
+def min_bound_after_truncation(upper: float, lower: float) -> float:
+    """Return what a certificate of the bound `lower` must still prove at a low rank."""
+    return lower - max(MAX_TRUNCATION_LOSS * (upper - lower), NEGLIGIBLE_GAP_FRACTION * (1 - upper))
 
 
 def truncate_certificate(certificate: Certificate, upper: float) -> Certificate:
@@ -271,7 +281,7 @@ def _certificate_from_eigenpairs(
         return Certificate(problem, leading_columns, leading_columns * signs[:count], prices / norm)
 
     full_bound = truncated_to_rank(len(values)).bound(upper)
-    min_bound = full_bound - max(MAX_TRUNCATION_LOSS * (upper - full_bound), NEGLIGIBLE_GAP_FRACTION * (1 - upper))
+    min_bound = min_bound_after_truncation(upper, full_bound)
     # The bound usually grows with the number of columns, so bisection applies.
     rank = bisect_left(range(len(values)), True, lo=1, key=lambda k: truncated_to_rank(k).bound(upper) >= min_bound)
     return truncated_to_rank(rank)

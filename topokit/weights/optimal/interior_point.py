@@ -82,8 +82,9 @@ def _iterate_from_point(
         prices = -solution.eqlin.marginals
     lower = dual_bound(problem, float(positive - negative) * scale, edge_gains, prices, upper)
 
-    dual = point.duals[0] - point.duals[1]
-    return SolverIterate(point.x, upper, lower, lambda: factorise_dual_matrix(problem, scale * dual, prices, upper))
+    dual = scale * (point.duals[0] - point.duals[1])
+    certificate = partial(factorise_dual_matrix, problem, dual, prices, upper)
+    return SolverIterate(point.x, upper, lower, certificate, point.precondition)
 
 
 def strictly_feasible_weights(problem: WeightProblem) -> tuple[FloatArray, BoolArray]:

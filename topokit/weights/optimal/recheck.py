@@ -54,6 +54,8 @@ class Optimality:
         width_text = "0" if self.width < 1e-12 else f"{self.width:.2g}"
         stop_reason = "" if self.width < MIN_WIDTH_TO_SHOW_STOP_REASON else STOP_REASON_TEXTS.get(self.stopped, "")
         metric = "beta" if self.directed else "SLEM"
+        if self.lower <= 0 and self.width >= MIN_WIDTH_TO_SHOW_STOP_REASON:
+            return f"no lower bound on the {metric} was found ({self.method}){stop_reason}"
         return (
             f"proved: no {kind} on {edges} have a {metric} below {lower} on reliable links; "
             f"certificate width {width_text} ({self.method}){stop_reason}"

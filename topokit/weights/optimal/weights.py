@@ -20,6 +20,7 @@ from topokit.weights.optimal.certificate import (
     MIN_USED_WEIGHT,
     Certificate,
     SolverIterate,
+    min_bound_after_truncation,
     relative_duality_gap,
     truncate_certificate,
 )
@@ -27,11 +28,20 @@ from topokit.weights.optimal.interior_point import interior_point_iterates, proj
 from topokit.weights.optimal.methods import METHODS, solve_by_symmetry, solver_iterates
 from topokit.weights.optimal.one_weight import best_closed_form_weights
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
+from topokit.weights.optimal.steady import lower_steady_distance
 
 MIN_SPECTRAL_GAP = 1e-10  # a SLEM or a lower bound this close to 1 counts as 1
 MIN_GAP_IF_UNCONVERGED = 1e-5  # the same for a lower bound, if no converging weights were found
 MAX_UNCOMPACTED_ENTRIES = 1_500_000  # certificates with more entries take megabytes in a file, so they are compacted
-MAX_PRUNING_GAP_LOSS = 1e-9  # fraction of the spectral gap that dropping tiny weights may cost
+MAX_PRUNING_GAP_LOSS = 1e-9  # fraction of the spectral gap that dropping tiny weights may always cost
+TINY_WEIGHT = 1e-5
+PRUNING_THRESHOLDS = (1e-4, TINY_WEIGHT, MIN_USED_WEIGHT, 1e-7)  # the first that the width allows applies
+# While more than this share of the weights is tiny, a few more steps follow after the width is reached.
+MAX_TINY_SHARE = 0.01
+MAX_PRUNING_STEPS = 3
+# A solver usually ends below the width. These shares of the slack may go to the steady distance, and then to pruning.
+STEADY_SLACK_SHARE = 0.5
+PRUNING_SLACK_SHARE = 0.99
 MAX_DIRECTLY_MEASURED_NODES = 300
 
 Stop = Literal["width", "end", "time", "interrupt"]
@@ -134,7 +144,8 @@ def optimal_weights(
     graph, objective, upper, self_loops
         As in `weight_problem`. `graph` may also be a `WeightProblem`, which then replaces all four arguments.
     width : float
-        Tolerance: stop when the relative duality gap (SLEM - bound)/(1 - SLEM) is at most this.
+        Tolerance: stop when the relative duality gap (SLEM - bound)/(1 - SLEM) is at most this. Slack below it may be
+        used to lower the steady distance, and to drop tiny nonnegative weights.
     time_limit : float, optional
         Stop after this many seconds, at the end of an iteration, with the best weights so far. Ctrl-C does the same.
     method : {"auto", "closed-form", "characters", "interior-point", "first-order", "admm", "sdp"}
@@ -180,32 +191,32 @@ def optimal_weights(
     if problem.nodes == 1:
         certificate = Certificate.symmetric(problem, np.zeros((1, 0)), np.zeros((1, 0)), np.zeros(1))
         return OptimalWeights(problem, np.zeros(0), 0.0, 0.0, certificate, "closed-form")
+    result: SolverIterate | None = None  # within the width, and with its measured SLEM
     with search.running(problem.nodes):
+        pruning_steps = 0
         for iterations, (solver_name, iterate) in enumerate(solver_iterates(problem, method, search, width)):
             search.offer(iterate, iterate.upper - iterate.lower)
             if progress is not None:
-                bound = format_lower_bound(iterate.lower, 8)
-                message = f"{solver_name} {iterations}: {problem.metric} {iterate.upper:.8g}, lower bound {bound}"
-                progress(SlemBoundsProgress(search.seconds, message, iterate.upper, iterate.lower))
+                progress(_describe_progress(f"{solver_name} {iterations}", problem, iterate, search.seconds))
             if _is_within_width(iterate, width):
                 stored = _with_round_tripped_certificate(iterate)
                 if _is_within_width(stored, width):
-                    search.best = stored
+                    max_slem = _allowed_slem(stored, width, STEADY_SLACK_SHARE)
+                    steady_weights = lower_steady_distance(problem, stored, max_slem)
+                    result = _prune_tiny_weights(problem, replace(stored, weights=steady_weights), width, solver_name)
                     search.stopped = "bound"
-                    break
+                    if pruning_steps == MAX_PRUNING_STEPS or not _can_prune_more(problem, result.weights, solver_name):
+                        break
+                    pruning_steps += 1
             if iterate.lower > 1 + MIN_SPECTRAL_GAP or search.timed_out:
                 break
     stopped: Stop = "width" if search.stopped == "bound" else search.stopped
     with limit_blas_threads(problem.nodes):
-        rebalancing_width = width if solver_name == "interior-point" else None
-        weights, slem = _prune_tiny_weights(problem, search.best, rebalancing_width)
-        if stopped != "width" and not problem.directed:  # a solver that stopped early may be worse than a closed form
-            simple = best_closed_form_weights(problem)
-            if simple is not None and simple.slem < slem:
-                weights, slem = simple
-        if stopped != "width":
-            search.best = _with_round_tripped_certificate(search.best)
-        certificate = search.best.certificate()
+        if result is None:
+            result = _finish_early(problem, search.best, width, solver_name)
+        weights = result.weights
+        slem = result.upper
+        certificate = result.certificate()
         lower = min(certificate.bound(slem), slem)
     _require_convergent_and_feasible(problem, weights, slem, lower, stopped)
     return OptimalWeights(problem, weights, slem, lower, certificate, solver_name, iterations, search.seconds, stopped)
@@ -242,24 +253,57 @@ def _with_round_tripped_certificate(iterate: SolverIterate) -> SolverIterate:
     return replace(iterate, lower=min(iterate.lower, stored.bound(iterate.upper)), certificate=lambda: stored)
 
 
-def _prune_tiny_weights(problem: WeightProblem, best: SolverIterate, width: float | None) -> tuple[FloatArray, float]:
-    """Set tiny weights to 0 if the SLEM does not suffer. Return the weights and their independently computed SLEM.
+def _describe_progress(step: str, problem: WeightProblem, iterate: SolverIterate, seconds: float) -> SlemBoundsProgress:
+    """Report the bounds of an iterate. The lower one allows for what the stored certificate may lose."""
+    lower = max(0.0, min_bound_after_truncation(iterate.upper, iterate.lower))
+    bounds = f"{format_upper_bound(iterate.upper, 8)} or less, lower bound {format_lower_bound(lower, 8)}"
+    return SlemBoundsProgress(seconds, f"{step}: {problem.metric} {bounds}", iterate.upper, lower)
 
-    Directed weights from the interior-point method must then be rebalanced. This may raise the SLEM, as long as the
-    certificate stays within `width`.
+
+def _allowed_slem(iterate: SolverIterate, width: float, share: float) -> float:
+    """Return the SLEM that uses a `share` of the slack between the iterate and the certificate `width`."""
+    slack = (iterate.lower + width) / (1 + width) - iterate.upper
+    return iterate.upper + share * slack
+
+
+def _finish_early(problem: WeightProblem, best: SolverIterate, width: float, solver_name: str) -> SolverIterate:
+    """Return the result of a solver that has missed the `width`, with closed-form weights if those are better."""
+    result = _prune_tiny_weights(problem, _with_round_tripped_certificate(best), width, solver_name)
+    simple = None if problem.directed else best_closed_form_weights(problem)
+    if simple is not None and simple.slem < result.upper:
+        return replace(result, weights=simple.weights, upper=simple.slem)
+    return result
+
+
+def _prune_tiny_weights(problem: WeightProblem, best: SolverIterate, width: float, solver_name: str) -> SolverIterate:
+    """Set tiny weights to 0, which saves their messages, as far as the certificate stays within `width`.
+
+    The result's `upper` is its independently computed SLEM.
     """
     slem = _measure_slem(problem, best.weights)
-    if problem.nonnegative and problem.self_weights != "zero":
-        pruned = np.where(best.weights < MIN_USED_WEIGHT, 0.0, best.weights)
-        max_slem = slem + MAX_PRUNING_GAP_LOSS * (1 - slem)
-        if problem.directed and width is not None:
+    measured = SolverIterate(best.weights, slem, best.lower, best.certificate)
+    if not problem.nonnegative or problem.self_weights == "zero":
+        return measured
+    max_slem = max(_allowed_slem(measured, width, PRUNING_SLACK_SHARE), slem + MAX_PRUNING_GAP_LOSS * (1 - slem))
+    for threshold in PRUNING_THRESHOLDS:
+        pruned = np.where(best.weights < threshold, 0.0, best.weights)
+        if np.array_equal(pruned, best.weights):
+            break
+        if problem.directed and solver_name == "interior-point":
             pruned = project_onto_circulations(problem, pruned)
-            max_slem = max(max_slem, (best.lower + width) / (1 + width))
-        if not np.array_equal(pruned, best.weights) and problem.excess(pruned) <= 1e-9:
+        if problem.excess(pruned) <= 1e-9:
             pruned_slem = _measure_slem(problem, pruned)
             if pruned_slem <= max_slem:
-                return pruned, pruned_slem
-    return best.weights, slem
+                return replace(measured, weights=pruned, upper=pruned_slem)
+    return measured
+
+
+def _can_prune_more(problem: WeightProblem, weights: FloatArray, solver_name: str) -> bool:
+    """Return whether many tiny weights are left, which another step would shrink about tenfold."""
+    if solver_name != "interior-point" or problem.directed or not problem.nonnegative or problem.self_weights == "zero":
+        return False
+    is_tiny = (weights > 0) & (weights < TINY_WEIGHT)
+    return bool(is_tiny.mean() > MAX_TINY_SHARE)
 
 
 def _measure_slem(problem: WeightProblem, weights: FloatArray) -> float:
