@@ -28,6 +28,7 @@ from topokit.kinds import Kind
 from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.system.lazy_fields import unevaluated_fields
 from topokit.text.answers import describe_rounds_to_consensus, describe_spectral_gap, format_spectral_gap
+from topokit.text.bounds import format_contraction_bound
 from topokit.text.tables import format_for_display, to_html
 
 __all__ = ["Degree", "Report", "RoundReport", "answer", "main_lines"]
@@ -382,7 +383,8 @@ def _explain_missing_gap(report: Report) -> str:
         return f"for push-pull methods, {report.push_pull.sentence()}"
     factor = report.expected_contraction
     if factor is not None:
-        return f"each random round multiplies the expected squared consensus error by at most {factor:.4g}"
+        bound = format_contraction_bound(factor)
+        return f"each random round multiplies the expected squared consensus error by at most {bound}"
     if report.period is None:
         return "its rounds are random"
     return "the convergence rates of plain averaging do not apply to these weights"

@@ -23,13 +23,14 @@ from topokit.convergence.proofs.numerical import (
     rounds_until_error_vanishes,
 )
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
-from topokit.errors import ConvergenceError, InputError, by_name, count, factor
+from topokit.errors import ConvergenceError, InputError, by_name, count
 from topokit.kinds import Cyclic
 from topokit.kinds.rounding import convert_user_rounds
 from topokit.matrix import MixingMatrix
 from topokit.spectral.periods import apply_rounds, transposed_rounds
 from topokit.spectral.products import apply_error_matrix, clamped_exp, sums_are_one
 from topokit.system.integers import converts_numpy_arguments
+from topokit.text.bounds import format_contraction_bound
 
 __all__ = [
     "AveragingProof",
@@ -163,7 +164,7 @@ def describe_contraction(contraction: float) -> str:
     """Describe the worst-case contraction of a period. A factor above 1 is reported as divergence."""
     if contraction > 1 + 1e-9:
         return f"a period can multiply the error by {contraction:.4g}, so the values may diverge"
-    return f"each period multiplies the error by at most {factor(contraction)}"
+    return f"each period multiplies the error by at most {format_contraction_bound(contraction)}"
 
 
 def prove_exact_averaging(

@@ -27,6 +27,7 @@ from topokit.spectral import DENSE_LIMIT
 from topokit.spectral.lanczos import LanczosSettings
 from topokit.spectral.laplacians import bound_algebraic_connectivity
 from topokit.spectral.periods import squared_fourier_moduli
+from topokit.text.bounds import format_upper_bound
 
 # Stopping criteria of the iterative eigensolver.
 LANCZOS_SETTINGS = LanczosSettings(tolerance=1e-9, failure=1e-9, max_seconds=10.0)
@@ -61,7 +62,8 @@ class Expectation:
     def sentence(self) -> str:
         """Describe the value and how it was computed."""
         how = "in closed form" if self.method == "closed form" else "by enumeration"
-        return f"each round multiplies the expected squared consensus error by at most {self.value:.6g}, computed {how}"
+        bound = format_upper_bound(self.value, 6)
+        return f"each round multiplies the expected squared consensus error by at most {bound}, computed {how}"
 
 
 def expected_contraction(kind: Kind) -> Expectation | None:

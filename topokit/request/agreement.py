@@ -43,6 +43,7 @@ from topokit.request.ranking import (
 from topokit.schedule import Schedule
 from topokit.spectral import DENSE_LIMIT, centred, iterative_norm
 from topokit.spectral.periods import squared_fourier_moduli
+from topokit.text.bounds import format_contraction_bound
 from topokit.topologies.tree_packing import TREE_PACKING
 
 MAX_PEERS = 4
@@ -253,9 +254,7 @@ class AgreementJudge(Judge):
             return f"exact after {period}"
         if candidate.contraction is None or candidate.contraction > 1 - 1e-9:
             return f"reduces the error {ERROR_REDUCTION_FACTOR}-fold in {rounds}"
-        factor = f"{candidate.contraction:.4g}"
-        if candidate.contraction > 0.9999:
-            factor = f"1 - {1 - candidate.contraction:.2g}"
+        factor = format_contraction_bound(candidate.contraction)
         subject = "each round" if candidate.period == 1 else f"each period of {period}"
         return f"{subject} multiplies the error by at most {factor}"
 

@@ -34,6 +34,7 @@ from topokit.node_names import NodeNames
 from topokit.schedule.claims import Claims, check_claims, compute_claims
 from topokit.schedule.origin import RECIPE_KEY, Origin
 from topokit.system.sizes import DENSE_ARRAY_NODES_LIMIT
+from topokit.text.bounds import format_contraction_bound
 from topokit.text.files import read_bytes
 
 if TYPE_CHECKING:
@@ -352,7 +353,8 @@ class Schedule:
         elif claims.period_contraction is not None:
             text += f"; {describe_contraction(claims.period_contraction)}"
         elif claims.expected_contraction is not None:
-            text += f"; each round multiplies the expected squared error by at most {claims.expected_contraction:.4g}"
+            bound = format_contraction_bound(claims.expected_contraction)
+            text += f"; each round multiplies the expected squared error by at most {bound}"
         if self.copies > 1:
             text += f"; each node keeps {self.copies} copies"
         if self.mixing != "doubly-stochastic":
