@@ -30,10 +30,15 @@ EXACT_FLAG_HINTS = {  # what each command offers instead of --exact
 MESSAGE_REPLACEMENTS = {
     "Value error, ": "",
     "Input should be a valid integer.*": "expected a whole number, such as 16",
+    "(?<='--time-limit': )Input should be a valid number.*": "expected seconds as a number without a unit, such as 60",
     "Input should be a valid number.*": "expected a number without a unit",
     "Input should be greater than or equal to": "expected at least",
     "Input should be less than or equal to": "expected at most",
 }
+
+
+class InterruptedWithResultError(Exception):
+    """Ctrl-C ended a search, whose best result so far has been shown and saved."""
 
 
 def explain_error(error: BaseException) -> tuple[int, str] | None:

@@ -13,7 +13,7 @@ from topokit.system.own_code import has_imported_own_code, reserving_stdout
 from topokit.system.pipes import discard_output, ignoring_closed_pipes
 from topokit.version import __version__
 from topokit_cli.commands.index import LazyGroup
-from topokit_cli.exit_status import BAD_INPUT, BAD_USAGE, INTERRUPTED, explain_error
+from topokit_cli.exit_status import BAD_INPUT, BAD_USAGE, INTERRUPTED, InterruptedWithResultError, explain_error
 from topokit_cli.options.shared import option
 from topokit_cli.printing.output import out
 
@@ -105,6 +105,9 @@ def _run_app(arguments: Sequence[str] | None) -> int:
         sys.stdout.flush()
     except KeyboardInterrupt:
         status = INTERRUPTED
+    except InterruptedWithResultError:
+        out.note("interrupted; the result is the best so far")
+        return INTERRUPTED
     except BrokenPipeError:
         status = BAD_INPUT  # the reader of a binary result has left; that needs no message
         discard_output(sys.stdout)

@@ -190,7 +190,7 @@ def test_ctrl_c_keeps_the_best_so_far(start, tmp_path, workers):
     stdout, stderr = process.communicate(timeout=60)
     assert process.returncode == 130, stderr
     assert "; interrupted" in stdout
-    assert stderr.endswith("wrote s.json\nerror: interrupted\n")
+    assert stderr.endswith("wrote s.json\ninterrupted; the result is the best so far\n")
     schedule = Schedule.load(tmp_path / "s.json")
     assert schedule.provenance["search"]["stopped"] == "interrupt"
     assert len(edges_of(schedule)) <= 150

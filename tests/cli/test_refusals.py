@@ -122,6 +122,7 @@ REFUSED = """
 1 | plot ring.json -o x.png --rounds 3:3 | --rounds must be a:b with 0 <= a < b, such as 0:4
 2 | plot ring.json -o x.png --rounds 0:2 --what spectrum | a spectrum is that of the whole period
 2 | plot ring.json -o x.png --layout star | 'star' is not one of
+2 | design -t ring -n 5 --weights fdla --time-limit 1min | expected seconds as a number without a unit
 2 | plot ring.json -o x.png --figure-width 3.3in | expected a number without a unit
 2 | plot ring.json | Missing option '--out' / '-o'
 1 | export drawn.json --to npz -o x | has random rounds (sampled) and no period; specify the rounds

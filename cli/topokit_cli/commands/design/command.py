@@ -24,6 +24,7 @@ from topokit_cli.commands.design.result import ScheduleResult
 from topokit_cli.commands.design.training import TrainingResult
 from topokit_cli.commands.plan.command import plan
 from topokit_cli.commands.plan.options import TaskOptions
+from topokit_cli.exit_status import InterruptedWithResultError
 from topokit_cli.options.help import Command
 from topokit_cli.options.shared import refuse
 from topokit_cli.options.sources import (
@@ -121,7 +122,7 @@ def _run_design(options: DesignOptions) -> None:
         _note_missing_failures(result, request, options, conditions)
     _save_and_show(result, request, options, conditions)
     if result.interrupted:
-        raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
+        raise InterruptedWithResultError
 
 
 def _note_missing_failures(
