@@ -58,6 +58,8 @@ FAMILIES = {
     "erdos-renyi": lambda nodes: nx.gnp_random_graph(nodes, 7 / nodes, seed=2),
     "dense": lambda nodes: nx.gnp_random_graph(nodes, {50: 0.5, 200: 0.3}.get(nodes, 0.2), seed=1),
     "random-tree": lambda nodes: nx.random_labeled_tree(nodes, seed=1),
+    "barbell": lambda nodes: nx.barbell_graph(nodes // 4, nodes // 2),
+    "caveman": lambda nodes: nx.connected_caveman_graph(nodes // 10, 10),
     "two-sites": lambda nodes: nx.planted_partition_graph(2, nodes // 2, 0.3, 0.05, seed=1),
 }
 CORPUS_SIZES = ("small", "medium", "large")
@@ -167,14 +169,15 @@ def _time_once(graph: nx.Graph, objective: str, method: str, limit: float, width
         return dsdp_peer.solve(graph, objective, limit, width)
     start = time.perf_counter()
     cpu_start = time.process_time()
-    if method in ("topokit", "release"):
-        W, lower = _topokit(graph, objective, None, width=width)  # a time limit would change the choice of the solver
-    else:
+    if method != "topokit":
         signal.setitimer(signal.ITIMER_PROF, limit)
-        try:
+    try:
+        if method in ("topokit", "release"):
+            W, lower = _topokit(graph, objective, None, width=width)  # a time limit would change the choice of solver
+        else:
             W, lower = METHODS[method](graph, objective, WALL_SECONDS_PER_CPU_SECOND * limit)
-        finally:
-            signal.setitimer(signal.ITIMER_PROF, 0)
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
     cpu = time.process_time() - cpu_start
     seconds = time.perf_counter() - start
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
@@ -190,7 +193,9 @@ def _work(graph: nx.Graph, objective: str, method: str, limit: float, width: flo
         runs += [_time_once(graph, objective, method, STARTING, width)[1] for _ in range(2)]
     median = sorted(runs, key=lambda run: run["cpu"])[len(runs) // 2]
     slem, broken = judge(graph, objective, W)
-    return median | {"runs": len(runs), "slem": slem, "broken": broken, "distance": steady_distance(W)}
+    used_edges = int(np.count_nonzero(np.triu(W, 1)))
+    quality = {"slem": slem, "broken": broken, "distance": steady_distance(W), "used_edges": used_edges}
+    return median | {"runs": len(runs)} | quality
 
 
 def _print_result(nodes: int, edges: list[list[int]], *job: Any) -> None:
@@ -230,7 +235,7 @@ def _start_server(python: str, method: str) -> subprocess.Popen[str]:
 
 
 def _bench_case(
-    servers: dict[str, Any], name: str, objective: str, width: float, limit: float, cvxpy_ratio: float
+    servers: dict[str, Any], name: str, objective: str, width: float, limit: float, max_ratio: float
 ) -> Iterator[dict[str, Any]]:
     """Measure the methods one after the other. They get the edges, because another networkx may draw another graph."""
     graph = build(name)
@@ -239,8 +244,8 @@ def _bench_case(
     topokit_cpu = None
     for method, server in servers.items():
         cpu_limit = limit
-        if topokit_cpu and method.startswith("cvxpy"):
-            cpu_limit = min(limit, cvxpy_ratio * topokit_cpu)
+        if topokit_cpu and method.startswith(("cvxpy", "release")):
+            cpu_limit = min(limit, max_ratio * topokit_cpu)
         print(json.dumps([len(graph), list(graph.edges), objective, cpu_limit, width]), file=server.stdin, flush=True)
         row = case | {"method": method, "tolerance": width} | json.loads(server.stdout.readline())
         lower = row.get("lower") or lower
@@ -260,7 +265,7 @@ def bench(
     objectives: Sequence[str] = OBJECTIVES,
     width: float = WIDTH,
     limit: float = 60.0,
-    cvxpy_ratio: float = np.inf,
+    max_ratio: float = np.inf,
     python: str = sys.executable,
     release: str = sys.executable,
 ) -> Iterator[dict[str, Any]]:
@@ -271,7 +276,7 @@ def bench(
             method: stack.enter_context(_start_server(interpreters.get(method, python), method)) for method in methods
         }
         for name, objective in product(graphs, objectives):
-            yield from _bench_case(servers, name, objective, width, limit, cvxpy_ratio)
+            yield from _bench_case(servers, name, objective, width, limit, max_ratio)
 
 
 def large() -> None:
@@ -334,7 +339,7 @@ def main() -> None:
     parser.add_argument("--release", help="a Python with the topokit that the method 'release' runs", metavar="PYTHON")
     parser.add_argument("--time-limit", type=float, default=60.0, metavar="SECONDS")
     parser.add_argument(
-        "--cvxpy-ratio", type=float, default=np.inf, help="end cvxpy at this multiple of topokit's time"
+        "--max-ratio", type=float, default=np.inf, help="end cvxpy and the release at this multiple of topokit's time"
     )
     parser.add_argument("--corpus", nargs="+", choices=CORPUS_SIZES, default=(), help="add these graphs of the corpus")
     parser.add_argument("--peers", help="a Python that has the peers", metavar="PYTHON")
@@ -365,7 +370,7 @@ def main() -> None:
     settings = {"objectives": options.weights, "width": options.width, "limit": options.time_limit}
     for graphs, methods in tables:
         for row in bench(
-            graphs, methods, python=python, release=options.release, cvxpy_ratio=options.cvxpy_ratio, **settings
+            graphs, methods, python=python, release=options.release, max_ratio=options.max_ratio, **settings
         ):
             figures = (f"{key} {row[key]:.3g}" for key in COLUMNS if key in row)
             print(f"{row['graph']:16} {row['weights']} {row['method']:18}", *figures, row.get("remark", ""), flush=True)
