@@ -60,11 +60,13 @@ from topokit_trainer.runner.local.own_split import (
 from topokit_trainer.runner.local.samples import BatchRequest, Samples
 from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
 from topokit_trainer.runner.local.trial import check_model_on_batch
+from topokit_trainer.runner.node_weights import loss_factors, set_loss_factors
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
 from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, ProblemGradients
+from topokit_trainer.runner.problems.linear import Linear
 from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
 from topokit_trainer.runner.record.telemetry import EvaluationCallback
@@ -252,6 +254,7 @@ def assemble(
     nodes = Nodes(
         stacks, gradient_engine, optimizer, batches, schedule, world, config.clip, _shared_memory_timeout(config, world)
     )
+    notes += set_loss_factors(nodes, loss_factors(config, shares), config)
     evaluator = Evaluator(stacks, loss, test, world, dtype, config.autocast, config.batch_size)
     evaluator.own = given.evaluate
     evaluator.average_only = config.average_only
@@ -296,6 +299,8 @@ def _assemble_problem(
     nodes = Nodes(
         stacks, engine, optimizer, batches, schedule, world, config.clip, _shared_memory_timeout(config, world)
     )
+    if isinstance(problem, Linear):  # other problems refuse --node-weights
+        notes += set_loss_factors(nodes, problem.loss_factors, config)
     evaluator = ProblemEvaluator(problem, stacks, schedule.nodes, world, config.target_distance)
     evaluator.own = given.evaluate
     reason = "full gradients"

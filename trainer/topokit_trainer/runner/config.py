@@ -53,6 +53,16 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 ):
     """Settings of one training run; each is also an option of `topokit train` and `python -m topokit_trainer`.
 
+    With ``node_weights="samples"``, each gradient is multiplied by n times its node's share of the training samples:
+
+    - Weight decay, the averaged model, the designs of `for_data` and a model's reported losses are not weighted. A
+      problem's loss and optimum are those of all samples.
+    - `clip` applies before the factor, unless the algorithm averages gradients (``allreduce``, ``gradient-tracking``
+      and ``push-pull``). These accept the same optimizers as without the factor, but ``allreduce`` does not use DDP.
+    - Other algorithms need SGD. Adam and AdamW also work with `correct_drift`, and in TELEPORTATION if their state
+      travels after every step.
+    - Unlike FedAvg, a round averages the models without weights, so many local steps weaken the effect.
+
     Raises
     ------
     InputError

@@ -93,6 +93,11 @@ class DataSettings:
         read=check_partition,
     )
     alpha: float = option(0.1, "Dirichlet concentration; smaller values make the data more heterogeneous", above=0)
+    node_weights: Literal["equal", "samples"] = option(
+        "equal",
+        "'samples' multiplies each node's loss by N times its share of the samples, so that the run minimizes the "
+        "loss over all samples; 'equal' minimizes the mean of the nodes' losses",
+    )
     for_data: Literal["no", "place", "learn", "learn-undirected"] = option(
         "no",
         "design the schedule for this run's split of the data: 'place' renumbers its nodes; 'learn' replaces a static "

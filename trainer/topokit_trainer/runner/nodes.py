@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, cast
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -17,6 +18,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds
 from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC
 from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.consensus import accumulation_dtype, consensus_distance, row_norms
 from topokit_trainer.common.mixing.rounding import Rounding, roundings_of
 from topokit_trainer.common.ranks.world import PeerLostError, World
@@ -119,6 +121,9 @@ class Nodes(RoundEngine):
         # The key of each parameter row in checkpoints: its node number, or its token number in TELEPORTATION.
         self.keys: Sequence[int] = batches.local
         self.draw: Callable[[int], tuple[Any, Tensor]] = batches  # returns a step's batches, one per parameter row
+        self.data_owners: Callable[[], Sequence[int]] = lambda: batches.local  # returns the nodes of those batches
+        self.loss_factors: FloatArray | None = None  # of all nodes, unless they count equally
+        self.scales_clip = False  # whether a node's factor also applies to `clip`, which would otherwise cancel it
         self.states: dict[str, AlgorithmState] = {}
         self.seed = 0  # of the run
         self.pace = Slowdown()
@@ -194,10 +199,30 @@ class Nodes(RoundEngine):
     # The gradient step
 
     def compute_gradients(self, step: int) -> None:
-        """Compute each node's gradient on its own batch, and store it in ``stacks.gradients``."""
+        """Compute each node's gradient on its own batch, and store it in ``stacks.gradients``.
+
+        With ``--node-weights samples``, the gradient includes the factor on the node's loss.
+        """
         inputs, targets = self.draw(step)
         with self.pace:
             self.losses += self.engine(inputs, targets, step)
+        self.weigh_gradients()
+
+    def weigh_gradients(self, rows: slice = slice(None)) -> None:
+        """Multiply new gradients by the `loss_factors`. The recorded losses are not scaled."""
+        if self.loss_factors is None:
+            return
+        factors = self._factors_of_rows(rows).unsqueeze(1)
+        for gradient in self.stacks.all_gradients:
+            gradient[rows].mul_(factors.to(accumulation_dtype(gradient.dtype)))
+
+    def _factors_of_rows(self, rows: slice) -> Tensor:
+        """Return for each row the factor of the node whose data it trains on."""
+        assert self.loss_factors is not None
+        factors = self.loss_factors[list(self.data_owners()[rows])]
+        if self.lost:  # the mean factor stays 1, so that the learning rate and the weight decay keep their meaning
+            factors /= np.delete(self.loss_factors, self.lost).mean()
+        return to_device(torch.from_numpy(factors), self.world.device)
 
     def apply_gradients(self) -> None:
         """Clip the gradients, then take one optimizer step on every node."""
@@ -258,6 +283,8 @@ class Nodes(RoundEngine):
             return
         gradients = [gradient[rows] for gradient in self.stacks.all_gradients]
         norms = row_norms(gradients).square().sum(0).sqrt()
+        if self.scales_clip:
+            norms = norms / self._factors_of_rows(rows)
         scale = (self.clip / (norms + 1e-6)).clamp(max=1.0)
         for gradient in gradients:
             gradient.mul_(scale.to(gradient.dtype).unsqueeze(1))

@@ -84,7 +84,9 @@ def check_problem_settings(passed: Mapping[str, Any]) -> None:
     unused = WHY_OPTION_IS_UNUSED
     problem, _ = parse_problem(passed["problem"])
     if PROBLEM_SETTINGS.get(problem) is not _LINEAR_MODEL_SETTINGS:
-        unused = unused | dict.fromkeys(("data_path", "partition"), "only least-squares and logistic use it")
+        unused = unused | dict.fromkeys(
+            ("data_path", "partition", "node_weights"), "only least-squares and logistic use it"
+        )
     for name, value in passed.items():
         if name in unused:
             raise InputError(f"{option_flag(name)} does not apply to this --problem: {unused[name]}")

@@ -110,6 +110,7 @@ def can_use_ddp(nodes: Nodes) -> bool:
         and isinstance(nodes.engine, LoopGradients)
         and not is_sparse
         and nodes.world.routes is None
+        and nodes.loss_factors is None  # DDP would average the gradients before they are scaled
     )
 
 

@@ -177,6 +177,7 @@ class AsyncGossip(Configured):
         inputs, targets = nodes.batches.of([nodes.batches.local[row] for row in rows], numbers)
         nodes.losses += nodes.engine.some(rows, inputs, targets, numbers)
         for row in rows:
+            nodes.weigh_gradients(slice(row, row + 1))
             nodes.clip_gradients(slice(row, row + 1))
 
     def _apply_gradients(self, nodes: Nodes, rows: list[int]) -> None:

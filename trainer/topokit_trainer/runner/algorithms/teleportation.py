@@ -85,6 +85,7 @@ class Teleportation(LocalUpdates):
             self.visits[self._draw_holders(t)] += self.local_steps
         self.holders = self._draw_holders(rounds)  # the node that holds each token, with the teams concatenated
         nodes.draw = lambda now: nodes.batches.of(*self._holders_and_batch_numbers(nodes, now))
+        nodes.data_owners = lambda: self.holders[list(nodes.keys)].tolist()
         self._hold_tokens(nodes, np.flatnonzero(self._ranks_of_holders(nodes, self.holders) == nodes.world.rank))
 
     def prepare(self, nodes: Nodes, step: int) -> None:

@@ -165,6 +165,11 @@ def _draw_shares_from_counts(
     shares = _draw_disjoint(members, counts, is_held, rng)
     empty = [node for node, share in enumerate(shares) if is_held[share].all() and label_counts.counts[node].any()]
     if is_example and empty:
+        if config.node_weights == "samples":  # the samples drawn below would give these nodes the largest weight
+            raise InputError(
+                f"the built-in digits are too few to give node {empty[0]} its share, which --node-weights samples "
+                "needs; pass a larger dataset, such as --data fashion-mnist"
+            )
         size = max(1, *map(len, shares))
         free = [samples[~is_held[samples]] for samples in members]
         for node in empty:
@@ -265,7 +270,8 @@ def _check_and_describe_sizes(sizes: list[int], largest: int, config: TrainConfi
         )
     if least == most:
         return [f"each node has {count(most, 'sample')}{suffix}"]
-    notes = [f"the nodes have {least} to {most} samples{suffix}; each node has the same weight in the objective"]
+    unit = "sample" if config.node_weights == "samples" else "node"
+    notes = [f"the nodes have {least} to {most} samples{suffix}; each {unit} has the same weight in the objective"]
     small = sum(size < config.batch_size for size in sizes)
     if small:
         notes.append(f"samples repeat within the batches of {count(small, 'node')} with fewer than --batch-size")

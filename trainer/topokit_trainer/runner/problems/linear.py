@@ -43,6 +43,9 @@ class Linear(Problem):
     """A linear model without an intercept. `features` is a dense or a CSR array, and `shares` has each node's rows.
 
     With `zeta`, each node's loss gets a linear term that sets its gradient at the optimum. These terms sum to zero.
+
+    The loss, the optimum and the constants include the `loss_factors`. The nodes' gradients do not, because the runner
+    scales them.
     """
 
     optimum: FloatArray
@@ -59,6 +62,7 @@ class Linear(Problem):
         batch: int | None = None,
         sigma: float = 0,
         zeta: float | None = None,
+        loss_factors: FloatArray | None = None,
     ) -> None:
         sizes = np.array([len(share) for share in shares])
         super().__init__(self._gradients, features.shape[1], loss=self._loss, sigma=sigma, samples=sizes, batch=batch)
@@ -68,7 +72,9 @@ class Linear(Problem):
         self._targets = targets[order]
         self._sizes = sizes
         self._starts = np.cumsum(sizes) - sizes
-        self._weights = np.repeat(1 / (len(sizes) * sizes), sizes)  # all nodes weigh the same
+        self.loss_factors = loss_factors
+        self._factors = np.ones(len(sizes)) if loss_factors is None else loss_factors
+        self._weights = np.repeat(self._factors / (len(sizes) * sizes), sizes)
         self._sample_loss = loss
         self._l2 = loss.l2 if l2 is None else l2
         self._shifts: FloatArray | None = None
@@ -157,26 +163,30 @@ class Linear(Problem):
         if not self.batch:
             return of_nodes
         squares = self._features**2
-        of_samples = float(self._sample_loss.curvature(0.0) * squares.sum(axis=1).max() + self._l2)
+        curvatures = self._sample_loss.curvature(0.0) * squares.sum(axis=1) + self._l2
+        of_samples = float((np.repeat(self._factors, self._sizes) * curvatures).max())
         return of_nodes + (of_samples - of_nodes) / self.batch
 
     def _smoothness(self) -> float:
         shares = zip(self._starts, self._sizes, strict=True)
-        largest = max(_squared_spectral_norm(self._features[start : start + size]) / size for start, size in shares)
-        return float(self._sample_loss.curvature(0.0) * largest + self._l2)
+        norms = [_squared_spectral_norm(self._features[start : start + size]) / size for start, size in shares]
+        curvatures = self._sample_loss.curvature(0.0) * np.array(norms) + self._l2
+        return float((self._factors * curvatures).max())
 
     def constants(self, nodes: int) -> dict[str, float]:
         """Return all constants of the bound. The noise includes that of the batches."""
         slopes = self._sample_loss.slope(self._features @ self.optimum, self._targets)
         variance = 0.0
-        for start, size in zip(self._starts, self._sizes, strict=True):
+        for start, size, factor in zip(self._starts, self._sizes, self._factors, strict=True):
             features = self._features[start : start + size]
-            gradients = features * slopes[start : start + size, None]
+            gradients = features * (factor * slopes[start : start + size, None])
             variance += max(0, (gradients**2).sum() / size - np.square(gradients.mean(axis=0)).sum()) / nodes
         batch_variance = variance / self.batch if self.batch else 0
+        at_optimum = self._factors[:, None] * self.gradients_at(self.optimum, nodes)
         return super().constants(nodes) | {
+            "heterogeneity": sqrt(at_optimum.var(axis=0).sum()),
             "smoothness": self._smoothness(),
-            "noise": sqrt(self.sigma**2 + batch_variance),
+            "noise": sqrt(self.sigma**2 * np.square(self._factors).mean() + batch_variance),
         }
 
 

@@ -24,6 +24,7 @@ from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_generat
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.data import Data, partition
 from topokit_trainer.runner.local.own_split import split_by_partition_file
+from topokit_trainer.runner.node_weights import loss_factors
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.problem_specs import PROBLEM_SETTINGS, USER_PROBLEM_NAME, parse_problem
 from topokit_trainer.runner.problems.linear import LOSSES, Linear
@@ -58,7 +59,7 @@ def load_problem(
 
 def problem_cache_key(config: TrainConfig, schedule: Schedule) -> object:
     """Return a value that is equal for runs with the same built-in problem."""
-    split = schedule.nodes, schedule.labels, partition_hash(config), config.alpha
+    split = schedule.nodes, schedule.labels, partition_hash(config), config.alpha, config.node_weights
     return config.problem, config.seed, split, config.data_path and _file_version(config.data_path)
 
 
@@ -104,7 +105,8 @@ def _build_linear_problem(
         if classes != 2:
             raise InputError(f"--problem logistic needs two classes, but {config.data_path} has {classes}")
         targets = np.where(targets == targets.max(), 1.0, -1.0)
-    return Linear(LOSSES[name], features, targets, shares, config.seed, **settings), notes
+    factors = loss_factors(config, shares)
+    return Linear(LOSSES[name], features, targets, shares, config.seed, loss_factors=factors, **settings), notes
 
 
 def _generate_samples(

@@ -627,7 +627,10 @@ def _parts_of_array_or_config(value: Any) -> list[Any]:
     if isinstance(value, Schedule):
         return [value.content_hash]
     if isinstance(value, TrainConfig):
-        return [value.trajectory() | {"steps": None}]
+        settings = value.trajectory() | {"steps": None}
+        if value.node_weights == "equal":  # the hashes that topokit 0.12 stored lack this setting
+            del settings["node_weights"]
+        return [settings]
     if isinstance(value, torch.device):  # a run may resume on another device
         return ["any"]
     return []

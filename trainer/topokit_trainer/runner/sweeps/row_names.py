@@ -110,6 +110,8 @@ def _option_in_label(name: str, value: Any) -> str:
         value = _weighting_name(value)
     if name == "rounds_per_step":
         return f"{count(value, 'round')} per step"
+    if name == "node_weights":
+        return "nodes weighted by samples" if value == "samples" else "nodes weighted equally"
     if name in COUNT_OPTIONS:
         return count(value, words.removesuffix("s"))
     if isinstance(value, bool):

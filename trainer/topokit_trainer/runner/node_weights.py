@@ -1,0 +1,84 @@
+"""The factors on the nodes' losses with ``--node-weights samples``, and the optimizers that preserve them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+from torch.optim import SGD, Optimizer
+
+from topokit.errors import InputError
+from topokit.matrix import FloatArray, IntArray
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.optimizers import is_plain_sgd_or_adam
+from topokit_trainer.runner.nodes import Nodes
+
+OPTION = "--node-weights samples"
+# These average the gradients before they are clipped and reach the optimizer, so neither can cancel a node's factor.
+GRADIENT_AVERAGING_ALGORITHMS = ("allreduce", "gradient-tracking", "push-pull")
+
+
+def loss_factors(config: TrainConfig, shares: Sequence[IntArray] | None) -> FloatArray | None:
+    """Return n times each node's share of the samples, or None if all nodes count equally.
+
+    `shares` has each node's sample indices. It is None for the built-in partitions, whose shares are equal.
+
+    Examples
+    --------
+    >>> loss_factors(TrainConfig(node_weights="samples"), [np.arange(3), np.arange(3, 4)])
+    array([1.5, 0.5])
+    """
+    if config.node_weights == "equal" or shares is None:
+        return None
+    sizes = np.array([len(share) for share in shares])
+    if sizes.min() == sizes.max():
+        return None
+    return sizes / float(sizes.mean())
+
+
+def set_loss_factors(nodes: Nodes, factors: FloatArray | None, config: TrainConfig) -> list[str]:
+    """Give the nodes their factors, and return notes. Raise `InputError` if the run could cancel the factors."""
+    if config.node_weights == "equal":
+        return []
+    if factors is None:
+        return [f"{OPTION} changes nothing, because all nodes have equally many; --partition FILE sets other sizes"]
+    if config.clip and config.algorithm not in ALGORITHMS:
+        raise InputError(
+            f"{OPTION} does not work with --clip in your own algorithm, because clipping a node's own gradient cancels "
+            "its factor; omit --clip, and clip in the algorithm"
+        )
+    nodes.loss_factors = factors
+    if config.algorithm not in GRADIENT_AVERAGING_ALGORITHMS:
+        _require_proportional_steps(nodes.optimizer.optimizer, config)
+        nodes.scales_clip = True
+    if config.canonical().local_steps > 1:
+        return [
+            f"{OPTION} scales the local steps, not the averaging; it has less effect the closer the nodes get to their "
+            "own optima between two rounds"
+        ]
+    return []
+
+
+def _require_proportional_steps(optimizer: Optimizer, config: TrainConfig) -> None:
+    """Raise `InputError` unless a node's steps are known to grow with the factor on its loss."""
+    name = type(optimizer).__name__
+    alternative = "--algorithm gradient-tracking or allreduce, which average the gradients first"
+    if not is_plain_sgd_or_adam(optimizer):
+        raise InputError(
+            f"{OPTION} scales each node's loss, but this optimizer ({name}) may normalize its steps, which cancels the "
+            f"factor; use torch.optim.SGD without hooks, or {alternative}"
+        )
+    if not isinstance(optimizer, SGD) and not _shares_second_moment(config):
+        raise InputError(
+            f"{OPTION} scales each node's loss, but {name} divides by the size of the node's own gradients, which "
+            "cancels the factor; use SGD, or --algorithm dsgd --correct-drift, which shares the second moment, or "
+            f"{alternative}"
+        )
+
+
+def _shares_second_moment(config: TrainConfig) -> bool:
+    """Return whether Adam's second moment comes from the gradients of all nodes."""
+    if config.algorithm == "teleportation":  # it does if it moves to another node after each step
+        return config.handover == "travel" and config.local_steps == 1
+    return config.algorithm == "dsgd" and config.correct_drift
