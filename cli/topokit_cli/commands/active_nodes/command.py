@@ -41,7 +41,7 @@ TASK_OPTION_NAMES = {f.name for group in (DataSettings, OptimizerSettings) for f
     "validate",
     "lr",
 }
-PROBLEM_OPTION_NAMES = {"problem", "data_path", "partition", "alpha"}  # the options that the bound accepts too
+PROBLEM_OPTION_NAMES = {"problem", "data_path", "partition", "alpha", "node_weights"}  # the bound accepts these too
 SearchTaskOptions: Any = make_settings_dataclass({*TASK_OPTION_NAMES, "local_steps", "handover", "device"})
 
 
