@@ -208,6 +208,10 @@ def test_the_first_order_method_takes_over_if_admm_stalls(monkeypatch):
     assert (found.method, found.stopped) == ("first-order", "width")
 
 
+def test_every_path_gets_the_closed_form():
+    assert {optimal_weights(nx.path_graph(nodes), "fmmc").method for nodes in range(3, 20)} == {"closed-form"}
+
+
 def test_an_optimal_start_is_kept():
     assert optimal_weights(nx.complete_graph(5), "fmmc", method="interior-point").slem < 1e-14
 
@@ -227,6 +231,13 @@ def test_cvxpy_solves_a_small_dense_graph_with_scs_and_agrees_with_admm(monkeypa
     oracle = optimal_weights(graph, method="sdp")
     assert oracle.certificate_width <= 1e-6
     assert optimal_weights(graph, method="admm").slem == pytest.approx(oracle.slem, abs=1e-6)
+
+
+@pytest.mark.slow
+def test_the_allowance_for_rounding_leaves_a_long_path_its_width():
+    path = optimal_weights(nx.path_graph(400), "fmmc", method="interior-point")
+    assert path.lower <= cos(pi / 400)
+    assert width_proved_by_file(path) <= 1e-6
 
 
 @pytest.mark.slow

@@ -114,11 +114,13 @@ class Certificate:
             terms = self._terms_of_edge_gains(left, right, part)
             edge_gains[part] = terms.sum(axis=1)
             term_sizes[part] = np.abs(terms).sum(axis=1)
-        trace = float(np.vdot(left, right) - left.sum(axis=0) @ right.sum(axis=0) / self.problem.nodes)
+        # Summed row by row, an entry passes through n + r additions instead of n r, which matters for tiny gaps.
+        nodes, rank = left.shape
+        trace = float(np.vecdot(left, right).sum() - left.sum(axis=0) @ right.sum(axis=0) / nodes)
         # Rounding errors of sums are at most the unit roundoff times the number of terms and the sum of their sizes.
         _, max_weights = self.problem.box(slem)
         sizes = float(max_weights @ term_sizes)
-        rounding = EPS * (left.size + ROUNDING_ALLOWANCE_ULPS + (left.shape[1] + ROUNDING_ALLOWANCE_ULPS) * sizes)
+        rounding = EPS * (nodes + rank + ROUNDING_ALLOWANCE_ULPS + (rank + ROUNDING_ALLOWANCE_ULPS) * sizes)
         return dual_bound(self.problem, trace - rounding, edge_gains, self.prices, slem)
 
     def _terms_of_edge_gains(self, left: FloatArray, right: FloatArray, part: slice) -> FloatArray:

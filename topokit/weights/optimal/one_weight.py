@@ -44,6 +44,8 @@ def best_constant_weight(problem: WeightProblem) -> SolverIterate:
         weight = min(unconstrained_weight, cap, 1 / max_degree)
     else:
         weight = 1 / max_degree
+    if abs(weight - unconstrained_weight) <= FEASIBILITY_TOLERANCE * weight:  # on a path, they differ only by rounding
+        unconstrained_weight = weight
     # mu_2 determines the SLEM if the weight is below the best constant, and mu_n does if the weight is above it.
     if weight == unconstrained_weight:
         mu_2_share = mu_n / (mu_2 + mu_n)
