@@ -4,19 +4,22 @@ The graphs are random geometric ones with a mean degree of about 10, and their n
 
 OMP_NUM_THREADS=1 python tests/benchmarks/bench_ranking.py
 
-With ``--exact-mean``, it instead compares the rounds of ``--for exact-mean`` with their lower bound on twelve graphs,
-and its CPU time on large graphs with that of `analyze`. That takes two minutes.
+With ``--exact-mean``, it instead compares the rounds of ``--for exact-mean`` with those of a tree and with their lower
+bound, and writes them to exact-rounds.csv. It also compares its CPU time on large graphs with that of `analyze`. That
+takes three minutes.
 
 With ``--start``, it compares the CPU time of a small `analyze` and `train` with that of the libraries that they need.
 That also takes two minutes.
 """
 
+import csv
 import json
 import os
 import subprocess
 import sys
 import time
 from functools import partial
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -29,7 +32,7 @@ from topokit.request import Request
 from topokit.request.on_links import learn_rounds_for_request
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
-from support.cases.exact_mean import GRAPHS, geometric
+from support.cases.exact_mean import EXACT_ROUNDS_FILE, benchmark_graphs, geometric
 
 RADII = {100: 0.195, 1000: 0.058}
 ONE_SGD_STEP = """
@@ -111,15 +114,34 @@ def on_links(nodes, folder, *options):
     return f"{cost}, {one_peer['learned-rounds'] / simple:.2f} of the simple rules' distance{', cut short' * is_cut}"
 
 
+def exact_rounds(graph, peers):
+    ranking = recommend(graph, goal="exact-mean", max_degree=peers)
+    by_messages = recommend(graph, goal="exact-mean", max_degree=peers, fewest="messages")
+    tree = next(candidate for candidate in by_messages.candidates if candidate.name == "tree-mean")
+    return {
+        "bound": ranking.lower_bound.rounds,
+        "best": ranking.best.name,
+        "rounds": ranking.best.rounds,
+        "messages": int(ranking.best.score),
+        "tree rounds": tree.rounds,
+        "tree messages": int(tree.score),
+    }
+
+
 def print_exact_rounds():
-    for peers, limit in (("one peer", 1), ("all peers", None)):
-        ratios = []
-        for name, (build, *_) in GRAPHS.items():
-            ranking = recommend(build(), goal="exact-mean", max_degree=limit)
-            rounds, bound = ranking.best.rounds, ranking.lower_bound.rounds
-            ratios.append(rounds / bound)
-            print(f"{peers}, {name:20} {rounds:3} rounds, at least {bound:2}")
-        print(f"{peers}: mean ratio to the lower bound {np.mean(ratios):.2f}, reached on {ratios.count(1)} graphs\n")
+    rows = []
+    for (kind, graphs), peers in product(benchmark_graphs().items(), (1, 2, None)):
+        results = [
+            {"set": kind, "graph": name, "peers": peers or "all", **exact_rounds(graph, peers)}
+            for name, graph in graphs.items()
+        ]
+        best, tree = (np.mean([row[key] / row["bound"] for row in results]) for key in ("rounds", "tree rounds"))
+        print(f"{kind}, peers {peers or 'all'}: {best:.2f} times the lower bound, and the tree {tree:.2f}", flush=True)
+        rows += results
+    with EXACT_ROUNDS_FILE.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.DictWriter(file, rows[0], lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(rows)
 
 
 def print_exact_seconds(nodes, radius):

@@ -87,3 +87,12 @@ def test_loading_a_file_proves_only_what_it_claims(run, monkeypatch):
         content["claims"].pop(name)
     monkeypatch.setattr("topokit.schedule.claims._try_averaging_proof", None)
     assert Schedule.loads(json.dumps(content)).claims.exact_averaging is None
+
+
+def test_the_advice_for_one_way_links_leads_to_a_schedule(run):
+    Path("sent.csv").write_text("sender,receiver\na,b\nb,c\nc,a\nc,d\nd,e\n", encoding="utf-8")
+    assert "--undirected" in run("design", "sent.csv", "--for", "exact-mean").stderr
+    outcome = run("design", "sent.csv", "--for", "exact-mean", "--undirected", "--json")
+    assert json.loads(outcome.stdout)["claims"]["exact_averaging"]
+    assert "no exact mean in symmetric rounds" in outcome.stderr
+    assert run(*DESIGN, "--for", "exact-mean", "--undirected").status != 0  # here, it can only ask for symmetry

@@ -141,8 +141,8 @@ def recommended(name: str, peers: int, rounds: int):
 
 @cache
 def exact_mean(name: str) -> Schedule:
-    """Return the rounds of an exact mean with one peer. They are the same if the links lose messages."""
-    return recommend(graph_of(name), goal="exact-mean", max_degree=1).best.schedule
+    """Return the rounds of the exact mean along a tree. They are the same if the links lose messages."""
+    return recommend(graph_of(name), goal="exact-mean", max_degree=1, fewest="messages").best.schedule
 
 
 @cache

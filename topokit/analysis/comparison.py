@@ -65,6 +65,7 @@ from topokit.readers.rate_matrices import is_rate_matrix_header
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.shortened import padded_to_step
 from topokit.skew import LabelCounts, LabelCountsLike
 from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell, notes_on_rounds_per_step
@@ -401,6 +402,7 @@ class _RowBuilder(NamedTuple):
         return rows
 
     def _build_row(self, name: str, schedule: Schedule, failures: Mapping[str, Any], facts: Facts) -> Compared:
+        schedule = padded_to_step(schedule, self.rounds_per_step)
         report = self._build_report(name, schedule, facts.label_counts)
         cells = dict(failures)
         if failures:

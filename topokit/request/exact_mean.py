@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
+import networkx as nx
 import numpy as np
 from scipy import sparse
 
@@ -15,22 +17,30 @@ from topokit.designer import design
 from topokit.errors import GraphError, count
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.graphs.messages import require_connected
+from topokit.graphs.products import cartesian_factors
 from topokit.learned.exact_mean.bounds import LowerBound, bound_from_peers, bounds_from_cut_nodes, eccentricities
-from topokit.learned.exact_mean.broadcast import find_broadcast
+from topokit.learned.exact_mean.broadcast import find_broadcast, find_one_way_broadcast
+from topokit.learned.exact_mean.merging import find_merging_rounds
 from topokit.learned.exact_mean.rounds import (
     ALTERNATING_PAIRS_NAME,
+    FACTOR_MEANS_NAME,
+    MERGED_GROUPS_NAME,
     TREE_MEAN_NAME,
     alternating_pairs_schedule,
+    exact_schedule,
+    factor_means_schedule,
     is_even_ring,
     tree_mean_schedule,
 )
 from topokit.matrix import Graph, IntArray
 from topokit.network import Network
 from topokit.request.agreement import AgreementJudge
+from topokit.request.families import MAX_NODES_FOR_SEQUENCE_SEARCH, search_exact_sequence, shortest_exact_of_each_family
 from topokit.request.model import Request, Task
 from topokit.request.ranking import Candidate, Recommendation, candidate_from_schedule, why_outside_limits
 from topokit.request.settings import training_keywords
 from topokit.schedule import Schedule
+from topokit.schedule.shortened import as_replacement_of
 from topokit.system.sizes import EXACT_MEAN_SIZE_LIMIT
 
 HYPERCUBE = "one-peer-hypercube"
@@ -40,6 +50,10 @@ WITHIN_LIMITS = "within these limits"
 @dataclass(frozen=True, kw_only=True)
 class ExactMeanRecommendation(Recommendation):
     """A ranking of sequences whose product is the mean. A candidate's ``settings`` run one period in every step.
+
+    On given links, factors, merged groups and named sequences are listed only if they save rounds over the tree, and
+    not with ``fewest="messages"``. Their weights are nonnegative fractions. A step that is longer than their period is
+    filled with idle rounds, so it gives the mean too.
 
     Attributes
     ----------
@@ -89,6 +103,13 @@ class ExactMeanJudge(AgreementJudge):
         if request.graph is not None:
             require_connected(request.graph)
 
+    def for_part(self, what: int | Graph) -> ExactMeanJudge:
+        """Return a judge with the same limits for a part of the graph, or for a number of nodes that are all linked."""
+        request = Request.of(
+            what, goal="exact-mean", max_degree=self.max_peers, undirected=self.needs_symmetry, seed=self.request.seed
+        )
+        return ExactMeanJudge(request)
+
     @property
     def graph(self) -> Graph:
         """The given links."""
@@ -98,7 +119,7 @@ class ExactMeanJudge(AgreementJudge):
     @cached_property
     def adjacency(self) -> sparse.csr_array:
         """The adjacency matrix of the given links."""
-        return adjacency_of_edges(self.request.nodes, np.array(self.graph.edges))
+        return adjacency_of_edges(self.request.nodes, np.array(self.graph.edges), directed=self.graph.is_directed())
 
     @cached_property
     def eccentricity(self) -> IntArray:
@@ -109,10 +130,9 @@ class ExactMeanJudge(AgreementJudge):
     def lower_bound_on_links(self) -> LowerBound:
         """The largest lower bound on the given links. Raises `GraphError` if so many rounds are too large to store."""
         nodes = self.request.nodes
-        bounds = [
-            bound_from_peers(nodes, self.max_peers),
-            *bounds_from_cut_nodes(self.graph, self.adjacency, self.max_peers),
-        ]
+        bounds = [bound_from_peers(nodes, self.max_peers)]
+        if not self.graph.is_directed():
+            bounds += bounds_from_cut_nodes(self.graph, self.adjacency, self.max_peers)
         # The diameter takes longest to compute, and is at least the eccentricity of one node.
         min_rounds = max(eccentricities(self.adjacency, first=1)[0], *(bound.rounds for bound in bounds))
         EXACT_MEAN_SIZE_LIMIT.check(nodes * min_rounds)
@@ -185,23 +205,133 @@ class ExactMeanJudge(AgreementJudge):
         )
 
 
-def exact_candidates_on_links(judge: ExactMeanJudge) -> Iterator[Candidate]:
-    """Yield the rounds along a tree, which every connected graph has, and the shorter ones of special graphs."""
+def exact_candidates_on_links(judge: ExactMeanJudge, *, is_factor: bool = False) -> list[Candidate]:
+    """Return the basic constructions, and those others that need fewer rounds. So a tie goes to a basic one."""
+    bound = judge.lower_bound_on_links.rounds
+    storable_rounds = int(EXACT_MEAN_SIZE_LIMIT.most // judge.request.nodes)
+    try:
+        basic = list(_basic_candidates(judge))
+    except GraphError as error:  # the tree has too many rounds to store, but the factors may have fewer
+        shorter = list(_shorter_candidates(judge, storable_rounds))
+        if not shorter:
+            raise
+        return [Candidate(TREE_MEAN_NAME, {}, False, str(error)), *shorter]
+    best = min(basic, key=judge.sort_key)
+    if best.schedule is None or best.rounds is None:  # symmetric rounds are needed, however many
+        return [*basic, *_shorter_candidates(judge, storable_rounds)]
+    if judge.fewest == "messages" or best.rounds == bound:  # the others save rounds by sending more messages
+        return basic
+    if best.symmetric and not is_factor:  # scripts may rely on that, for rounded messages or for single rounds
+        judge = copy(judge)
+        judge.needs_symmetry = True
+    shorter = list(_shorter_candidates(judge, best.rounds - 1))
+    return basic + [candidate.edited(partial(as_replacement_of, best.schedule)) for candidate in shorter]
+
+
+def _basic_candidates(judge: ExactMeanJudge) -> Iterator[Candidate]:
+    """Yield the rounds along a tree, which every connected graph has, and those of an even ring or a hypercube.
+
+    Stored runs are recognized by the hashes of these rounds; see `topokit.schedule.shortened`.
+    """
     request = judge.request
     graph = judge.graph
-    bound = judge.lower_bound_on_links
-    if is_even_ring(graph):
+    if not graph.is_directed() and is_even_ring(graph):
         yield judge.try_build(ALTERNATING_PAIRS_NAME, {}, partial(alternating_pairs_schedule, graph))
         if judge.fewest == "rounds":  # they reach the diameter, and a tree needs about twice as many
             return
     if _contains_hypercube(graph):
         yield judge.try_build(HYPERCUBE, {}, partial(design, HYPERCUBE, request.nodes))
     judge.report_progress("searching for a tree")
-    broadcast = find_broadcast(
-        judge.adjacency, judge.eccentricity, judge.max_peers, lower_bound=bound.rounds, seed=request.seed
-    )
+    if graph.is_directed():
+        broadcast = find_one_way_broadcast(judge.adjacency, judge.eccentricity, judge.max_peers, seed=request.seed)
+    else:
+        bound = judge.lower_bound_on_links.rounds
+        broadcast = find_broadcast(
+            judge.adjacency, judge.eccentricity, judge.max_peers, lower_bound=bound, seed=request.seed
+        )
     EXACT_MEAN_SIZE_LIMIT.check(request.nodes * broadcast.period)
     yield judge.try_build(TREE_MEAN_NAME, {}, partial(tree_mean_schedule, request.nodes, broadcast))
+
+
+def _shorter_candidates(judge: ExactMeanJudge, max_rounds: int) -> Iterator[Candidate]:
+    """Yield candidates of at most `max_rounds`. Each construction must also beat those before it."""
+    constructions = [_best_family, _along_factors, _merged_groups]
+    if judge.graph.is_directed():
+        constructions = [_on_two_way_links]
+    for construct in constructions:
+        candidate = construct(judge, max_rounds)
+        if candidate is not None and candidate.rounds is not None and candidate.rounds <= max_rounds:
+            yield candidate
+            max_rounds = candidate.rounds - 1
+
+
+def _best_family(judge: ExactMeanJudge, max_rounds: int) -> Candidate | None:
+    """On a complete graph, return the best sequence for its number of nodes whose weights are nonnegative fractions."""
+    nodes = judge.request.nodes
+    if judge.adjacency.nnz < nodes * (nodes - 1):
+        return None
+    free_judge = judge.for_part(nodes)
+    candidates = list(shortest_exact_of_each_family(free_judge))
+    if judge.request.undirected and nodes <= MAX_NODES_FOR_SEQUENCE_SEARCH:  # otherwise, merging is as good, and faster
+        candidates += search_exact_sequence(free_judge)
+    return _adopt_best(judge, filter(_has_nonnegative_fractions, candidates), max_rounds)
+
+
+def _has_nonnegative_fractions(candidate: Candidate) -> bool:
+    schedule = candidate.schedule
+    return schedule is not None and bool(schedule.claims.nonnegative) and all(W.is_exact for W in schedule.rounds)
+
+
+def _along_factors(judge: ExactMeanJudge, max_rounds: int) -> Candidate | None:
+    """On a Cartesian product, return the best sequences of its factors, one after the other."""
+    product = cartesian_factors(judge.adjacency)
+    if len(product.factors) == 1:
+        return None
+    schedules = []
+    for factor in product.factors:
+        factor_judge = judge.for_part(nx.from_scipy_sparse_array(factor))
+        best = min(exact_candidates_on_links(factor_judge, is_factor=True), key=factor_judge.sort_key)
+        if not best.ranked or best.schedule is None:
+            return None
+        schedules.append(best.schedule)
+    if sum(len(schedule.rounds) for schedule in schedules) > max_rounds:
+        return None
+    return judge.try_build(FACTOR_MEANS_NAME, {}, partial(factor_means_schedule, product.node_at, schedules))
+
+
+def _merged_groups(judge: ExactMeanJudge, max_rounds: int) -> Candidate | None:
+    request = judge.request
+    if judge.needs_symmetry:  # all nodes must then remain holders, so each round at least halves the groups
+        max_rounds = min(max_rounds, bound_from_peers(request.nodes, 1).rounds)
+    judge.report_progress("merging groups")
+    bound = judge.lower_bound_on_links.rounds
+    rounds = find_merging_rounds(judge.adjacency, judge.max_peers, max_rounds, lower_bound=bound, seed=request.seed)
+    if rounds is None:
+        return None
+    return judge.try_build(MERGED_GROUPS_NAME, {}, partial(exact_schedule, MERGED_GROUPS_NAME, rounds))
+
+
+def _on_two_way_links(judge: ExactMeanJudge, max_rounds: int) -> Candidate | None:
+    """Return the best sequence without the one-way links, if the others connect all nodes."""
+    two_way: Graph = nx.DiGraph(judge.graph).to_undirected(reciprocal=True)
+    if not nx.is_connected(two_way):
+        return None
+    try:
+        candidates = exact_candidates_on_links(judge.for_part(two_way))
+    except GraphError:  # too many rounds to store
+        return None
+    return _adopt_best(judge, (replace(each, parameters={"links": "two-way"}) for each in candidates), max_rounds)
+
+
+def _adopt_best(judge: ExactMeanJudge, candidates: Iterable[Candidate], max_rounds: int) -> Candidate | None:
+    """Return the best of another judge's candidates, with the names and the links of this judge's graph."""
+    short = [each for each in candidates if each.rounds is not None and each.rounds <= max_rounds]
+    if not short:
+        return None
+    best = min(short, key=judge.sort_key)
+    schedule = best.schedule
+    assert schedule is not None
+    return judge.try_build(best.name, best.parameters, lambda: schedule)
 
 
 def exact_mean_reference(request: Request) -> Candidate | None:

@@ -32,6 +32,7 @@ from topokit.system.sizes import RANKED_PERIOD_NONZEROS_LIMIT
 from topokit.topologies.tree_packing import TREE_PACKING
 
 MAX_RANKED_PERIOD = 200  # topologies with a longer period, in rounds, are not ranked
+MAX_NODES_FOR_SEQUENCE_SEARCH = 10  # up to this size, the search for an exact sequence takes about a second
 SEQUENCE_SEARCH_STEPS = 50  # number of moves in each chain of the search for exact sequences
 # Above this many nodes, the complete graph is not built, because all its metrics are known.
 MAX_NODES_TO_BUILD_COMPLETE = 300

@@ -13,7 +13,6 @@ from topokit.convergence.failures import UnderFailures
 from topokit.designer import design
 from topokit.errors import count, join_with_and
 from topokit.kinds.failing import describe_failures
-from topokit.learned.exact_mean.rounds import TREE_MEAN_NAME
 from topokit.request.settings import INT8_BYTES_RATIO
 from topokit.schedule import Schedule
 from topokit.skew.steady import distance_cell
@@ -266,7 +265,7 @@ class Recommendation:
         rounds = count(exact.rounds or 0, "round")
         messages = count(int(exact.score or 0), "message")
         sentence = f"the exact mean takes {rounds} and up to {messages} per node"
-        if "message_dtype" in exact.settings and exact.name == TREE_MEAN_NAME:
+        if "message_dtype" in exact.settings and exact.schedule is not None and not suits_plain_dsgd(exact.schedule):
             sentence += "; with 8-bit messages it is no longer exact, so `train` runs it, but a mixer does not"
         return sentence
 

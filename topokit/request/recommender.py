@@ -136,8 +136,8 @@ def recommend(
         "training" ranks by `topokit.skew.steady_distance`, and returns a `TrainingRecommendation`. Without
         `max_degree`, it tries up to log2 n peers, or up to all given links, and recommends the number after which more
         hardly help. Named topologies have at most 32. "exact-mean" ranks the sequences whose product is proved to be
-        the mean by their rounds, and returns an `ExactMeanRecommendation` with a lower bound. It needs reliable links
-        that go both ways. Default: "training" with `label_counts`, otherwise "agreement".
+        the mean by their rounds, and returns an `ExactMeanRecommendation` with a lower bound. It needs reliable links.
+        Default: "training" with `label_counts`, otherwise "agreement".
     label_counts : array_like, DataFrame, mapping, str or Path, optional
         Each node's samples per class (see `topokit.skew.as_label_counts`), matched to a graph's nodes by name. Without
         a graph, placed and learned graphs then compete too. They do not affect agreement.

@@ -76,11 +76,6 @@ def _exact_mean_link_refusals(request: Request) -> Refusals:
     if request.form.scope is Scope.OWN_CHOICE:
         why = "the exact mean is designed on one fixed graph, and these links are not one"
         yield "goal", why + ": pass such a graph, or only the number of nodes"
-    if request.graph is not None and request.graph.is_directed():
-        one_way = next(edge for edge in request.graph.edges if not request.graph.has_edge(*edge[::-1]))
-        names = [str(request.graph.nodes[node].get("label", node)) for node in reversed(one_way)]
-        why = "the exact mean needs links that go both ways, but there is none back from " + " to ".join(names)
-        yield "goal", why + ": pass only the two-way links, or {goal=agreement}, or {weights=push-sum} without a goal"
 
 
 def _unused_option_refusals(request: Request) -> Refusals:

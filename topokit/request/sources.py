@@ -9,13 +9,13 @@ from topokit.kinds.link_losses import LinkLosses
 from topokit.learned.rounds.search import LEARNED_ROUNDS_NAME
 from topokit.request import exact_mean, families, fast_links, on_links
 from topokit.request.chosen import candidate_of_chosen_schedule
+from topokit.request.families import MAX_NODES_FOR_SEQUENCE_SEARCH
 from topokit.request.judge import Judge
 from topokit.request.model import Request, Scope, Task
 from topokit.request.ranking import LEARNED_SEQUENCE, Candidate
 from topokit.topologies.tree_packing import TREE_PACKING
 
 MAX_NODES_FOR_ROUND_SEARCH = 200  # if any node can talk to any other, the search for rounds is tried up to this size
-MAX_NODES_FOR_SEQUENCE_SEARCH = 10  # up to this size, the search for an exact sequence takes about a second
 
 
 class Source(NamedTuple):

@@ -23,6 +23,7 @@ from topokit.kinds.faults import find_wrong_sum
 from topokit.kinds.steps import LazyMatrixProduct, check_rounds_per_step, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
+from topokit.schedule.shortened import padded_to_step
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.skew.decay_factors import DEFAULT_DECAY, MAX_DECAY
 from topokit.skew.disagreement import OWN_BIAS_SQUARED_NORM
@@ -138,7 +139,7 @@ def estimate_distance(
     check_decay(memory)
     check_rounds_per_step(rounds_per_step)
     if isinstance(schedule, Schedule):
-        rule = schedule.rule
+        rule = padded_to_step(schedule, rounds_per_step).rule
         names = schedule.names
     else:
         rule = schedule
@@ -210,7 +211,8 @@ def notes_on_rounds_per_step(schedules: Iterable[Schedule], rounds_per_step: int
     notes = []
     for schedule in schedules:
         designed_rounds = schedule.origin.rounds_per_step
-        why = why_mean_changes(schedule.rule, rounds_per_step, ROUNDS_OPTION_TEMPLATE)
+        rule = padded_to_step(schedule, rounds_per_step).rule
+        why = why_mean_changes(rule, rounds_per_step, ROUNDS_OPTION_TEMPLATE)
         if why:
             notes.append(f"in training, {schedule.name} {why}")
         elif rounds_per_step == 1 and designed_rounds:

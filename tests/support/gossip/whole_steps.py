@@ -59,6 +59,21 @@ def with_mixer(schedule, rounds, options):
     return values_of(model)
 
 
+def with_changed_design(first, second):
+    """Train with one schedule and its rounds per step, and resume with another such pair."""
+    model, optimizer = model_and_optimizer()
+    state = None
+    for (schedule, rounds), steps in ((first, range(1)), (second, range(1, STEPS))):
+        mixer = GossipMixer(model, schedule, rounds_per_step=rounds, broadcast=state is None)
+        if state is not None:
+            mixer.load_state_dict(state)
+        for step in steps:
+            descend(model, optimizer, step)
+            mixer.mix()
+        state = deepcopy(mixer.state_dict())
+    return values_of(model)
+
+
 def with_uneven_data(schedule, rounds):
     model, optimizer = model_and_optimizer()
     mixer = GossipMixer(model, schedule, rounds_per_step=rounds)

@@ -1,5 +1,6 @@
 """``recommend(goal="exact-mean")``, the exact mean as a reference in other rankings, and trees on given links."""
 
+import csv
 from collections import Counter
 from fractions import Fraction
 from itertools import combinations, product
@@ -8,11 +9,11 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit import Schedule, recommend
+from topokit import Schedule, analyze, recommend, steady_distance
 from topokit.errors import GraphError, InputError
 from topokit.network import Link, Network
 
-from support.cases.exact_mean import GRAPHS
+from support.cases.exact_mean import CLUSTERS, EXACT_ROUNDS_FILE, GRAPHS, benchmark_graphs, rails, shuffled, torus
 
 
 def exact_mean(what, *size, **options):
@@ -88,6 +89,98 @@ def test_rounds_on_known_graphs(name):
         assert best.rounds <= limit
         assert_within_limits(best.schedule, build(), peers)
         assert_product_is_the_mean(best.schedule)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", CLUSTERS)
+def test_rounds_on_clusters_in_another_numbering(name):
+    build, limit = CLUSTERS[name]
+    graph = shuffled(build(), seed=1)
+    best = exact_mean(graph, max_degree=1).best
+    assert best.rounds <= limit
+    assert_within_limits(best.schedule, graph, 1)
+    assert_product_is_the_mean(best.schedule)
+
+
+def stored_rounds():
+    return list(csv.DictReader(EXACT_ROUNDS_FILE.read_text(encoding="utf-8").splitlines()))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_stored_rounds_are_reached_and_exact():
+    graphs = benchmark_graphs()
+    for row in stored_rounds():
+        graph = graphs[row["set"]][row["graph"]]
+        peers = None if row["peers"] == "all" else int(row["peers"])
+        best = exact_mean(graph, max_degree=peers).best
+        assert best.rounds <= int(row["rounds"]) <= int(row["tree rounds"])
+        assert_within_limits(best.schedule, graph, peers)
+        assert_product_is_the_mean(best.schedule)
+
+
+@pytest.mark.parametrize("kind", ["clusters", "sparse"])
+def test_the_manual_has_the_stored_ratios(kind):
+    cells = []
+    for peers in ("1", "all"):
+        rows = [row for row in stored_rounds() if kind in row["set"] and row["peers"] == peers]
+        best, tree = (np.mean([int(row[key]) / int(row["bound"]) for row in rows]) for key in ("rounds", "tree rounds"))
+        cells.append(f"{best:.2f} ({tree:.2f})")
+    assert " | ".join(cells) in (EXACT_ROUNDS_FILE.parents[3] / "docs/topologies.md").read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+def test_a_large_torus_reaches_its_diameter():
+    schedule = exact_mean(shuffled(torus(16, 16, 16)), max_degree=1).best.schedule
+    values = np.arange(4096.0)
+    for W in schedule.rounds:
+        values = W @ values
+    assert (schedule.period, values) == (24, pytest.approx(2047.5))
+
+
+@pytest.mark.parametrize(("peers", "rounds"), [(1, 4), (3, 2)])
+def test_factors_use_more_peers_and_can_be_symmetric(peers, rounds):
+    graph = shuffled(rails(4, 4))
+    best = exact_mean(graph, max_degree=peers, undirected=True).best
+    assert (best.name, best.rounds, best.symmetric) == ("factor-means", rounds, True)
+    assert_within_limits(best.schedule, graph, peers)
+    assert_product_is_the_mean(best.schedule)
+
+
+def test_a_complete_graph_gets_a_family_with_its_names_and_the_tree_stays():
+    graph = nx.complete_graph("abcdef")
+    best, tree = exact_mean(graph, max_degree=1).candidates
+    assert (best.name, best.rounds, list(best.schedule.labels)) == ("euclid", 3, list("abcdef"))
+    assert exact_mean(graph, max_degree=1, fewest="messages").best.schedule == tree.schedule
+    assert exact_mean(nx.complete_graph(3), max_degree=1).best.name == "tree-mean"  # a tie with euclid
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("peers", [1, 2, None])
+def test_one_way_links_get_the_mean_and_a_valid_bound(peers):
+    for seed in range(12):
+        graph = nx.compose(nx.cycle_graph(7, nx.DiGraph), nx.gnp_random_graph(7, seed / 15, seed, directed=True))
+        ranking = exact_mean(graph, max_degree=peers)
+        assert_within_limits(ranking.best.schedule, graph, peers)
+        assert_product_is_the_mean(ranking.best.schedule)
+        assert nx.diameter(graph) <= ranking.lower_bound.rounds <= slowest_broadcast(graph, peers)
+
+
+def test_an_added_one_way_link_costs_no_rounds():
+    graph = nx.cycle_graph(8).to_directed()
+    graph.add_edge(0, 2)
+    assert exact_mean(graph, max_degree=1).best.rounds == 4
+
+
+def test_a_step_as_long_as_the_tree_is_analysed_as_exact():
+    best, tree = exact_mean("grid", 12, max_degree=1).candidates
+    assert (best.rounds, tree.rounds) == (6, 7)
+    loaded = Schedule.loads(best.schedule.dumps())
+    assert steady_distance(loaded, rounds_per_step=7) == analyze(loaded, rounds_per_step=7).steady_distance == 0
+    # Runs of topokit 0.12 are recognized by this hash, so the search for trees must keep its results.
+    assert list(loaded.origin.replaces.values()) == [
+        "sha256:96ccb1ac35f8f199ae4a1185a0c1a7ddf6597e83838440482a7734d07f3388c5"
+    ]
 
 
 def test_an_even_ring_in_any_order_reaches_its_diameter_with_symmetric_rounds():
@@ -168,7 +261,7 @@ def test_a_number_of_nodes_ranks_the_exact_families(nodes, peers, rounds, bound)
     [
         ("grid", {"link_failures": 0.1}, "lost message.*goal='training'"),
         (6, {"node_failures": 0.1}, "lost message.*goal='training'"),
-        (nx.cycle_graph("abcdef", nx.DiGraph), {}, "none back from b to a.*push-sum"),
+        (nx.path_graph("abcdef", nx.DiGraph), {}, "not strongly connected"),
         ("base-2", {}, "one fixed graph"),
         ("grid", {"rounds_per_step": 4}, "finds the rounds that a step needs"),
         ("grid", {"network": Network.uniform(6, "1Gbit/s"), "message_bytes": "1MB"}, "tree-packing"),

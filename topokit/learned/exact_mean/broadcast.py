@@ -17,6 +17,7 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import dijkstra
 
+from topokit.learned.exact_mean.bounds import eccentricities
 from topokit.matrix import IntArray
 
 MAX_ROOT_EDGES = 24  # the number of central edges from which a broadcast may start
@@ -37,14 +38,19 @@ class Broadcast:
         The nodes that have the value at first. They are all linked to each other.
     senders : list of dict
         For each round, the sender of each node that gets the value.
+    gather : list of dict or None
+        On one-way links, the same for a broadcast against their direction, which gathers the mean if run backwards.
     """
 
     roots: tuple[int, ...]
     senders: list[dict[int, int]]
+    gather: list[dict[int, int]] | None = None
 
     @property
     def period(self) -> int:
         """The rounds that compute the mean along this broadcast."""
+        if self.gather is not None:
+            return len(self.gather) + len(self.senders)
         return _gather_and_broadcast_rounds(self.roots, len(self.senders))
 
 
@@ -67,7 +73,7 @@ def find_broadcast(
     >>> find_broadcast(path, np.array([3, 2, 2, 3]), peers=1).period
     3
     """
-    neighbours = [row.tolist() for row in np.split(adjacency.indices, adjacency.indptr[1:-1])]
+    neighbours = neighbour_lists(adjacency)
     rng = Random(seed)
     central = _central_roots(neighbours, eccentricity, peers)
     searches = [_BroadcastSearch(adjacency, neighbours, roots, peers) for roots in central]
@@ -84,6 +90,39 @@ def find_broadcast(
                 best = min(best, search.attempt_broadcast(rng), key=lambda broadcast: broadcast.period)
         searches.sort(key=lambda search: search.best_attempt)
     return best
+
+
+def find_one_way_broadcast(
+    adjacency: sparse.csr_array, eccentricity: IntArray, peers: int, *, seed: int = 0
+) -> Broadcast:
+    """Return a short broadcast on one-way links, with a second tree that gathers the mean at its root.
+
+    Examples
+    --------
+    >>> from topokit.graphs.adjacency import adjacency_of_edges
+    >>> ring = adjacency_of_edges(3, np.array([[0, 1], [1, 2], [2, 0]]), directed=True)
+    >>> find_one_way_broadcast(ring, np.array([2, 2, 2]), peers=1)
+    Broadcast(roots=(0,), senders=[{1: 0}, {2: 1}], gather=[{2: 0}, {1: 2}])
+    """
+    rng = Random(seed)
+    backward = sparse.csr_array(adjacency.T)
+    round_trips = eccentricity + eccentricities(backward)
+    broadcasts = []
+    for root in np.argsort(round_trips, kind="stable")[:MAX_ROOT_NODES].tolist():
+        spread, gather = (_shortest_rounds_from(root, links, peers, rng) for links in (adjacency, backward))
+        broadcasts.append(Broadcast((root,), spread, gather))
+    return min(broadcasts, key=lambda broadcast: broadcast.period)
+
+
+def _shortest_rounds_from(root: int, adjacency: sparse.csr_array, peers: int, rng: Random) -> list[dict[int, int]]:
+    search = _BroadcastSearch(adjacency, neighbour_lists(adjacency), (root,), peers)
+    attempts = min(MAX_WORK // adjacency.nnz, MAX_ATTEMPTS) // MAX_ROOT_NODES
+    return min((search.attempt_broadcast(rng, one_way=True).senders for _ in range(1 + attempts)), key=len)
+
+
+def neighbour_lists(adjacency: sparse.csr_array) -> list[list[int]]:
+    """Return the nodes to which each node can send."""
+    return [row.tolist() for row in np.split(adjacency.indices, adjacency.indptr[1:-1])]
 
 
 def _central_roots(neighbours: list[list[int]], eccentricity: IntArray, peers: int) -> list[tuple[int, ...]]:
@@ -133,13 +172,14 @@ class _BroadcastSearch:
         self.best_attempt = (2 * len(neighbours), 0)
         self.priority: list[float] = []
 
-    def attempt_broadcast(self, rng: Random) -> Broadcast:
+    def attempt_broadcast(self, rng: Random, *, one_way: bool = False) -> Broadcast:
         """Broadcast with the current priorities, and raise those of the nodes that delayed the end."""
         if not self.priority:
             self.priority = self._estimate_remaining_rounds(rng)
         rounds = self._simulate_broadcast()
         broadcast = Broadcast(self.roots, rounds)
-        if len(self.roots) == 1 and len(rounds[0]) == 1:  # one exchange replaces a message there and one back
+        if len(self.roots) == 1 and len(rounds[0]) == 1 and not one_way:
+            # One exchange replaces a message there and one back.
             broadcast = Broadcast((*self.roots, *rounds[0]), rounds[1:])
         if not rounds:
             return broadcast
@@ -173,7 +213,7 @@ class _BroadcastSearch:
                 for node in self.neighbours[sender]:
                     if node not in informed:
                         offers[node].append(sender)
-            senders = _assign_senders(sorted(offers, key=self.priority.__getitem__, reverse=True), offers, self.peers)
+            senders = assign_senders(sorted(offers, key=self.priority.__getitem__, reverse=True), offers, self.peers)
             newest = list(senders)
             informed.update(newest)
             for node in newest:
@@ -182,7 +222,7 @@ class _BroadcastSearch:
         return rounds
 
 
-def _assign_senders(nodes: list[int], offers: dict[int, list[int]], peers: int) -> dict[int, int]:
+def assign_senders(nodes: list[int], offers: dict[int, list[int]], peers: int) -> dict[int, int]:
     """Give as many nodes as possible a sender, the first nodes first. A sender serves at most `peers` nodes."""
     senders: dict[int, int] = {}
     served: dict[int, list[int]] = defaultdict(list)

@@ -1,4 +1,4 @@
-"""Rounds with exact fractions whose product is the mean: along a tree, and in alternating pairs on an even ring."""
+"""Rounds with exact fractions whose product is the mean: along a tree, on an even ring, and along factors."""
 
 from __future__ import annotations
 
@@ -9,14 +9,17 @@ import numpy as np
 
 from topokit.convergence.proofs.exact import LONG_PERIOD_ROUNDS
 from topokit.kinds import Cyclic
+from topokit.kinds.faults import find_property_violation
 from topokit.learned.exact_mean.broadcast import Broadcast
-from topokit.matrix import Graph, MixingMatrix
+from topokit.matrix import Graph, IntArray, MixingMatrix
 from topokit.matrix.tree_mean import tree_mean_rounds
 from topokit.schedule import Claims, Schedule
 from topokit.version import __version__
 
 TREE_MEAN_NAME = "tree-mean"
 ALTERNATING_PAIRS_NAME = "alternating-pairs"
+FACTOR_MEANS_NAME = "factor-means"
+MERGED_GROUPS_NAME = "merged-groups"
 MAX_VERIFIED_NODE_ROUNDS = 40_000  # rounds times nodes; multiplying so many in exact arithmetic takes seconds
 
 
@@ -32,8 +35,8 @@ def tree_mean_schedule(nodes: int, broadcast: Broadcast) -> Schedule:
     >>> (schedule.round(2) @ (schedule.round(1) @ (schedule.round(0) @ [0, 3, 9]))).round(9).tolist()
     [4.0, 4.0, 4.0]
     """
-    rounds = tree_mean_rounds(nodes, broadcast.roots, broadcast.senders)
-    return _exact_schedule(TREE_MEAN_NAME, rounds, symmetric=len(broadcast.roots) == nodes)
+    rounds = tree_mean_rounds(nodes, broadcast.roots, broadcast.senders, broadcast.gather)
+    return exact_schedule(TREE_MEAN_NAME, rounds)
 
 
 def is_even_ring(graph: Graph) -> bool:
@@ -64,20 +67,45 @@ def alternating_pairs_schedule(ring: Graph) -> Schedule:
         target = np.tile(own, 2)
         source = np.concatenate([own, partner])
         rounds.append(MixingMatrix.from_quotients(nodes, target, source, numerators, denominator))
-    return _exact_schedule(ALTERNATING_PAIRS_NAME, rounds, symmetric=True)
+    return exact_schedule(ALTERNATING_PAIRS_NAME, rounds)
 
 
-def _exact_schedule(name: str, rounds: Sequence[MixingMatrix], *, symmetric: bool) -> Schedule:
+def factor_means_schedule(node_at: IntArray, factors: Sequence[Schedule]) -> Schedule:
+    """Average a Cartesian product along each axis of `node_at` in turn, with the exact rounds of that axis' factor.
+
+    Examples
+    --------
+    >>> ring = alternating_pairs_schedule(nx.cycle_graph(6))
+    >>> torus = factor_means_schedule(np.arange(36).reshape(6, 6), [ring, ring])
+    >>> torus.period, torus.claims.exact_averaging
+    (6, True)
+    """
+    rounds = []
+    for axis, factor in enumerate(factors):
+        copies = np.moveaxis(node_at, axis, -1).reshape(-1, factor.nodes)  # each row is a copy of the factor
+        for W in factor.rounds:
+            assert W.numerator is not None
+            assert W.denominator is not None
+            target = copies[:, W.target].ravel()
+            source = copies[:, W.source].ravel()
+            numerators = np.tile(W.numerator, len(copies))
+            denominators = np.tile(W.denominator, len(copies))
+            rounds.append(MixingMatrix.from_quotients(node_at.size, target, source, numerators, denominators))
+    return exact_schedule(FACTOR_MEANS_NAME, rounds)
+
+
+def exact_schedule(name: str, rounds: Sequence[MixingMatrix]) -> Schedule:
     """Return the schedule of rounds that are exact by construction. If that is quick, their product is checked."""
     provenance = {"topology": name, "topokit": __version__}
-    rule = Cyclic(rounds, mixing="doubly-stochastic" if symmetric else "row-stochastic")
+    is_doubly_stochastic = find_property_violation(rounds, "doubly_stochastic") is None
+    rule = Cyclic(rounds, mixing="doubly-stochastic" if is_doubly_stochastic else "row-stochastic")
     if len(rounds) <= LONG_PERIOD_ROUNDS and len(rounds) * rule.nodes <= MAX_VERIFIED_NODE_ROUNDS:
         checked = Schedule.of(rule, provenance=provenance)
         if checked.claims.exact_averaging is not None:  # otherwise, the check has reached its limit on the work
             return checked
     claims = Claims(
-        symmetric=symmetric,
-        doubly_stochastic=symmetric,
+        symmetric=find_property_violation(rounds, "symmetric") is None,
+        doubly_stochastic=is_doubly_stochastic,
         nonnegative=True,
         period=len(rounds),
         exact_averaging=True,

@@ -15,6 +15,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.claims import compute_claims
 from topokit.schedule.origin import RECIPE_KEY
 from topokit.schedule.recipe import Recipe, hash_of_inputs, links_of_graph, recipe_of, without_failures
+from topokit.schedule.shortened import replaces
 
 ROUNDING_TOLERANCE = 1e-9  # of a weight
 OPTIMUM_TOLERANCE = 1e-5  # of the contraction that two solvers reach on one graph
@@ -45,6 +46,8 @@ def is_same_design(stored: Schedule, schedule: Schedule) -> bool:
         return True
     if _nodes_and_draws(stored) != _nodes_and_draws(schedule):
         return False
+    if replaces(schedule, stored):
+        return True
     recipe = recipe_of(schedule)
     stored_recipe = recipe_of(stored)
     if recipe and stored_recipe and set(recipe.inputs) & set(stored_recipe.inputs):

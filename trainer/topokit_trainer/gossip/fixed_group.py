@@ -19,6 +19,7 @@ from topokit_trainer.gossip.saved_schedule import (
     file_to_save,
     require_saved_schedule,
     schedule_of_state,
+    with_rounds_of_shorter_mean,
 )
 from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.mixer.group import Group
@@ -130,6 +131,7 @@ class FixedGroup(Group):
             raise InputError("the state does not come from GossipMixer.state_dict()")
         state = formats.upgrade_gossip_state(state)
         schedule = require_saved_schedule(state, self.schedule)
+        state = with_rounds_of_shorter_mean(state, schedule, self._given_settings.rounds_per_step)
         check_resumed(UNLISTED | state["settings"], UNLISTED | self._given_settings.values())
         if schedule is not None and schedule != self.schedule:
             self._switch_schedule(schedule)

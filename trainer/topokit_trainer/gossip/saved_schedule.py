@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
+from topokit.designer import design
 from topokit.errors import InputError
 from topokit.kinds import Teleport
 from topokit.matrix.trace import stored_matrices
 from topokit.schedule import Schedule
 from topokit.schedule.recipe import recipe_of
+from topokit.schedule.shortened import replaced_hash
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.released_schedules import as_designed_by_old_release
 from topokit_trainer.common.same_design import in_place_of, is_same_design
 from topokit_trainer.compat.stored_schedules import has_new_inputs_for_weights
 
+HYPERCUBE = "one-peer-hypercube"
 SCHEDULE_FILE_KEY = "schedule file"  # up to topokit 0.12, states had only the schedule's hash and name
 
 
@@ -37,6 +41,8 @@ def schedule_of_state(state: Mapping[str, Any], own: Schedule) -> Schedule | Non
     saved_hash = state.get("schedule")
     if own.has_hash(saved_hash):
         return own
+    if _has_longer_mean(state, own):
+        return _schedule_after_longer_mean(state, own)
     if state.get(SCHEDULE_FILE_KEY):
         saved = Schedule.loads(state[SCHEDULE_FILE_KEY], "the schedule in the mixer's state")
         if not is_same_design(saved, own):
@@ -64,13 +70,39 @@ def require_saved_schedule(state: Mapping[str, Any], own: Schedule | None) -> Sc
             "the schedule that the run was started with, or begin with a new mixer. Up to topokit 0.7, a graph's "
             "nodes '0', '1', ... were not sorted; networkx.convert_node_labels_to_integers(graph) gives that order"
         )
-    if not schedule.has_hash(saved_hash):
+    if not (schedule.has_hash(saved_hash) or _has_longer_mean(state, schedule)):
         warn(
             f"the state was saved with other weights or links for {schedule.name}, and holds only their hash. Solvers "
             "and searches differ between processors and versions, so the run continues with this mixer's schedule; "
             "check that its graph and its options are those of the saved run"
         )
     return schedule
+
+
+def with_rounds_of_shorter_mean(state: dict[str, Any], own: Schedule | None, rounds_per_step: int) -> dict[str, Any]:
+    """Count a state's rounds anew, if its steps ran a longer exact mean and now run one period of `own`.
+
+    That happens to a script that takes ``rounds_per_step`` from its design.
+    """
+    saved_per_step = state["settings"].get("rounds_per_step", 1)
+    if own is None or not _has_longer_mean(state, own) or not own.period == rounds_per_step < saved_per_step:
+        return state
+    settings = state["settings"] | {"rounds_per_step": rounds_per_step}
+    return state | {"settings": settings, "rounds": state["rounds"] // saved_per_step * rounds_per_step}
+
+
+def _has_longer_mean(state: Mapping[str, Any], own: Schedule) -> bool:
+    longer_hash = replaced_hash(own)
+    return longer_hash is not None and longer_hash == state.get("schedule") and own.kind == "cyclic"
+
+
+def _schedule_after_longer_mean(state: Mapping[str, Any], own: Schedule) -> Schedule:
+    """Return `own`, whose period has the same product. Only a hypercube could also run with shorter steps."""
+    saved_per_step = state["settings"].get("rounds_per_step", 1)
+    if state["name"] != f"{HYPERCUBE}-{own.nodes}" or 2**saved_per_step >= own.nodes:
+        return own
+    hypercube = design(HYPERCUBE, own.nodes)
+    return replace(own, rule=hypercube.rule, claims=hypercube.claims).recording(topology=HYPERCUBE, parameters={})
 
 
 def _fixed_at_creation(schedule: Schedule) -> tuple[Any, ...]:

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from topokit.convergence.stability import step_amplifies_error
 from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
+from topokit.schedule.shortened import padded_to_step
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_seed, seeded_global_rngs
@@ -134,7 +135,7 @@ class Assembly:
     reason: str
     notes: list[str]
     given: dict[str, str]  # names of the objects that the script passed
-    schedule: Schedule  # with --for-data, this differs from the schedule that was passed
+    schedule: Schedule  # with --for-data or idle rounds, this differs from the schedule that was passed
     fingerprint: Fingerprint  # empty if there is neither another rank nor a run folder to compare it with
     loss_name: str
 
@@ -188,6 +189,7 @@ def assemble(
     Pass `engine`, the name of a gradient engine, to override ``config.gradients``, as a resumed run does.
     """
     config = with_problem(config, given.problem)
+    schedule = padded_to_step(schedule, config.rounds_per_step)
     if config.problem:
         return _assemble_problem(schedule, config, world, given, algorithm)
     require_known_optimum(config)

@@ -71,7 +71,11 @@ from topokit_trainer.runner.record.code_hashes import UserCodeHashes, partition_
 from topokit_trainer.runner.record.estimates import FULL_TEST_SET, is_early_stop_check_due
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, predicted_contraction
 from topokit_trainer.runner.record.loadable import LoadableStateCheck
-from topokit_trainer.runner.record.seed_draws import notes_on_kept_schedule, schedule_to_resume
+from topokit_trainer.runner.record.seed_draws import (
+    config_for_kept_schedule,
+    notes_on_kept_schedule,
+    schedule_to_resume,
+)
 from topokit_trainer.runner.record.telemetry import EvaluationCallback, Metrics, Reporter, RunFolder, RunResult
 from topokit_trainer.runner.schedules import schedule_of_run
 from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, SUMMARY_FILE, StoredRun, rules_of_run
@@ -191,6 +195,7 @@ class Trainer:
             )
         world = world or World()
         kept = schedule_to_resume(schedule, config)
+        config = config_for_kept_schedule(kept, schedule, config)
         notes = notes_on_kept_schedule(kept, schedule)
         claims = world.gather(Claim.of(kept, config.node))
         schedule, self._claims = agree_on_schedule(kept, claims, world.rank, world.gather)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from dataclasses import fields
+from dataclasses import fields, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, cast
 
@@ -19,7 +19,7 @@ from topokit_cli.commands.design.on_network import NetworkTrainingResult
 from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.commands.design.race import RACE_FILE, race_folder, save_race
 from topokit_cli.commands.design.ranking import RankingResult
-from topokit_cli.commands.design.request import read_request, refuse_mixed_plan_options
+from topokit_cli.commands.design.request import is_two_way_only_by_option, read_request, refuse_mixed_plan_options
 from topokit_cli.commands.design.result import ScheduleResult
 from topokit_cli.commands.design.training import TrainingResult
 from topokit_cli.commands.plan.command import plan
@@ -106,10 +106,10 @@ def _run_design(options: DesignOptions) -> None:
     check_schedule_path(options.form.out)
     check_figure_path(options.plot)
     request = read_request(options)
-    from topokit.request.recommender import NothingFitsError, answer  # late, so that --help does not wait for NumPy
+    from topokit.request.recommender import NothingFitsError  # late, so that --help does not wait for NumPy
 
     try:
-        result = answer(request, set() if options.plot is None else {"plot"})
+        result = _answer_request(request, options)
     except NothingFitsError as error:
         if not options.form.json:
             with out.results_as_notes():
@@ -123,6 +123,19 @@ def _run_design(options: DesignOptions) -> None:
     _save_and_show(result, request, options, conditions)
     if result.interrupted:
         raise InterruptedWithResultError
+
+
+def _answer_request(request: Request, options: DesignOptions) -> Answer:
+    from topokit.request.recommender import NothingFitsError, answer
+
+    try:
+        return answer(request, set() if options.plot is None else {"plot"})
+    except NothingFitsError:
+        # Errors about one-way links advise --undirected, but few graphs have an exact mean in symmetric rounds.
+        if request.goal != "exact-mean" or not is_two_way_only_by_option(options):
+            raise
+    out.note("found no exact mean in symmetric rounds, so --undirected only makes the file's links two-way")
+    return answer(replace(request, undirected=False))
 
 
 def _note_missing_failures(

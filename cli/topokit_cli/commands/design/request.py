@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from dataclasses import fields, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
@@ -139,6 +140,18 @@ def _read_files(options: DesignOptions) -> tuple[Facts | None, Inputs]:
     graph = read_links(options.graph, inputs, options.nodes)
     inputs.check_keywords_apply([graph])
     return read_facts(graph, inputs), inputs
+
+
+def is_two_way_only_by_option(options: DesignOptions) -> bool:
+    """Return whether the graph's file needs the --undirected that was passed, to be read as two-way links."""
+    if options.graph is None or options.links.directed is not False:
+        return False
+    if not Path(options.graph).is_file():  # a pipe can be read only once
+        return False
+    try:
+        return read_links(options.graph, replace(options.links, directed=None).read(), options.nodes).directed
+    except InputError:
+        return True
 
 
 def _graph_file_errors(options: DesignOptions) -> list[str]:

@@ -13,6 +13,7 @@ from topokit.network.steps import Waiting
 from topokit.planner.exchanges import Exchanges
 from topokit.planner.timing import all_reduce_step
 from topokit.schedule import Schedule
+from topokit.schedule.shortened import padded_to_step
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option
 from topokit_trainer.runner.record.criteria import PREDICTED_SECONDS, SECONDS_TO_TARGET, STEPS_TO_TARGET
@@ -170,6 +171,7 @@ def _exchange_seconds(
         if exchange_count_metric(config) == "step":  # the gradients are averaged in each step
             return all_reduce_step(pause, ring_seconds, size) - pause
         return ring_seconds
+    schedule = padded_to_step(schedule, config.rounds_per_step)
     messages = bytes_per_node(schedule, 1).mean
     if not messages:
         return 0.0

@@ -15,7 +15,8 @@ from topokit.errors import InputError, join_with_and, prefixing_errors, warn_use
 from topokit.kinds import Pairwise
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
-from topokit.schedule.recipe import recipe_of, with_recipe
+from topokit.schedule.recipe import recipe_of, with_recipe, without_failures
+from topokit.schedule.shortened import replaces
 from topokit.topologies.learned import LEARNED
 from topokit_trainer.common.same_design import differ_by_rounding
 from topokit_trainer.compat.stored_schedules import SOLVER_TOLERANCE, doubt_about_match, match_stored_schedule
@@ -41,6 +42,19 @@ def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:
     if doubt := doubt_about_match(stored, schedule):
         warn_user(f"the run in {config.out} {doubt}")
     return stored
+
+
+def config_for_kept_schedule(kept: Schedule, asked: Schedule, config: TrainConfig) -> TrainConfig:
+    """Return settings whose steps still run a whole period, if a run keeps a longer exact mean than today's.
+
+    A script that takes ``rounds_per_step`` from its design passes the period of `asked`.
+    """
+    if not replaces(asked, kept) or config.rounds_per_step != without_failures(asked).period:
+        return config
+    run = StoredRun.to_resume(config.out, config.overwrite)
+    if run is not None and run.settings_or_empty().get("rounds_per_step") == config.rounds_per_step:
+        return config
+    return replace(config, rounds_per_step=len(without_failures(kept).rounds))
 
 
 def notes_on_kept_schedule(kept: Schedule, asked: Schedule) -> list[str]:

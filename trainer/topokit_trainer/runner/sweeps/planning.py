@@ -57,6 +57,12 @@ class SweepRun:
 
         return self.released_draw is not None and has_released_graph(self.draw, self.released_draw, self.config)
 
+    def with_kept_schedule(self, kept: Schedule) -> SweepRun:
+        """Return the run with a stored result of its design."""
+        from topokit_trainer.runner.record.seed_draws import config_for_kept_schedule
+
+        return replace(self, schedule=kept, config=config_for_kept_schedule(kept, self.schedule, self.config))
+
     def with_schedule_of_seed(self) -> SweepRun:
         """Return the run with the schedule of its seed. Its folder must be settled, since it may hold a schedule."""
         from topokit_trainer.runner.record.seed_draws import schedule_of_seed
@@ -372,9 +378,35 @@ def place_in_sweep_folders(runs: Sequence[SweepRun], note: NoteCallback) -> list
     stored.refuse_search()
     if stored.has_metrics:
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
+    runs = _adopt_names_of_longer_means(runs, folder)
     placed = [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
     placed = [run.with_schedule_of_seed() for run in _adopt_stored_graphs(placed)]
     return _adopt_stored_learning_rates(_continue_stored_schedules(placed, note))
+
+
+def _adopt_names_of_longer_means(runs: Sequence[SweepRun], folder: Path) -> list[SweepRun]:
+    """Find the stored runs that are named after an exact mean, if the same design now gives a shorter one."""
+    from topokit.schedule.recipe import without_failures
+    from topokit.schedule.shortened import replaces
+    from topokit_trainer.runner.stored_run import StoredRun
+
+    if not any(run.schedule.origin.replaces for run in runs):
+        return list(runs)
+    stored = dict.fromkeys(filter(None, (run.intact_schedule() for run in StoredRun(folder).runs_in_subfolders())))
+    sources = {run.source for run in runs}
+
+    def rename(run: SweepRun) -> SweepRun:
+        longer = next((each for each in stored if replaces(run.schedule, each)), None)
+        if longer is None or run.config.overwrite or (folder / run.name).exists():
+            return run
+        new = without_failures(run.schedule).name
+        old = without_failures(longer).name
+        if old in sources:  # the sweep compares the two
+            return run
+        names = {key: getattr(run, key).replace(new, old) for key in ("name", "method", "label")}
+        return replace(run, **names)
+
+    return list(map(rename, runs))
 
 
 def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list[SweepRun]:
@@ -414,7 +446,7 @@ def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list
         # Stored seeds with and without the graph's loss rates stay apart.
         if row in first_draws and len({each.kind for each in stored_by_row[row]}) <= 1:
             schedules[run] = seed_draws.as_draw_of(first_draws[row], schedules[run])
-    return [replace(run, schedule=schedules[run]) for run in runs]
+    return [run.with_kept_schedule(schedules[run]) for run in runs]
 
 
 def _adopt_stored_graphs(runs: list[SweepRun]) -> list[SweepRun]:

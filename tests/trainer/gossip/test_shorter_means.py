@@ -1,0 +1,78 @@
+"""Each kind of exact mean equals the all-reduce, also with the rounds per step or the stored runs of the tree."""
+
+from functools import cache
+
+import networkx as nx
+import numpy as np
+import pytest
+from torch import nn
+
+from topokit import Schedule, recommend
+from topokit_trainer import sweep, train
+from topokit_trainer.gossip import GossipMixer
+
+from support.gossip import whole_steps
+from support.gossip.workers import run_all
+
+pytestmark = pytest.mark.integration
+
+GRAPHS = {
+    "factor-means": nx.ladder_graph(3),
+    "merged-groups": nx.octahedral_graph(),
+    "euclid": nx.complete_graph(6),
+}
+TREE_ROUNDS = 5  # on each of these graphs
+PROBLEM = {"problem": "quadratic:zeta=3", "lr": 0.02, "checkpoint_every": 2}
+
+
+@cache
+def mean_and_tree(name):
+    """Return the best schedule, and the tree without a recipe, as topokit 0.12 stored it."""
+    best, tree = recommend(GRAPHS[name], goal="exact-mean", max_degree=1).candidates
+    assert (best.name, tree.rounds) == (name, TREE_ROUNDS)
+    provenance = {key: value for key, value in tree.schedule.provenance.items() if key != "recipe"}
+    return best.schedule, Schedule.of(tree.schedule.rule, provenance=provenance)
+
+
+@pytest.mark.dist
+@pytest.mark.timeout(600)
+def test_on_real_ranks_momentum_sgd_equals_ddp():
+    one_way = recommend(nx.cycle_graph(6, nx.DiGraph), goal="exact-mean").best.schedule
+    calls = {"one-way": (whole_steps.with_mixer, one_way, one_way.period, {})}
+    for name in GRAPHS:
+        mean, tree = mean_and_tree(name)
+        calls[f"{name}, hook"] = (whole_steps.with_ddp, mean)
+        calls[f"{name}, corrected"] = (whole_steps.with_mixer, mean, TREE_ROUNDS, {"correct_drift": True})
+        for rounds in (mean.period, TREE_ROUNDS):
+            calls[f"{name}, {rounds}"] = (whole_steps.with_mixer, mean, rounds, {})
+            calls[f"{name}, {rounds}, resumed"] = (whole_steps.with_changed_design, (tree, TREE_ROUNDS), (mean, rounds))
+    calls["ddp"] = (whole_steps.with_ddp,)  # after a mixer, which creates the process group
+    results = run_all(6, calls, timeout=500)
+    for name in calls:
+        np.testing.assert_allclose(results[name], results["ddp"], rtol=0, atol=1e-12, err_msg=name)
+
+
+def test_a_single_rank_accepts_the_rounds_of_the_tree():
+    mixer = GossipMixer(nn.Linear(2, 2), mean_and_tree("factor-means")[0], rounds_per_step=TREE_ROUNDS)
+    mixer.mix()
+    assert mixer.rounds == TREE_ROUNDS
+
+
+@pytest.mark.parametrize("is_fixed", [True, False])
+@pytest.mark.parametrize("name", GRAPHS)
+def test_new_and_stored_runs_equal_the_all_reduce(name, is_fixed, tmp_path):
+    mean, tree = mean_and_tree(name)
+    rounds = TREE_ROUNDS if is_fixed else mean.period
+    expected = train(mean, algorithm="allreduce", steps=6, out=tmp_path / "all", **PROBLEM).final["gradient_norm"]
+    for first, first_rounds in ((mean, rounds), (tree, TREE_ROUNDS)):
+        options = PROBLEM | {"out": tmp_path / first.name}
+        train(first, rounds_per_step=first_rounds, steps=2, **options)
+        final = train(mean, rounds_per_step=rounds, steps=6, **options).final
+        assert (final["gradient_norm"], final["round"]) == (pytest.approx(expected, rel=1e-6), 6 * first_rounds)
+
+
+def test_a_stored_sweep_continues_in_its_folders(tmp_path):
+    mean, tree = mean_and_tree("factor-means")
+    sweep([tree], rounds_per_step=tree.period, seed=[0, 1], steps=2, out=tmp_path, **PROBLEM)
+    sweep([mean], rounds_per_step=mean.period, seed=[0, 1, 2], steps=4, out=tmp_path, **PROBLEM)
+    assert [Schedule.load(file) for file in tmp_path.glob("*/schedule.json")] == [tree] * 3
