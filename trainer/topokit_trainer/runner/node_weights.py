@@ -34,7 +34,8 @@ def loss_factors(config: TrainConfig, shares: Sequence[IntArray] | None) -> Floa
     sizes = np.array([len(share) for share in shares])
     if sizes.min() == sizes.max():
         return None
-    return sizes / float(sizes.mean())
+    factors: FloatArray = sizes / sizes.mean()
+    return factors
 
 
 def set_loss_factors(nodes: Nodes, factors: FloatArray | None, config: TrainConfig) -> list[str]:
