@@ -134,7 +134,7 @@ def _folder_of_runs(parent: Path, runs: Sequence[SweepRun], settings_in_names: s
     for folder in sorted(parent.glob("*/")):
         stored = dict.fromkeys(filter(None, (run.intact_schedule() for run in StoredRun(folder).runs_in_subfolders())))
         kept = {each: with_draws_of(each, stored_result_of_design(each, stored)) for each in designed}
-        as_begun = [run.with_kept_schedule(kept.get(run.schedule, run.schedule)) for run in runs]
+        as_begun = [replace(run, schedule=kept.get(run.schedule, run.schedule)) for run in runs]
         if _hash_runs(as_begun, settings_in_names) == folder.name:
             return folder
     return own
