@@ -115,11 +115,6 @@ def train_missing(losses: Losses, setting: Setting) -> None:
         exponent = losses.best_exponent(setting, active)
 
 
-def finished(losses: Losses, settings: tuple[Setting, ...]) -> list[Setting]:
-    """Return the settings in which every number has a tuned rate."""
-    return [one for one in settings if not any(losses.missing_exponents(one, k) for k in numbers_to_train(one))]
-
-
 def choices(losses: Losses, setting: Setting) -> dict[str, int]:
     """Return the number of active nodes that each rule chooses."""
     advice = advice_for(setting)
@@ -146,32 +141,27 @@ def excess(losses: Losses, setting: Setting, rule: str) -> float:
 
 def active_share(losses: Losses, rule: str) -> float:
     """Return the mean percentage of active nodes in the neural settings with at least 100 nodes."""
-    return fmean(
-        100 * choices(losses, setting)[rule] / setting.nodes
-        for setting in finished(losses, NEURAL)
-        if setting.nodes >= 100
-    )
+    return fmean(100 * choices(losses, setting)[rule] / setting.nodes for setting in NEURAL if setting.nodes >= 100)
 
 
 def tables(losses: Losses) -> dict[str, Table]:
     rules = list(choices(losses, NEURAL[0]))
     summary = []
     for rule in rules:
-        neural = [excess(losses, setting, rule) for setting in finished(losses, NEURAL)]
-        convex = [excess(losses, setting, rule) for setting in finished(losses, CONVEX)]
+        neural = [excess(losses, setting, rule) for setting in NEURAL]
+        convex = [excess(losses, setting, rule) for setting in CONVEX]
         percentages = [f"{value:.1f}" for value in (fmean(neural), max(neural), fmean(convex))]
         summary.append([rule, *percentages, f"{active_share(losses, rule):.0f}"])
     details = []
-    for setting in finished(losses, NEURAL + CONVEX):
+    for setting in NEURAL + CONVEX:
         best = best_number(losses, setting)
         row = [str(setting), str(best), f"{losses.tuned(setting, best):.4f}"]
         for rule, active in choices(losses, setting).items():
             row += [str(active), f"{excess(losses, setting, rule):.1f}"]
         details.append(row)
     headings = [heading for rule in rules for heading in (rule, f"{rule}: % above the best")]
-    mean = f"mean ({len(finished(losses, NEURAL))} of {len(NEURAL)} neural settings are trained)"
     return {
-        "active": Table(["rule", mean, "worst", "convex", "active"], summary),
+        "active": Table(["rule", "mean", "worst", "convex", "active"], summary),
         "active-settings": Table(["setting", "best number", "its test loss", *headings], details),
     }
 

@@ -9,13 +9,14 @@ import reproduce_active
 import torch
 from active_runs import IMAGE_SIDES, Setting, build_model, final_losses
 from reproduce_active import (
+    CONVEX,
     NEURAL,
     PAGE,
     RESULTS,
     Losses,
     active_share,
     excess,
-    finished,
+    numbers_to_train,
     tables,
     train_missing,
 )
@@ -59,8 +60,14 @@ def test_rates_are_tuned_on_validation_data_and_no_run_is_repeated(tmp_path, mon
     assert len(losses.rows) == 3 + 5 + 5
 
 
+def test_every_number_has_a_tuned_rate():
+    for setting in NEURAL + CONVEX:
+        for active in numbers_to_train(setting):
+            assert not STORED.missing_exponents(setting, active), (setting, active)
+
+
 def test_the_recommendation_trains_about_as_well_as_the_best_number():
-    percentages = [excess(STORED, setting, "recommended") for setting in finished(STORED, NEURAL)]
+    percentages = [excess(STORED, setting, "recommended") for setting in NEURAL]
     assert fmean(percentages) <= 1.5
     assert max(percentages) <= 4
     assert active_share(STORED, "recommended") <= 50
