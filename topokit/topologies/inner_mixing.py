@@ -123,6 +123,8 @@ def _exact_periods_by_size(inner: InnerTopology, sizes: Sequence[int], seed: int
     if entry.promise is None or entry.searches or not sizes:
         return {}
     underlying_rounds(sizes[0], inner, seed)  # raises if the topology keeps two states per node
+    if entry.takes_graph:  # such a family never promises the exact mean, and would design each size to say so
+        return {}
     promises = {k: entry.promise(k, **parameters) for k in sizes}
     return {k: promise.period for k, promise in promises.items() if promise.exact and promise.period is not None}
 

@@ -6,8 +6,9 @@ import pytest
 
 import topokit
 import topokit.learned
-from topokit.building.find_topology import is_built_in, parse_topology_name
+from topokit.building.find_topology import InnerTopology, is_built_in, parse_topology_name
 from topokit.errors import InputError, InputWarning
+from topokit.topologies import chebyshev, inner_mixing
 from topokit.topologies.active_nodes import conclusion
 
 from support.cases import own_parts
@@ -124,3 +125,18 @@ def test_a_functions_graph_keeps_its_loss_rates():
     assert topokit.with_failures(own_parts.lossy_wheel, 7) == topokit.with_failures(graph)
     assert topokit.spectral_gap(own_parts.lossy_wheel, 7) == topokit.spectral_gap(graph)
     assert topokit.spectral_gap(own_parts.lossy_wheel, 7, link_failures=0) == topokit.spectral_gap(own_parts.wheel, 7)
+
+
+def test_sizes_beyond_the_budget_are_not_designed(monkeypatch):
+    designed = []
+    best_polynomial = chebyshev._best_polynomial
+
+    def recording(graph, *arguments):
+        designed.append(len(graph))
+        return best_polynomial(graph, *arguments)
+
+    monkeypatch.setattr(chebyshev, "_best_polynomial", recording)
+    monkeypatch.setattr(inner_mixing, "MAX_WORK", 7000)
+    found = inner_mixing._compute_mixing_times(InnerTopology("chebyshev"), 12, seed=0)
+    assert set(designed) == {2, 4}
+    assert found.skipped == (3, *range(5, 13))
