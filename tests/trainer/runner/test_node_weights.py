@@ -200,7 +200,7 @@ def test_an_own_algorithm_and_an_own_sgd_get_the_factor():
 
 @pytest.mark.parametrize("name", LOCAL_ADAM)
 def test_adam_with_its_own_second_moment_is_refused(name):
-    with pytest.raises(InputError, match=r"cancels the factor.*--correct-drift"):
+    with pytest.raises(InputError, match="cancels the factor"):
         case_of(name, **weighted(schedule_of(name).nodes))
 
 
@@ -218,6 +218,35 @@ def test_adam_with_its_own_second_moment_is_refused(name):
 def test_whatever_else_cancels_the_factor_is_refused(name, options):
     with pytest.raises(InputError, match=r"cancels \w+ factor"):
         train(OWN[name], settings(**weighted()), **options, **PARTS)
+
+
+ADVICE = {
+    "--algorithm dsgd --correct-drift": {"algorithm": "dsgd", "correct_drift": True},
+    "--algorithm allreduce": {"algorithm": "allreduce"},
+    "--algorithm gradient-tracking": {"algorithm": "gradient-tracking"},
+    "--handover travel --local-steps 1": {"handover": "travel", "local_steps": 1},
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "alternatives"),
+    [
+        ("dsgd", {}, 3),
+        ("dsgd", {"optimizer": "muon"}, 2),
+        ("dsgd", {"local_steps": 2}, 0),
+        ("dsgd", {"order": "cta"}, 0),
+        ("push-sum", {}, 1),
+        ("teleportation", {"handover": "reset", "local_steps": 2}, 1),
+    ],
+)
+def test_a_refusal_advises_only_what_runs(name, options, alternatives):
+    options = {"schedule": OWN[name], "optimizer": "adam", "steps": 2} | options
+    with pytest.raises(InputError, match="use plain SGD") as refusal:
+        trainer_of(**options)
+    _, *advised = str(refusal.value).split(", or ")
+    assert len(advised) == alternatives
+    for flags in advised:
+        assert np.isfinite(trained(trainer_of(**(options | ADVICE[flags])))).all()
 
 
 @pytest.mark.parametrize("problem", ["quadratic", Problem(lambda x, index: x, 2)])

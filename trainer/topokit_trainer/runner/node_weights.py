@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
 
 import numpy as np
-from torch.optim import SGD, Optimizer
+from torch.optim import SGD
 
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
+from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.checks import check_settings
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.optimizers import is_plain_sgd_or_adam
 from topokit_trainer.runner.nodes import Nodes
@@ -51,7 +55,7 @@ def set_loss_factors(nodes: Nodes, factors: FloatArray | None, config: TrainConf
         )
     nodes.loss_factors = factors
     if config.algorithm not in GRADIENT_AVERAGING_ALGORITHMS:
-        _require_proportional_steps(nodes.optimizer.optimizer, config)
+        _require_proportional_steps(nodes, config)
         nodes.scales_clip = True
     if config.canonical().local_steps > 1:
         return [
@@ -61,21 +65,38 @@ def set_loss_factors(nodes: Nodes, factors: FloatArray | None, config: TrainConf
     return []
 
 
-def _require_proportional_steps(optimizer: Optimizer, config: TrainConfig) -> None:
+def _require_proportional_steps(nodes: Nodes, config: TrainConfig) -> None:
     """Raise `InputError` unless a node's steps are known to grow with the factor on its loss."""
+    optimizer = nodes.optimizer.optimizer
     name = type(optimizer).__name__
-    alternative = "--algorithm gradient-tracking or allreduce, which average the gradients first"
+    alternatives: dict[str, dict[str, Any]] = {}
     if not is_plain_sgd_or_adam(optimizer):
-        raise InputError(
-            f"{OPTION} scales each node's loss, but this optimizer ({name}) may normalize its steps, which cancels the "
-            f"factor; use torch.optim.SGD without hooks, or {alternative}"
-        )
-    if not isinstance(optimizer, SGD) and not _shares_second_moment(config):
-        raise InputError(
-            f"{OPTION} scales each node's loss, but {name} divides by the size of the node's own gradients, which "
-            "cancels the factor; use SGD, or --algorithm dsgd --correct-drift, which shares the second moment, or "
-            f"{alternative}"
-        )
+        reason = f"this optimizer ({name}) or its hooks may normalize the steps"
+    elif isinstance(optimizer, SGD) or _shares_second_moment(config):
+        return
+    else:
+        reason = f"{name} divides by the size of the node's own gradients"
+        if config.algorithm == "teleportation":
+            alternatives["--handover travel --local-steps 1"] = {"handover": "travel", "local_steps": 1}
+        else:
+            alternatives["--algorithm dsgd --correct-drift"] = {"algorithm": "dsgd", "correct_drift": True}
+    if config.algorithm != "teleportation":  # its search has no --algorithm
+        for algorithm in GRADIENT_AVERAGING_ALGORITHMS:
+            alternatives[f"--algorithm {algorithm}"] = {"algorithm": algorithm}
+    working = [flags for flags, changes in alternatives.items() if _can_run_with(changes, nodes, config)]
+    advice = ", or ".join(["plain SGD", *working])
+    raise InputError(f"{OPTION} scales each node's loss, but {reason}, which cancels the factor; use {advice}")
+
+
+def _can_run_with(changes: dict[str, Any], nodes: Nodes, config: TrainConfig) -> bool:
+    """Return whether changed settings fit the other settings, the schedule and the optimizer."""
+    try:
+        changed = replace(config, **changes)
+        check_settings(nodes.schedule, changed)
+        make_algorithm(changed).check(nodes.schedule, nodes.optimizer)
+    except InputError:
+        return False
+    return True
 
 
 def _shares_second_moment(config: TrainConfig) -> bool:
