@@ -1,6 +1,6 @@
 """Nodes that count equally or by their samples, on two unequal splits of Fashion-MNIST.
 
-The script trains the runs that the results file lacks, which takes about ten minutes for all, and writes the table of
+The script trains the runs that the results file lacks, which takes about ten minutes for all, and writes the tables of
 results/README.md. That page describes the task.
 """
 
@@ -89,21 +89,25 @@ def label_counts(split: str) -> np.ndarray:
 
 
 @cache
-def small_images() -> Data:
+def small_images(standardized: bool) -> Data:
     data = fashion_mnist()
-    parts = (data.train.tensors, data.test.tensors)
-    return Data(*(TensorDataset(nn.functional.avg_pool2d(images, 2), labels) for images, labels in parts))
+    parts = [(nn.functional.avg_pool2d(part.tensors[0], 2), part.tensors[1]) for part in (data.train, data.test)]
+    if standardized:
+        std, mean = torch.std_mean(parts[0][0])
+        parts = [((images - mean) / std, labels) for images, labels in parts]
+    return Data(*(TensorDataset(*part) for part in parts))
 
 
 def perceptron() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(14 * 14, 32), nn.ReLU(), nn.Linear(32, 10))
 
 
-def trained(split: str, method: str, lr: float, seed: int) -> dict:
+def trained(split: str, method: str, lr: float, seed: int, standardized: bool = False) -> dict:
     """Train one run, and return its last metrics."""
     partition = {node: dict(enumerate(counts)) for node, counts in enumerate(label_counts(split))}
     settings = SETTINGS | METHODS[method] | {"lr": lr, "seed": seed}
-    final = train("ring", nodes=NODES, data=small_images(), model=perceptron, partition=partition, **settings).final
+    data = small_images(standardized)
+    final = train("ring", nodes=NODES, data=data, model=perceptron, partition=partition, **settings).final
     return {key: final[key] for key in METRICS}
 
 
@@ -144,17 +148,17 @@ class Results:
                 file.write(json.dumps(self.lines[-1]) + "\n")
         return next(line for line in self.lines if line["run"] == run)
 
-    def tuned(self, split: str, method: str) -> list[dict]:
+    def tuned(self, split: str, method: str, **task) -> list[dict]:
         """Return all seeds at a rate whose validation loss on the first seed beats those of its half and its double."""
 
         def loss(lr: float) -> float:
-            return self.of(split=split, method=method, lr=lr, seed=SEEDS[0])["validation_loss"] or np.inf
+            return self.of(split=split, method=method, lr=lr, seed=SEEDS[0], **task)["validation_loss"] or np.inf
 
         lr = METHODS[method]["lr"]
         for factor in (2, 0.5):
             while loss(factor * lr) < loss(lr):
                 lr *= factor
-        return [self.of(split=split, method=method, lr=lr, seed=seed) for seed in SEEDS]
+        return [self.of(split=split, method=method, lr=lr, seed=seed, **task) for seed in SEEDS]
 
 
 def table(results: Results) -> Table:
@@ -169,16 +173,29 @@ def table(results: Results) -> Table:
     return Table(["method", SPLITS[0], "rate", SPLITS[1], "rate", "distance"], rows)
 
 
+def standardized_table(results: Results) -> Table:
+    rows = []
+    for method in ("SGD, equal", "SGD, samples"):
+        runs = results.tuned(SPLITS[0], method, standardized=True)
+        rows.append([method, Spread([run["loss"] for run in runs]).text(3), f"{runs[0]['run']['lr']:g}"])
+    return Table(["method", SPLITS[0], "rate"], rows)
+
+
+def tables(results: Results) -> dict[str, Table]:
+    return {"samples": table(results), "samples-standardized": standardized_table(results)}
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
         "--results", type=Path, default=RESULTS, help="file for the runs; with another file, the page is not changed"
     )
     options = parser.parse_args(arguments)
-    made = table(Results(options.results))
-    print(f"\n{made.markdown}")
+    made = tables(Results(options.results))
+    for one in made.values():
+        print(f"\n{one.markdown}")
     if options.results.resolve() == RESULTS.resolve():
-        PAGE.write_text(documented({"samples": made}, PAGE)[PAGE])
+        PAGE.write_text(documented(made, PAGE)[PAGE])
     return 0
 
 

@@ -4,7 +4,7 @@ import re
 
 import numpy as np
 import pytest
-from reproduce_samples import PAGE, RESULTS, SPLITS, Results, table
+from reproduce_samples import PAGE, RESULTS, SPLITS, Results, tables
 from results_page import documented
 from training_runs import DOCS
 
@@ -13,15 +13,17 @@ pytestmark = pytest.mark.integration
 STORED = Results(RESULTS, perform=lambda **run: pytest.fail(f"this run is not stored: {run}"))
 
 
-def test_the_table_shows_the_stored_runs():
-    assert documented({"samples": table(STORED)}, PAGE) == {PAGE: PAGE.read_text()}
+def test_the_tables_show_the_stored_runs():
+    assert documented(tables(STORED), PAGE) == {PAGE: PAGE.read_text()}
 
 
-def test_the_manual_has_the_gain_on_one_split_and_the_loss_on_the_other():
-    def loss(split, method):
-        return np.mean([run["loss"] for run in STORED.tuned(split, method)])
+def test_the_manual_has_the_gains_and_the_loss():
+    def change(split, **task):
+        runs = [STORED.tuned(split, method, **task) for method in ("SGD, equal", "SGD, samples")]
+        equal, samples = (np.mean([run["loss"] for run in seeds]) for seeds in runs)
+        return round(100 * (samples / equal - 1))
 
-    changes = [round(100 * (loss(split, "SGD, samples") / loss(split, "SGD, equal") - 1)) for split in SPLITS]
     (paragraph,) = [line for line in (DOCS / "training.md").read_text().splitlines() if "NAME=samples" in line]
-    lowered, raised = map(int, re.findall(r"(\d+) %", paragraph))
-    assert changes == [raised, -lowered]
+    lowered, raised, lowered_if_standardized = map(int, re.findall(r"(\d+) %", paragraph))
+    assert [change(split) for split in SPLITS] == [raised, -lowered]
+    assert change(SPLITS[0], standardized=True) == -lowered_if_standardized
