@@ -173,7 +173,8 @@ def register_hook(
     schedule : str, Path or Schedule
         A schedule that gives the exact mean. ``"tree-packing"`` suits equal links. For unequal links, pass the file
         that ``topokit design tree-packing --links FILE --model-size SIZE`` writes. Ranks find their nodes as
-        in `GossipMixer`, by their hosts' names or ``TOPOKIT_NODE``.
+        in `GossipMixer`, by their hosts' names or ``TOPOKIT_NODE``. The mean returns along the links that gathered
+        it, even if the schedule's rounds are one-way. If links work in only one direction, use `GossipMixer`.
     compressor : str, optional
         For example ``"int:4"``. What it leaves out is added to the next step's gradients (error feedback).
 

@@ -79,6 +79,7 @@ def design(options: DesignOptions) -> None:
     design replaces the race's files, and keeps its runs.
 
     With --for exact-mean, it finds few rounds whose product is the mean, and a lower bound. The links must be reliable.
+    If --undirected makes a file's links two-way, symmetric rounds are only preferred.
 
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
     weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or
