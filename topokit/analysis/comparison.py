@@ -402,8 +402,8 @@ class _RowBuilder(NamedTuple):
         return rows
 
     def _build_row(self, name: str, schedule: Schedule, failures: Mapping[str, Any], facts: Facts) -> Compared:
+        report = self._build_report(name, schedule, facts.label_counts)  # with the hash of the given rounds
         schedule = padded_to_step(schedule, self.rounds_per_step)
-        report = self._build_report(name, schedule, facts.label_counts)
         cells = dict(failures)
         if failures:
             can_fail = isinstance(schedule.rule, Failing) and (facts.measured or any(failures.values()))
@@ -437,7 +437,7 @@ class _RowBuilder(NamedTuple):
         """Return a lazy report if columns were chosen, and otherwise a full one."""
         if self.chosen_columns:
             metrics = Metrics(
-                schedule.rule,
+                padded_to_step(schedule, self.rounds_per_step).rule,
                 seed=self.seed,
                 label_counts=counts,
                 memory=self.memory,

@@ -260,6 +260,7 @@ def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
     provenance = {**schedule.provenance, "rounds": indices, "of": schedule.content_hash}
     if len(indices) != schedule.period:
         provenance.pop("optimality", None)  # it describes one period
+        provenance.pop("replaces", None)  # only a whole exact mean may fill a step with idle rounds
     return Schedule.cyclic(
         [schedule.round(t) for t in indices],
         copies=schedule.copies,

@@ -12,6 +12,7 @@ import pytest
 from topokit import Schedule, analyze, recommend, steady_distance
 from topokit.errors import GraphError, InputError
 from topokit.network import Link, Network
+from topokit.schedule.export import materialise
 
 from support.cases.exact_mean import CLUSTERS, EXACT_ROUNDS_FILE, GRAPHS, benchmark_graphs, rails, shuffled, torus
 
@@ -181,6 +182,12 @@ def test_a_step_as_long_as_the_tree_is_analysed_as_exact():
     assert list(loaded.origin.replaces.values()) == [
         "sha256:96ccb1ac35f8f199ae4a1185a0c1a7ddf6597e83838440482a7734d07f3388c5"
     ]
+
+
+def test_selected_rounds_of_a_shorter_mean_get_no_idle_rounds():
+    part = materialise(exact_mean("torus", 36, max_degree=1).best.schedule, range(5))
+    plain = Schedule.of(part.rule)
+    assert steady_distance(part, rounds_per_step=9) == pytest.approx(steady_distance(plain, rounds_per_step=9))
 
 
 def test_an_even_ring_in_any_order_reaches_its_diameter_with_symmetric_rounds():

@@ -129,8 +129,10 @@ def _folder_of_runs(parent: Path, runs: Sequence[SweepRun], settings_in_names: s
     own = parent / _hash_runs(runs, settings_in_names)
     # A race judges the schedule files as they are, so a file that was designed again gets a new folder.
     designed = {run.schedule for run in runs if not run.source.endswith(SCHEDULE_SUFFIXES)}
-    if own.exists() or not designed:
+    if own.exists() or not parent.exists():
         return own
+    if not designed:
+        return _folder_with_longer_mean(parent, runs, settings_in_names) or own
     for folder in sorted(parent.glob("*/")):
         stored = dict.fromkeys(filter(None, (run.intact_schedule() for run in StoredRun(folder).runs_in_subfolders())))
         kept = {each: with_draws_of(each, stored_result_of_design(each, stored)) for each in designed}
@@ -140,8 +142,28 @@ def _folder_of_runs(parent: Path, runs: Sequence[SweepRun], settings_in_names: s
     return own
 
 
-def _hash_runs(runs: Sequence[SweepRun], settings_in_names: set[str]) -> str:
-    """Return a hash of the schedules and of the settings that change results, except those in the runs' names."""
+def _folder_with_longer_mean(parent: Path, runs: Sequence[SweepRun], settings_in_names: set[str]) -> Path | None:
+    """Return the folder of a race that began when the same design gave a longer exact mean, if there is one."""
+    mean = next((run for run in runs if run.schedule.origin.replaces), None)
+    if mean is None:
+        return None
+    rounds = mean.config.rounds_per_step
+    max_rounds = rounds  # the user has chosen them, unless they are the period
+    if rounds == mean.schedule.period:
+        # The race may have stopped before it stored the longer mean. A tree has up to about twice the rounds.
+        max_rounds = 3 * rounds
+    for longer_rounds in range(rounds, max_rounds + 1):
+        folder = parent / _hash_runs(runs, settings_in_names, longer_rounds)
+        if folder.exists():
+            return folder
+    return None
+
+
+def _hash_runs(runs: Sequence[SweepRun], settings_in_names: set[str], longer_rounds: int | None = None) -> str:
+    """Return a hash of the schedules and of the settings that change results, except those in the runs' names.
+
+    With `longer_rounds`, a shortened exact mean counts as the one that it replaces, with so many rounds per step.
+    """
     rows = set()
     for run in runs:
         names = changed_settings(run.config).keys() - settings_in_names
@@ -150,7 +172,11 @@ def _hash_runs(runs: Sequence[SweepRun], settings_in_names: set[str]) -> str:
         row = run.method
         if run.has_own_loss_rates:  # stored races have this in their hash
             row += OWN_LOSS_RATES_SUFFIX
-        rows.add(json.dumps([row, run.schedule.content_hash, settings], sort_keys=True))
+        schedule_hash = run.schedule.content_hash
+        if longer_rounds and schedule_hash in run.schedule.origin.replaces:
+            schedule_hash = run.schedule.origin.replaces[schedule_hash]
+            settings["rounds_per_step"] = longer_rounds
+        rows.add(json.dumps([row, schedule_hash, settings], sort_keys=True))
     return hashlib.sha256("".join(sorted(rows)).encode()).hexdigest()[:8]
 
 
