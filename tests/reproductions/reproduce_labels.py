@@ -55,6 +55,7 @@ class Method:
 METHODS = (
     Method("ring", 2, 0.025, "ring"),
     Method("ring, `--place`", 2, 0.025, "ring", "place"),
+    Method("`de-bruijn`", 2, 0.05, "de-bruijn"),  # directed like the next two, but chosen without the labels
     Method("STL-FW", 2, 0.05, penalty=0.001),  # of 0.001, 0.1 and 10, this lambda has the lowest disagreement
     Method("`--learn`", 2, 0.05, "ring", "learn"),
 )

@@ -14,7 +14,7 @@ from paper_runs import PaperResults, methods, planned, searches, settings_of
 from results_page import command, documented
 from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Spread, Table
 
-from topokit.pictures.figures import add_legend, given_or_new_axes
+from topokit.pictures.figures import PLAIN_LINE_STYLE, add_legend, given_or_new_axes
 from topokit.pictures.style import figure_style, save_figure
 from topokit_trainer.runner.record.plots import plot_runs
 from topokit_trainer.runner.record.runs import Record, Runs
@@ -27,6 +27,7 @@ ACCURACY = "node_accuracy_mean"
 SAME_ACCURACY = 0.5  # the averaged model gets a column if it differs from the nodes' models by more points
 # The x-axis of each paper's figure is its budget.
 PAPERS = {"teleportation": "step", "acid": "step", "exponential": "step", "learned": "step", "squarm": "bytes"}
+EXPERIMENTS = (*PAPERS, "learned-128")  # each has a settings file and a table
 
 
 def regimes(paper: str) -> dict[str, dict[str, MethodSweep]]:
@@ -45,15 +46,20 @@ def final(runs: Sequence[dict], key: str = ACCURACY, scale: float = 100) -> Spre
 
 def table(results: PaperResults, paper: str) -> Table:
     by_regime = regimes(paper)
-    names = list(next(iter(by_regime.values())))
-    columns = {"method": names}
+    names = list(dict.fromkeys(name for named in by_regime.values() for name in named))
+    columns = {}
     for regime, named in by_regime.items():
-        columns[regime] = [_accuracy(results, named[name]) for name in names]
-        runs = [results.chosen(named[name]) for name in names]
-        if any(abs(final(seeds, "accuracy").mean - final(seeds).mean) > SAME_ACCURACY for seeds in runs):
-            columns[f"{regime}, averaged"] = [f"{final(seeds, 'accuracy').mean:.1f}" for seeds in runs]
-    columns["MB"] = [_megabytes(results, [named[name] for named in by_regime.values()]) for name in names]
-    return Table(list(columns), list(zip(*columns.values(), strict=True)))
+        columns[regime] = {name: _accuracy(results, method) for name, method in named.items()}
+        runs = {name: results.chosen(method) for name, method in named.items()}
+        averaged = {name: final(seeds, "accuracy").mean for name, seeds in runs.items()}
+        if any(abs(averaged[name] - final(runs[name]).mean) > SAME_ACCURACY for name in named):
+            columns[f"{regime}, averaged"] = {name: f"{mean:.1f}" for name, mean in averaged.items()}
+    rows = []
+    for name in names:
+        cells = [column.get(name, "") for column in columns.values()]  # a control runs in only one regime
+        megabytes = _megabytes(results, [named[name] for named in by_regime.values() if name in named])
+        rows.append([name, *cells, megabytes])
+    return Table(["method", *columns, "MB"], rows)
 
 
 def _accuracy(results: PaperResults, method: MethodSweep) -> str:
@@ -93,9 +99,22 @@ def figure(results: PaperResults, paper: str) -> Figure:
             legend = axes.get_legend()
             legend.remove()
         _share_accuracy(every)
-        lines = dict(zip(runs.methods, legend.legend_handles, strict=True))
+        lines = _share_styles(every)
         add_legend(every[0], lines, own=True, title=legend.get_title().get_text())
     return every[0].figure
+
+
+def _share_styles(every: Sequence) -> dict:
+    """Give all panels the styles of the one with the most methods, and return its lines by their labels."""
+    fullest = max(every, key=lambda axes: len(axes.lines))
+    lines = {line.get_label(): line for line in fullest.lines}
+    for axes in every:
+        for line, band in zip(axes.lines, axes.collections, strict=True):
+            line.update_from(lines[line.get_label()])
+            line.set(transform=axes.transData, clip_box=axes.bbox)  # update_from also copied the other panel's
+            line.set(**PLAIN_LINE_STYLE)  # a bold line would hide those that tie with it
+            band.set_facecolor(line.get_color())
+    return lines
 
 
 def _share_accuracy(every: Sequence) -> None:
@@ -109,13 +128,13 @@ def _share_accuracy(every: Sequence) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=PAPERS, help="run one paper instead of all five")
+    parser.add_argument("--only", choices=EXPERIMENTS, help="run one settings file instead of all")
     parser.add_argument(
         "--results", type=Path, default=RESULTS, help="file for the runs; with another file, the manual is not changed"
     )
     options = parser.parse_args(arguments)
     results = PaperResults(options.results)
-    for paper in [options.only] if options.only else PAPERS:
+    for paper in [options.only] if options.only else EXPERIMENTS:
         for method in methods(paper):
             for single in results.missing(method):
                 run = settings_of(single)
@@ -123,8 +142,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 results.compute(single)
         made = table(results, paper)
         print(f"\n{made.markdown}\n")
-        if options.results.resolve() == RESULTS.resolve():
-            PAGE.write_text(documented({paper: made}, PAGE)[PAGE])
+        if options.results.resolve() != RESULTS.resolve():
+            continue
+        PAGE.write_text(documented({paper: made}, PAGE)[PAGE])
+        if paper in PAPERS:
             with figure_style():
                 save_figure(figure(results, paper), FIGURES / f"paper-{paper}.png")
     return 0

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import reproduce_papers
 from paper_runs import PaperResults, changed, methods, planned, settings_of
-from reproduce_papers import ACCURACY, PAGE, PAPERS, RESULTS, figure, final, regimes, table
+from reproduce_papers import ACCURACY, EXPERIMENTS, PAGE, PAPERS, RESULTS, figure, final, regimes, table
 from results_page import documented
 
 from topokit import as_schedule
@@ -63,7 +63,7 @@ def test_the_seeds_share_one_draw_of_the_pairs_as_in_the_stored_runs():
     assert planned(single).schedule == as_schedule("pairwise:graph=ring,rate=1", 4)
 
 
-@pytest.mark.parametrize("paper", PAPERS)
+@pytest.mark.parametrize("paper", EXPERIMENTS)
 def test_the_page_has_the_stored_runs_at_rates_inside_the_grid(paper):
     for method in methods(paper):
         assert not list(stored().missing(method))
@@ -87,9 +87,12 @@ def test_each_figure_ends_at_the_accuracies_of_its_table(paper):
     [
         ("teleportation", "Dirichlet", "TELEPORTATION, ring", "D-SGD, ring"),
         ("teleportation", "Dirichlet", "TELEPORTATION, Base-2", "D-SGD, Base-2"),
+        ("teleportation", "Dirichlet", "TELEPORTATION, Base-2", "D-SGD, random pairs"),
         ("acid", "i.i.d.", "gossip, 2 averagings", "A²CiD², 1 averaging"),
         ("exponential", "i.i.d., batches of 4", "static exponential", "one-peer exponential"),
         ("learned", "sorted", "learned, Metropolis-Hastings", "ring lattice"),
+        ("learned", "sorted", "shuffled lattice", "ring lattice"),
+        ("learned", "sorted", "random, Laplacian", "learned, Laplacian"),
         ("learned", "sorted", "learned, Laplacian", "learned, Metropolis-Hastings"),
         ("squarm", "i.i.d.", "SQuARM-SGD, no trigger", "CHOCO-SGD, signs, 300 steps"),
         ("squarm", "i.i.d.", "SQuARM-SGD, no trigger", "SQuARM-SGD, no momentum or trigger"),
