@@ -192,6 +192,7 @@ def test_auto_starts_with_the_method_that_suits_the_graph(monkeypatch):
         (nx.full_rary_tree(2, 1000), 1e-6, "interior-point"),
         (nx.barabasi_albert_graph(1000, 2, seed=1), 1e-3, "interior-point"),
         (nx.random_regular_graph(4, 1000, seed=1), 1e-3, "first-order"),
+        (nx.random_regular_graph(4, 1000, seed=1), 1e-6, "first-order"),
         (nx.gnp_random_graph(200, 0.3, seed=1), 1e-6, "admm"),
         (nx.barbell_graph(101, 10), 1e-6, "first-order"),
     ):

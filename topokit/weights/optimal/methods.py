@@ -29,7 +29,6 @@ MAX_EDGES_TO_PREFER_INTERIOR_POINT = 400  # up to this size, no method is much f
 MIN_ADMM_DENSITY = 0.06  # with a smaller share of all pairs as edges, the first-order method is better than ADMM
 MIN_ADMM_GAP = 0.02  # the same for a smaller spectral gap of Metropolis-Hastings weights
 MAX_ADMM_NODES = 2000  # it holds about 50 matrices of n^2 numbers
-MAX_REGULAR_DEGREE_SPREAD = 0.12  # as in grids; the first-order method is slow if the degrees vary more
 MIN_TRIAL_ITERATIONS = 6  # the first iterations of both methods say little about their pace
 # As shares of the interior-point method's time: how long another method is tried, and how long it may then still need.
 MIN_TRIAL_SHARE = 0.2
@@ -133,6 +132,7 @@ def _estimate_interior_point(problem: WeightProblem, width: float) -> _CostEstim
     n = problem.nodes / 1000
     m = len(problem.edges) / 1000
     iterations = 6 - log10(width)
+    iterations *= 1 + 0.5 * min(n, 1) ** 2  # on large graphs, the steps are shorter
     if problem.nonnegative or problem.upper is not None:
         iterations *= 1.6
     return _CostEstimate("interior-point", iterations, 0.2 * n**2 + 0.35 * n**3 + 0.025 * m**2 + 0.007 * m**3)
@@ -150,7 +150,7 @@ def _estimate_alternative(problem: WeightProblem, width: float) -> _CostEstimate
         return _CostEstimate("admm", 4 + 0.08 * digits**2 / density, STEPS_PER_ITERATE * step_seconds)
     degrees = problem.degrees()
     spread = degrees.std() / degrees.mean()
-    slowdown = 1 if spread <= MAX_REGULAR_DEGREE_SPREAD else 1 + 5 * spread
+    slowdown = 1 + 10 * spread  # the first-order method is slow if the degrees vary
     return _CostEstimate("first-order", 45 * digits**1.4 * slowdown, 0.0022 + 0.0122 * n + 0.0022 * m)
 
 

@@ -41,7 +41,8 @@ def lower_steady_distance(problem: WeightProblem, iterate: SolverIterate, max_sl
     while length > min_length:
         weights = iterate.weights + length * direction
         if problem.excess(weights) <= FEASIBILITY_TOLERANCE:
-            cost = _cost(np.linalg.eigvalsh(matrix - length * change), max_slem)
+            trial_values = np.asarray(np.linalg.eigvalsh(matrix - length * change), dtype=np.float64)
+            cost = _cost(trial_values, max_slem)
             if cost < best_cost:
                 best_weights = weights
                 best_cost = cost
