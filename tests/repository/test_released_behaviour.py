@@ -18,7 +18,26 @@ from support.released.commits import LAST_RELEASE, ROOT, code_of, import_paths
 pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(900)]
 
 # A failure lists places, as "case/key/index". Copy each here with its right value, below a comment with the reason.
-INTENDED = {}
+INTENDED = {
+    # Upper bounds are rounded up, so that they hold as printed.
+    **dict.fromkeys(
+        (
+            "analyze ring -n 4 --label-counts counts.json/printed/exact_averaging/sentence",
+            "compare ring star -n 4 --for training --label-counts rows.csv/printed/0/exact_averaging/sentence",
+        ),
+        "not exact after 1 round: node 0 holds 1/3 of node 0's value instead of 1/4; each period multiplies the error "
+        "by at most 0.3334",
+    ),
+    "design --links network.csv --model-size 10MB --max-degree 2/printed/ranking/2/why": (
+        "each round multiplies the error by at most 0.3334"
+    ),
+    "design -n 6 --max-degree 2/printed/ranking/5/why": (
+        "each period of 3 rounds multiplies the error by at most 0.2166"
+    ),
+    "design -n 6 --max-degree 2/printed/ranking/10/why": (
+        "each period of 2 rounds multiplies the error by at most 0.4331"
+    ),
+}
 UNSTABLE = {"topokit", "error"}  # keys whose values are the version, or the wording of an error
 
 
