@@ -183,7 +183,7 @@ def test_the_sparse_topology_with_the_lowest_noise_is_marked(run):
     lines = run("active-nodes", "ring", "complete", "hypercube", "-n", 10, "-T", 2).stdout.splitlines()
     assert lines[0] == "Recommended: 8 of 10 nodes active on hypercube."
     assert lines[1] == "That saves 20 % of the gradients of 10 nodes."
-    assert [line.split()[0] for line in lines if line.endswith("chosen")] == ["hypercube"]
+    assert [line.split()[0] for line in lines if line.split()[2:3] == ["chosen"]] == ["hypercube"]
 
 
 def test_the_savings_name_their_baseline_and_the_advice_keeps_the_seed(run):

@@ -109,8 +109,10 @@ def design_links(
 def _notes_for_own_weighting(links: Links) -> list[str]:
     """Return the notes on how links were read, for a function that gets the values which other rules ignore."""
     notes = [note for note in links.notes if note not in links.notes_for_built_in_rules]
-    if links.has_columns and Origin.of(links.provenance).ignored_columns:
-        notes.append("your weighting gets ignored columns as edge attributes, if they have a heading other than weight")
+    ignored = Origin.of(links.provenance).ignored_columns
+    if links.has_columns and ignored:
+        columns = "ignored columns other than weight" if "weight" in map(str.lower, ignored) else "ignored columns"
+        notes.append(f"{columns} still reach your weighting, as edge attributes named after their headings")
     return notes
 
 

@@ -13,6 +13,7 @@ from topokit.topologies.active_nodes import BOUND_TIE_FACTOR, ActiveNodes
 from topokit.topologies.active_noise import NOISE_TOLERANCE
 
 Curve = Mapping[int, float]  # a value for each number of active nodes
+PANEL_TITLES = ("recommendation", "worst case", "search")
 
 
 def plot_active_nodes(
@@ -65,10 +66,13 @@ def plot_active_nodes(
     with given_or_new_axes(ax, width, 0.42 * width, len(panels), len(panels)) as all_axes:
         for axes, (ylabel, curves) in zip(all_axes, panels.items(), strict=True):
             lines = _draw_panel(axes, ylabel, curves)
+        for axes, title in zip(all_axes, PANEL_TITLES, strict=False):
+            axes.set_title(title)
         add_legend(all_axes[0], dict(zip(labels, lines, strict=True)), ax is None)
         CAPTIONS[all_axes[0]] = (
-            f"Lower is better. Circles mark each choice: the fewest nodes within {NOISE_TOLERANCE} of the lowest "
-            f"noise; the lowest bound, or all nodes if theirs is at most {BOUND_TIE_FACTOR} times as large."
+            "Lower is better, and circles mark each panel's choice. The recommendation is the fewest nodes within "
+            f"{NOISE_TOLERANCE} of the lowest noise. The bound chooses its minimum, but prefers all nodes if that "
+            f"costs at most a factor of {BOUND_TIE_FACTOR}."
         )
     return all_axes[0].figure if ax is None else ax
 

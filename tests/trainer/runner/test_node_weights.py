@@ -241,7 +241,7 @@ ADVICE = {
 )
 def test_a_refusal_advises_only_what_runs(name, options, alternatives):
     options = {"schedule": OWN[name], "optimizer": "adam", "steps": 2} | options
-    with pytest.raises(InputError, match="use plain SGD") as refusal:
+    with pytest.raises(InputError, match="use SGD") as refusal:
         trainer_of(**options)
     _, *advised = str(refusal.value).split(", or ")
     assert len(advised) == alternatives

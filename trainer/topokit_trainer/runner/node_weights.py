@@ -84,7 +84,7 @@ def _require_proportional_steps(nodes: Nodes, config: TrainConfig) -> None:
         for algorithm in GRADIENT_AVERAGING_ALGORITHMS:
             alternatives[f"--algorithm {algorithm}"] = {"algorithm": algorithm}
     working = [flags for flags, changes in alternatives.items() if _can_run_with(changes, nodes, config)]
-    advice = ", or ".join(["plain SGD", *working])
+    advice = ", or ".join(["SGD", *working])
     raise InputError(f"{OPTION} scales each node's loss, but {reason}, which cancels the factor; use {advice}")
 
 

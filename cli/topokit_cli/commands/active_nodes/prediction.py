@@ -100,19 +100,19 @@ class PredictionResult(Result):
 
     def _table_row(self, optimum: ActiveNodes) -> dict[str, object]:
         row: dict[str, object] = {"topology": optimum.inner}
-        mark = "chosen"
+        mark = "chosen" if optimum is self.chosen else ""  # it follows the number that it refers to
         if self.bound_decides:
-            mark = f"{self.active} chosen"
             row["by the bound"] = optimum.active
+            row[""] = mark
             row["squared gradient"] = optimum.bound
             row["recommended"] = optimum.recommended
         else:
             row["recommended"] = optimum.recommended
+            row[""] = mark
             row["noise"] = round(optimum.prediction.noise, 3)
             row["lowest"] = round(optimum.lowest_noise, 3)
             row["messages"] = round(optimum.prediction.messages)
             row["by the bound"] = optimum.active
-        row[""] = mark if optimum is self.chosen else ""
         return row
 
     def note_caveats(self) -> None:
