@@ -37,6 +37,16 @@ INTENDED = {
     "design -n 6 --max-degree 2/printed/ranking/10/why": (
         "each period of 2 rounds multiplies the error by at most 0.4331"
     ),
+    # The exact mean that a design mentions is the shortest one. The design's winner is unchanged.
+    **{
+        f"design named.csv --for training --max-degree 1 --label-counts counts.csv/printed/exact_mean/{key}": value
+        for key, value in [
+            ("name", "merged-groups"),
+            ("rounds", 2),
+            ("settings/rounds_per_step", 2),
+            ("models_sent", 2.0),
+        ]
+    },
 }
 UNSTABLE = {"topokit", "error"}  # keys whose values are the version, or the wording of an error
 
