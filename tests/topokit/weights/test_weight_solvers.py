@@ -244,3 +244,20 @@ def test_the_allowance_for_rounding_leaves_a_long_path_its_width():
 @pytest.mark.slow
 def test_25000_edges_reach_the_default_width():
     assert width_proved_by_file(optimal_weights(nx.gnp_random_graph(500, 0.2, seed=1))) <= 1e-6
+
+
+def test_edges_that_are_alike_get_equal_weights_without_self_loops():
+    W = optimal_weights(nx.barbell_graph(6, 3), "fmmc", self_loops=False).matrix.to_dense()
+    inside_clique = W[np.triu_indices(5, 1)]
+    assert np.ptp(inside_clique) < 0.005
+
+
+def test_a_time_limit_during_the_pruning_steps_is_reported(monkeypatch):
+    def run_out_of_time(*_):
+        monkeypatch.setattr("topokit.system.search.Search.timed_out", True)
+        return True
+
+    monkeypatch.setattr("topokit.weights.optimal.weights._can_prune_more", run_out_of_time)
+    found = optimal_weights(nx.barbell_graph(4, 1), "fmmc", method="interior-point")
+    assert found.stopped == "time"
+    assert found.slem - found.lower <= 1e-6 * (1 - found.slem)

@@ -25,6 +25,8 @@ from topokit.weights.optimal.problem import WeightProblem, infeasible_weights_er
 
 INITIAL_BOUND_MARGIN = 0.1  # relative margin between the initial weights and their bounds
 LP_TOLERANCE = 1e-10  # tolerance of the linear programs; a smaller slack counts as 0
+MAX_CENTRING_STEPS = 50
+CENTRING_TOLERANCE = 1e-8  # of a step, relative to the weights' distances from their bounds
 # The solver for directed graphs uses only dense matrices.
 MAX_DIRECTED_NODES = 1000
 MAX_DIRECTED_EDGES = 5000
@@ -57,6 +59,7 @@ def _undirected_iterates(problem: WeightProblem, exact_steps: bool) -> Iterator[
     margin = 0.0
     if problem.self_weights == "zero":
         program.basis = linalg.null_space(np.vstack((problem.sums.toarray(), np.eye(fixed.size)[fixed])))
+        start = _analytic_centre(problem, start, fixed, program.basis)
         margin = 0.1  # initial weights without self weights may not mix at all, so start well above their SLEM
     rule = None if exact_steps else TrialSteps()
     upper = problem.dense_slem(start)
@@ -64,6 +67,33 @@ def _undirected_iterates(problem: WeightProblem, exact_steps: bool) -> Iterator[
         if steps:
             upper = problem.dense_slem(point.x) if exact_steps else 1 + point.s  # the Cholesky factors prove the latter
         yield _iterate_from_point(problem, program, point, upper)
+
+
+def _analytic_centre(problem: WeightProblem, start: FloatArray, fixed: BoolArray, basis: FloatArray) -> FloatArray:
+    """Maximise the product of the weights' distances from their bounds, by damped Newton steps along `basis`.
+
+    This point is unique, so edges that are alike by symmetry have equal weights there. A linear program's solution
+    need not have them, and the solver would keep a part of the difference.
+    """
+    if not basis.size:
+        return start
+    free = ~fixed
+    low, high = problem.box(1.0)
+    weights = start.copy()
+    for _ in range(MAX_CENTRING_STEPS):
+        below = (weights - low)[free]
+        above = (high - weights)[free]
+        scale = 1 / np.hypot(1 / below, 1 / above)  # in these units, the Hessian is the identity
+        gradient = scale * (1 / below - 1 / above)
+        normals = sparse.diags_array(scale) @ problem.sums[:, free].T
+        multipliers = sparse.linalg.lsmr(normals, gradient, atol=1e-14, btol=1e-14, maxiter=10 * problem.nodes)[0]
+        step = scale * (gradient - normals @ multipliers)
+        step = basis[free] @ (step @ basis[free])  # keeps the nodes' sums even if the multipliers are inexact
+        length = np.abs(step / scale).max()
+        weights[free] += step / (1 + length)
+        if length < CENTRING_TOLERANCE:
+            break
+    return weights
 
 
 def _iterate_from_point(

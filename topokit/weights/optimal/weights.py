@@ -204,13 +204,15 @@ def optimal_weights(
                     max_slem = _allowed_slem(stored, width, STEADY_SLACK_SHARE)
                     steady_weights = lower_steady_distance(problem, stored, max_slem)
                     result = _prune_tiny_weights(problem, replace(stored, weights=steady_weights), width, solver_name)
-                    search.stopped = "bound"
                     if pruning_steps == MAX_PRUNING_STEPS or not _can_prune_more(problem, result.weights, solver_name):
+                        search.stopped = "bound"
                         break
                     pruning_steps += 1
             if iterate.lower > 1 + MIN_SPECTRAL_GAP or search.timed_out:
                 break
     stopped: Stop = "width" if search.stopped == "bound" else search.stopped
+    if stopped == "end" and result is not None:  # the solver had no further steps for pruning
+        stopped = "width"
     with limit_blas_threads(problem.nodes):
         if result is None:
             result = _finish_early(problem, search.best, width, solver_name)
