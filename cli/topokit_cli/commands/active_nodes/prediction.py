@@ -100,15 +100,15 @@ class PredictionResult(Result):
 
     def _table_row(self, optimum: ActiveNodes) -> dict[str, object]:
         row: dict[str, object] = {"topology": optimum.inner}
-        mark = "chosen" if optimum is self.chosen else ""  # it follows the number that it refers to
+        is_chosen = optimum is self.chosen
         if self.bound_decides:
             row["by the bound"] = optimum.active
-            row[""] = mark
             row["squared gradient"] = optimum.bound
             row["recommended"] = optimum.recommended
+            row[""] = f"{self.active} chosen" if is_chosen else ""
         else:
             row["recommended"] = optimum.recommended
-            row[""] = mark
+            row[""] = "chosen" if is_chosen else ""  # at the end, it would seem to mark the bound's number
             row["noise"] = round(optimum.prediction.noise, 3)
             row["lowest"] = round(optimum.lowest_noise, 3)
             row["messages"] = round(optimum.prediction.messages)
