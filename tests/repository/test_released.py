@@ -18,6 +18,7 @@ from topokit.compat.import_paths import MOVED
 from topokit.network import Network
 from topokit_cli.main import app
 from topokit_trainer import TrainConfig, train
+from topokit_trainer.callbacks.options import FIXED_RANK_OPTIONS
 from topokit_trainer.gossip import OuterStep
 from topokit_trainer.mixer.state_keys import unpacked
 
@@ -97,6 +98,8 @@ def test_names_and_arguments(release, path):
         arguments = before.get("takes", [])
         if (release, f"{path}.{name}") in BY_KEYWORD:
             arguments = ["*", *(word.partition("=")[0] for word in arguments)]
+        if path in CALLBACKS:  # they accept the mixer's options as **options, and refuse other names
+            arguments = [word for word in arguments if word.partition("=")[0] not in FIXED_RANK_OPTIONS]
         assert broken(arguments, now.get("takes", [])) == [], f"{path}.{name}"
         if path in CALLBACKS:
             continue
