@@ -11,7 +11,7 @@ from scipy import linalg, sparse
 
 from topokit import Schedule, design, steady_distance
 from topokit.system.search import Search
-from topokit.weights.optimal import affine, central_path, methods, optimal_weights, sdp, weight_problem
+from topokit.weights.optimal import affine, central_path, first_order, methods, optimal_weights, sdp, weight_problem
 from topokit.weights.optimal.certificate import SolverIterate
 from topokit.weights.optimal.recheck import check_optimality
 
@@ -172,7 +172,7 @@ def test_a_named_schedule_keeps_its_released_optimum():
 def methods_used_by_auto(monkeypatch, graph, width, pace):
     """Return the method of each iteration, if the interior-point method ends at once and the others have a `pace`."""
 
-    def iterates(_):
+    def iterates(*_):
         return (SolverIterate(None, 0.5, 0.5 - 0.5 * pace**k, None) for k in count())
 
     monkeypatch.setattr(methods, "MAX_CLOSED_FORM_NODES", 0)
@@ -261,3 +261,18 @@ def test_a_time_limit_during_the_pruning_steps_is_reported(monkeypatch):
     found = optimal_weights(nx.barbell_graph(4, 1), "fmmc", method="interior-point")
     assert found.stopped == "time"
     assert found.slem - found.lower <= 1e-6 * (1 - found.slem)
+
+
+def test_a_time_limit_stops_the_search_for_the_eigenvectors_of_a_repeated_eigenvalue(monkeypatch):
+    block_sizes = []
+    orthonormalise = first_order._centre_and_orthonormalise
+
+    def record_size(block):
+        block_sizes.append(block.shape[1])
+        return orthonormalise(block)
+
+    monkeypatch.setattr(first_order, "_centre_and_orthonormalise", record_size)
+    found = optimal_weights(nx.star_graph(300), "fmmc", method="first-order", time_limit=1e-9)
+    assert max(block_sizes) < 100  # the eigenvalue has 299 eigenvectors
+    assert found.stopped == "time"
+    assert found.lower <= 1 - 1 / 300 == pytest.approx(found.slem)

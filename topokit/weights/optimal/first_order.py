@@ -18,11 +18,12 @@ grids need five times as many steps.
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from math import acosh, ceil, log
+from math import acosh, ceil, inf, log
 
 import numpy as np
 import scipy  # loads its subpackages on first use, which shortens the start of a command
@@ -42,9 +43,12 @@ NUM_ALTERNATING_PROJECTIONS = 3  # alternating projections that make weights fea
 MAX_STALLED_UPDATES = 150  # stop after this many multiplier updates that hardly reduce the duality gap
 
 
-def first_order_iterates(problem: WeightProblem) -> Iterator[SolverIterate]:
-    """Yield iterates that converge to the optimal symmetric weights. Each holds the best weights and bounds so far."""
-    solver = _AugmentedLagrangianSolver(problem)
+def first_order_iterates(problem: WeightProblem, deadline: float = inf) -> Iterator[SolverIterate]:
+    """Yield iterates that converge to the optimal symmetric weights. Each holds the best weights and bounds so far.
+
+    After the `deadline`, a time of `time.monotonic`, eigenpairs are only approximated. The bounds still hold.
+    """
+    solver = _AugmentedLagrangianSolver(problem, deadline)
     steps = 0
     while True:
         yield SolverIterate(solver.weights, solver.upper, min(solver.lower, solver.upper), solver.best_certificate)
@@ -95,14 +99,14 @@ class FeasibilityProjector:
 class _AugmentedLagrangianSolver:
     """The state of the method: the current point, and the best weights and bounds so far."""
 
-    def __init__(self, problem: WeightProblem) -> None:
+    def __init__(self, problem: WeightProblem, deadline: float) -> None:
         self.problem = problem
         self.make_feasible = FeasibilityProjector(problem)
         self.weights = self.make_feasible.start
         self.upper = np.inf
         self.lower = 0.0
         self.width = np.inf
-        self.lagrangian = _AugmentedLagrangian(problem)
+        self.lagrangian = _AugmentedLagrangian(problem, deadline)
         self.best_certificate = partial(self.lagrangian.centre.certificate, problem)
         self.history: deque[tuple[FloatArray, FloatArray]] = deque(maxlen=20)  # steps, and changes of the gradient
         self.stalled_updates = 0
@@ -238,10 +242,11 @@ class _LagrangianEvaluation:
 class _AugmentedLagrangian:
     """The augmented Lagrangian as a function of the weights. `centre` holds the current multipliers."""
 
-    def __init__(self, problem: WeightProblem) -> None:
+    def __init__(self, problem: WeightProblem, deadline: float) -> None:
         edge_zeros = np.zeros(len(problem.edges))
         no_columns = np.zeros((problem.nodes, 0))
         self.problem = problem
+        self.deadline = deadline
         self.centre = _LagrangianEvaluation(
             weights=edge_zeros,
             value=0.0,
@@ -330,6 +335,9 @@ class _AugmentedLagrangian:
                 for tracker, A, s in zip(self._trackers, operators, self.penalties, strict=True)
             ]
             if not any(needs_another_pass):
+                break
+            # A block doubles in each pass until it spans a repeated eigenvalue, which takes minutes on a large star.
+            if time.monotonic() > self.deadline:
                 break
 
     def _soft_threshold_level(self) -> float:

@@ -72,7 +72,7 @@ def solver_iterates(
     if problem.directed:
         raise GraphError(f"{method} needs an undirected graph; the default solver of --weights fdla and fmmc does not")
     if method == "first-order":
-        return ((method, iterate) for iterate in first_order_iterates(problem))
+        return ((method, iterate) for iterate in first_order_iterates(problem, search.deadline))
     if method == "admm":
         return ((method, iterate) for iterate in admm_iterates(problem))
     if method == "sdp":
@@ -160,7 +160,7 @@ def _end_with_first_order(problem: WeightProblem, method: str, search: Search[So
     for _, best in solver_iterates(problem, method, search):
         yield method, best
     if method == "admm":
-        for iterate in first_order_iterates(problem):
+        for iterate in first_order_iterates(problem, search.deadline):
             yield "first-order", iterate.best_of_both(best)
 
 
