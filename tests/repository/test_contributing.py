@@ -153,7 +153,7 @@ def test_the_recipes_pass_the_checks_of_make_test(tmp_path):
         ["docs/generate_cli.py"],
         ["docs/generate_algorithms.py"],
         ["docs/generate_gallery.py"],
-        ["tests/reproductions/reproduce_topologies.py"],
+        ["tests/reproductions/reproduce_topologies.py", "--quick"],
         ["-m", "ruff", "check", "."],
         ["-m", "ruff", "format", "--check", "."],
         [Path(sys.executable).with_name("lint-imports"), "--no-cache"],

@@ -3,13 +3,16 @@
 ``make reproduce NAME=topologies`` computes the tables, and writes them into docs/topologies.md, docs/results.md and
 tests/reproductions/results. For the table of losses, it trains the runs that
 results/topologies.jsonl lacks. Delete that file to repeat them all, which takes about 40 minutes. The three seeds of a
-setting train on the same draw of each random topology.
+setting train on the same draw of each random topology. The table of losses needs Fashion-MNIST.
 """
 
+import argparse
 from collections.abc import Callable, Sequence
 from functools import cache
+from pathlib import Path
 
 from reproduce_ways import Runs
+from results_page import PAGE as RESULTS_PAGE
 from results_page import documented
 from topology_measures import gain_on_digits, loss_figure, training_tables
 from topology_runs import RESULTS, perform
@@ -111,10 +114,23 @@ def tables() -> dict[str, Table]:
     }
 
 
-if __name__ == "__main__":
-    runs = Runs(Results(RESULTS), perform)
-    slow = {"equistatic": equistatic(), **training_tables(runs)}
-    for path, text in (documented(tables(), PAGE) | documented(slow)).items():
+def write_tables(tables_by_name: dict[str, Table], page: Path) -> None:
+    for path, text in documented(tables_by_name, page).items():
         path.write_text(text)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--quick", action="store_true", help="skip the tables of EquiStatic graphs and of training")
+    options = parser.parse_args()
+    write_tables(tables(), PAGE)
+    if options.quick:
+        return
+    runs = Runs(Results(RESULTS), perform)
+    write_tables({"equistatic": equistatic(), **training_tables(runs)}, RESULTS_PAGE)
     save_figure(loss_figure(runs), FIGURES / "loss-against-measures.png", SCREEN_DPI)
     print(f"On sorted digits with three peers, --for training lowers the loss by {gain_on_digits(runs):.0%}.")
+
+
+if __name__ == "__main__":
+    main()
