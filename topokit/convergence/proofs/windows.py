@@ -24,12 +24,13 @@ from topokit.convergence.proofs.exact import (
     provably_wrong_column,
 )
 from topokit.convergence.proofs.numerical import MAX_SVD_ROWS, Contraction, contraction_of
-from topokit.errors import count, factor
+from topokit.errors import count
 from topokit.kinds import Cyclic
 from topokit.matrix import EPS
 from topokit.matrix.trace import stored_matrices
 from topokit.spectral.periods import Rounds
 from topokit.spectral.products import centre_and_normalise, log_or_minus_inf, sums_are_one
+from topokit.text.bounds import format_contraction_bound
 
 MIN_SEARCHED_ROUNDS = 64  # minimum number of rounds to search, because a power of a static matrix may equal J
 MAX_WINDOW_WORK = 5e9  # limit on the multiplications for all start rounds of a period, which take a few seconds
@@ -85,7 +86,7 @@ class Windows:
         where = f"{count(self.period, 'round')} starting at round {self.contraction_start}"
         if self.contraction > 1 + 1e-9:
             return f"{text}; {where} can multiply the error by {self.contraction:.4g}"
-        return f"{text}; {where} multiply the error by up to {factor(self.contraction)}"
+        return f"{text}; {where} multiply the error by up to {format_contraction_bound(self.contraction)}"
 
 
 class _WorstStart(NamedTuple):
