@@ -190,6 +190,16 @@ def test_selected_rounds_of_a_shorter_mean_get_no_idle_rounds():
     assert steady_distance(part, rounds_per_step=9) == pytest.approx(steady_distance(plain, rounds_per_step=9))
 
 
+def test_a_period_of_a_shorter_mean_gets_idle_rounds_only_from_its_first_round():
+    mean = exact_mean("grid", 12, max_degree=1).best.schedule
+    step = mean.period + 1
+    shifted = materialise(mean, range(1, step))
+    plain = Schedule.of(shifted.rule)
+    assert steady_distance(shifted, rounds_per_step=step) == pytest.approx(steady_distance(plain, rounds_per_step=step))
+    second_period = materialise(mean, range(mean.period, 2 * mean.period))
+    assert steady_distance(second_period, rounds_per_step=step) == pytest.approx(0, abs=1e-9)
+
+
 def test_an_even_ring_in_any_order_reaches_its_diameter_with_symmetric_rounds():
     ring = nx.cycle_graph(np.random.default_rng(0).permutation(16).tolist())
     ranking = exact_mean(ring, max_degree=1, undirected=True)
