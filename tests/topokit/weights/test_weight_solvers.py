@@ -164,6 +164,12 @@ def test_admm_stops_early_with_feasible_weights_and_a_true_bound():
         assert found.matrix.to_dense().min() >= 0
 
 
+def test_admm_reaches_the_width_if_its_start_is_optimal():
+    found = optimal_weights(nx.cycle_graph(4), method="admm")
+    assert found.stopped == "width"
+    assert found.slem == pytest.approx(1 / 3)
+
+
 def test_a_named_schedule_keeps_its_released_optimum():
     released = [0.6434059, 0.5163774, 0.4366988, 0.399472, 0.5454404, 0.3269776]  # self weights in topokit 0.12
     assert design("chebyshev", 12).round(0).to_dense().diagonal()[:6] == pytest.approx(released, abs=1e-6)

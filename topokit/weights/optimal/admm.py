@@ -50,11 +50,13 @@ def admm_iterates(problem: WeightProblem) -> Iterator[SolverIterate]:
     gaps: list[float] = []
     while True:
         best = splitting.compute_bounds(step).best_of_both(best)
+        gap = best.upper - best.lower
+        is_optimal = gap <= MIN_DUALITY_GAP
         # The start ignores the SLEM. Its bound is withheld, so that a loose width does not end the search there.
-        yield best if gaps else replace(best, lower=0.0)
-        gaps.append(best.upper - best.lower)
-        has_stalled = len(gaps) > STALL_WINDOW and gaps[-1] > STALL_RATIO * gaps[-STALL_WINDOW]
-        if has_stalled or gaps[-1] <= MIN_DUALITY_GAP:
+        yield best if gaps or is_optimal else replace(best, lower=0.0)
+        gaps.append(gap)
+        has_stalled = len(gaps) > STALL_WINDOW and gap > STALL_RATIO * gaps[-STALL_WINDOW]
+        if has_stalled or is_optimal:
             return
         if splitting.frobenius_penalty and (splitting.has_settled(step) or len(gaps) > MAX_PENALISED_ITERATES):
             splitting.frobenius_penalty = 0.0
