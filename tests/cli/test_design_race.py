@@ -247,6 +247,19 @@ def test_the_paths_of_a_released_race_start_in_the_current_folder(run):
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("command", [DESIGN, "design -n 6 --for training --max-degree 1 -o best.json"])
+def test_a_race_warns_if_another_schedule_has_replaced_the_winner(run, monkeypatch, command):
+    leave_unpainted(monkeypatch)
+    succeed(run, command)
+    assert "warning" not in succeed(run, f"train best-race/race.toml {SHORT}").stderr
+    succeed(run, "design ring -n 6 -o best.json")
+    assert (
+        "trains ring-6 from best.json, which is not the winner"
+        in run("train", "best-race/race.toml", *SHORT.split()).stderr
+    )
+
+
+@pytest.mark.integration
 def test_a_new_design_removes_the_files_of_the_last_one_and_nothing_else(run):
     succeed(run, DESIGN)
     for name in ("mine.json", "race.pdf"):

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Record, Runs
 
 EXACT_MEAN_LABEL = "exact mean"  # the name of its row
+WINNER_COMMENT = "# The winner's schedule has the hash "  # in the race's file
 TIME_TO_TARGET_METRICS = (SECONDS_TO_TARGET, STEPS_TO_TARGET)
 # Of other metrics, it is unknown whether lower is better.
 RANKABLE_METRICS = (*MODEL_METRICS, *PROBLEM_METRICS, "consensus_distance")

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from topokit.errors import InputError
 from topokit.text.files import write_text
-from topokit_cli.printing.race import EXACT_MEAN_LABEL
+from topokit_cli.printing.race import EXACT_MEAN_LABEL, WINNER_COMMENT
 from topokit_trainer.runner.config_file import settings_to_toml
 
 if TYPE_CHECKING:
@@ -99,10 +99,9 @@ def save_race(ranking: TrainingRecommendation, request: Request, file: str) -> l
     for key, name in inputs.items():
         shared[key] = f"{folder.name}/{name}"
     shared["plot"] = f"{folder.name}/race.pdf"
-    write_text(
-        folder / RACE_FILE,
-        f"{FILE_LIST_PREFIX}{json.dumps(file_names)}\n{USAGE_COMMENT}{settings_to_toml(shared, methods)}",
-    )
+    assert winner.schedule is not None
+    header = f"{FILE_LIST_PREFIX}{json.dumps(file_names)}\n{WINNER_COMMENT}{winner.schedule.content_hash}\n"
+    write_text(folder / RACE_FILE, f"{header}{USAGE_COMMENT}{settings_to_toml(shared, methods)}")
     return [RACE_FILE, *file_names]
 
 

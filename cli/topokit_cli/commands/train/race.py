@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
@@ -12,8 +13,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import join_with_and
+from topokit.text.files import decode_text, read_bytes
 from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_settings
 from topokit_cli.printing.output import out
+from topokit_cli.printing.race import WINNER_COMMENT
 from topokit_trainer.runner.config import changed_settings
 from topokit_trainer.runner.given_partition import partition_of_counts
 from topokit_trainer.runner.sweeps.execution import Evaluations, record_of_run
@@ -56,7 +59,30 @@ def resolve_race_paths(settings: Mapping[str, Any], file: str) -> dict[str, Any]
 
         # A run stores the name of its partition, which must therefore not depend on the current folder.
         resolved["partition"] = partition_of_counts(read_label_counts(resolved.pop("label_counts")))
+    _warn_if_winner_was_replaced(file, resolved.get("methods", {}))
     return resolved
+
+
+def _warn_if_winner_was_replaced(file: str, methods: Mapping[str, Mapping[str, Any]]) -> None:
+    """Warn if the winner's file holds another schedule. It lies beside the race's folder, so `-o` can overwrite it."""
+    from topokit.schedule import Schedule
+    from topokit.schedule.files import SCHEDULE_SUFFIXES
+
+    recorded = re.search(rf"^{WINNER_COMMENT}(\S+)", decode_text(read_bytes(file)), re.MULTILINE)
+    if recorded is None or not methods:
+        return
+    label, settings = next(iter(methods.items()))  # the winner comes first
+    path = settings.get("schedule")
+    if not (isinstance(path, str) and path.endswith(SCHEDULE_SUFFIXES) and os.path.isfile(path)):
+        return
+    if Path(path).parent.samefile(Path(file).parent):  # a rival, because the user has moved or removed the first row
+        return
+    schedule = Schedule.load(path)
+    if not schedule.has_hash(recorded[1]):
+        out.note(
+            f"warning: the row {label!r} trains {schedule.name} from {path}, which is not the winner that `topokit "
+            "design` saved; to race that winner, design it again"
+        )
 
 
 def _prefix_paths(root: Path, settings: Mapping[str, Any]) -> dict[str, Any]:
