@@ -276,8 +276,8 @@ def train(
       topokit train ring -n 8 --algorithm async-gossip --acid
       topokit train ring base-2 -n 8,16 --lr 0.03,0.1 --seed 0,1,2 --plot a.pdf
 
-    With several values, as in the last example, each combination is one run. To resume an interrupted run, repeat the
-    command, or pass its run.toml.
+    With several values, as in the last example, each combination is one run. To resume an interrupted run that has
+    --out, repeat the command, or pass its run.toml.
 
     To run a sweep, pass several schedules, or comma-separated values. A repeated option takes its last value.
     The table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest
