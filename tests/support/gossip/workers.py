@@ -471,5 +471,5 @@ def _mistake(how: str) -> None:
     if how == "mix the average":
         with mixer.averaged():
             mixer.mix()
-    if how == "average on one rank" and rank() == 0:
+    if how == "average on one rank" and not other:  # rank 2 waits too, or rank 0 would name whichever ends first
         mixer.average_state_dict()
