@@ -44,7 +44,15 @@ os.fsync = lambda _: None  # no test cuts the power, and runs would wait for the
 
 MARKS_WHOLE_FILE = re.compile(r"^pytestmark = [\[\s\w.,]*pytest\.mark\.integration\b", re.MULTILINE)
 # The doctests of these optional features are integration tests. That of ddp.py compiles the 4-bit kernels.
-OPTIONAL_SOURCES = ("topokit/page/", "topokit/planner/", "topokit/trees/", "trainer/topokit_trainer/ddp.py")
+OPTIONAL_SOURCES = (
+    "topokit/learned/placement/",
+    "topokit/learned/rounds/",
+    "topokit/page/",
+    "topokit/planner/",
+    "topokit/request/",
+    "topokit/trees/",
+    "trainer/topokit_trainer/ddp.py",
+)
 # `make test` does not install these.
 LIBRARIES = re.compile("(?i)accelerate|bitsandbytes|lightning|peft|tensorboard|transformers|triton|trl")
 

@@ -122,6 +122,7 @@ def test_design_picks_the_best_topology_and_prints_its_command(run, nodes):
     assert Schedule.load(command[-1]).content_hash == Schedule.load("best.json").content_hash
 
 
+@pytest.mark.integration
 def test_design_ranks_by_the_requested_cost(run):
     rounds = run("design", "--nodes", 12, "--fewest", "rounds", "--max-degree", 1).stdout
     assert "euclid reduces the consensus error 1000-fold in the fewest rounds: 4\n" in rounds

@@ -137,6 +137,7 @@ def ask(run, monkeypatch):
     return call
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("entry", "kind"), CASES)
 def test_links_loss_rates_and_removed_nodes(ask, entry, kind):
     first = ask(entry, kind, WORLD)
@@ -150,6 +151,7 @@ def test_links_loss_rates_and_removed_nodes(ask, entry, kind):
     assert ask(entry, kind, replace(larger, without="rome")).numbers == first.numbers
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("entry", "kind"), [each for each in CASES if takes(each.values[0], "label_counts")])
 def test_label_counts_go_to_the_nodes_of_their_names(ask, entry, kind):
     first = ask(entry, kind, COUNTED).numbers
@@ -172,6 +174,7 @@ def test_label_counts_that_cannot_be_used_are_refused(ask, entry):
         ask(entry, graph, COUNTED)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", FILES)
 def test_entry_points_agree_on_each_quantity(ask, kind):
     expected = ask("analyze", graph, COUNTED).result

@@ -56,7 +56,8 @@ def test_measured_losses_are_refused(run):
     assert "pass --for training" in " ".join(outcome.stderr.split())
 
 
-@pytest.mark.usefixtures("short_searches")
+@pytest.mark.integration
+@pytest.mark.usefixtures("always_short_searches")
 @pytest.mark.parametrize("goal", ["agreement", "training"])
 def test_other_goals_show_the_reference(run, goal):
     found = json.loads(run(*DESIGN, "--for", goal, "--json").stdout)["exact_mean"]
@@ -64,7 +65,8 @@ def test_other_goals_show_the_reference(run, goal):
     assert "the exact mean takes 3 rounds and up to 2 messages" in run(*DESIGN, "--for", goal).stdout
 
 
-@pytest.mark.usefixtures("short_searches")
+@pytest.mark.integration
+@pytest.mark.usefixtures("always_short_searches")
 def test_there_is_no_reference_on_links_that_the_network_lacks():
     links = tuple(Link(a, b, 1e8, 0.0) for k in range(3) for a, b in ((k, k + 1), (k + 1, k)))
     network = replace(Network.uniform(4, 1e8), links=links)

@@ -11,6 +11,7 @@ from topokit.skew import steady_distance
 DESIGN = ("design", "-n", 12, "--max-degree", 2, "--for", "training")
 
 
+@pytest.mark.integration
 def test_the_answer_the_json_and_the_file_agree(run, screen):
     found = json.loads(run(*DESIGN, "--json", "-o", "best.json").stdout)
     distance = steady_distance(Schedule.load("best.json"))

@@ -66,6 +66,7 @@ def test_without_a_graph_no_placed_sequence_beats_the_recommendation(counts):
     assert ranking.best.steady_distance <= 1.1 * by_hand
 
 
+@pytest.mark.integration
 def test_pairs_leave_out_the_links_that_go_one_way():
     graph = nx.DiGraph(nx.cycle_graph(6))
     graph.add_edge(0, 3)
@@ -73,6 +74,7 @@ def test_pairs_leave_out_the_links_that_go_one_way():
     assert not any(W.to_dense()[0, 3] or W.to_dense()[3, 0] for W in rounds)
 
 
+@pytest.mark.integration
 def test_the_values_on_a_graph_get_one_warning():
     graph = nx.Graph([("a", "b", {"weight": 3}), ("b", "c", {"weight": 5})])
     with pytest.warns(UserWarning, match="recommend ignores the graph's edge weights") as warned:

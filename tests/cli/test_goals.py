@@ -19,6 +19,7 @@ def first_sentence(outcome):
     return " ".join(outcome.stdout.split("\n\n")[0].split())
 
 
+@pytest.mark.integration
 def test_each_goal_has_its_own_winner(run, screen):
     distance = topokit.steady_distance("torus", 12)
     expected = {
@@ -63,6 +64,7 @@ def test_label_counts_enter_the_distance(run, screen):
         topokit.compare("ring", 8, label_counts=COUNTS)
 
 
+@pytest.mark.integration
 def test_training_is_judged_with_the_most_failures(screen):
     failing = topokit.with_failures(topokit.design("complete", 4), link_failures=0.2)
     report = topokit.analyze(failing)

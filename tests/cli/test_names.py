@@ -38,6 +38,7 @@ def test_all_commands_mean_the_same_schedule(run, tmp_path, name):
     assert Schedule.load(tmp_path / "s.json").content_hash == expected
 
 
+@pytest.mark.integration
 def test_a_learned_graph_may_have_a_number_of_edges():
     # The best of the 19 connected graphs with 6 nodes and 7 edges, found by trying all.
     assert analyze("learned:edges=7", nodes=6).gap_per_round == pytest.approx(1 - 3**-0.5)

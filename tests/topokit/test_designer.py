@@ -140,6 +140,7 @@ def test_an_own_weighting_for_networkx_graphs_takes_all_graphs(monkeypatch):
         np.testing.assert_allclose(schedule.round(0).to_dense(), expected, atol=1e-15)
 
 
+@pytest.mark.integration
 def test_a_learned_graph_takes_keywords_like_any_topology():
     assert design("learned", 6, degree=3).content_hash == design("learned:degree=3", 6).content_hash
     assert design("learned:degree=3", 6, link_failures=0.1).period is None

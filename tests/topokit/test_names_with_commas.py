@@ -65,6 +65,7 @@ def edges_in(file, **keywords):
     return {frozenset(graph.nodes[end]["label"] for end in edge) for edge in graph.edges}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("spelling", SPELLINGS)
 @pytest.mark.parametrize("separator", [" ", "\t", ";"])
 @pytest.mark.parametrize("form", ["{} {}", "{} {} {{}}", "{} {} 1", '"{}" "{}"', "header"])

@@ -99,6 +99,7 @@ FORMS_OF_OBJECTS = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("form", FORMS_OF_OBJECTS)
 def test_the_order_of_a_graph_object_decides_for_rows_without_names(form):
     names = topokit.as_schedule(FORMS_OF_OBJECTS[form](GPUS)).names
@@ -272,6 +273,7 @@ def by_machine(request, name):
     return dict(zip(own, request.label_counts.counts[:, 0], strict=True)), links, rates
 
 
+@pytest.mark.integration
 @settings(max_examples=80)
 @given(st.lists(st.sampled_from(NAMINGS), min_size=4, max_size=4), st.booleans(), st.permutations(EDGES), st.data())
 def test_shuffled_and_renamed_inputs_give_the_same_request_or_say_so(names, are_alike, edges, data):

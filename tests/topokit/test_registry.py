@@ -22,6 +22,7 @@ from topokit.matrix.traffic import count_traffic
 from topokit.registry import TOPOLOGIES, WEIGHTS, Topology
 from topokit.schedule import Schedule
 
+from support.cases.grids import with_optional
 from support.oracles.fraction_products import renumbered
 
 SIZES = (2, 8, 15)
@@ -90,6 +91,7 @@ def sizes(case):
 
 
 FAMILIES = [Case(entry, p) for entry in TOPOLOGIES.values() for p in VARIANTS.get(entry.name, [{}])]
+SEARCHED = [case for case in FAMILIES if case.entry.name == "learned"]  # these take seconds
 GRAPHS = [case for case in FAMILIES if case.entry.leaves_weights]
 
 
@@ -110,7 +112,7 @@ def assert_promise(case, nodes, kind):
         assert proof.status == ("proved" if promise.exact else "false")
 
 
-@pytest.mark.parametrize("case", FAMILIES, ids=str)
+@pytest.mark.parametrize("case", with_optional(FAMILIES, SEARCHED), ids=str)
 def test_topology_has_its_promised_properties(case):
     for nodes in sizes(case):
         kind = case.kind(nodes)

@@ -20,6 +20,7 @@ from support.oracles.fraction_products import dense_norm, floats, from_rows, ren
 from support.oracles.long_products import modulus_per_round, norm_per_round
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize("length", [150, pytest.param(1200, marks=pytest.mark.slow)])
 def test_the_gap_agrees_with_high_precision(family, length):

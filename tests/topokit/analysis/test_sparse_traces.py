@@ -40,6 +40,7 @@ HUBS = [(0, 1 + k) for k in range(20)] + [(1 + k, 21 + j) for k in range(20) for
 CLIQUE = list(nx.complete_graph(6).edges)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("nodes", "rounds", "rule", "graph"),
     [

@@ -20,6 +20,7 @@ def is_stable(schedule, scale, gain):
     return abs(np.linalg.eigvals(product)).max() < 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("nodes", [8, 17, 24, 64])
 @pytest.mark.parametrize(
     "name", ["ring", "star", "exponential", "one-peer-exponential", "base-2", "euclid", "random-matching"]

@@ -16,6 +16,7 @@ from topokit.matrix import MixingMatrix
 from topokit.registry import TOPOLOGIES
 from topokit.topologies import one_peer_exponential, one_peer_hypercube
 
+from support.cases.grids import with_optional
 from support.oracles import philox
 from support.oracles.fraction_products import renumbered
 
@@ -130,7 +131,10 @@ def test_expectations_match_an_enumeration_of_all_possible_rounds(kind, contract
         assert check_neighbours(kind, [steps], [0.0, 0.5]) == neighbours
 
 
-@pytest.mark.parametrize("name", [name for name, entry in TOPOLOGIES.items() if entry.kind != "random"])
+PERIODIC = [name for name, entry in TOPOLOGIES.items() if entry.kind != "random"]
+
+
+@pytest.mark.parametrize("name", with_optional(PERIODIC, ["learned"]))  # its search takes seconds
 def test_neighbours_of_every_periodic_family(name):
     parameters = {"offsets": (1, 3)} if name == "circulant" else {}
     nodes = next(n for n in (8, 12, 10, 32, 34) if TOPOLOGIES[name].obstacle(n, **parameters) is None)

@@ -75,6 +75,7 @@ def test_scaling_makes_unstable_schedules_stable():
         assert radius(schedule, 1.15 * scale, 0.47, 0.9) > 1, "the weights were scaled more than necessary"
 
 
+@pytest.mark.integration
 def test_random_rounds_and_a_late_unstable_stretch_are_scaled():
     path = design("path", 6, weights="laplacian")
     late = Schedule.cyclic([design("path", 6).round(0)] * 400 + [path.round(0)] * 50)

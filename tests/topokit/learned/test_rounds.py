@@ -53,6 +53,7 @@ def logarithm_by_enumeration(objective, weights):
     return np.log(totals).mean()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("counts", [None, COUNTS], ids=["no labels", "labels"])
 @pytest.mark.parametrize("losses", [0 * LOSSES, LOSSES], ids=["reliable", "failing"])
 @pytest.mark.parametrize("dense_nodes", [0, 100], ids=["sparse", "dense"])
@@ -109,6 +110,7 @@ def test_a_heavy_matching_is_nearly_as_heavy_as_the_best(seed):
     assert 0.85 * best <= gains[chosen].sum() <= best + 1e-9
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("graph", "peers"),
     [(sensors(), 1), (sensors(), 3), (nx.star_graph(9), 1), (nx.path_graph(2), 1), (nx.barbell_graph(4, 1), 2)],
@@ -145,6 +147,7 @@ def test_the_weights_of_all_links_of_a_complete_graph_give_the_mean():
     assert np.allclose(schedule.round(0).to_dense(), 0.2, atol=2e-3)
 
 
+@pytest.mark.integration
 def test_the_search_avoids_a_link_that_rarely_works():
     edges = edges_of(nx.complete_graph(4))
     losses = LinkLosses(4, *edges.T, [0.95, 0, 0, 0, 0, 0])

@@ -53,6 +53,7 @@ def test_delivery_rates_multiply_and_zero_delivery_removes_the_link(tmp_path, he
     assert failing.rule.link_failures.content()["loss"] == list(LOSSES.values())
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore::topokit.errors.InputWarning")
 def test_all_forms_and_functions_read_the_rates_alike(tmp_path):
     path = table(tmp_path, "src,dst,pdr", HEARD)

@@ -317,7 +317,8 @@ def test_other_rankings_show_the_exact_mean_as_a_reference(options, share):
     assert "5 rounds" in ranking._repr_html_()
 
 
-@pytest.mark.usefixtures("short_searches")
+@pytest.mark.integration
+@pytest.mark.usefixtures("always_short_searches")
 def test_there_is_no_reference_without_reliable_links_that_go_both_ways():
     assert recommend("path", 3, link_failures=0.1).exact_mean is None
     assert recommend("directed-ring", 4).exact_mean is None

@@ -21,6 +21,7 @@ def only(monkeypatch, *functions):
     monkeypatch.setattr(sources, "SOURCES", [row for row in sources.SOURCES if row.candidates in functions])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("known", "where"),
     [
@@ -41,7 +42,8 @@ def test_a_search_with_more_information_beats_one_without(known, where, short_se
     assert distance(**known) < 0.8 * distance()
 
 
-def test_for_the_search_a_link_fails_whenever_one_of_its_nodes_does(short_searches, monkeypatch):
+@pytest.mark.integration
+def test_for_the_search_a_link_fails_whenever_one_of_its_nodes_does(always_short_searches, monkeypatch):
     only(monkeypatch, on_links.search_rounds_per_peer_count)
     nodes, links, blind = (
         recommend(GRAPH, goal="training", max_degree=1, **told).best.schedule.content_hash
@@ -50,6 +52,7 @@ def test_for_the_search_a_link_fails_whenever_one_of_its_nodes_does(short_search
     assert nodes == links != blind
 
 
+@pytest.mark.integration
 def test_the_simple_rules_are_tuned_above_300_nodes(monkeypatch):
     only(monkeypatch, on_links.colouring_and_random_pairs)
     monkeypatch.setattr("topokit.learned.rounds.baselines.RANDOM_PAIRS_PERIOD", 8)

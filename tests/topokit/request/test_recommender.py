@@ -49,6 +49,7 @@ def count_by_brute_force(schedule):
     return int(sent.max())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("nodes", [12, pytest.param(16, marks=pytest.mark.slow)])
 def test_scores_and_order_follow_from_the_rule(nodes):
     recommendation = recommended(nodes)
@@ -79,6 +80,7 @@ def every_exact_schedule(nodes):
                 yield schedule
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("nodes", [7, *(pytest.param(n, marks=pytest.mark.slow) for n in (12, 25, 60, 64))])
 def test_no_named_schedule_needs_fewer_messages_than_the_recommended_one(periodic, nodes):
     counts = [(s.rounds, count_by_brute_force(s)) for s in every_exact_schedule(nodes)]
@@ -232,6 +234,7 @@ def test_no_exact_family_needs_fewer_rounds(periodic, nodes, limit):
                     assert best.rounds <= promise.period, (entry.name, given)
 
 
+@pytest.mark.integration
 def test_a_large_ranking_builds_the_schedules_of_the_losers_again(monkeypatch):
     kept = recommended(12)
     monkeypatch.setattr(agreement, "MAX_NODES_TO_KEEP_SCHEDULES", 11)

@@ -21,6 +21,7 @@ def on_a_ring(**known):
     return recommend(nx.cycle_graph(6), goal="training", max_degree=1, **known)
 
 
+@pytest.mark.integration
 def test_the_drift_is_corrected_unless_the_labels_are_equal():
     alike = np.random.default_rng(0).multinomial(500, [0.1] * 10, 6)
     assert [on_a_ring(label_counts=counts).best.settings for counts in (SKEWED, None, alike)] == [

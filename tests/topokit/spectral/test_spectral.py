@@ -175,6 +175,7 @@ def test_a_weak_link_between_expanders(monkeypatch):
     assert spectrum(W).gap == pytest.approx(gap, rel=1e-3)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("weights", [metropolis_hastings_weights, max_degree_weights])
 def test_the_bounds_of_a_long_path_are_proved(weights):
     W = weights(graphs.path_graph(5000))

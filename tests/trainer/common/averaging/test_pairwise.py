@@ -102,11 +102,13 @@ def train(graph, gradients, pace, slow=None, least=0, **options):
     return np.array([node.gossip.averagings for node in nodes]) / counts
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("graph", [RING, nx.star_graph(3), nx.complete_graph(2)], ids=["ring", "star", "pair"])
 def test_the_sum_is_conserved_and_all_nodes_average(graph):
     assert train(graph, 40, 0.005, least=5).min() > 0.1
 
 
+@pytest.mark.integration
 def test_a_slow_node_still_takes_part_in_averagings():
     assert train(RING, 60, 0.01, slow=3, least=4)[3] > 0.5
 

@@ -195,6 +195,7 @@ def test_qsgd_handles_squares_outside_the_float32_range():
         assert torch.allclose(round_trip(compressor, alone, [1]) * compressor.tau, alone, rtol=1e-6, atol=0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("k", [1, 2, 4, 5])
 def test_all_sets_of_positions_are_equally_likely(k):
     sets = list(combinations(range(6), k))

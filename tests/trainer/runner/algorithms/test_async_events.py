@@ -41,6 +41,7 @@ def poisson_like(counts, rate):
     assert abs(counts.var() - rate) < 5 * spread
 
 
+@pytest.mark.integration
 def test_clocks_tick_as_poisson_processes_of_their_rates():
     drawn = many()
     times, node, partner = together(drawn)
@@ -81,6 +82,7 @@ def test_events_depend_only_on_seeds_and_time():
     assert same(wide.events(10**9), wide.events(10**9))
 
 
+@pytest.mark.integration
 def test_partners_come_with_gradients_in_proportion_to_the_rates():
     drawn = many(partners=True)
     for events in drawn:
