@@ -59,16 +59,17 @@ def resolve_race_paths(settings: Mapping[str, Any], file: str) -> dict[str, Any]
 
         # A run stores the name of its partition, which must therefore not depend on the current folder.
         resolved["partition"] = partition_of_counts(read_label_counts(resolved.pop("label_counts")))
-    _warn_if_winner_was_replaced(file, resolved.get("methods", {}))
+    _warn_if_winner_was_replaced(file, resolved)
     return resolved
 
 
-def _warn_if_winner_was_replaced(file: str, methods: Mapping[str, Mapping[str, Any]]) -> None:
+def _warn_if_winner_was_replaced(file: str, race: Mapping[str, Any]) -> None:
     """Warn if the winner's file holds another schedule. It lies beside the race's folder, so `-o` can overwrite it."""
     from topokit.schedule import Schedule
     from topokit.schedule.files import SCHEDULE_SUFFIXES
 
     recorded = re.search(rf"^{WINNER_COMMENT}(\S+)", decode_text(read_bytes(file)), re.MULTILINE)
+    methods = race.get("methods")
     if recorded is None or not methods:
         return
     label, settings = next(iter(methods.items()))  # the winner comes first
