@@ -5,11 +5,13 @@ import pytest
 import torch
 from sklearn.datasets import dump_svmlight_file
 from sklearn.linear_model import LogisticRegression, Ridge
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Problem, TrainConfig, Trainer, sweep, train
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.gossip import gossip
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.problems.loading import load_problem
 
@@ -247,6 +249,19 @@ def test_a_refusal_advises_only_what_runs(name, options, alternatives):
     assert len(advised) == alternatives
     for flags in advised:
         assert np.isfinite(trained(trainer_of(**(options | ADVICE[flags])))).all()
+
+
+def test_a_mixer_of_another_model_changes_nothing():
+    alone = trained(trainer_of(steps=2))
+    other = torch.nn.Linear(2, 2)
+    with gossip(other, torch.optim.SGD(other.parameters()), "ring"):
+        beside = trained(trainer_of(steps=2))
+    np.testing.assert_array_equal(beside, alone)
+
+
+def test_a_hook_of_the_user_for_all_optimizers_is_refused():
+    with register_optimizer_step_pre_hook(lambda *_: None), pytest.raises(InputError, match="SGD without step hooks"):
+        trainer_of()
 
 
 @pytest.mark.parametrize("problem", ["quadratic", Problem(lambda x, index: x, 2)])

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, OneCycleLR, SequentialLR
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from topokit_trainer.common.messages import warn
@@ -23,6 +24,7 @@ from topokit_trainer.common.messages import warn
 # The ProcessGroup method that older PyTorch versions call for `all_gather_into_tensor`.
 ALL_GATHER_INTO_TENSOR = "_allgather_base"
 DDP_IGNORED_NAMES_ATTRIBUTE = "_ddp_params_and_buffers_to_ignore"
+OBSERVER_MARK = "topokit_only_observes"  # an attribute of the hooks of `observe_all_optimizers`
 
 
 def default_store() -> Any:
@@ -240,11 +242,22 @@ def has_global_module_hooks() -> bool:
     return bool(forward or torch_module._global_backward_hooks or torch_module._global_backward_pre_hooks)
 
 
+def observe_all_optimizers(hook: Callable[..., None]) -> RemovableHandle:
+    """Register a function that runs before the steps of all optimizers, and that `has_step_hooks` does not count.
+
+    It must not affect optimizers that have nothing to do with it, and may miss their steps.
+    """
+    vars(hook)[OBSERVER_MARK] = True
+    return register_optimizer_step_pre_hook(hook)
+
+
 def has_step_hooks(optimizer: Optimizer) -> bool:
-    """Return whether hooks run before or after an optimizer's steps: its own, or those for all optimizers."""
+    """Return whether hooks may change an optimizer's steps: its own, or those for all optimizers."""
     torch_module = sys.modules["torch.optim.optimizer"]  # `torch.optim` deletes its attribute for this module
     own_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
-    return bool(own_hooks or torch_module._global_optimizer_pre_hooks or torch_module._global_optimizer_post_hooks)
+    if own_hooks or torch_module._global_optimizer_post_hooks:
+        return True
+    return not all(hasattr(hook, OBSERVER_MARK) for hook in torch_module._global_optimizer_pre_hooks.values())
 
 
 def has_replaced_step(optimizer: Optimizer) -> bool:

@@ -13,12 +13,11 @@ import torch
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.torch_private import exclude_from_compile
+from topokit_trainer.common.torch_private import exclude_from_compile, observe_all_optimizers
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE
 from topokit_trainer.mixer.checks.training import held_by
@@ -124,7 +123,7 @@ class _OptimizerStepHooks:
         self._seen: WeakSet[Optimizer] = WeakSet()
         self._step_hooks = hooks.enter_context(ExitStack())
         self._move_hooks_to(given)
-        hooks.enter_context(register_optimizer_step_pre_hook(exclude_from_compile(self._choose_optimizer)))
+        hooks.enter_context(observe_all_optimizers(exclude_from_compile(self._choose_optimizer)))
 
     def _move_hooks_to(self, optimizer: Optimizer) -> None:
         self._hooked_optimizer = optimizer

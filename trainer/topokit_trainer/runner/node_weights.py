@@ -11,6 +11,7 @@ from torch.optim import SGD
 
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
+from topokit_trainer.common.torch_private import has_step_hooks
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.checks import check_settings
@@ -84,7 +85,8 @@ def _require_proportional_steps(nodes: Nodes, config: TrainConfig) -> None:
         for algorithm in GRADIENT_AVERAGING_ALGORITHMS:
             alternatives[f"--algorithm {algorithm}"] = {"algorithm": algorithm}
     working = [flags for flags, changes in alternatives.items() if _can_run_with(changes, nodes, config)]
-    advice = ", or ".join(["SGD", *working])
+    sgd = "SGD without step hooks" if has_step_hooks(optimizer) else "SGD"
+    advice = ", or ".join([sgd, *working])
     raise InputError(f"{OPTION} scales each node's loss, but {reason}, which cancels the factor; use {advice}")
 
 

@@ -1,9 +1,7 @@
 """Any torch optimizer: every node gets what an optimizer of its own would give it."""
 
 import copy
-from collections import OrderedDict
 from functools import wraps
-from importlib import import_module
 
 import numpy as np
 import pytest
@@ -256,9 +254,8 @@ def test_a_scheduler_that_needs_a_metric_is_refused():
 
 @pytest.fixture
 def small_blocks(monkeypatch):
-    """Make blocks end within rows, and hide the global hook that the mixer of an earlier test has left."""
+    """Make blocks end within rows."""
     monkeypatch.setattr(optimizers, "CPU_BLOCK_ELEMENTS", 16)
-    monkeypatch.setattr(import_module("torch.optim.optimizer"), "_global_optimizer_pre_hooks", OrderedDict())
 
 
 @pytest.mark.usefixtures("small_blocks")

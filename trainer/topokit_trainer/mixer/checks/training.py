@@ -15,13 +15,12 @@ from weakref import WeakKeyDictionary, WeakValueDictionary, finalize, ref
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.closeness import equal_up_to_rounding
 from topokit_trainer.common.parameters.rows import MasterWeightLookup, sample_parameter_values
-from topokit_trainer.common.torch_private import exclude_from_compile
+from topokit_trainer.common.torch_private import exclude_from_compile, observe_all_optimizers
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE, MissedRounds
 from topokit_trainer.mixer.checks.rare_rows import report_rare_rows
 from topokit_trainer.mixer.checks.switch import checks_are_on
@@ -294,4 +293,4 @@ def _install_hook() -> RemovableHandle:
         # Turning the compiler off takes longer than the checks do.
         (uncompiled if torch.compiler.is_compiling() else notify)(optimizer, has_closure)
 
-    return register_optimizer_step_pre_hook(before_step)
+    return observe_all_optimizers(before_step)
