@@ -1,6 +1,7 @@
 """``topokit design --for training`` on given links."""
 
 import json
+import shutil
 from pathlib import Path
 
 import networkx as nx
@@ -40,7 +41,9 @@ def test_one_peer_beats_the_simple_rules_and_matcha_and_analyze_agrees(run):
 
 @pytest.mark.integration
 def test_the_terminal_shows_the_baselines_within_80_columns(screen):
-    lines = screen(*DESIGN, "--link-failures", EXAMPLES / "sensor-losses.csv").stdout.splitlines()
+    shutil.copytree(EXAMPLES, "examples")  # the printed command repeats the paths, and cannot wrap long ones
+    options = ("--label-counts", "examples/sensor-labels.csv", "--link-failures", "examples/sensor-losses.csv")
+    lines = screen("design", SENSORS, "--for", "training", "--max-degree", 1, *options).stdout.splitlines()
     assert [line.split()[0] for line in lines if " baseline " in line] == ["matcha", "all-links"]
     assert max(map(len, lines)) <= 80
 

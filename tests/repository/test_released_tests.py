@@ -1,7 +1,7 @@
 """The last release's own tests pass on today's code, apart from those in `expected_failures.toml`.
 
 They run unchanged, with today's fixtures. A file that has not changed since the release is left out, because it runs
-as one of today's tests.
+as one of today's tests. So is a file that only moved tests between `make test` and the integrations.
 """
 
 import json
@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -39,6 +40,11 @@ def copy_of_checkout(folder):
     return folder
 
 
+def lines_of_tests(file):
+    """Return a file's lines, without the markers that only choose which command of CI runs a test."""
+    return [line for line in file.read_bytes().splitlines() if line.strip() != b"@pytest.mark.integration"]
+
+
 def restore_changed_tests(release, checkout, patterns):
     """Put back the release's test files that were edited or removed in `checkout`, and return their names."""
     restored = []
@@ -46,7 +52,7 @@ def restore_changed_tests(release, checkout, patterns):
         for file in sorted(release.glob(pattern)):
             name = file.relative_to(release)
             current = checkout / name
-            if current.exists() and current.read_bytes() == file.read_bytes():
+            if current.exists() and lines_of_tests(current) == lines_of_tests(file):
                 continue
             current.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(file, current)
@@ -76,11 +82,26 @@ def expected_failures():
     return {test for reasons in reasons_by_kind.values() for test, reason in reasons.items() if reason}
 
 
+def test_a_changed_assertion_is_restored_but_a_new_marker_is_not(tmp_path):
+    released = "def test():\n    assert 1\n"
+    edits = {"test_moved.py": "@pytest.mark.integration\n" + released, "test_changed.py": released.replace("1", "2")}
+    release, checkout = tmp_path / "release", tmp_path / "today"
+    release.mkdir()
+    checkout.mkdir()
+    for name, edited in edits.items():
+        (release / name).write_text(released)
+        (checkout / name).write_text(edited)
+    assert restore_changed_tests(release, checkout, ["*.py"]) == [Path("test_changed.py")]
+    assert (checkout / "test_changed.py").read_text() == released
+
+
 def test_only_the_expected_tests_of_the_last_release_fail(tmp_path):
     expected = expected_failures()
     release = code_of(LAST_RELEASE, tmp_path, ["tests"])
-    checkout = copy_of_checkout(tmp_path / "today")
-    failed, output = run_tests(checkout, restore_changed_tests(release, checkout, GUARDED))
+    # The path is short, because tests measure the width of printed commands that contain it.
+    with TemporaryDirectory(prefix="", dir="/tmp") as folder:
+        checkout = copy_of_checkout(Path(folder) / "today")
+        failed, output = run_tests(checkout, restore_changed_tests(release, checkout, GUARDED))
     print(output)
     faults = [f"fails, but is not in {EXPECTED_FAILURES.name}: {test}" for test in sorted(failed - expected)]
     faults += [f"is in {EXPECTED_FAILURES.name}, but does not fail: {test}" for test in sorted(expected - failed)]
