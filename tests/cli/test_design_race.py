@@ -260,6 +260,18 @@ def test_a_race_warns_if_another_schedule_has_replaced_the_winner(run, monkeypat
 
 
 @pytest.mark.integration
+def test_a_winner_that_keeps_old_links_and_a_row_of_the_user_get_no_warning(run, monkeypatch):
+    leave_unpainted(monkeypatch)
+    design(nx.cycle_graph([0, 3, 1, 5, 2, 7, 4, 6])).save("old.json")
+    succeed(run, "design -n 8 --max-degree 1 --for training --keep old.json -o best.json")
+    file = Path("best-race/race.toml")
+    file.write_text(file.read_text().replace("[methods.", '[methods.mine]\nschedule = "old.json"\n\n[methods.', 1))
+    outcome = succeed(run, f"train {file} {SHORT}")
+    assert "mine" in outcome.stdout
+    assert "not the winner" not in outcome.stderr
+
+
+@pytest.mark.integration
 def test_a_new_design_removes_the_files_of_the_last_one_and_nothing_else(run):
     succeed(run, DESIGN)
     for name in ("mine.json", "race.pdf"):

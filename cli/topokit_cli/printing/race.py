@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +28,11 @@ WINNER_COMMENT = "# The winner's schedule has the hash "  # in the race's file
 TIME_TO_TARGET_METRICS = (SECONDS_TO_TARGET, STEPS_TO_TARGET)
 # Of other metrics, it is unknown whether lower is better.
 RANKABLE_METRICS = (*MODEL_METRICS, *PROBLEM_METRICS, "consensus_distance")
+
+
+def race_folder(file: str) -> Path:
+    """Return the folder of the race that belongs to a schedule's file."""
+    return Path(file).with_name(f"{Path(file).stem}-race")
 
 
 def choose_race_metric(runs: Runs, plotted: Sequence[str]) -> str:

@@ -111,7 +111,6 @@ def test_rounds_that_are_proved_exact_are_so_in_fractions():
             assert all(is_exact(schedule, start, report.windows.rounds_to_exact) for start in range(schedule.period))
 
 
-@pytest.mark.slow
 def test_no_start_round_leaves_more_error_than_the_printed_bound():
     schedule = design("base-2", 7)
     printed = float(re.search(r"multiply the error by up to ([\d.]+)", str(analyze(schedule)))[1])
@@ -122,6 +121,7 @@ def test_no_start_round_leaves_more_error_than_the_printed_bound():
     assert max(factors) <= printed < max(factors) + 1e-4
 
 
+@pytest.mark.slow
 def test_euclid_never_needs_more_rounds_than_base_2():
     for nodes in range(2, 130):
         assert len(euclid_sequence(nodes)) <= len(base_graph(nodes, peers=1))

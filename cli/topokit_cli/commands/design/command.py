@@ -17,7 +17,7 @@ from topokit_cli.commands.design.conditions import (
 from topokit_cli.commands.design.exact_mean import ExactMeanResult
 from topokit_cli.commands.design.on_network import NetworkTrainingResult
 from topokit_cli.commands.design.options import DesignOptions
-from topokit_cli.commands.design.race import RACE_FILE, race_folder, save_race
+from topokit_cli.commands.design.race import RACE_FILE, save_race
 from topokit_cli.commands.design.ranking import RankingResult
 from topokit_cli.commands.design.request import is_two_way_only_by_option, read_request, refuse_mixed_plan_options
 from topokit_cli.commands.design.result import ScheduleResult
@@ -34,6 +34,7 @@ from topokit_cli.options.sources import (
     write_schedule,
 )
 from topokit_cli.printing.output import out
+from topokit_cli.printing.race import race_folder
 from topokit_cli.printing.schedules import format_node_numbers, has_small_matrix
 
 if TYPE_CHECKING:
@@ -171,7 +172,7 @@ def _save_and_show(answer: Answer, request: Request, options: DesignOptions, con
     _write_or_advise_saving(answer, options)
     if form.out is not None and form.out != "-":
         if ranking is not None and request.form.for_training:
-            _save_and_announce_race(cast("TrainingRecommendation", ranking), request, form.out)
+            _save_and_announce_race(cast("TrainingRecommendation", ranking), request, form.out, schedule)
         elif form.on_terminal and request.goal != "exact-mean":  # that answer says how to train
             _advise_next_command(schedule, form.out, request, conditions)
     if ranking is not None and options.plot is not None:
@@ -221,9 +222,9 @@ def _write_or_advise_saving(answer: Answer, options: DesignOptions) -> None:
             )
 
 
-def _save_and_announce_race(ranking: TrainingRecommendation, request: Request, file: str) -> None:
+def _save_and_announce_race(ranking: TrainingRecommendation, request: Request, file: str, saved: Schedule) -> None:
     folder = race_folder(file)
-    names = save_race(ranking, request, file)
+    names = save_race(ranking, request, file, saved)
     if out.terminal:
         out.note(f"wrote {folder}/")
     else:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from topokit_cli.commands.design.race import PLAN_FILE, plan_label, race_folder
+from topokit_cli.commands.design.race import PLAN_FILE, plan_label
 from topokit_cli.commands.design.training import TrainingResult
 from topokit_cli.printing.output import out
+from topokit_cli.printing.race import race_folder
 from topokit_cli.printing.schedules import DISTANCE_LEGEND
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from topokit.errors import InputError
 from topokit.text.files import write_text
-from topokit_cli.printing.race import EXACT_MEAN_LABEL, WINNER_COMMENT
+from topokit_cli.printing.race import EXACT_MEAN_LABEL, WINNER_COMMENT, race_folder
 from topokit_trainer.runner.config_file import settings_to_toml
 
 if TYPE_CHECKING:
@@ -61,11 +61,6 @@ class RaceEntry(NamedTuple):
     settings: Settings
 
 
-def race_folder(file: str) -> Path:
-    """Return the folder of the race that belongs to a schedule's file."""
-    return Path(file).with_name(f"{Path(file).stem}-race")
-
-
 def plan_label(plan: Plan) -> str:
     """Return a plan's name in the ranking and in the race."""
     if plan.algorithm == "allreduce":
@@ -73,8 +68,11 @@ def plan_label(plan: Plan) -> str:
     return f"{plan.algorithm} every={plan.method.local_steps}"
 
 
-def save_race(ranking: TrainingRecommendation, request: Request, file: str) -> list[str]:
-    """Replace the race beside the winner's `file`, and return the names of its files."""
+def save_race(ranking: TrainingRecommendation, request: Request, file: str, saved: Schedule | None = None) -> list[str]:
+    """Replace the race beside the winner's `file`, and return the names of its files.
+
+    `saved` is the schedule in that file, which `--keep` may have renumbered. The race records its hash.
+    """
     folder = race_folder(file)
     try:
         folder.mkdir(exist_ok=True)
@@ -99,8 +97,9 @@ def save_race(ranking: TrainingRecommendation, request: Request, file: str) -> l
     for key, name in inputs.items():
         shared[key] = f"{folder.name}/{name}"
     shared["plot"] = f"{folder.name}/race.pdf"
-    assert winner.schedule is not None
-    header = f"{FILE_LIST_PREFIX}{json.dumps(file_names)}\n{WINNER_COMMENT}{winner.schedule.content_hash}\n"
+    header = f"{FILE_LIST_PREFIX}{json.dumps(file_names)}\n"
+    if saved is not None:
+        header += f"{WINNER_COMMENT}{saved.content_hash}\n"
     write_text(folder / RACE_FILE, f"{header}{USAGE_COMMENT}{settings_to_toml(shared, methods)}")
     return [RACE_FILE, *file_names]
 

@@ -16,7 +16,7 @@ from topokit.errors import join_with_and
 from topokit.text.files import decode_text, read_bytes
 from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_settings
 from topokit_cli.printing.output import out
-from topokit_cli.printing.race import WINNER_COMMENT
+from topokit_cli.printing.race import WINNER_COMMENT, race_folder
 from topokit_trainer.runner.config import changed_settings
 from topokit_trainer.runner.given_partition import partition_of_counts
 from topokit_trainer.runner.sweeps.execution import Evaluations, record_of_run
@@ -69,21 +69,21 @@ def _warn_if_winner_was_replaced(file: str, race: Mapping[str, Any]) -> None:
     from topokit.schedule.files import SCHEDULE_SUFFIXES
 
     recorded = re.search(rf"^{WINNER_COMMENT}(\S+)", decode_text(read_bytes(file)), re.MULTILINE)
-    methods = race.get("methods")
-    if recorded is None or not methods:
+    if recorded is None:
         return
-    label, settings = next(iter(methods.items()))  # the winner comes first
-    path = settings.get("schedule")
-    if not (isinstance(path, str) and path.endswith(SCHEDULE_SUFFIXES) and os.path.isfile(path)):
-        return
-    if Path(path).parent.samefile(Path(file).parent):  # a rival, because the user has moved or removed the first row
-        return
-    schedule = Schedule.load(path)
-    if not schedule.has_hash(recorded[1]):
-        out.note(
-            f"warning: the row {label!r} trains {schedule.name} from {path}, which is not the winner that `topokit "
-            "design` saved; to race that winner, design it again"
-        )
+    for label, settings in race.get("methods", {}).items():
+        path = settings.get("schedule")
+        if not (isinstance(path, str) and path.endswith(SCHEDULE_SUFFIXES) and os.path.isfile(path)):
+            continue
+        if os.path.abspath(race_folder(path)) != os.path.abspath(race["race"]):  # a rival, or a row of the user
+            continue
+        schedule = Schedule.load(path)
+        if not schedule.has_hash(recorded[1]):
+            out.note(
+                f"warning: the row {label!r} trains {schedule.name} from {path}, which is not the winner that "
+                "`topokit design` saved; to race that winner, design it again"
+            )
+        return  # the all-reduce's row uses the same file
 
 
 def _prefix_paths(root: Path, settings: Mapping[str, Any]) -> dict[str, Any]:
