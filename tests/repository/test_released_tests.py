@@ -41,8 +41,9 @@ def copy_of_checkout(folder):
 
 
 def lines_of_tests(file):
-    """Return a file's lines, without the markers that only choose which command of CI runs a test."""
-    return [line for line in file.read_bytes().splitlines() if line.strip() != b"@pytest.mark.integration"]
+    """Return a file's lines, without empty ones and the markers that only choose which command of CI runs a test."""
+    ignored = (b"", b"@pytest.mark.integration", b"pytestmark = pytest.mark.integration")
+    return [line for line in file.read_bytes().splitlines() if line.strip() not in ignored]
 
 
 def restore_changed_tests(release, checkout, patterns):

@@ -19,6 +19,8 @@ from support.oracles.event_by_event import run_by_hand
 from support.processes.ranks import caught, error_of, in_turn, mortal_ranks, run_ranks
 from support.runner.workers import final_parameters
 
+pytestmark = pytest.mark.integration
+
 UNEVEN = (0, 5, 9, 12)
 
 

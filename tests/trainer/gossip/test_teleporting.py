@@ -21,6 +21,8 @@ from support.oracles.equations import ByHand, teleportation
 from support.processes.ranks import caught, run_ranks
 from support.runner.workers import final_parameters
 
+pytestmark = pytest.mark.integration
+
 STATEFUL = Loop(THREE, model=loops.Stateful)
 MASTERS = Loop(THREE, optimizers=loops.with_masters, dtype=torch.bfloat16, names_masters=True)
 IN_BFLOAT16 = 0.02  # the tolerance for mixed models, whose gradients are rounded to 8 bits

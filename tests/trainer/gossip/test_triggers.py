@@ -17,6 +17,8 @@ from support.oracles.equations import ByHand, compressed
 from support.processes.ranks import run_ranks
 from support.runner.workers import final_parameters
 
+pytestmark = pytest.mark.integration
+
 RUNS = [
     ("ring", "mixer"),
     ("ring", "hooks"),
@@ -97,7 +99,6 @@ def test_a_skipped_message_costs_one_byte_and_is_counted(found):
         assert each["fraction"] == each["skipped"] / 24
 
 
-@pytest.mark.integration
 @pytest.mark.dist
 def test_a_callback_logs_the_share_of_skipped_messages(found):
     for each in found[CALLBACK]:
@@ -135,7 +136,6 @@ def test_a_resumed_run_has_the_same_bits(found):
         assert (weights.tolist(), told) == (uninterrupted["weights"].tolist(), [])
 
 
-@pytest.mark.integration
 @pytest.mark.dist
 def test_a_state_without_a_trigger_resumes_with_one(found):
     pairs = zip(found["resumed with a trigger"], found["resumed from a release"], strict=True)
