@@ -1,7 +1,7 @@
 """The last release's own tests pass on today's code, apart from those in `expected_failures.toml`.
 
 They run unchanged, with today's fixtures. A file that has not changed since the release is left out, because it runs
-as one of today's tests. So is a file that only moved tests between `make test` and the integrations.
+as one of today's tests. So is a file in which only the `integration` markers have changed.
 """
 
 import json

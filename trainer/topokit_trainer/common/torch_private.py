@@ -245,7 +245,8 @@ def has_global_module_hooks() -> bool:
 def observe_all_optimizers(hook: Callable[..., None]) -> RemovableHandle:
     """Register a function that runs before the steps of all optimizers, and that `has_step_hooks` does not count.
 
-    It must not affect optimizers that have nothing to do with it, and may miss their steps.
+    The hook must leave the runner's optimizers unchanged, because the runner treats them as having no hooks: it may
+    skip their ``step``, or call it once for each block of parameters.
     """
     vars(hook)[OBSERVER_MARK] = True
     return register_optimizer_step_pre_hook(hook)
