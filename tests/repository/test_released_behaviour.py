@@ -18,36 +18,7 @@ from support.released.commits import LAST_RELEASE, ROOT, code_of, import_paths
 pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(900)]
 
 # A failure lists places, as "case/key/index". Copy each here with its right value, below a comment with the reason.
-INTENDED = {
-    # Upper bounds are rounded up, so that they hold as printed.
-    **dict.fromkeys(
-        (
-            "analyze ring -n 4 --label-counts counts.json/printed/exact_averaging/sentence",
-            "compare ring star -n 4 --for training --label-counts rows.csv/printed/0/exact_averaging/sentence",
-        ),
-        "not exact after 1 round: node 0 holds 1/3 of node 0's value instead of 1/4; each period multiplies the error "
-        "by at most 0.3334",
-    ),
-    "design --links network.csv --model-size 10MB --max-degree 2/printed/ranking/2/why": (
-        "each round multiplies the error by at most 0.3334"
-    ),
-    "design -n 6 --max-degree 2/printed/ranking/5/why": (
-        "each period of 3 rounds multiplies the error by at most 0.2166"
-    ),
-    "design -n 6 --max-degree 2/printed/ranking/10/why": (
-        "each period of 2 rounds multiplies the error by at most 0.4331"
-    ),
-    # The exact mean that a design mentions is the shortest one. The design's winner is unchanged.
-    **{
-        f"design named.csv --for training --max-degree 1 --label-counts counts.csv/printed/exact_mean/{key}": value
-        for key, value in [
-            ("name", "merged-groups"),
-            ("rounds", 2),
-            ("settings/rounds_per_step", 2),
-            ("models_sent", 2.0),
-        ]
-    },
-}
+INTENDED = {}
 UNSTABLE = {"topokit", "error"}  # keys whose values are the version, or the wording of an error
 
 
@@ -121,13 +92,13 @@ def test_what_0_11_0_broke_gives_the_results_of_0_10_0(tmp_path):
     assert not dict(differences(old, results(ROOT, "regressions", tmp_path / "new")))
 
 
-@pytest.mark.parametrize("commit", releases("09cd827", "bda09d5e"))
+@pytest.mark.parametrize("commit", releases("09cd827", "bda09d5e", "2c6eb0be"))
 def test_further_seeds_of_a_stored_sweep_train_like_its_others(commit, tmp_path):
     whole = results(code_of(commit, tmp_path), "store_sweep", tmp_path / "runs")
     assert not dict(differences(whole, results(ROOT, "extend_sweep", tmp_path / "runs")))
 
 
-@pytest.mark.parametrize("commit", releases("6e8b859", "09cd827", "bda09d5e"))
+@pytest.mark.parametrize("commit", releases("6e8b859", "09cd827", "bda09d5e", "2c6eb0be"))
 def test_compressed_diloco_on_a_graph_resumes_as_it_began(commit, tmp_path):
     whole = results(code_of(commit, tmp_path), "store", tmp_path / "runs")
     assert not dict(differences(whole, results(ROOT, "resume", tmp_path / "runs")))
