@@ -49,6 +49,11 @@ def acid_dynamics_of(schedule: Schedule, accelerated: bool, local_steps: int = 1
     return AcidDynamics(constants.eta / local_steps, constants.alpha, constants.alpha_tilde)
 
 
+def mixing_interval(rate: float) -> float:
+    """Return the time for which a real node mixes x and x~ after each averaging, if it has `rate` of them per step."""
+    return 1 / rate
+
+
 class AcidState:
     """The parameters x of one node and its second copy x~, for both simulated and real clocks.
 
