@@ -50,6 +50,7 @@ def seconds_per_step(
     waiting: Waiting = "mixer",
     early: bool = True,
     rounds_per_step: int = 1,
+    speeds: ArrayLike | None = None,
 ) -> float:
     """Predict the mean seconds of a training step with its rounds of a schedule, in a long run.
 
@@ -73,6 +74,8 @@ def seconds_per_step(
         With compressors and outer steps, receivers ask when the round begins.
     rounds_per_step : int, default 1
         The rounds that follow each step. Several rounds cannot overlap with the computation.
+    speeds : array_like of shape (n,), optional
+        The relative speed of each node of the schedule, by which its compute time is divided. Default: all 1.
 
     Notes
     -----
@@ -94,21 +97,31 @@ def seconds_per_step(
     if check_rounds_per_step(rounds_per_step) > 1 and overlap:
         raise InputError("several rounds per step cannot overlap with the computation; omit one of the two")
     size = parse_size(message_bytes, "the size of a message")
-    compute = parse_seconds(step_seconds, "the time of a step")
+    node_seconds = parse_seconds(step_seconds, "the time of a step") / _checked_speeds(speeds, schedule.nodes)
     schedule = padded_to_step(schedule, rounds_per_step)
     if schedule.trees is None and not isinstance(schedule.rule, Pairwise):
         rounds = [schedule.rule.phases(t) for t in measured_round_indices(schedule.rule)]
         clocks = StepTimeSimulator(network_in_schedule_order(schedule, network), rounds, size, waiting)
         return clocks.seconds(
-            compute, overlap=overlap, early=early and schedule.kind != "teleport", rounds_per_step=rounds_per_step
+            node_seconds, overlap=overlap, early=early and schedule.kind != "teleport", rounds_per_step=rounds_per_step
         )
     cost = round_seconds(schedule, network, size)
+    compute = float(node_seconds.max())
     exchange = cost.seconds
     if schedule.trees is not None and waiting != "published":
         exchange += tree_handshake_seconds(schedule.trees, cost.latency)
     if overlap:
         return max(compute, exchange)
     return compute + rounds_per_step * exchange
+
+
+def _checked_speeds(speeds: ArrayLike | None, nodes: int) -> FloatArray:
+    if speeds is None:
+        return np.ones(nodes)
+    values = np.asarray(speeds, dtype=np.float64)
+    if values.shape != (nodes,) or not (values > 0).all():
+        raise InputError(f"speeds must have one positive number for each of the {nodes} nodes, got {values}")
+    return values
 
 
 def tree_handshake_seconds(trees: Sequence[Tree], latency: float) -> float:
@@ -190,7 +203,9 @@ class StepTimeSimulator:
         connection = np.searchsorted(self._connections, self._pair_keys(messages))
         return _PhaseTimes(source, target, connection, transfer, blocked, latency, request_latency, trips, overhead)
 
-    def seconds(self, compute: float, *, overlap: bool = False, early: bool = False, rounds_per_step: int = 1) -> float:
+    def seconds(
+        self, compute: float | FloatArray, *, overlap: bool = False, early: bool = False, rounds_per_step: int = 1
+    ) -> float:
         """Return the mean seconds of a step, whose `compute` seconds precede its rounds or `overlap` them."""
         rounds = lcm(len(self._rounds), rounds_per_step)
         clocks = np.zeros(self._network.nodes)

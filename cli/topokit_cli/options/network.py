@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from topokit.errors import InputError
 from topokit_cli.options.shared import HEADER, header_for_table, option, refuse
 from topokit_cli.printing.output import out
+from topokit_trainer.runner.option_values import parse_model_size, parse_step_time
 
 if TYPE_CHECKING:
     from topokit.network import Network
@@ -194,7 +195,7 @@ class TimingOptions:
     """The options from which the seconds of training runs are predicted."""
 
     step_time: str | None = option(
-        None, "--step-time", "Compute time per step, such as 120ms.", "TIME", "Predicted seconds"
+        None, "--step-time", "Compute time per step at speed 1, such as 120ms.", "TIME", "Predicted seconds"
     )
     model_size: str | None = option(
         None, "--model-size", "Predict for a model of this size, such as 100MB; default: the trained one.", "SIZE"
@@ -212,17 +213,18 @@ class TimingOptions:
 
     def check(self, against: str | None) -> None:
         """Reject incomplete options, and values that cannot be read."""
-        from topokit.network import parse_seconds, parse_size
-
         network = self.bandwidth or self.links
         details = self.latency or self.model_size or self.tcp_window or self.waiting != "mixer"
-        wants_prediction = self.step_time or network or details or against == "predicted"
-        if wants_prediction and not (self.step_time and network):
+        if (network or details) and not (self.step_time and network):
             refuse("--step-time", "for predicted seconds, pass --step-time, and --bandwidth or --links together")
-        parse_seconds(self.step_time or 0.0, "the time of a step")
-        if self.model_size is not None and parse_size(self.model_size, "the size of the model", of_model=True) <= 0:
-            raise InputError("the size of the model must be positive, for instance 100MB")
+        if against == "predicted" and not self.step_time:
+            refuse("--step-time", "for predicted seconds, pass --step-time, and --bandwidth or --links for messages")
+        if self.step_time:
+            parse_step_time(self.step_time)
+        if self.step_time and not network:
+            out.note("note: without --bandwidth or --links, messages take no time in the predicted seconds")
         if self.model_size is not None:
+            parse_model_size(self.model_size)
             out.note(f"note: seconds are predicted for a model of {self.model_size}, but bytes are those of the run")
 
     def network(self, nodes: int, headers: Sequence[str] = (), removed: Sequence[int | str] = ()) -> Network | None:
@@ -233,10 +235,9 @@ class TimingOptions:
         return NetworkOptions(**values).read(nodes, removed)
 
     def add_predicted_seconds(self, runs: Runs, network: Network | None) -> Runs:
-        """Return the runs with their predicted seconds, if there is a network."""
-        if network is None:
+        """Return the runs with their predicted seconds, if there is a step time."""
+        if not self.step_time:
             return runs
         from topokit_trainer.runner.record.predicted import with_predicted_seconds
 
-        step = self.step_time or 0.0
-        return with_predicted_seconds(runs, network, step, model_size=self.model_size, waiting=self.waiting)
+        return with_predicted_seconds(runs, network, self.step_time, model_size=self.model_size, waiting=self.waiting)

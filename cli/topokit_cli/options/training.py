@@ -7,7 +7,13 @@ from dataclasses import fields, make_dataclass
 from typing import get_type_hints
 
 from topokit_cli.options.shared import option
-from topokit_trainer.runner.config import SETTING_CHOICES, SETTING_TYPES, TrainConfig, setting_help_text
+from topokit_trainer.runner.config import (
+    SETTING_CHOICES,
+    SETTING_TYPES,
+    TIMING_SETTINGS,
+    TrainConfig,
+    setting_help_text,
+)
 from topokit_trainer.runner.settings import option_flag
 
 
@@ -20,6 +26,8 @@ def make_settings_dataclass(only: Collection[str] = ()) -> type:
     option_fields = []
     for field in fields(TrainConfig):
         if only and field.name not in only:
+            continue
+        if field.name in TIMING_SETTINGS:  # `TimingOptions` has them
             continue
         text = setting_help_text(field)
         text = f"{text[0].upper()}{text[1:]}."

@@ -356,7 +356,7 @@ def _why_layers_cannot_stay_local(stacks: NodeStacks, config: TrainConfig, ranks
     if config.algorithm == "allreduce" and config.clip:
         return "their gradients would make each node clip differently; omit --clip, or use --algorithm local-sgd"
     wants_real_clock = config.clock == "real" or (config.clock == "auto" and ranks > 1)
-    if config.algorithm in ASYNCHRONOUS and wants_real_clock:
+    if config.algorithm in ASYNCHRONOUS and wants_real_clock and not config.has_timed_clock:
         return "a run on a real clock saves only the layers that it averages; pass --clock simulated"
     return ""
 

@@ -9,6 +9,7 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.failing_links import require_failure_support
+from topokit_trainer.runner.given_network import as_links, load_network
 
 
 def algorithm_for(schedule: Schedule) -> str:
@@ -46,6 +47,17 @@ def resolve_auto_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConf
             f"{error}. The column-stochastic weights of {schedule.name} need push-sum; omit the option, or use "
             "--weights neighbour-mean"
         ) from None
+
+
+def resolve_timed_clock(config: TrainConfig, schedule: Schedule) -> TrainConfig:
+    """Return the settings of a run on the timed clock as they are stored, and those of other runs unchanged.
+
+    A links file is named by its content, so that a run cannot resume on another network.
+    """
+    if not config.has_timed_clock:
+        return config
+    network = load_network(config.links, schedule.nodes, config.out)
+    return replace(config, clock="timed", step_time=f"{config.step_seconds}s", links=as_links(network))
 
 
 def check_settings(schedule: Schedule, config: TrainConfig, parts: Collection[str] = ()) -> None:

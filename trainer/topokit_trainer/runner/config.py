@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_h
 from topokit.errors import InputError, join_with_and
 from topokit_trainer.runner import config_groups as groups
 from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.given_network import as_links
 from topokit_trainer.runner.given_partition import as_partition
-from topokit_trainer.runner.option_values import parse_outer_step
+from topokit_trainer.runner.option_values import canonical_model_size, canonical_step_time, parse_outer_step
 from topokit_trainer.runner.problem_specs import check_problem_settings
 from topokit_trainer.runner.settings import (
     DEFAULT_LR,
@@ -37,6 +38,7 @@ ASYNCHRONOUS = tuple(name for name, facts in ALGORITHMS.items() if "clock" in fa
 DILOCO_ALGORITHMS = tuple(name for name, facts in ALGORITHMS.items() if "outer_step" in facts.options)
 NESTEROV_ALGORITHMS = tuple(name for name, facts in ALGORITHMS.items() if facts.nesterov)
 SLOWMO_DEFAULTS = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
+TIMING_SETTINGS = ("step_time", "links", "model_size")  # they change the results only on the timed clock
 MAX_ALGORITHMS_IN_HELP = 5  # an option's help text names the algorithms that use it, if there are at most this many
 
 
@@ -108,6 +110,11 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         was_default = _default_batch or self.has_default_batch or isinstance(self.batch_size, AutomaticSize)
         if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
             vars(self)["consensus_step"] = repr(float(self.consensus_step))
+        if self.step_time is not None:
+            vars(self)["step_time"] = canonical_step_time(self.step_time)
+        if self.model_size is not None:
+            vars(self)["model_size"] = canonical_model_size(self.model_size)
+        vars(self)["links"] = as_links(self.links)
         vars(self)["partition"] = as_partition(self.partition)
         for f in fields(self):
             with shorten_value_in_errors(vars(self)[f.name]):
@@ -121,6 +128,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             check_problem_settings(changed_settings(self))
         self._check_data()
         self._check_optimizer()
+        self._check_timing()
         if self.target_loss is not None and self.average_only:
             raise InputError("--target-loss needs the losses of the nodes' own models; omit --average-only")
         if self.warmup > self.steps:
@@ -153,6 +161,30 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         command line, or as one of a sweep's several sizes.
         """
         return bool(vars(self).get("_default_batch"))
+
+    @property
+    def has_timed_clock(self) -> bool:
+        """Whether the algorithm is asynchronous, and real ranks are simulated for it."""
+        if self.algorithm not in ASYNCHRONOUS:
+            return False
+        return self.clock == "timed" or (self.clock == "auto" and self.step_time is not None)
+
+    def _check_timing(self) -> None:
+        if self.links is not None and self.step_time is None:
+            raise InputError("--links needs --step-time, the compute time of a step")
+        if self.model_size is not None and self.links is None:
+            raise InputError("--model-size needs a network: pass --links too")
+        if self.step_time is not None and self.clock in ("simulated", "real"):
+            raise InputError(
+                f"seconds cannot be predicted with --clock {self.clock}; pass --clock timed, or omit --step-time"
+            )
+        if self.has_timed_clock and self.algorithm == "async-diloco":
+            raise InputError(
+                "async-diloco has no timed clock, so its seconds cannot be predicted; use --clock simulated or real, "
+                "without --step-time"
+            )
+        if self.has_timed_clock and self.step_seconds == 0:
+            raise InputError("--step-time must be above 0 for an asynchronous algorithm")
 
     def _refuse_conflicts(self, option: str, own_conflicts: dict[str, bool]) -> None:
         """Refuse what conflicts with an option that needs gossip among all nodes in each step.
@@ -272,7 +304,10 @@ class TrainConfig(  # dataclasses take the fields of the last base first
     def trajectory(self) -> dict[str, Any]:
         """Return the settings that determine the training results. A run can only resume if they are unchanged."""
         values = self.to_dict() | self._canonical_values()
-        return {f.name: values[f.name] for f in fields(self) if not f.metadata["changeable"]}
+        names = [f.name for f in fields(self) if not f.metadata["changeable"]]
+        if self.has_timed_clock:
+            names += TIMING_SETTINGS
+        return {name: values[name] for name in names}
 
 
 def _value_type(hint: Any) -> Any:

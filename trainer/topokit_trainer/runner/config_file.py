@@ -32,7 +32,7 @@ SCHEDULE_OPTIONS = {
     **FAILURE_OPTIONS,
     "label_counts": str,
 }
-# These settings apply to the whole command, and are not passed to individual runs.
+# These settings apply to the whole command.
 COMMAND_OPTIONS = {"processes": int, "survive": bool, "restarts": int}
 COMMAND_OPTIONS |= {"plot": str, "metric": str, "against": str, "figure_width": float}
 COMMAND_OPTIONS |= {"links": str, "model_size": str, "step_time": str, "waiting": str}

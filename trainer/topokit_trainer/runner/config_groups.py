@@ -14,8 +14,10 @@ from topokit_trainer.runner.option_values import (
     check_partition,
     parse_algorithm,
     parse_consensus_step,
+    parse_model_size,
     parse_outer_step,
     parse_speeds,
+    parse_step_time,
     text_length,
 )
 from topokit_trainer.runner.problem_specs import parse_problem
@@ -303,18 +305,23 @@ class CompressionSettings:
 
 @dataclass(frozen=True, kw_only=True)
 class ClockSettings:
-    """Asynchronous runs and slow nodes."""
+    """Asynchronous runs and slow nodes.
+
+    On the timed clock, the time of a gradient varies by 10 %, and is one second unless `step_time` is given. Each
+    averaging opens a TCP connection. Copying and adding weights takes no time, and no node is lost. A node needs memory
+    for three more models. `step_time`, `links` and `model_size` change the weights only on that clock.
+    """
 
     acid: bool = option(
         False,
         "accelerate with A2CiD2, in which each node also mixes with a second copy of its parameters",
         group="Asynchronous runs and slow nodes",
     )
-    clock: Literal["auto", "simulated", "real"] = option(
+    clock: Literal["auto", "simulated", "timed", "real"] = option(
         "auto",
-        "'simulated' draws the times of gradient steps and averagings at random, with the same result on any number "
-        "of ranks; 'real' lets each rank run at its own speed; 'auto' means 'simulated' in one process and 'real' in "
-        "several",
+        "'real' lets each rank run at its own speed; 'timed' simulates such ranks, with --step-time and the network; "
+        "'simulated' has the Poisson clocks of the papers; 'auto' means 'timed' with --step-time, and otherwise "
+        "'simulated' in one process and 'real' in several",
     )
     speeds: str = option(
         "1",
@@ -327,6 +334,20 @@ class ClockSettings:
         "how a node with a speed below 1 is slowed down: 'sleep' idles, and 'burn' keeps the CPU busy",
         changeable=True,
     )
+    step_time: str | None = option(None, "compute time of a step at speed 1, such as 120ms", changeable=True)
+    links: str | None = option(
+        None, "links file, or in Python a Network; without it, simulated messages take no time", changeable=True
+    )
+    model_size: str | None = option(None, "size of the model on those links; default: the trained one", changeable=True)
+
+    @property
+    def step_seconds(self) -> float:
+        """The seconds of a simulated step at speed 1."""
+        return parse_step_time(self.step_time or 1.0)
+
+    def message_bytes(self, model_bytes: float) -> float:
+        """Return the size of a simulated message, if the trained model has `model_bytes`."""
+        return parse_model_size(self.model_size or model_bytes)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,7 +7,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, TypeVar
 
 from torch import nn
@@ -43,7 +43,7 @@ from topokit_trainer.runner.assembly import (
 )
 from topokit_trainer.runner.asynchronous.worker import AsyncWorker, uses_real_clock
 from topokit_trainer.runner.catalog import DATASETS
-from topokit_trainer.runner.checks import resolve_auto_algorithm
+from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_clock
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.for_data import adopt_design_of_rank_0
 from topokit_trainer.runner.local.data import Data
@@ -105,7 +105,8 @@ def train(
     Returns
     -------
     RunResult
-        The metrics of each evaluation and the averaged model. They are the same on every rank.
+        The metrics of each evaluation and the averaged model. They are the same on every rank. With ``step_time``,
+        the metrics include ``predicted_seconds``.
 
     Raises
     ------
@@ -130,8 +131,15 @@ def train(
         report = parts.pop("report", None)
         with open_world(config, grouped=False) as world:
             return AsyncWorker(schedule, config, world, Overrides(**parts), report).run()
+    if config.step_time is None:
+        with open_world(config) as world:
+            return Trainer(schedule, config, world, **parts).run()
+    from topokit_trainer.runner.record.predicted import seconds_predictor  # it loads the planner
+
+    add_seconds = seconds_predictor(config, schedule)
     with open_world(config) as world:
-        return Trainer(schedule, config, world, **parts).run()
+        result = Trainer(schedule, config, world, **parts).run()
+    return replace(result, metrics=add_seconds(result.metrics))
 
 
 class Trainer:
@@ -232,6 +240,7 @@ class Trainer:
 
     def _set_up(self, given: Overrides) -> None:
         """Build the nodes and the algorithm."""
+        self.config = resolve_timed_clock(self.config, self.schedule)
         self.config, notes_on_rate = with_default_lr(self.config, self.schedule, given.optimizer)
         self.config, notes_on_batch = with_default_batch(self.config, self.schedule, given.data)
         config = self.config

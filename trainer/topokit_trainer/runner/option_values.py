@@ -54,6 +54,37 @@ def parse_speeds(text: str) -> tuple[float, dict[int, float]]:
     )
 
 
+def parse_step_time(text: str | float) -> float:
+    """Parse the compute time of a step, and return seconds."""
+    from topokit.network import parse_seconds  # not at the top, so that --help needs no NumPy
+
+    return parse_seconds(text, "the time of a step")
+
+
+def canonical_step_time(time: str | float) -> str:
+    """Return one spelling for equal times."""
+    from topokit.network.quantities import format_seconds
+
+    return format_seconds(parse_step_time(time))
+
+
+def parse_model_size(text: str | float) -> float:
+    """Parse the size of a model, and return bytes."""
+    from topokit.network import parse_size
+
+    size = parse_size(text, "the size of the model", of_model=True)
+    if size <= 0:
+        raise InputError("the size of the model must be positive, for instance 100MB")
+    return size
+
+
+def canonical_model_size(size: str | float) -> str:
+    """Return one spelling for equal sizes."""
+    from topokit.network.quantities import format_size
+
+    return format_size(parse_model_size(size))
+
+
 def parse_algorithm(text: str) -> tuple[str, dict[str, bool | int | float | str]]:
     """Parse ``NAME,key=value,...`` into an algorithm's name and settings. Values are numbers, booleans or text."""
     path, *words = text.split(",")

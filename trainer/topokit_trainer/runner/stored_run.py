@@ -25,6 +25,7 @@ from topokit_trainer.compat.stored_runs import (
     oldest_rules,
     rules_of_stored_run,
 )
+from topokit_trainer.runner.given_network import links_path
 from topokit_trainer.runner.given_partition import load_partition
 
 SETTINGS_FILE = "config.json"
@@ -237,6 +238,8 @@ def resolve_run_paths(settings: Mapping[str, Any], file: str | Path) -> dict[str
         return resolved
     if isinstance(settings.get("partition"), str):  # with another --out, the split is not in the new folder yet
         resolved["partition"] = load_partition(settings["partition"], folder)
+    if "links" in settings:
+        resolved["links"] = links_path(settings["links"], folder)
     written_folder = Path(settings["out"])
     if written_folder.resolve() == folder.resolve():  # the paths are still right
         return resolved

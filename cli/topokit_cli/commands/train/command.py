@@ -48,7 +48,7 @@ from topokit_cli.printing.output import out
 from topokit_cli.printing.race import RaceResult, choose_race_metric
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.runs import RunsResult
-from topokit_trainer.runner.config import SETTING_TYPES
+from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig
 from topokit_trainer.runner.config_file import (
     COMMAND_OPTIONS,
     UNSWEPT_OPTIONS,
@@ -56,6 +56,7 @@ from topokit_trainer.runner.config_file import (
     read_settings,
     require_schedule,
 )
+from topokit_trainer.runner.given_network import as_links, save_links
 from topokit_trainer.runner.given_partition import is_given_partition, save_partition
 from topokit_trainer.runner.record.criteria import MIXING_METRICS, MODEL_METRICS, PREDICTED_SECONDS, PROBLEM_METRICS
 from topokit_trainer.runner.settings import option_flag
@@ -137,6 +138,9 @@ class LaunchOptions:
                 if is_given_partition(config.partition):  # the ranks get only its name
                     make_folder(folder)
                     save_partition(config.partition, folder)
+                if config.links is not None:
+                    make_folder(folder)
+                    save_links(config.links, folder)
                 if out.terminal and not brief:
                     out.note(f"starting {count(self.processes, 'rank')}")
                 out.status("")  # rank 0 shows the progress
@@ -174,7 +178,7 @@ class CurveOptions:
         None,
         "--against",
         "The x-axis: steps, rounds, megabytes sent per node, measured or predicted seconds, or nodes (last values); "
-        "default: steps, or predicted seconds with a network.",
+        "default: steps, or predicted seconds with --step-time.",
     )
     figure_width: float | None = FIGURE_WIDTH
 
@@ -282,7 +286,7 @@ def train(
     To run a sweep, pass several schedules, or comma-separated values. A repeated option takes its last value.
     The table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest
     validation loss. With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run
-    ends. With a network and a step time, the table also predicts seconds.
+    ends. With --step-time, the table also predicts seconds, for the nodes' --speeds and a network.
 
     Each --seed draws its own random topology and failures. To use one topology with all seeds, pass a schedule file,
     or a name with a seed, such as random-regular:seed=3. Failures that a file stores are also the same for all seeds.
@@ -303,7 +307,10 @@ def train(
     runs = _plan_command(context, given, race, plotted=curves.plot is not None)
     if runs[0].config.search_active and (curves.plot or form.latex or timing.step_time):
         refuse("--search-active", "it only supports --plot, --latex and a network in a sweep, such as one over seeds")
-    add_seconds = partial(timing.add_predicted_seconds, network=_read_network_for_runs(runs, timing, edges.header))
+    network = timing.network(runs[0].schedule.nodes, edges.header, runs[0].schedule.names.removed)
+    if timing.step_time:
+        runs = _with_timing(runs, timing, network)
+    add_seconds = partial(timing.add_predicted_seconds, network=network)
     if race:
         _run_race(runs, launch, curves, form, add_seconds)
     elif len(runs) == 1:
@@ -357,15 +364,20 @@ def _command_line_settings(
     return given
 
 
-def _read_network_for_runs(runs: Sequence[SweepRun], timing: TimingOptions, headers: Sequence[str]) -> Network | None:
-    """Return the network for predicted seconds. A run that does not fit it is refused before any training."""
-    network = timing.network(runs[0].schedule.nodes, headers, runs[0].schedule.names.removed)
-    if network is not None:
-        from topokit_trainer.runner.record.predicted import require_predictable_seconds
+def _with_timing(runs: Sequence[SweepRun], timing: TimingOptions, network: Network | None) -> list[SweepRun]:
+    """Give the step time and the network to the runs that need them. Refuse a run whose seconds cannot be predicted."""
+    from topokit_trainer.runner.record.predicted import require_predictable_seconds
 
-        for run in runs:
-            require_predictable_seconds(run.name, run.config, run.schedule, network)
-    return network
+    links = as_links(network)
+    timed_runs = []
+    for run in runs:
+        config = run.config
+        # Other runs do not store them, so that their run.toml works with any network.
+        if run.schedule.kind == "pairwise" or config.speeds != TrainConfig.speeds:
+            config = replace(config, step_time=timing.step_time, links=links, model_size=timing.model_size)
+        require_predictable_seconds(run.name, config, run.schedule, network)
+        timed_runs.append(replace(run, config=config))
+    return timed_runs
 
 
 def _is_on_command_line(context: typer.Context, name: str) -> bool:

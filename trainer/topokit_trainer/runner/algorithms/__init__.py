@@ -48,7 +48,9 @@ def make_algorithm(config: TrainConfig) -> Algorithm:
     4
     """
     config = config.canonical()
-    if config.algorithm in ALGORITHMS:
+    if config.has_timed_clock:
+        algorithm_class = import_object(f"{__name__}.timed_gossip:TimedGossip", "--algorithm")
+    elif config.algorithm in ALGORITHMS:
         algorithm_class = import_object(f"{__name__}.{ALGORITHMS[config.algorithm].home}", "--algorithm")
     else:
         algorithm_class = _import_and_check_class(config)

@@ -86,14 +86,19 @@ class AsyncGossip(Configured):
             raise InputError(
                 "Trainer only simulates the clock; for --clock real, use topokit_trainer.train or topokit train"
             )
+        self._prepare_nodes(nodes, nodes.parameters)
+        # For each node, the time within the current step up to which its two parameter copies have been mixed.
+        self.mixed_until = np.zeros(nodes.stacks.rows)
+
+    def _prepare_nodes(self, nodes: Nodes, stacks: list[Tensor]) -> None:
+        """Create what both simulated clocks need. `stacks` are the weights that averagings change."""
         self.nodes = nodes
-        stacks = nodes.parameters
         self.optimizer = nodes.optimizer = to_rowwise_optimizer(nodes.stacks, nodes.optimizer)
         rows = range(nodes.stacks.rows)
         leads = []
         scales = torch.ones((len(rows), 1), dtype=torch.float64)
         if self.dynamics.accelerated:
-            leads = nodes.keep_zeros("lead")
+            leads = nodes.keep("lead", [torch.zeros_like(stack) for stack in stacks])
             nodes.keep("scale", [scales])
         self.pairs = [
             AcidState(self.dynamics, [x[row] for x in stacks], [lead[row] for lead in leads], scales.numpy()[row])
@@ -101,12 +106,13 @@ class AsyncGossip(Configured):
         ]
         (tally,) = nodes.keep("tally", [torch.zeros((len(rows), 2), dtype=torch.int64)])
         self.tally = tally.numpy()  # a NumPy view of the tensor that checkpoints save
-        # For each node, the time within the current step up to which its two parameter copies have been mixed.
-        self.mixed_until = np.zeros(len(rows))
+
+    def _note_on_clock(self) -> str:
+        return "the clock is simulated: a step is one unit of time, in which a node of speed 1 computes one gradient"
 
     def notes(self) -> list[str]:
         """Return notes on the clock and the constants of A²CiD²."""
-        lines = ["the clock is simulated: a step is one unit of time, in which a node of speed 1 computes one gradient"]
+        lines = [self._note_on_clock()]
         eta = self.dynamics.eta
         alpha_tilde = self.dynamics.alpha_tilde
         if self.dynamics.accelerated:

@@ -64,12 +64,15 @@ def uses_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool
     if name not in ASYNCHRONOUS:
         return False
     if config.clock == "auto":
-        return ranks > 1 and not config.problem
+        is_timed = config.step_time is not None and ranks < schedule.nodes
+        return ranks > 1 and not config.problem and not is_timed
     return config.clock == "real"
 
 
 def check_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> Path:
     """Raise `InputError` if the run cannot use a real clock. Return the run's folder."""
+    if config.step_time is not None:
+        raise InputError("with one process per node, the clock is real; omit --step-time, or pass --clock timed")
     if config.target_loss is not None:
         raise InputError("--target-loss needs all nodes at the same step; pass --clock simulated")
     if ranks != schedule.nodes:

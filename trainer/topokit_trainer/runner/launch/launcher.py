@@ -104,7 +104,7 @@ def survival_policy(algorithm: str, config: TrainConfig, processes: int, restart
         raise InputError("--survive needs several ranks: pass --processes 2 or more")
     if restarts is not None and restarts < 0:
         raise InputError(f"--restarts must be at least 0, got {restarts}")
-    if algorithm in ASYNCHRONOUS and config.clock != "simulated":
+    if algorithm in ASYNCHRONOUS and config.clock in ("auto", "real") and config.step_time is None:
         return SurvivalPolicy(DEFAULT_MAX_RESTARTS if restarts is None else restarts)
     can_reweight = algorithm in algorithms_with_option("on_failure")
     if can_reweight and config.on_failure == "reweight":

@@ -192,7 +192,7 @@ class VmapGradients:
     def _forward_and_backward(self, rows: Tensor | slice | None, inputs: Any, targets: Tensor) -> Tensor:
         leaves, gradient_views = self._parameter_and_gradient_views()
         if rows is not None:
-            leaves = [x.detach()[rows].requires_grad_() for x in leaves]
+            leaves = [_select_rows(x.detach(), rows).requires_grad_() for x in leaves]
         if isinstance(inputs, ModelArguments):
             inputs = inputs.values  # vmap maps over dictionaries, but not over `ModelArguments`
         with torch.enable_grad():
@@ -201,7 +201,10 @@ class VmapGradients:
         gradients = torch.autograd.grad(losses.sum(), leaves, allow_unused=True)
         index = ... if rows is None else rows
         for view, gradient in zip(gradient_views, gradients, strict=True):
-            view[index] = 0 if gradient is None else gradient
+            if isinstance(rows, Tensor) and gradient is not None:
+                view.index_copy_(0, rows, gradient)
+            else:
+                view[index] = 0 if gradient is None else gradient
         return losses.detach()
 
     def _parameter_and_gradient_views(self) -> tuple[list[Tensor], list[Tensor]]:
@@ -222,6 +225,12 @@ class VmapGradients:
             compute_losses = self._losses
         losses: Tensor = compute_losses(inputs, targets, *leaves)
         return losses
+
+
+def _select_rows(values: Tensor, rows: Tensor | slice) -> Tensor:
+    if isinstance(rows, slice):
+        return values[rows]
+    return values.index_select(0, rows)  # it copies whole rows, and is several times faster than indexing
 
 
 class CompiledGradients(VmapGradients):

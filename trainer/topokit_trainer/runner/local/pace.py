@@ -62,6 +62,8 @@ class Slowdown:
 def slowdown_for_rank(config: TrainConfig, nodes: int, world: World) -> Slowdown:
     """Return the `Slowdown` that slows this rank down as if its nodes computed in turn, each at its ``--speeds``."""
     speeds = parse_node_speeds(config.speeds, nodes).tolist()
+    if world.size == 1 and config.step_time is not None:  # the speeds only enter the predicted seconds
+        return Slowdown()
     if max(speeds) > 1:
         raise InputError(
             f"--speeds has a node of speed {max(speeds):g}, but real ranks can only be slowed down; use speeds of at "
@@ -69,8 +71,8 @@ def slowdown_for_rank(config: TrainConfig, nodes: int, world: World) -> Slowdown
         )
     if world.size == 1 < nodes and min(speeds) < 1:
         raise InputError(
-            f"--speeds has no effect on {config.algorithm} in one process, whose nodes step together; start several "
-            "processes (--processes), or use the algorithm 'async-gossip' or 'ad-psgd'"
+            f"--speeds has no effect on {config.algorithm} in one process, whose nodes step together; pass --step-time "
+            "to predict the seconds, or start several processes (--processes)"
         )
     local = world.local_nodes(nodes)
     return Slowdown(len(local) / sum(1 / speeds[node] for node in local), config.slow_by)

@@ -24,6 +24,7 @@ DIVERGENCE_FACTOR = 1e3  # a curve that ends this many times above its start has
 STEPS_TO_TARGET = "steps_to_target"
 SECONDS_TO_TARGET = "seconds_to_target"
 PREDICTED_SECONDS = "predicted_seconds"
+SIMULATED_SECONDS = "simulated_seconds"  # of a run on the timed clock
 BOOKKEEPING_METRICS = (
     *("step", "round", "epoch", "lr", "seconds", "estimated", "best", "teams", "living", "ranks", STEPS_TO_TARGET),
     *("bytes_sent_per_node", "bytes_on_the_wire", "bytes_packed_per_node", "messages_per_node", "silent_per_node"),
@@ -33,6 +34,7 @@ BOOKKEEPING_METRICS = (
         "averagings_per_gradient",
         "model_bytes",
         PREDICTED_SECONDS,
+        SIMULATED_SECONDS,
         SECONDS_TO_TARGET,
     ),
 )

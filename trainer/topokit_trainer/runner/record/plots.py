@@ -175,7 +175,7 @@ def plot_runs(
     -------
     matplotlib.figure.Figure
     """
-    if against == "predicted" and network is not None:
+    if against == "predicted" and (network is not None or step_time):
         runs = with_predicted_seconds(runs, network, step_time)
     _check_x_axis(runs, against)
     wide = ax is None and width >= WIDE_FIGURE_INCHES
@@ -217,14 +217,14 @@ def _check_x_axis(runs: Runs, against: str) -> None:
     if not runs.records:
         raise InputError("there is nothing to plot: no run has been evaluated yet")
     if against == "predicted" and not runs.has(PREDICTED_SECONDS):
-        raise InputError("predicted seconds need a network; pass network= and step_time=")
+        raise InputError("predicted seconds need the time of a step; pass network= and step_time=, or only the latter")
 
 
 def _add_caption(axes: Any, runs: Runs, keys: Sequence[str], against: str) -> None:
     if note := _note_on_estimates((row for run in runs.records for row in run.rows), keys):
         CAPTIONS[axes] = f"{CAPTIONS.get(axes, '')} {note}".strip()
     if against == "predicted":
-        predicted = "Seconds are predicted from the time of a step and from the messages on the network."
+        predicted = "Seconds are predicted from the time of a step and from the messages on the network, if any."
         CAPTIONS[axes] = f"{predicted} {CAPTIONS.get(axes, '')}".strip()
 
 

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from copy import copy
 from dataclasses import replace
+from statistics import fmean
+from typing import TypeVar
 
 from topokit.errors import InputError
+from topokit.kinds import Teleport
 from topokit.kinds.failing import Failing, links_of_round
+from topokit.matrix import FloatArray
 from topokit.network import Network, allreduce_seconds, bytes_per_node, parse_seconds, parse_size, seconds_per_step
 from topokit.network.cost import network_in_schedule_order
 from topokit.network.steps import Waiting
@@ -15,8 +20,16 @@ from topokit.planner.timing import all_reduce_step
 from topokit.schedule import Schedule
 from topokit.schedule.shortened import padded_to_step
 from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_clock
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option
-from topokit_trainer.runner.record.criteria import PREDICTED_SECONDS, SECONDS_TO_TARGET, STEPS_TO_TARGET
+from topokit_trainer.runner.given_network import as_links, load_network
+from topokit_trainer.runner.local.pace import parse_node_speeds
+from topokit_trainer.runner.record.criteria import (
+    PREDICTED_SECONDS,
+    SECONDS_TO_TARGET,
+    SIMULATED_SECONDS,
+    STEPS_TO_TARGET,
+)
 from topokit_trainer.runner.record.runs import Record, Runs
 from topokit_trainer.runner.record.telemetry import Metrics
 
@@ -25,24 +38,30 @@ NEEDS_DESIGNED_SCHEDULE_ERROR = (
 )
 # In a run with failures, later rounds are taken to lose the same share of their messages.
 MAX_ROUNDS_FOR_DELIVERY_RATE = 500
+MAX_ROUNDS_FOR_ACTIVE_SPEEDS = 2000  # later rounds of TELEPORTATION are taken to draw slow nodes as often
+NO_NETWORK_NOTE = "there is no network, so messages take no time in the predicted seconds"
+
+AnyRuns = TypeVar("AnyRuns", bound=Runs)
 
 
 def with_predicted_seconds(
-    runs: Runs,
-    network: Network,
+    runs: AnyRuns,
+    network: Network | None,
     step_time: str | float,
     *,
     model_size: str | float | None = None,
     waiting: Waiting = "mixer",
-) -> Runs:
+) -> AnyRuns:
     """Return the runs with the metric ``predicted_seconds``, and with ``seconds_to_target`` if they have a target.
 
-    The time to compress messages and to add them up is left out. Asynchronous runs and ``outer_every`` are refused.
+    The time to compress messages and to add them up is left out. Nodes compute at the ``speeds`` of their run. In
+    TELEPORTATION, each step waits for its slowest active node. An asynchronous run must have used the timed clock, with
+    the same network, step time and size. Runs with ``outer_every`` are refused.
 
     Parameters
     ----------
     network, waiting
-        As in `topokit.network.seconds_per_step`.
+        As in `topokit.network.seconds_per_step`. If `network` is None, messages take no time.
     step_time : str or float
         The compute time of a step: "10ms", or seconds.
     model_size : str or float, optional
@@ -62,6 +81,9 @@ def with_predicted_seconds(
         size = parse_size(model_size, "the size of the model", of_model=True)
 
     def add_seconds(run: Record) -> Record:
+        if run.config.has_timed_clock:
+            _require_same_timing(run, network, compute, size)
+            return replace(run, rows=[_add_simulated_seconds(row) for row in run.rows])
         step_seconds = _step_seconds(run, network, compute, size, waiting)
         return replace(run, rows=[_add_predicted_seconds(row, step_seconds) for row in run.rows])
 
@@ -75,12 +97,53 @@ def with_predicted_seconds(
     return result
 
 
+def seconds_predictor(config: TrainConfig, schedule: Schedule) -> Callable[[list[Metrics]], list[Metrics]]:
+    """Return a function that adds the seconds to a run's evaluations, for the step time in its settings.
+
+    A run whose seconds cannot be predicted is refused here, before it trains.
+    """
+    config = resolve_timed_clock(resolve_auto_algorithm(config, schedule), schedule)
+    network = load_network(config.links, schedule.nodes, config.out)
+    require_predictable_seconds(schedule.name, config, schedule, network)
+
+    def add_seconds(rows: list[Metrics]) -> list[Metrics]:
+        runs = Runs([Record(schedule.name, config, schedule, rows)])
+        timed = with_predicted_seconds(runs, network, config.step_seconds, model_size=config.model_size)
+        return list(timed.records[0].rows)
+
+    return add_seconds
+
+
 def _add_predicted_seconds(row: Metrics, step_seconds: float) -> Metrics:
     row = row | {PREDICTED_SECONDS: row["step"] * step_seconds}
     if STEPS_TO_TARGET in row:
         steps = row[STEPS_TO_TARGET]
         row[SECONDS_TO_TARGET] = None if steps is None else steps * step_seconds
     return row
+
+
+def _add_simulated_seconds(row: Metrics) -> Metrics:
+    row = row | {PREDICTED_SECONDS: row[SIMULATED_SECONDS]}
+    if STEPS_TO_TARGET in row:  # a run ends at its target
+        row[SECONDS_TO_TARGET] = None if row[STEPS_TO_TARGET] is None else row[SIMULATED_SECONDS]
+    return row
+
+
+def _require_same_timing(run: Record, network: Network | None, compute: float, size: float | None) -> None:
+    """Raise `InputError` if a run on the timed clock had other times, on which its weights depend."""
+    config = run.config
+    own_size = run.rows[-1]["model_bytes"]
+    has_same_size = config.message_bytes(own_size) == (size or own_size)
+    if config.step_seconds == compute and config.links == as_links(network) and has_same_size:
+        return
+    options = f"--step-time {config.step_time}"
+    if config.model_size is not None:
+        options += f" --model-size {config.model_size}"
+    if config.links is None:
+        options += " and no network"
+    else:
+        options += f" and the network in its file {config.links}"
+    raise InputError(f"the results of {run.name} depend on {options}; pass the same, or train it again")
 
 
 def averaging_kind(config: TrainConfig) -> str:
@@ -104,26 +167,29 @@ def uses_all_reduce(config: TrainConfig, schedule: Schedule) -> bool:
     )
 
 
-def require_predictable_seconds(name: str, config: TrainConfig, schedule: Schedule, network: Network) -> None:
+def require_predictable_seconds(name: str, config: TrainConfig, schedule: Schedule, network: Network | None) -> None:
     """Raise `InputError` if the seconds of a run cannot be predicted, for instance because a link is missing."""
     if config.for_data != "no":
         raise InputError(NEEDS_DESIGNED_SCHEDULE_ERROR)
-    _require_predictable(name, config, schedule, network)
-    _exchange_seconds(config, schedule, network, sent=1.0, pause=0.0, waiting="published")
+    _require_predictable(name, resolve_auto_algorithm(config, schedule), schedule, network)
+    if network is not None:
+        _exchange_seconds(config, schedule, network, sent=1.0, pause=0.0, waiting="published")
 
 
-def _require_predictable(name: str, config: TrainConfig, schedule: Schedule | None, network: Network) -> Schedule:
+def _require_predictable(
+    name: str, config: TrainConfig, schedule: Schedule | None, network: Network | None
+) -> Schedule:
     """Return the schedule, or raise `InputError` if the seconds of such a run cannot be predicted."""
-    if schedule is None or network.nodes != schedule.nodes:
+    if schedule is None or (network is not None and network.nodes != schedule.nodes):
         raise InputError(f"predicted seconds need the schedule of {name}, and a network with the same number of nodes")
-    if config.algorithm in ASYNCHRONOUS or schedule.kind == "pairwise" or config.canonical().outer_every:
-        raise InputError(
-            f"seconds of {name} cannot be predicted: asynchronous runs and --outer-every have unequal rounds"
-        )
+    if config.algorithm in ASYNCHRONOUS and not config.has_timed_clock:
+        raise InputError(f"seconds of {name} cannot be predicted: asynchronous runs must be trained with --step-time")
+    if config.canonical().outer_every:
+        raise InputError(f"seconds of {name} cannot be predicted: --outer-every has unequal rounds")
     return schedule
 
 
-def _step_seconds(run: Record, network: Network, compute: float, size: float | None, waiting: Waiting) -> float:
+def _step_seconds(run: Record, network: Network | None, compute: float, size: float | None, waiting: Waiting) -> float:
     """Return the mean seconds of one step of a run."""
     config = run.config
     last = run.rows[-1]
@@ -132,7 +198,9 @@ def _step_seconds(run: Record, network: Network, compute: float, size: float | N
     schedule = _require_predictable(run.name, config, run.designed or run.schedule, network)
     rounds = last[exchange_count_metric(config)]
     sent = last["bytes_sent_per_node"]
-    if not (rounds and sent):
+    speeds = _speeds_in_lockstep(config, schedule, last["round"])
+    compute /= float(speeds.min())  # from here on, that of the slowest node
+    if network is None or not (rounds and sent):
         return compute
     if size is not None:
         if "model_bytes" not in last:
@@ -142,9 +210,21 @@ def _step_seconds(run: Record, network: Network, compute: float, size: float | N
         sent /= _delivery_rate(schedule.rule, min(rounds, MAX_ROUNDS_FOR_DELIVERY_RATE))
     exchanges = rounds * config.fragments * config.power_iterations  # each of them adds latency
     steps_per_exchange = last["step"] / exchanges
-    seconds = _exchange_seconds(config, schedule, network, sent / exchanges, steps_per_exchange * compute, waiting)
+    pause = steps_per_exchange * compute
+    seconds = _exchange_seconds(config, schedule, network, sent / exchanges, pause, waiting, speeds / speeds.min())
     waiting_seconds = max(0.0, seconds - config.outer_overlap * compute)
     return float(compute + waiting_seconds / steps_per_exchange)
+
+
+def _speeds_in_lockstep(config: TrainConfig, schedule: Schedule, rounds: int) -> FloatArray:
+    """Return each node's speed. In TELEPORTATION, all get the mean pace of the slowest active node."""
+    speeds = parse_node_speeds(config.speeds, schedule.nodes)
+    rule = schedule.rule
+    if config.algorithm == "teleportation" and isinstance(rule, Teleport) and speeds.min() < speeds.max():
+        sampled = range(min(max(rounds, 1), MAX_ROUNDS_FOR_ACTIVE_SPEEDS))
+        slowest = [min(speeds[team].min() for team in rule.holders(t)) for t in sampled]
+        speeds[:] = 1 / fmean(1 / speed for speed in slowest)
+    return speeds
 
 
 def _delivery_rate(rule: Failing, rounds: int) -> float:
@@ -155,9 +235,18 @@ def _delivery_rate(rule: Failing, rounds: int) -> float:
 
 
 def _exchange_seconds(
-    config: TrainConfig, schedule: Schedule, network: Network, sent: float, pause: float, waiting: Waiting
+    config: TrainConfig,
+    schedule: Schedule,
+    network: Network,
+    sent: float,
+    pause: float,
+    waiting: Waiting,
+    speeds: FloatArray | None = None,
 ) -> float:
-    """Return the seconds that an exchange of `sent` bytes per node adds to the computation of `pause` seconds."""
+    """Return the seconds that an exchange of `sent` bytes per node adds to the computation of `pause` seconds.
+
+    That is the computation of the slowest node, to which the `speeds` are relative.
+    """
     averaging = averaging_kind(config)
     n = network.nodes
     if averaging == "gather":
@@ -192,5 +281,6 @@ def _exchange_seconds(
         waiting=waiting,
         early=early,
         rounds_per_step=per_step,
+        speeds=speeds,
     )
     return rounds * step_seconds / per_step - pause

@@ -16,6 +16,7 @@ from topokit.text.tables import to_csv
 from topokit_trainer.compat.stored_runs import RULES_FILE, Rules, version_entries
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_file import write_run_settings
+from topokit_trainer.runner.given_network import save_links
 from topokit_trainer.runner.given_partition import save_partition
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.stored_run import (
@@ -74,6 +75,7 @@ class RunResult:
       trigger skipped.
     - ``averagings_per_gradient``, ``gradients_per_second``: the rates of communication and computation in asynchronous
       runs.
+    - ``simulated_seconds``: the time on the timed clock.
     - ``best``, ``teams``: with ``--search-active``, the best number of active nodes, and each number's metrics.
     - ``living``: the number of live nodes, in runs that may lose ranks.
     """
@@ -150,6 +152,7 @@ class RunFolder:
         write_json(self.path / SETTINGS_FILE, settings)
         schedule.save(self.path / SCHEDULE_FILE)
         save_partition(config.partition, self.path)
+        save_links(config.links, self.path)
         write_run_settings(self.path / RUN_FILE, config, self.path / SCHEDULE_FILE, ranks)
         if step < config.steps:
             (self.path / SUMMARY_FILE).unlink(missing_ok=True)  # the run is being extended or replaced

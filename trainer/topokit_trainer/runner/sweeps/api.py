@@ -24,11 +24,13 @@ from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES
 from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig, changed_settings
 from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, UNSWEPT_OPTIONS, require_known_option
+from topokit_trainer.runner.given_network import load_network
 from topokit_trainer.runner.given_partition import as_partition
 from topokit_trainer.runner.launch.dry_run import check_run
 from topokit_trainer.runner.loop import train
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.record.plots import plot_runs
+from topokit_trainer.runner.record.predicted import NO_NETWORK_NOTE, require_predictable_seconds, with_predicted_seconds
 from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.record.telemetry import Reporter
 from topokit_trainer.runner.schedules import Labelled, ScheduleCache
@@ -93,7 +95,8 @@ def sweep(
     Returns
     -------
     SweepResult
-        One row for each combination, with the mean over the seeds at the best learning rate.
+        One row for each combination, with the mean over the seeds at the best learning rate. With ``step_time``, and
+        optionally ``links`` and ``model_size``, the rows have predicted seconds.
 
     Raises
     ------
@@ -129,6 +132,8 @@ def sweep(
     )
     runs = place_in_sweep_folders(runs, notes.append)
     ranks = count_ranks()
+    timing = runs[0].config  # all runs have the same step time and network
+    network = load_network(timing.links, runs[0].schedule.nodes, None)
 
     def note_and_warn(note: str) -> None:
         notes.append(note)
@@ -136,6 +141,8 @@ def sweep(
 
     def check(run: SweepRun) -> None:
         check_run(run.schedule, run.config, ranks, False, None, **run.parts)
+        if timing.step_time is not None:
+            require_predictable_seconds(run.name, run.config, run.schedule, network)
 
     runs = check_sweep_runs(runs, check, note_and_warn)
 
@@ -153,6 +160,10 @@ def sweep(
         runs, lambda run: _train_and_collect_notes(run, remarks, log), report, on_failure
     )
     result = SweepResult([record_of_run(run, rows) for run, rows in evaluations.items()])
+    if timing.step_time is not None:
+        result = with_predicted_seconds(result, network, timing.step_time, model_size=timing.model_size)
+        if network is None:
+            notes.append(NO_NETWORK_NOTE)
     result.notes += dict.fromkeys(note.removeprefix("note: ") for note in notes)
     result.notes += [f"{join_with_and(names, most=3)}: {text}" for text, names in remarks.items()]
     return result
