@@ -182,6 +182,8 @@ class AsyncGossip(Configured):
         numbers = self.tally[rows, GRADIENTS_COLUMN].tolist()
         inputs, targets = nodes.batches.of([nodes.batches.local[row] for row in rows], numbers)
         nodes.losses += nodes.engine.some(rows, inputs, targets, numbers)
+        if nodes.loss_factors is None and nodes.clip is None:
+            return
         for row in rows:
             nodes.weigh_gradients(slice(row, row + 1))
             nodes.clip_gradients(slice(row, row + 1))

@@ -29,10 +29,11 @@ from topokit_trainer.common.mixing.rounds import Route
 from topokit_trainer.runner.algorithms.ad_psgd import AdPsgd
 from topokit_trainer.runner.algorithms.async_gossip import AVERAGINGS_COLUMN, GRADIENTS_COLUMN, AsyncGossip
 from topokit_trainer.runner.algorithms.pairwise.link_times import LinkTimes
-from topokit_trainer.runner.algorithms.pairwise.row_optimizer import step_schedulers
-from topokit_trainer.runner.algorithms.pairwise.timeline import AveragingStart, GradientEnd, Timeline
+from topokit_trainer.runner.algorithms.pairwise.row_optimizer import step_schedulers, use_fused_sgd
+from topokit_trainer.runner.algorithms.pairwise.timeline import AveragingEnd, AveragingStart, GradientEnd, Timeline
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_network import load_network
+from topokit_trainer.runner.local.optimizers import StackedSgd
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.record.criteria import SIMULATED_SECONDS
 
@@ -67,7 +68,10 @@ class TimedGossip(AsyncGossip):
         for weights, update, parameters in zip(self._weights, updates, nodes.parameters, strict=True):
             weights.copy_(parameters)
             update.copy_(parameters)
+        is_configured_sgd = isinstance(nodes.optimizer, StackedSgd)
         self._prepare_nodes(nodes, self._weights)
+        if is_configured_sgd:
+            use_fused_sgd(self.optimizer)
         self._local = nodes.batches.local
         stacks = list(zip(self._weights, updates, sent, nodes.parameters, strict=True))
         self._rows = {
@@ -132,7 +136,9 @@ class TimedGossip(AsyncGossip):
             elif isinstance(event, AveragingStart):
                 self._sending_present_weights.update(event)
             else:
-                if event.node in owned:
+                if self._is_plain_mean(event, owned):
+                    self._replace_by_mean(event.node, event.partner)
+                elif event.node in owned:
                     self._average(event.node, event.partner)
                 elif event.partner in owned:
                     self._average(event.partner, event.node)
@@ -163,6 +169,20 @@ class TimedGossip(AsyncGossip):
             rows.weights.add_(rows.update)
             rows.update.copy_(rows.weights)
         self.tally[node - self._local.start, GRADIENTS_COLUMN] += 1
+
+    def _is_plain_mean(self, pair: AveragingEnd, owned: range) -> bool:
+        """Return whether an averaging just gives two owned nodes the mean of their present weights."""
+        if self.dynamics.accelerated or pair.node not in owned or pair.partner not in owned:
+            return False
+        return self._sending_present_weights.issuperset(pair)
+
+    def _replace_by_mean(self, node: int, partner: int) -> None:
+        """Do what `_average` would, in a third of the time."""
+        for mine, theirs in zip(self._rows[node], self._rows[partner], strict=True):
+            mine.weights.lerp_(theirs.weights, 0.5)
+            theirs.weights.copy_(mine.weights)
+        for end in (node, partner):
+            self.tally[end - self._local.start, AVERAGINGS_COLUMN] += 1
 
     def _average(self, node: int, partner: int) -> None:
         """End the averaging of a local node with a partner on any rank."""

@@ -201,10 +201,7 @@ class VmapGradients:
         gradients = torch.autograd.grad(losses.sum(), leaves, allow_unused=True)
         index = ... if rows is None else rows
         for view, gradient in zip(gradient_views, gradients, strict=True):
-            if isinstance(rows, Tensor) and gradient is not None:
-                view.index_copy_(0, rows, gradient)
-            else:
-                view[index] = 0 if gradient is None else gradient
+            view[index] = 0 if gradient is None else gradient
         return losses.detach()
 
     def _parameter_and_gradient_views(self) -> tuple[list[Tensor], list[Tensor]]:

@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Sequence
 from typing import Any
 
+import torch
 from torch import nn
 
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, PerNodeOptimizer, StackedOptimizer
@@ -65,6 +66,17 @@ def to_rowwise_optimizer(stacks: NodeStacks, optimizer: NodeOptimizer) -> Rowwis
     assert isinstance(optimizer, PerNodeOptimizer)
     optimizer.kind += ", at its own pace"
     return optimizer
+
+
+def use_fused_sgd(optimizer: NodeOptimizer) -> None:
+    """Let the configured SGD step each row in one pass over memory, instead of up to four. It rounds differently."""
+    (group,) = optimizer.optimizer.param_groups
+    if not all(row.is_cpu and row.dtype == torch.float32 for row in group["params"]):
+        return  # on a GPU, PyTorch already steps all rows together
+    group["fused"] = True
+    if group["momentum"]:
+        for row in group["params"]:  # the fused step would create the buffers only if all its rows lack them
+            optimizer.optimizer.state[row]["momentum_buffer"] = torch.zeros_like(row)
 
 
 def step_schedulers(optimizer: NodeOptimizer) -> None:
