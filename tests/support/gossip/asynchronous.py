@@ -86,9 +86,9 @@ def on_a_simulated_clock(schedule, acid, start, events):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_decay=0.01)
     mixer = GossipMixer(model, schedule, acid=acid, broadcast=False)
     threads, state = mixer._group._gossip, mixer._group._state
-    # The events replace the random credits, and their times replace the intervals between averagings.
-    threads.add_credit = lambda averagings: None
-    threads.late = True
+    # The events replace the credits, and their times replace the intervals between averagings.
+    threads.count_step = lambda: None
+    threads._policy.ad_psgd = True  # accept every request
     threads.resume()
     state.interval = before = 0.0
     for time, node, other in events:
@@ -97,9 +97,9 @@ def on_a_simulated_clock(schedule, acid, start, events):
         if isinstance(other, int):
             dist.barrier()
             if node == mixer.rank:
-                with threads._send_request(other, "average") as (accepted, link):
-                    assert accepted
-                    threads._average_with_peer(link, pays=False)
+                with threads._send_request(other, "average") as (answer, link):
+                    assert answer["accepted"]
+                    threads._average_with_peer(link, other, asked=False)
             dist.barrier()
             eventually(lambda: not threads._is_busy)
         elif node == mixer.rank:
@@ -121,7 +121,6 @@ def with_a_blocked_rank(acid, dtype=torch.float64, device="cpu"):
     found = {}
     if mixer.rank == 3:
         take(mixer, range(2))
-        mixer._group._gossip.add_credit(4.0)  # the steps may have drawn no credits
         before = values(model)
         loss = model(torch.ones(SIZE, dtype=dtype, device=device, requires_grad=True)).sum()
         store.set("blocked", "")
@@ -165,6 +164,34 @@ def with_uneven_loops(steps):
             eventually(lambda: mixer.mix() and mixer.averagings > before + 5)
     sent = mixer.bytes_sent - round(mixer._group.world.traffic.bytes)
     return means, mixer.average_state_dict()["weight"].numpy(), sent, mixer.averagings
+
+
+def with_ranks_that_evaluate():
+    """Ranks 0, 1 and 2 stay inside averaged() while rank 3 trains on, so no neighbour of rank 1 takes a step."""
+    mixer = GossipMixer(zeros(), ring(), acid=True)
+    store = dist.distributed_c10d._get_default_store()
+    take(mixer, range(3))
+    with mixer.averaged():
+        if mixer.rank < 3:
+            eventually(lambda: mixer.averagings > 15)
+            store.set(f"evaluated {mixer.rank}", "")
+        evaluated = values(mixer.model)
+    if mixer.rank == 3:
+        take(mixer, range(3, 6))
+        eventually(lambda: mixer.mix() and store.check([f"evaluated {rank}" for rank in range(3)]))
+    return evaluated, mean_model(mixer)
+
+
+def rolled_back_after_an_evaluation():
+    """Rank 0 still evaluates when the others have loaded a checkpoint and trained on."""
+    mixer = GossipMixer(zeros(), ring(), acid=True)
+    take(mixer, range(5))
+    with mixer.averaged():
+        if mixer.rank == 0:
+            eventually(lambda: len(mixer._group._meetings.waiting_ranks()) == 3)
+    mixer.model.load_state_dict(zeros().state_dict())
+    take(mixer, range(8))
+    return mean_model(mixer)
 
 
 def with_nan():

@@ -55,16 +55,16 @@ def train_here(schedule: Schedule, config: TrainConfig, parts: dict[str, Any] | 
 
 def train_in_lockstep(*arguments: Any) -> dict[str, Any]:
     """Train, but let each gradient wait until its averagings are done: their number then follows from no clock."""
-    credit = PairwiseGossip.add_credit
+    count_step = PairwiseGossip.count_step
 
-    def credit_and_wait(gossip: PairwiseGossip, averagings: float) -> None:
-        credit(gossip, averagings)
-        eventually(lambda: gossip._credit <= 0 or len(training(gossip.peers)) < gossip.peers.size - 1)
+    def count_and_wait(gossip: PairwiseGossip) -> None:
+        count_step(gossip)
+        eventually(lambda: not gossip._policy.wants_to_ask or len(training(gossip.peers)) < gossip.peers.size - 1)
 
     def training(peers: Peers) -> list[int]:
         return [rank for rank in peers.living() if peers.status_of(rank).get("phase", "training") == "training"]
 
-    PairwiseGossip.add_credit = credit_and_wait  # the process is this test's own
+    PairwiseGossip.count_step = count_and_wait  # the process is this test's own
     return train_here(*arguments)
 
 

@@ -59,6 +59,8 @@ def found(simulated):
         ("blocked", False): (ranks.with_a_blocked_rank, False),
         ("blocked", True): (ranks.with_a_blocked_rank, True),
         "uneven": (ranks.with_uneven_loops, UNEVEN),
+        "evaluating": (ranks.with_ranks_that_evaluate,),
+        "rolled back late": (ranks.rolled_back_after_an_evaluation,),
         "nan": (caught, ranks.with_nan),
         ("resumed", False): (ranks.resumed, False),
         ("resumed", True): (ranks.resumed, True),
@@ -117,6 +119,18 @@ def test_ranks_that_have_finished_keep_averaging_and_take_part_in_collective_cal
         np.testing.assert_allclose(final[0], mean_of_changes(UNEVEN), atol=1e-12)
         assert sent == 64 * averagings  # a row is padded to 64 bytes
     assert sum(averagings for *_, averagings in found["uneven"]) % 2 == 0
+
+
+@pytest.mark.dist
+def test_ranks_keep_averaging_while_they_evaluate_the_averaged_model(found):
+    for evaluated, final in found["evaluating"]:
+        np.testing.assert_allclose(evaluated, mean_of_changes([3] * 4), atol=1e-12)
+        np.testing.assert_allclose(final, mean_of_changes([3, 3, 3, 6]), atol=1e-12)
+
+
+@pytest.mark.dist
+def test_a_rank_that_evaluates_does_not_undo_a_rollback_of_the_others(found):
+    np.testing.assert_allclose(found["rolled back late"], [mean_of_changes([8] * 4)] * 4, atol=1e-12)
 
 
 @pytest.mark.dist

@@ -4,7 +4,8 @@ Background threads average a private copy of the parameters (`NodeState`) with t
 the model. `mix` adds the optimizer's step to that copy, and writes the copy to the model, without waiting for a peer.
 
 The threads are paused until the first step, so that no neighbour averages with weights that are about to be replaced
-by a checkpoint. They also pause from each meeting of all ranks until the next step.
+by a checkpoint. They also pause from each meeting of all ranks until the next step. A rank that evaluates the
+averaged model resumes earlier: as soon as another rank trains on without having loaded weights.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from topokit.errors import InputError, join_with_and
 from topokit.kinds import Pairwise
 from topokit.schedule import Schedule
 from topokit_trainer.common import torch_private
-from topokit_trainer.common.averaging.acid import acid_dynamics_of
+from topokit_trainer.common.averaging.acid import acid_dynamics_of, mixing_interval
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.node_state import NodeState
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
@@ -78,8 +79,7 @@ class AsynchronousGroup(FixedGroup):
         assert isinstance(rule, Pairwise)
         rates = {world.process_of(node): rate for node, rate in neighbour_rates(rule, world.rank).items()}
         self._rate = sum(rates.values())
-        self._averaging_rng = keyed_generator(rule.seed, "averagings", world.rank)
-        self._state = NodeState(replica.stacks(), acid_dynamics_of(schedule, self._settings.acid), 1 / self._rate)
+        self._state = self._new_state(replica.stacks())
         self._model_snapshot = self._state.snapshot()  # the parameters that the model had after the last round
         # the saved `_offsets_from_model`, until the model is loaded too
         self._saved_offsets: dict[str, list[Tensor]] | None = None
@@ -103,6 +103,9 @@ class AsynchronousGroup(FixedGroup):
         self._alone_before: int | None = None  # the meeting at which half of the ranks waited at the last check
         self._holds_mean = False
         self._reported: set[object] = set()
+
+    def _new_state(self, start: Sequence[Tensor]) -> NodeState:
+        return NodeState(start, acid_dynamics_of(self.schedule, self._settings.acid), mixing_interval(self._rate))
 
     @property
     def averagings(self) -> int:
@@ -139,13 +142,19 @@ class AsynchronousGroup(FixedGroup):
         """Hand the step to the background threads, and give the model the result of their averagings so far."""
         self.rounds += 1
         loaded = self._loaded.take()
+        follows_meeting = self._own_steps - 1 == self._steps_when_met
         if loaded is not None:
             self._warn_of_undone_load()
-        if self._gossip.is_paused:  # otherwise a load counts as a step, because a script may take its steps that way
-            self._restart_from(loaded)
+            # Otherwise a load counts as a step, because a script may take its steps that way.
+            if follows_meeting or self._gossip.is_paused:
+                self._gossip.pause()
+                self._restart_from(loaded)
+        elif follows_meeting:
+            self._peers.publish(continued_after=self._meetings.count)
         self._add_step_to_state()
         self._copy_state_to_model()
-        self._allow_averagings(steps=1)
+        self._gossip.count_step()
+        self._resume_averaging()
         self._meetings.publish_steps(self._own_steps)
         self.exchanged = self._bytes_of_averagings()
         self._log_missing_neighbours()
@@ -189,11 +198,9 @@ class AsynchronousGroup(FixedGroup):
             stack.copy_(given)
         self._replica.write_back()
 
-    def _allow_averagings(self, steps: int) -> None:
-        """Allow the averagings that the schedule has in the time of some steps."""
+    def _resume_averaging(self) -> None:
         if self._gossip.error is not None:
             raise self._gossip.error
-        self._gossip.add_credit(float(self._averaging_rng.poisson(steps * self._rate)))
         self._gossip.resume()
 
     # Messages for the user
@@ -245,7 +252,7 @@ class AsynchronousGroup(FixedGroup):
         if expected >= MIN_EXPECTED_AVERAGINGS and self.averagings < expected / 2 and self._is_first_report("rate"):
             logger.info(
                 f"rank {rank} has {self.averagings / self._own_steps:.2g} averagings per step, against a target of "
-                f"{self._rate:.2g}: its steps are short, or its network or its neighbours are slow"
+                f"{self._rate:.2g}: its steps are short, or its network is slow"
             )
 
     def _warn_of_uncopied_buffers(self) -> None:
@@ -277,6 +284,7 @@ class AsynchronousGroup(FixedGroup):
         """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
         self._meet_all_ranks(Request(Purpose.AVERAGE))
         with self._mean_of_all():
+            self._gossip.resume_on_status(continued_after=self._meetings.count)
             yield
 
     def shadow_others(self) -> None:
@@ -287,9 +295,9 @@ class AsynchronousGroup(FixedGroup):
         try:
             self._meet_all_ranks(Request(Purpose.JOIN))
         except (MissingRankError, PeerLostError):
-            for steps in self._meetings.wait_for_living_ranks("join"):
+            for _ in self._meetings.wait_for_living_ranks("join"):
                 note_progress()
-                self._allow_averagings(steps)
+                self._resume_averaging()
             self._gossip.pause()
             self._copy_state_to_model()
             self._steps_when_met = self._own_steps
@@ -310,11 +318,11 @@ class AsynchronousGroup(FixedGroup):
         self._copy_state_to_model()
         while True:
             with self.coordinator.naming_lost_rank():
-                for steps in self._meetings.wait_for_all():
+                for _ in self._meetings.wait_for_all():
                     if joins:
                         note_progress()
                     if loaded is None or starts_from_load:
-                        self._allow_averagings(steps)
+                        self._resume_averaging()
                 self._gossip.pause()
                 # after this collective call, no averaging is in progress
                 first = self._meetings.choose_request(request)
@@ -390,7 +398,7 @@ class AsynchronousGroup(FixedGroup):
         rates = neighbour_rates(schedule.rule, self.world.rank)
         self._rate = sum(rates.values())
         self._gossip.pause()
-        self._state = NodeState(self._model_snapshot, acid_dynamics_of(schedule, self._settings.acid), 1 / self._rate)
+        self._state = self._new_state(self._model_snapshot)
         self._gossip.state = self._state
         self._gossip.rates = {self.world.process_of(node): rate for node, rate in rates.items()}
 

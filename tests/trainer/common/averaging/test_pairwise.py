@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from topokit_trainer.common.averaging import pairing
 from topokit_trainer.common.averaging import pairwise as module
 from topokit_trainer.common.averaging.acid import AcidDynamics
 from topokit_trainer.common.averaging.node_state import NodeState
@@ -53,7 +54,7 @@ class Node:
             time.sleep(pace)
             step = torch.from_numpy(draw.normal(size=len(steps)))
             self.state.step(lambda x, step=step: x[0].add_(step))
-            self.gossip.add_credit(1.0 if self.gossip.late else self.rate)
+            self.gossip.count_step()
             steps += step
         return steps
 
@@ -79,7 +80,7 @@ def have_averaged(nodes, least):
     if min(node.gossip.averagings for node in nodes) >= least:
         return True
     for node in nodes:
-        node.gossip.add_credit(node.rate)
+        node.gossip.count_step()
     return False
 
 
@@ -129,23 +130,33 @@ def pair():
 
 def test_a_node_may_owe_one_credit_and_unused_credits_are_capped(pair):
     asking, asked = (node.gossip for node in pair)
-    asking.add_credit(2.0)
+    asking.count_step()
+    asking.count_step()
     eventually(lambda: asking.averagings == asked.averagings == 1)
     time.sleep(0.2)
     assert (asking.averagings, asked.averagings) == (1, 1), "the second one was refused"
-    asked.add_credit(1.0)
+    asked.count_step()
     eventually(lambda: asked.averagings == 2)
     for _ in range(100):
-        asking.add_credit(1.0)
-    assert asking._credit <= 4.0
+        asking.count_step()
+    assert asking._policy._credit <= 4.0
+
+
+def test_requests_stop_when_no_node_takes_steps(pair, monkeypatch):
+    monkeypatch.setattr(pairing, "MAX_IDLE_BACKOFFS", 3)
+    asking = pair[0].gossip
+    asking.count_step()
+    asking.count_step()
+    eventually(lambda: not asking._policy.wants_to_ask)
+    assert asking.averagings == 1
 
 
 def test_a_paused_node_neither_asks_nor_accepts(pair):
     paused, other = (node.gossip for node in pair)
     paused.pause()
-    paused.add_credit(1.0)
-    other.add_credit(1.0)
-    eventually(lambda: other._backoff > 4 * module.MIN_BACKOFF_SECONDS)  # it has been declined several times
+    paused.count_step()
+    other.count_step()
+    eventually(lambda: other._policy._backoff > 4 * pairing.MIN_BACKOFF_SECONDS)  # it has been declined several times
     assert paused.averagings == 0
     paused.resume()
     eventually(lambda: paused.averagings == other.averagings == 1)
@@ -156,9 +167,9 @@ def test_an_unresponsive_neighbour_only_delays_averaging(pair, monkeypatch):
     monkeypatch.setattr(module, "AVOID_NEIGHBOUR_SECONDS", 0.1)
     asking, other = pair
     engage, other.gossip._answer_request = other.gossip._answer_request, lambda connection: connection.close()
-    asking.gossip.add_credit(1.0)
+    asking.gossip.count_step()
     eventually(lambda: asking.gossip._avoid_until)
-    assert (asking.gossip.averagings, asking.gossip._credit) == (0, 1.0)
+    assert (asking.gossip.averagings, asking.gossip._policy.wants_to_ask) == (0, True)
     assert torch.equal(asking.state.snapshot()[0], asking.start)
     other.gossip._answer_request = engage
     eventually(lambda: asking.gossip.averagings == 1)
@@ -175,7 +186,7 @@ def test_fetch_from_copies_the_state_of_another_node(pair):
 
 def test_an_error_in_a_background_thread_is_recorded(pair):
     gossip, pair[0].gossip.state = pair[0].gossip, None
-    gossip.add_credit(1.0)
+    gossip.count_step()
     eventually(lambda: gossip.error is not None)
     assert isinstance(gossip.error, AttributeError)
     gossip.error = None
@@ -183,12 +194,13 @@ def test_an_error_in_a_background_thread_is_recorded(pair):
 
 def at_rest(nodes):
     """Return whether all credits are spent, and both partners have finished the last averaging."""
-    return all(node.gossip._credit <= 0 for node in nodes) and not any(node.gossip._is_busy for node in nodes)
+    return all(node.gossip._policy._credit <= 0 for node in nodes) and not any(node.gossip._is_busy for node in nodes)
 
 
 def can_spend(rank, graph, nodes):
     """Return whether a further credit would pay a debt or find a partner. Otherwise threads would race for one."""
-    return nodes[rank].gossip._credit < 0 or any(nodes[peer].gossip._credit == 0 for peer in graph[rank])
+    policies = [node.gossip._policy for node in nodes]
+    return policies[rank]._credit <= -1 or any(policies[peer].accepts(rank) for peer in graph[rank])
 
 
 def on_a_simulated_clock(graph, dynamics, units):
@@ -200,7 +212,7 @@ def on_a_simulated_clock(graph, dynamics, units):
             yield now, pair, np.stack([node.state.snapshot()[0].numpy() for node in nodes])
             now += draw.exponential(1 / len(nodes))
             before = [node.gossip.averagings for node in nodes]
-            nodes[draw.choice([rank for rank in graph if can_spend(rank, graph, nodes)])].gossip.add_credit(1.0)
+            nodes[draw.choice([rank for rank in graph if can_spend(rank, graph, nodes)])].gossip.count_step()
             while not at_rest(nodes):
                 time.sleep(0.0005)
             pair = [rank for rank, node in enumerate(nodes) if node.gossip.averagings > before[rank]]
@@ -228,6 +240,9 @@ def test_real_nodes_follow_the_equations_and_agree_about_as_fast_as_with_poisson
     """
     monkeypatch.setattr(module, "ANSWER_TIMEOUT_SECONDS", 60.0)
     monkeypatch.setattr(module, "IDLE_TIMEOUT_SECONDS", 60.0)
+    # Only the test gives credits, and any neighbour may take them.
+    monkeypatch.setattr(pairing.PairingPolicy, "follow", lambda policy, clock: None)
+    monkeypatch.setattr(pairing, "MAX_EDGE_DEBT", np.inf)
     units, graph, rates = 120, nx.cycle_graph(8), []
     for dynamics in (AcidDynamics(0.289281, 0.5, 0.987669), AcidDynamics()):
         times, pairs, states = zip(*on_a_simulated_clock(graph, dynamics, units), strict=True)

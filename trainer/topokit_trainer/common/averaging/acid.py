@@ -50,8 +50,17 @@ def acid_dynamics_of(schedule: Schedule, accelerated: bool, local_steps: int = 1
 
 
 def mixing_interval(rate: float) -> float:
-    """Return the time for which a real node mixes x and x~ after each averaging, if it has `rate` of them per step."""
-    return 1 / rate
+    """Return the time for which a real node mixes x and x~ after each averaging, if it has `rate` of them per step.
+
+    This is half of the time between two averagings, which amounts to half of the paper's eta. That eta is meant for
+    Poisson clocks and fresh gradients. With evenly spaced averagings, it makes large learning rates diverge.
+
+    Examples
+    --------
+    >>> mixing_interval(2.0)
+    0.25
+    """
+    return 0.5 / rate
 
 
 class AcidState:

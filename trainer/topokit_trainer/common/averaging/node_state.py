@@ -3,7 +3,7 @@
 A²CiD² mixes x and x~ continuously, at a rate that fits the schedule's averagings per gradient. A real node may average
 far less often: its network is slow, its neighbours are busy, or it evaluates. If x and x~ still mixed by the wall
 clock, each averaging would overshoot, and a ring of 16 nodes or more could diverge. So a node measures time by its own
-averagings: each is followed by the time that the schedule expects until the next one.
+averagings: each is followed by a fixed time, which `acid.mixing_interval` derives from the schedule.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class NodeState:
     Parameters
     ----------
     interval : float
-        The expected time between two averagings of this node, in gradients.
+        The time for which x and x~ mix after each averaging, in gradients.
     """
 
     def __init__(self, start: Sequence[Tensor], dynamics: AcidDynamics, interval: float) -> None:

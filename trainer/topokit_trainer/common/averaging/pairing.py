@@ -1,15 +1,20 @@
 """Decide when a node of asynchronous gossip averages, and with whom. Nothing here uses sockets, threads or wall time.
 
-**The clock** counts steps. It advances with the node's own steps, and follows the clocks of faster nodes. So a node
-that is slow, or that evaluates, keeps averaging at the schedule's rate. If no node takes steps, all clocks stop.
+**Credits** space the averagings evenly. With each step, a node earns the sum of its edges' rates, and an averaging
+costs both partners one credit. A node with credit asks its neighbours. A node without credit may still accept one
+request, and go into debt for it. Unused credits are capped, so they do not pile up on a slow network.
 
-**Credits** space the averagings evenly. In each step of its clock, a node earns the sum of its edges' rates, and an
-averaging costs both partners one credit. A node with credit asks its neighbours. A node without credit may still accept
-one request, and go into debt for it. Unused credits are capped, so they do not pile up on a slow network.
+**Clocks** count steps, and the nodes tell each other theirs. A node that is slow, or that evaluates, also earns the
+credits of the steps by which it falls behind. So the rates hold per step of the fastest node, and if no node takes
+steps, no node earns credits.
 
-**Turns** choose the partner. Each edge has credits too, which it earns at its own rate. A node mostly asks along the
-edge with the most credit, and never along one that is far ahead of its rate. So a neighbour that is always free cannot
-take the averagings of another.
+**Turns** choose the partner. Each edge has credits too, which it earns at its own rate. A node mostly skips its last
+partner, and asks along the edge with the most credit. It never asks along an edge that is far ahead of its rate, so a
+neighbour that is always free cannot take the averagings of another.
+
+**Some randomness remains**, because a strictly periodic pattern resonates with the optimizer's momentum, and large
+learning rates then diverge. Some partners are drawn, and averagings come a little early or late. The constants are
+tuned on a noisy quadratic, which `test_pairing.py` repeats.
 
 AD-PSGD has its own rules: each of a node's own steps earns one averaging, with a neighbour that is drawn in proportion
 to the rates. Only the asking node pays, and any node accepts.
@@ -18,16 +23,19 @@ to the rates. Only the asking node pays, and any node accepts.
 from __future__ import annotations
 
 from collections.abc import Container, Mapping
-from typing import Any
 
 import numpy as np
 
-# A clock follows another one at this distance, in steps. Otherwise, equal nodes would keep advancing each other.
-MAX_CLOCK_LAG = 2
+# A node earns the credits of a step that it has missed once another clock is this many steps further.
+MAX_CREDIT_LAG = 2
+# Its own clock follows at a larger distance. Otherwise, nodes with irregular steps would keep advancing each other.
+MAX_CLOCK_LAG = 8
 MAX_CREDIT = 4.0  # in averagings, or in steps if a step has several averagings
-MAX_EDGE_DEBT = 1.0  # the averagings by which an edge may be ahead of its rate before a node stops asking along it
-TURN_PROBABILITY = 0.7  # the other partners are drawn, because large learning rates diverge with strict turns
+MAX_EDGE_DEBT = 2.0  # the averagings by which an edge may be ahead of its rate before a node stops asking along it
+TURN_PROBABILITY = 0.6  # the other partners are drawn in proportion to the rates
+MAX_JITTER = 0.6  # the credits by which an averaging may come early or late
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.001, 0.05  # the pause after all neighbours have declined
+MAX_IDLE_BACKOFFS = 50  # after this many pauses without a busy neighbour, a node stops asking until it earns credit
 
 
 class PairingPolicy:
@@ -60,22 +68,33 @@ class PairingPolicy:
         self._rng = rng
         self._rate = 1.0 if ad_psgd else sum(rates.values())
         self._credit = -rng.random()  # so that nodes with a low rate do not all ask in the same step
+        self._credited_steps = 0
+        # With one averaging in every step, the timing has no longer period, and drawn partners suffice.
+        self._max_jitter = min(abs(self._rate - 1), MAX_JITTER)
+        self._jitter = 0.0
         self._edge_credits = dict.fromkeys(rates, 0.0)
+        self._last_partner: int | None = None
         self._declined: set[int] = set()  # the neighbours that have declined since the last averaging or pause
         self._backoff = MIN_BACKOFF_SECONDS
+        self._idle_backoffs = 0
 
     def count_step(self) -> None:
         """Advance the clock after one of this node's own steps."""
-        self._advance(1)
+        self.clock += 1
+        self._earn_credits(1)
 
     def follow(self, clock: int) -> None:
         """Keep up with the `clock` of another node, which need not be a neighbour."""
-        missed_steps = clock - MAX_CLOCK_LAG - self.clock
-        if missed_steps > 0 and not self.ad_psgd:
-            self._advance(missed_steps)
+        if self.ad_psgd:
+            return
+        self.clock = max(self.clock, clock - MAX_CLOCK_LAG)
+        missed_steps = clock - MAX_CREDIT_LAG - self._credited_steps
+        if missed_steps > 0:
+            self._earn_credits(missed_steps)
 
-    def _advance(self, steps: int) -> None:
-        self.clock += steps
+    def _earn_credits(self, steps: int) -> None:
+        self._credited_steps += steps
+        self._idle_backoffs = 0
         self._credit = _earn(self._credit, self._rate, steps)
         for neighbour, rate in self.rates.items():
             self._edge_credits[neighbour] = _earn(self._edge_credits[neighbour], rate, steps)
@@ -83,7 +102,7 @@ class PairingPolicy:
     @property
     def wants_to_ask(self) -> bool:
         """Whether an averaging is due."""
-        return self._credit > 0
+        return self._credit > self._jitter and self._idle_backoffs < MAX_IDLE_BACKOFFS
 
     def choose_partner(self, reachable: Container[int]) -> int | None:
         """Return the neighbour to ask next. If none is left, return None; the caller must then `back_off`."""
@@ -93,51 +112,39 @@ class PairingPolicy:
         if not candidates:
             return None
         if not self.ad_psgd and self._rng.random() < TURN_PROBABILITY:
-            return max(candidates, key=self._edge_credits.__getitem__)
+            others = [node for node in candidates if node != self._last_partner]
+            return max(others or candidates, key=self._edge_credits.__getitem__)
+        # The first of several exponential clocks to ring is a draw in proportion to their rates.
         return min(candidates, key=lambda node: self._rng.exponential() / self.rates[node])
 
     def accepts(self, neighbour: int) -> bool:
         """Return whether this node, if it is free, accepts a request."""
-        return neighbour in self.rates and (self.ad_psgd or self._credit > -1)
+        return neighbour in self.rates and (self.ad_psgd or self._credit > self._jitter - 1)
 
     def record_averaging(self, neighbour: int, *, asked: bool) -> None:
         """Pay for a finished averaging. `asked` says whether this node sent the request."""
         if asked or not self.ad_psgd:
             self._credit -= 1
             self._edge_credits[neighbour] -= 1
+        self._last_partner = neighbour
+        self._jitter = self._max_jitter * (2 * self._rng.random() - 1)
         self._declined.clear()
         self._backoff = MIN_BACKOFF_SECONDS
+        self._idle_backoffs = 0
 
-    def record_refusal(self, neighbour: int) -> None:
-        """Do not ask a neighbour again until the next averaging or pause."""
+    def record_refusal(self, neighbour: int, *, busy: bool = True) -> None:
+        """Do not ask a neighbour again until the next averaging or pause. A `busy` one may accept once it is free."""
         self._declined.add(neighbour)
+        if busy:
+            self._idle_backoffs = 0
 
     def back_off(self) -> float:
         """Return the seconds to pause before asking again. They are random, and double until an averaging succeeds."""
         seconds = self._backoff * (0.5 + self._rng.random())
         self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
         self._declined.clear()
+        self._idle_backoffs += 1
         return seconds
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return all that changes, including the generator's state, as plain Python values."""
-        return {
-            "clock": self.clock,
-            "credit": self._credit,
-            "edge_credits": list(self._edge_credits.values()),
-            "declined": sorted(self._declined),
-            "backoff": self._backoff,
-            "rng": self._rng.bit_generator.state,
-        }
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from the `state_dict` of a policy with the same rates."""
-        self.clock = state["clock"]
-        self._credit = state["credit"]
-        self._edge_credits = dict(zip(self.rates, state["edge_credits"], strict=True))
-        self._declined = set(state["declined"])
-        self._backoff = state["backoff"]
-        self._rng.bit_generator.state = state["rng"]
 
 
 def _earn(credit: float, rate: float, steps: int) -> float:

@@ -1,14 +1,10 @@
 """Average one node's parameters with its neighbours, one free neighbour at a time.
 
-Neighbours pair up without a coordinator. A node asks one neighbour, drawn in proportion to the rates of its edges. The
-neighbour answers at once, and declines if it is itself asking or averaging, or has run out of credits. So no node waits
-for a node that is waiting, and no graph can deadlock. If all neighbours decline, the node pauses for a random time,
-which doubles whenever all decline again. The node can still be asked during the pause.
+Neighbours pair up without a coordinator. `PairingPolicy` decides when a node asks, and whom. The neighbour answers at
+once, and declines if it is itself asking or averaging, or has run out of credits. So no node waits for a node that is
+waiting, and no graph can deadlock. If all neighbours decline, the node pauses, but can still be asked.
 
-Credits control the ratio of averagings to gradients: each gradient earns credits, and each averaging costs both
-partners one credit. A node with credit asks its neighbours. A node without credit may still accept one request, and go
-into debt for it. In AD-PSGD, only the asking node pays, and any free node accepts. Unused credits are capped, so they
-do not pile up on a slow network.
+Heartbeats carry each node's clock to all others. Requests carry it too, since steps may be shorter than heartbeats.
 """
 
 from __future__ import annotations
@@ -18,18 +14,19 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from threading import Condition, Thread
+from typing import Any
 
 import numpy as np
 import torch
 
 from topokit.kinds import Pairwise
 from topokit_trainer.common.averaging.node_state import NodeState
+from topokit_trainer.common.averaging.pairing import PairingPolicy
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.transport.peer_link import PeerLink
 
 ANSWER_TIMEOUT_SECONDS = 1.0  # seconds that a neighbour has to answer
 IDLE_TIMEOUT_SECONDS = 4.0  # an exchange is abandoned after this many seconds without traffic
-MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.001, 0.05  # seconds to pause after all neighbours have declined
 AVOID_NEIGHBOUR_SECONDS = 1.0  # after a connection breaks, that neighbour is not asked for this many seconds
 
 
@@ -45,44 +42,57 @@ def neighbour_rates(rule: Pairwise, node: int) -> dict[int, float]:
 
 
 class PairwiseGossip:
-    """Averages a node's state with its neighbours' states, in background threads."""
+    """Averages a node's state with its neighbours' states, in background threads.
+
+    `rates`, `rng` and `ad_psgd` are the arguments of `PairingPolicy`.
+    """
 
     def __init__(
-        self, peers: Peers, state: NodeState, rates: dict[int, float], draw: np.random.Generator, late: bool = False
+        self, peers: Peers, state: NodeState, rates: dict[int, float], rng: np.random.Generator, ad_psgd: bool = False
     ) -> None:
         self.peers = peers
         self.state = state
-        self.draw = draw
-        self.rates = rates  # the result of `neighbour_rates`
-        self.late = late  # whether an averaging costs only the asking node a credit, as in AD-PSGD
+        self._rng = rng
+        self._policy = PairingPolicy(rates, rng, ad_psgd=ad_psgd)  # guarded by `_condition`
         self.averagings = 0
         self.error: Exception | None = None  # the exception that ended a background thread
         self._stream = torch.cuda.Stream(state.device) if state.device.type == "cuda" else None
         self._condition = Condition()
-        self._credit = 0.0
         self.is_paused = False
+        self._awaited_status: dict[str, Any] = {}  # see `resume_on_status`
         self._is_busy = False  # whether this node is asking a neighbour, or averaging with one
         self._stopping = False
-        self._declined_ranks: set[int] = set()  # the neighbours that have declined since the last averaging or backoff
         self._avoid_until: dict[int, float] = {}  # the time until which each neighbour is not asked
-        self._backoff = MIN_BACKOFF_SECONDS
         self._resume_at = 0.0
+
+    @property
+    def rates(self) -> dict[int, float]:
+        """For each neighbour, the averagings with it per step. Change them only during a pause."""
+        return self._policy.rates
+
+    @rates.setter
+    def rates(self, rates: dict[int, float]) -> None:
+        with self._condition:
+            self._policy = PairingPolicy(rates, self._rng, ad_psgd=self._policy.ad_psgd)
 
     def start(self) -> None:
         """Start the threads that ask and answer neighbours."""
+        self.peers.on_status = self._handle_status
         self._start_thread(self._accept_connections)
         self._start_thread(self._ask_neighbours)
 
-    def add_credit(self, averagings: float) -> None:
-        """Allow this node to take part in `averagings` more averagings. Call this after each gradient."""
+    def count_step(self) -> None:
+        """Allow the averagings of one step, on this node and on slower ones. Call this after each gradient."""
         with self._condition:
-            self._credit = min(self._credit + averagings, max(4.0, 2 * averagings))  # the cap on unused credit
+            self._policy.count_step()
+            self.peers.publish(clock=self._policy.clock)
             self._condition.notify_all()
 
     def pause(self) -> None:
         """Wait for the current exchange to finish, and neither ask nor accept until `resume`."""
         with self._condition:
             self.is_paused = True
+            self._awaited_status = {}
             self._condition.wait_for(lambda: not self._is_busy)
 
     def resume(self) -> None:
@@ -90,6 +100,11 @@ class PairwiseGossip:
         with self._condition:
             self.is_paused = False
             self._condition.notify_all()
+
+    def resume_on_status(self, **status: Any) -> None:
+        """End the current pause as soon as another rank publishes this status. Another `pause` cancels this."""
+        with self._condition:
+            self._awaited_status = status
 
     def stop(self) -> None:
         """Stop averaging, and wait for the current exchange to finish."""
@@ -119,6 +134,19 @@ class PairwiseGossip:
 
         Thread(target=run, name="topokit gossip", daemon=True).start()
 
+    def _handle_status(self, status: dict[str, Any]) -> None:
+        with self._condition:
+            if self.is_paused and self._awaited_status and self._awaited_status.items() <= status.items():
+                self.resume()
+            self._follow_clock_in(status)
+
+    def _follow_clock_in(self, message: dict[str, Any]) -> None:
+        with self._condition:
+            was_due = self._policy.wants_to_ask
+            self._policy.follow(message.get("clock", 0))
+            if self._policy.wants_to_ask and not was_due:
+                self._condition.notify_all()
+
     @contextmanager
     def _mark_free_on_exit(self) -> Iterator[None]:
         """Mark this node as free again when the exchange with a neighbour ends."""
@@ -129,16 +157,13 @@ class PairwiseGossip:
                 self._is_busy = False
                 self._condition.notify_all()
 
-    def _average_with_peer(self, link: PeerLink, pays: bool) -> None:
+    def _average_with_peer(self, link: PeerLink, rank: int, *, asked: bool) -> None:
         sent = self.state.snapshot()
         received = link.exchange(sent)
         self.state.average(sent, received)
         with self._condition:
             self.averagings += 1
-            if pays:
-                self._credit -= 1
-            self._declined_ranks.clear()
-            self._backoff = MIN_BACKOFF_SECONDS
+            self._policy.record_averaging(rank, asked=asked)
             self._resume_at = 0.0
 
     # Asking
@@ -147,51 +172,45 @@ class PairwiseGossip:
         while (rank := self._wait_for_neighbour_to_ask()) is not None:
             with self._mark_free_on_exit():
                 try:
-                    with self._send_request(rank, "average") as (accepted, link):
-                        if accepted:
-                            self._average_with_peer(link, pays=True)
+                    with self._send_request(rank, "average") as (answer, link):
+                        if answer["accepted"]:
+                            self._average_with_peer(link, rank, asked=True)
                         else:
-                            self._declined_ranks.add(rank)
+                            with self._condition:
+                                self._policy.record_refusal(rank, busy=answer.get("busy", True))
                 except OSError:
                     self._avoid_until[rank] = time.monotonic() + AVOID_NEIGHBOUR_SECONDS
                     self.peers.probe(rank)
 
     @contextmanager
-    def _send_request(self, rank: int, purpose: str) -> Iterator[tuple[bool, PeerLink]]:
-        """Connect to a rank and send a request. Yield whether it accepted, and the link."""
+    def _send_request(self, rank: int, purpose: str) -> Iterator[tuple[dict[str, Any], PeerLink]]:
+        """Connect to a rank and send a request. Yield its answer, and the link."""
+        request = {"token": self.peers.token, "rank": self.peers.rank, "purpose": purpose, "clock": self._policy.clock}
         with closing(PeerLink(socket.create_connection(self.peers.address_of(rank), ANSWER_TIMEOUT_SECONDS))) as link:
-            link.send_json({"token": self.peers.token, "rank": self.peers.rank, "purpose": purpose})
-            accepted = link.receive_json()["accepted"]
+            link.send_json(request)
+            answer = link.receive_json()
             link.connection.settimeout(IDLE_TIMEOUT_SECONDS)
-            yield accepted, link
+            yield answer, link
 
     def _wait_for_neighbour_to_ask(self) -> int | None:
         """Wait for credit, mark this node as busy, and return the neighbour to ask. Return None once stopped."""
         with self._condition:
             while not self._stopping:
                 pause = self._resume_at - time.monotonic()
-                if self._is_busy or self.is_paused or self._credit <= 0:
+                if self._is_busy or self.is_paused or not self._policy.wants_to_ask:
                     self._condition.wait()
                 elif pause > 0:
                     self._condition.wait(pause)
-                elif (rank := self._draw_neighbour()) is not None:
+                elif (rank := self._policy.choose_partner(self._reachable_ranks())) is not None:
                     self._is_busy = True
                     return rank
                 else:  # all neighbours have declined
-                    self._declined_ranks.clear()
-                    self._resume_at = time.monotonic() + self._backoff * self.draw.uniform(0.5, 1.5)
-                    self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
+                    self._resume_at = time.monotonic() + self._policy.back_off()
         return None
 
-    def _draw_neighbour(self) -> int | None:
-        """Draw a live neighbour that has not yet declined in this series of requests. Return None if there is none."""
+    def _reachable_ranks(self) -> frozenset[int]:
         now = time.monotonic()
-        living = self.peers.living() - self._declined_ranks
-        candidates = [rank for rank in self.rates if rank in living and self._avoid_until.get(rank, 0.0) <= now]
-        if not candidates:
-            return None
-        weights = np.array([self.rates[rank] for rank in candidates])
-        return int(self.draw.choice(candidates, p=weights / weights.sum()))
+        return self.peers.living() - {rank for rank, until in self._avoid_until.items() if until > now}
 
     # Answering
 
@@ -211,23 +230,23 @@ class PairwiseGossip:
             request = link.receive_json()
             if request.get("token") != self.peers.token:
                 return
+            self._follow_clock_in(request)
             if request["purpose"] == "fetch":
                 link.send_json({"accepted": True})
                 x, tilde = self.state.clone_both_copies()
                 link.send([*x, *tilde])
             elif not self._try_reserve_for(request["rank"]):
-                link.send_json({"accepted": False})
+                link.send_json({"accepted": False, "busy": self._is_busy})
             else:
                 with self._mark_free_on_exit():
                     link.send_json({"accepted": True})
-                    self._average_with_peer(link, pays=not self.late)
+                    self._average_with_peer(link, request["rank"], asked=False)
 
     def _try_reserve_for(self, rank: int) -> bool:
         """Mark this node as busy with `rank` and return True. Return False if the node is busy or out of credit."""
         with self._condition:
             is_busy = self._is_busy or self.is_paused or self._stopping
-            is_out_of_credit = not self.late and self._credit <= -1
-            if is_busy or is_out_of_credit or rank not in self.rates:
+            if is_busy or not self._policy.accepts(rank):
                 return False
             self._is_busy = True
             return True

@@ -74,6 +74,8 @@ class Peers:
         The number of times that this rank has been restarted in this run.
     events : list of (str, int)
         The observed changes of other ranks, as pairs such as ``("lost", 3)``.
+    on_status : callable or None
+        Called with the status in each heartbeat, by the thread that receives them. It must return quickly.
     """
 
     def __init__(self, rank: int, size: int, store: Store, *, lost_after: float = 3.0, timeout: float = 60.0) -> None:
@@ -81,6 +83,7 @@ class Peers:
         self.size = size
         self.lost_after = lost_after
         self.events: list[tuple[PeerEvent, int]] = []
+        self.on_status: Callable[[dict[str, Any]], None] | None = None
         self.host = own_host()
         self._changed = Condition()
         self._status: dict[str, Any] = {}
@@ -209,6 +212,7 @@ class Peers:
             self._changed.notify_all()
         for thread in self._threads:
             thread.join()
+        self.on_status = None  # its owner refers to this object, and the cycle would keep both in memory
         for _ in range(3):  # send three times, because a datagram can be lost
             self._send_heartbeat(leaves=True)
         self._sockets.close()
@@ -248,6 +252,8 @@ class Peers:
                 heartbeat = json.loads(data)
                 if isinstance(heartbeat, dict) and heartbeat.get("token") == self.token:
                     self._handle_heartbeat(heartbeat, address)
+                    if self.on_status is not None:
+                        self.on_status(heartbeat["status"])
 
     def _handle_heartbeat(self, heartbeat: dict[str, Any], address: Address) -> None:
         rank = heartbeat["rank"]

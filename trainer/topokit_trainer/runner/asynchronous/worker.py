@@ -20,6 +20,7 @@ from typing import Any, cast
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.assignment import Claim, assign_nodes_to_ranks, exchange_schedule
+from topokit_trainer.common.averaging.acid import mixing_interval
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.peers import Peers
@@ -135,8 +136,9 @@ class AsyncWorker:
             warn_of_unloadable_model(assembly.evaluator.average)
         rule = algorithm.clocks.kind
         self.is_ad_psgd = algorithm.partners
-        self.neighbours = neighbour_rates(rule, self.rank)
-        self.learner = Learner(assembly, algorithm, algorithm.local_steps / sum(self.neighbours.values()))
+        rates = neighbour_rates(rule, self.rank)
+        self.neighbours = {rank: rate / algorithm.local_steps for rank, rate in rates.items()}  # per gradient
+        self.learner = Learner(assembly, algorithm, mixing_interval(sum(self.neighbours.values())))
         self.engine = f"{assembly.nodes.engine.name} ({assembly.reason})"
         self.on_step = given.on_step if world.rank == 0 else None
         # The target number of averagings per gradient, for an average node.
@@ -200,15 +202,7 @@ class AsyncWorker:
         self.peers.publish(count=count, step=self.step, phase="training")
         key = self.rank, count, self.peers.incarnation
         partners = keyed_generator(config.seed, "partners", *key)
-        credits = keyed_generator(config.seed, "averagings", *key)
         self.gossip = PairwiseGossip(self.peers, self.learner.state, self.neighbours, partners, self.is_ad_psgd)
-        # Each gradient earns a Poisson number of credits, whose mean is the sum of the edge rates. In AD-PSGD it earns
-        # exactly one, because each gradient comes with one averaging.
-        rate = sum(self.neighbours.values()) / self.learner.local_steps
-        if self.is_ad_psgd:
-            self.credit = lambda: 1.0
-        else:
-            self.credit = lambda: float(credits.poisson(rate))
         if self.peers.incarnation:
             # A restarted rank's parameters may be stale, so replace them before averaging.
             self._fetch_neighbour_model()
@@ -238,7 +232,7 @@ class AsyncWorker:
             self._save_if_due()
             self._evaluate_if_due()
             self.learner.take_local_step()
-            self.gossip.add_credit(self.credit())
+            self.gossip.count_step()
             self.peers.publish(count=self.learner.count)
             done = min(self._known_gradients // self.schedule.nodes, self.config.steps)
             self.learner.advance_schedulers(done)
