@@ -84,7 +84,7 @@ class NoisyQuadratic:
 
 
 def _real_rank(steps: int, acid: bool, speeds: str, size: int = 0):
-    """Train on the quadratic. Return the steady losses, the steps and the averagings. `size` pads the model."""
+    """Train on the quadratic. Return the steady losses, steps, averagings and seconds. `size` pads the model."""
     logging.getLogger("topokit").setLevel(logging.ERROR)
     dist.init_process_group("gloo")
     rank, ranks = dist.get_rank(), dist.get_world_size()
@@ -96,20 +96,22 @@ def _real_rank(steps: int, acid: bool, speeds: str, size: int = 0):
     mixer = GossipMixer(model, "pairwise:graph=ring", acid=acid)
     seconds = STEP_SECONDS / parse_node_speeds(speeds, ranks)[rank]
     x.grad = torch.zeros_like(x)
+    start = time.perf_counter()
     for _ in mixer.steps(ranks * steps):
         x.grad[:used] = torch.from_numpy(quadratic.gradients(x.detach().numpy()[:used]))
         time.sleep(seconds * quadratic.rng.gamma(100, 0.01))
         optimizer.step()
         mixer.mix()
+        elapsed = time.perf_counter() - start
     averagings = mixer.averagings
     dist.barrier()
-    return quadratic.steady_losses(), len(quadratic.losses), averagings
+    return quadratic.steady_losses(), len(quadratic.losses), averagings, elapsed
 
 
 def _simulated(nodes: int, steps: int, **settings):
     """Return the steady losses of all nodes on the timed clock, and each node's steps and averagings."""
     quadratic = NoisyQuadratic(0)
-    config = TrainConfig(lr=1, momentum=0.9, steps=steps, step_time=STEP_SECONDS, **settings)
+    config = TrainConfig(lr=1, momentum=0.9, steps=steps, **settings)
     problem = Problem(quadratic.gradients, len(quadratic.curvature))
     trainer = Trainer(design("pairwise", nodes, graph="ring"), config, problem=problem)
     for step in range(steps):
@@ -121,8 +123,10 @@ def compare_with_ranks(steps: int) -> Iterator[dict]:
     """Give the simulated figures as multiples of the real ones. Steps and averagings are of the worst node."""
     for name, speeds in SPEEDS.items():
         for acid in (False, True):
-            real_losses, *real_counts = zip(*run_ranks(_real_rank, 16, steps, acid, speeds, timeout=600), strict=True)
-            losses, *counts = _simulated(16, steps, acid=acid, speeds=speeds)
+            real_losses, *real_counts, _ = zip(
+                *run_ranks(_real_rank, 16, steps, acid, speeds, timeout=600), strict=True
+            )
+            losses, *counts = _simulated(16, steps, acid=acid, speeds=speeds, step_time=STEP_SECONDS)
             ratios = np.mean(losses, axis=0) / np.concatenate(real_losses).mean(axis=0)
             row = {"speeds": name, "acid": acid}
             row |= {f"loss at {curvature}": ratio for curvature, ratio in zip(CURVATURES, ratios, strict=True)}
@@ -142,9 +146,10 @@ def compare_with_hosts(steps: int) -> Iterator[dict]:
             network = replace(network, sites=(Site("rack", (0, 1), bits / 8, bits / 8),))
         with emulated_hosts([card] * 4, uplinks=uplinks, burst_seconds=0.001) as hosts:
             ranks = hosts.run(_real_rank, steps, False, "1", MESSAGE_BYTES, timeout=600)
-        _, real_steps, real_averagings = zip(*ranks, strict=True)
+        _, real_steps, real_averagings, seconds = zip(*ranks, strict=True)
         real = sum(real_averagings) / sum(real_steps)
-        _, gradients, averagings = _simulated(4, steps, links=network, model_size=MESSAGE_BYTES)
+        step_time = sum(seconds) / sum(real_steps)  # the sleep, the optimizer and the mixer
+        _, gradients, averagings = _simulated(4, steps, step_time=step_time, links=network, model_size=MESSAGE_BYTES)
         simulated = averagings.sum() / gradients.sum()
         yield {"Mbit/s": card, "uplink": uplink, "real": real, "simulated": simulated, "ratio": simulated / real}
 

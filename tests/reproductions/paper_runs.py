@@ -13,16 +13,15 @@ from topokit_trainer.runner.search import search_active
 from topokit_trainer.runner.sweeps.planning import MethodSweep, SweepRun
 
 SETTINGS = Path(__file__).parents[2] / "docs" / "examples" / "papers" / "fashion-mnist"
-CURVES = ("step", "round", "bytes_sent_per_node", "node_accuracy_mean", "consensus_distance")
+CURVES = ("step", "round", "bytes_sent_per_node", "node_accuracy_mean", "consensus_distance", "predicted_seconds")
 FINAL = ("accuracy", "validation_loss", "messages_per_node", "silent_per_node")
 
 
 def methods(paper: str, **overrides) -> list[MethodSweep]:
     """Return the methods in a paper's settings file."""
     settings = read_settings(SETTINGS / f"{paper}.toml")
-    return merge_method_settings(
-        {name: value for name, value in settings.items() if name not in COMMAND_OPTIONS}, overrides
-    )
+    of_runs = {name: value for name, value in settings.items() if name not in COMMAND_OPTIONS or name == "step_time"}
+    return merge_method_settings(of_runs, overrides)
 
 
 def changed(method: MethodSweep, **settings) -> MethodSweep:
@@ -102,7 +101,7 @@ class PaperResults:
 def _train(run: SweepRun) -> dict:
     rows = train(run.schedule, run.config).metrics[1:]  # without the untrained model
     return {
-        "curves": {key: [_rounded(row[key]) for row in rows] for key in CURVES},
+        "curves": {key: [_rounded(row[key]) for row in rows] for key in CURVES if key in rows[-1]},
         "final": {key: _rounded(rows[-1][key]) for key in FINAL if key in rows[-1]},
     }
 

@@ -27,6 +27,7 @@ ACCURACY = "node_accuracy_mean"
 SAME_ACCURACY = 0.5  # the averaged model gets a column if it differs from the nodes' models by more points
 # The x-axis of each paper's figure is its budget.
 PAPERS = {"teleportation": "step", "acid": "step", "exponential": "step", "learned": "step", "squarm": "bytes"}
+PAPERS["stragglers"] = "predicted"
 EXPERIMENTS = (*PAPERS, "learned-128")  # each has a settings file and a table
 
 

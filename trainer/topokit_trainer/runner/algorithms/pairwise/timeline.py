@@ -151,15 +151,16 @@ class Timeline:
         policy = self.policies[partner]
         policy.follow(self.policies[node].clock)
         if self._is_busy[partner] or not policy.accepts(node):
-            self._call_at(self.now + self._links.refusal_seconds(node, partner), self._receive_refusal, node, partner)
+            arrival = self.now + self._links.refusal_seconds(node, partner)
+            self._call_at(arrival, self._receive_refusal, node, partner, self._is_busy[partner])
             return
         self._is_busy[partner] = True
         self._events.append(AveragingStart(node, partner))
         self._call_at(self._links.reserve_exchange(node, partner, self.now), self._end_averaging, node, partner)
 
-    def _receive_refusal(self, node: int, partner: int) -> None:
+    def _receive_refusal(self, node: int, partner: int, was_busy: bool) -> None:
         self._is_busy[node] = False
-        self.policies[node].record_refusal(partner)
+        self.policies[node].record_refusal(partner, busy=was_busy)
         self._ask_if_due(node)
 
     def _end_averaging(self, node: int, partner: int) -> None:
