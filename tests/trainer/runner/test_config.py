@@ -308,6 +308,7 @@ def test_the_trajectory_omits_only_the_changeable_settings():
     everything = set(TrainConfig().to_dict())
     kept = set(TrainConfig().trajectory())
     assert everything - kept == {
+        *("step_time", "links", "model_size"),  # except on the timed clock
         "out", "overwrite", "timeout", "keep_checkpoints", "checkpoint_every", "eval_every", "threads", "backend",
         "lost_after", "on_failure", "slow_by", "tensorboard", "average_only", "split_eval", "exact_eval", "device",
         "loader_workers", "tf32", "node",

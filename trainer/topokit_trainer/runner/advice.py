@@ -9,6 +9,7 @@ from torch import Tensor
 
 from topokit.convergence.stability import amplification_warning, cause_of_divergence
 from topokit.convergence.steps import preserves_mean
+from topokit.kinds import Pairwise
 from topokit.schedule import Schedule
 from topokit_trainer.common.mixing.rounding import Rounding
 from topokit_trainer.runner.algorithms.algorithm import Algorithm, why_step_changes_mean
@@ -23,6 +24,7 @@ OPTIMUM_TOLERANCE = 1e-12  # a problem's metric that starts below this is at its
 MAX_NODE_LOSS_EXCESS = 0.25  # nodes whose loss exceeds that of the averaged model by this fraction are clearly worse
 # If only the rounding keeps nodes apart, their consensus error is 0.7 to 1.1 times its error.
 MAX_DISTANCE_IN_ROUNDING_ERRORS = 1.5
+MIN_STEPS_FOR_AVERAGING_RATE = 10  # no node averages before its first gradient has ended
 
 
 def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:
@@ -133,6 +135,18 @@ def notes_on_missing_traffic(last: Metrics, schedule: Schedule, config: TrainCon
         "the algorithm has sent nothing that topokit counts. A rank sees only its own rows of nodes.parameters; reach "
         "other nodes with nodes.mix, nodes.mix_with or nodes.messages"
     ]
+
+
+def notes_on_averaging_rate(last: Metrics, schedule: Schedule, config: TrainConfig) -> list[str]:
+    """Return a note if the network of a run on the timed clock has allowed less than half of its averagings."""
+    if not config.has_timed_clock or config.links is None or last["step"] < MIN_STEPS_FOR_AVERAGING_RATE:
+        return []
+    assert isinstance(schedule.rule, Pairwise)
+    target = 2.0 if config.algorithm == "ad-psgd" else 2 * float(sum(schedule.rule.rates)) / schedule.nodes
+    achieved = last["averagings_per_gradient"]
+    if achieved >= target / 2:
+        return []
+    return [f"the network allowed {achieved:.2g} averagings per gradient, against a target of {target:.2g}"]
 
 
 def notes_on_message_rounding(last: Metrics, nodes: Nodes, config: TrainConfig) -> list[str]:

@@ -28,6 +28,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import synchronized_time
 from topokit_trainer.common.transport.mailbox import reset_mailbox_and_gather
 from topokit_trainer.runner.advice import (
+    notes_on_averaging_rate,
     notes_on_divergence,
     notes_on_message_rounding,
     notes_on_missing_traffic,
@@ -395,6 +396,7 @@ class Trainer:
         self._run_collective(self._save_results)
         final_metrics = self.folder.rows[-1]
         notes = notes_on_missing_traffic(final_metrics, self.schedule, self.config)
+        notes += notes_on_averaging_rate(final_metrics, self.schedule, self.config)
         notes += notes_on_message_rounding(final_metrics, self.nodes, self.config)
         for note in notes:
             self.report(f"note: {note}")

@@ -120,6 +120,13 @@ def test_several_ranks_match_one_process_which_can_resume_their_run(tmp_path):
         np.testing.assert_allclose(rows, final_parameters(trainer), atol=1e-10)
 
 
+@pytest.mark.parametrize(("size", "is_slow"), [("1kB", False), ("5MB", True)])
+def test_a_note_says_that_the_network_lowers_the_rate(size, is_slow):
+    lines = []
+    made(config_of(model_size=size), report=lines.append).run()
+    assert lines[-1].endswith("averagings per gradient, against a target of 2") == is_slow
+
+
 def _loss_on(device):
     return train(RING, config_of(acid=True, gradients="vmap", device=device), model=linear, data=blobs()).final["loss"]
 
