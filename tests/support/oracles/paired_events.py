@@ -79,12 +79,12 @@ def _spend_credit(node, policies):
         yield node, partner
 
 
-def achieved_shares(schedule, events):
-    """Return each edge's averagings per step of the fastest node, divided by its rate."""
+def averagings_by_edge(schedule, events):
+    """Return each edge's averagings and its rate times the steps of the fastest node."""
     steps = Counter(node for node, partner in events if partner is None)
     averagings = Counter(map(frozenset, events))
     counts = [averagings[frozenset(edge)] for edge in schedule.rule.edges.tolist()]
-    return counts / np.array(schedule.rule.rates, dtype=float) / max(steps.values())
+    return np.array(counts), np.array(schedule.rule.rates, dtype=float) * max(steps.values())
 
 
 def steady_losses(nodes, events, dynamics, interval):

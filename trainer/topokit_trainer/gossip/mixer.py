@@ -95,6 +95,7 @@ class GossipMixer(Mixer[FixedGroup]):
     acid : bool
         Accelerate a pairwise schedule with A²CiD². On such a schedule, as on ``"pairwise:graph=ring,rate=1"``, ranks
         average in the background, and `mix` waits for no peer. Only the calls that all ranks make together wait.
+        The rate counts per step of the fastest rank, so a rank that is slow or evaluates keeps averaging.
     optimizer : Optimizer or list of Optimizer, optional
         The optimizers that train the model. TELEPORTATION hands their ``state``, and the numbers in their parameter
         groups, to the next `active` ranks. A trigger uses the learning rate of the first group in the last step.

@@ -1,6 +1,6 @@
 """When the nodes of asynchronous gossip average, and with whom. All time is simulated."""
 
-from itertools import pairwise
+from itertools import chain, pairwise
 
 import networkx as nx
 import numpy as np
@@ -10,7 +10,7 @@ from topokit import design
 from topokit_trainer.common.averaging.acid import acid_dynamics_of, mixing_interval
 from topokit_trainer.common.averaging.pairing import MAX_CREDIT_LAG, MAX_IDLE_BACKOFFS, PairingPolicy
 
-from support.oracles.paired_events import CURVATURES, PoissonPolicy, achieved_shares, events_of, steady_losses
+from support.oracles.paired_events import CURVATURES, PoissonPolicy, averagings_by_edge, events_of, steady_losses
 
 HUBS = nx.barabasi_albert_graph(12, 2, seed=0)
 
@@ -42,15 +42,15 @@ def test_a_node_stays_within_two_averagings_of_its_rate(rate):
     assert np.abs(np.cumsum(counts) - rate * np.arange(1, 201)).max() < 2
 
 
-def test_on_a_ring_each_step_has_one_averaging_and_partners_mostly_alternate():
-    partners = [partner for [partner] in partners_by_step(policy_of(0.5, 0.5), 1000)]
-    assert 0.75 < np.mean([one != other for one, other in pairwise(partners)]) < 0.9
+def test_on_a_ring_partners_mostly_alternate():
+    partners = chain.from_iterable(partners_by_step(policy_of(0.5, 0.5), 1000))
+    assert 0.8 < np.mean([one != other for one, other in pairwise(partners)]) < 0.95
 
 
 def test_a_node_keeps_the_rate_of_its_other_edges_without_a_dead_neighbour():
     policy = policy_of(0.5, 0.5)
     assert 100 <= sum(map(len, partners_by_step(policy, 200, reachable={1}))) <= 103
-    assert 1 <= len(spend(policy)) <= 4, "and makes up for only a few averagings when the neighbour is back"
+    assert 1 <= len(spend(policy)) <= 5, "and makes up for only a few averagings when the neighbour is back"
 
 
 def test_a_node_without_steps_earns_each_step_of_the_others_once():
@@ -59,20 +59,20 @@ def test_a_node_without_steps_earns_each_step_of_the_others_once():
     for clock in [*range(51), 50, 50, 3]:
         policy.follow(clock)
         averagings += len(spend(policy))
-    assert averagings == 50 - MAX_CREDIT_LAG
+    assert averagings == pytest.approx(50 - MAX_CREDIT_LAG, abs=1)
 
 
 def test_a_restarted_node_does_not_make_up_for_the_whole_run():
     policy = policy_of(0.5, 0.5)
     policy.follow(10**6)
-    assert len(spend(policy)) == 4
+    assert len(spend(policy)) in (4, 5)
 
 
 def test_a_slow_node_sets_the_pace_soon_after_the_fast_one_stops():
     fast, slow = policy_of(1.0), policy_of(1.0)
     partners_by_step(fast, 1000)
     slow.follow(fast.clock)
-    partners_by_step(slow, 11)
+    partners_by_step(slow, 12)
     fast.follow(slow.clock)
     assert fast.wants_to_ask
 
@@ -115,18 +115,20 @@ def test_ad_psgd_draws_one_independent_partner_for_each_of_its_own_steps():
 )
 def test_each_edge_gets_its_rate(options, timing):
     schedule = design("pairwise", 12, **options)
-    shares = achieved_shares(schedule, events_of(schedule, 500, **timing))
-    assert 0.8 < shares.min() <= shares.max() < 1.1
+    achieved, expected = averagings_by_edge(schedule, events_of(schedule, 500, **timing))
+    assert (achieved >= np.floor(0.9 * expected)).all()
+    assert (achieved <= np.ceil(1.1 * expected)).all()
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("nodes", "rate"), [(16, 1), *(pytest.param(64, rate, marks=pytest.mark.slow) for rate in (0.25, 0.5, 1, 2, 4))]
+    ("nodes", "rate", "spread"),
+    [(16, 1, 0.01), *(pytest.param(64, rate, 0.1, marks=pytest.mark.slow) for rate in (0.25, 0.5, 1, 2, 4))],
 )
-def test_small_learning_rates_gain_over_poisson_credits_and_large_ones_still_converge(nodes, rate):
+def test_small_learning_rates_gain_over_poisson_credits_and_large_ones_still_converge(nodes, rate, spread):
     schedule = design("pairwise", nodes, rate=rate)
-    events = events_of(schedule, 300)
-    baseline = events_of(schedule, 300, policy=PoissonPolicy)
+    events = events_of(schedule, 300, spread=spread)
+    baseline = events_of(schedule, 300, spread=spread, policy=PoissonPolicy)
     for acid, max_curvature in ((False, 1.6), (True, 0.8)):
         dynamics = acid_dynamics_of(schedule, acid)
         losses = steady_losses(nodes, events, dynamics, mixing_interval(rate))

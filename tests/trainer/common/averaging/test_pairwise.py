@@ -123,7 +123,8 @@ def test_no_deadlock_whatever_the_graph(seed):
 
 
 @pytest.fixture
-def pair():
+def pair(monkeypatch):
+    monkeypatch.setattr(pairing, "MAX_JITTER", 0.0)
     with nodes_of(nx.complete_graph(2), dynamics=AcidDynamics()) as nodes:
         yield nodes
 
@@ -243,6 +244,7 @@ def test_real_nodes_follow_the_equations_and_agree_about_as_fast_as_with_poisson
     # Only the test gives credits, and any neighbour may take them.
     monkeypatch.setattr(pairing.PairingPolicy, "follow", lambda policy, clock: None)
     monkeypatch.setattr(pairing, "MAX_EDGE_DEBT", np.inf)
+    monkeypatch.setattr(pairing, "MAX_JITTER", 0.0)
     units, graph, rates = 120, nx.cycle_graph(8), []
     for dynamics in (AcidDynamics(0.289281, 0.5, 0.987669), AcidDynamics()):
         times, pairs, states = zip(*on_a_simulated_clock(graph, dynamics, units), strict=True)

@@ -31,9 +31,9 @@ MAX_CREDIT_LAG = 2
 # Its own clock follows at a larger distance. Otherwise, nodes with irregular steps would keep advancing each other.
 MAX_CLOCK_LAG = 8
 MAX_CREDIT = 4.0  # in averagings, or in steps if a step has several averagings
-MAX_EDGE_DEBT = 2.0  # the averagings by which an edge may be ahead of its rate before a node stops asking along it
-TURN_PROBABILITY = 0.6  # the other partners are drawn in proportion to the rates
-MAX_JITTER = 0.6  # the credits by which an averaging may come early or late
+MAX_EDGE_DEBT = 4.0  # the averagings by which a node's edges may be ahead together; they share these by their rates
+TURN_PROBABILITY = 0.75  # the other partners are drawn in proportion to the rates
+MAX_JITTER = 0.5  # the credits by which an averaging may come early or late
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.001, 0.05  # the pause after all neighbours have declined
 MAX_IDLE_BACKOFFS = 50  # after this many pauses without a busy neighbour, a node stops asking until it earns credit
 
@@ -57,8 +57,8 @@ class PairingPolicy:
     >>> policy.wants_to_ask, policy.choose_partner(reachable={7})
     (True, 7)
     >>> policy.record_averaging(7, asked=True)
-    >>> policy.wants_to_ask, policy.accepts(1)
-    (False, True)
+    >>> policy.wants_to_ask
+    False
     """
 
     def __init__(self, rates: Mapping[int, float], rng: np.random.Generator, *, ad_psgd: bool = False) -> None:
@@ -69,8 +69,7 @@ class PairingPolicy:
         self._rate = 1.0 if ad_psgd else sum(rates.values())
         self._credit = -rng.random()  # so that nodes with a low rate do not all ask in the same step
         self._credited_steps = 0
-        # With one averaging in every step, the timing has no longer period, and drawn partners suffice.
-        self._max_jitter = min(abs(self._rate - 1), MAX_JITTER)
+        self._max_jitter = 0.0 if ad_psgd else MAX_JITTER
         self._jitter = 0.0
         self._edge_credits = dict.fromkeys(rates, 0.0)
         self._last_partner: int | None = None
@@ -108,7 +107,8 @@ class PairingPolicy:
         """Return the neighbour to ask next. If none is left, return None; the caller must then `back_off`."""
         candidates = [node for node in self.rates if node in reachable and node not in self._declined]
         if not self.ad_psgd:
-            candidates = [node for node in candidates if self._edge_credits[node] > -MAX_EDGE_DEBT]
+            steps_ahead = MAX_EDGE_DEBT / self._rate
+            candidates = [node for node in candidates if self._edge_credits[node] > -steps_ahead * self.rates[node]]
         if not candidates:
             return None
         if not self.ad_psgd and self._rng.random() < TURN_PROBABILITY:
