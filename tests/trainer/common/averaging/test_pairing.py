@@ -91,6 +91,26 @@ def test_without_steps_a_node_stops_asking_unless_a_neighbour_is_busy(busy):
     assert policy.wants_to_ask
 
 
+@pytest.mark.parametrize(
+    ("exchange_steps", "other", "waits"),
+    [(10, "busy", True), (10, "paused", False), (10, "dead", False), (1, "busy", False)],
+)
+def test_on_a_slow_link_a_node_waits_for_a_busy_neighbour_instead_of_repeating(exchange_steps, other, waits):
+    policy = policy_of(0.5, 0.5)
+    for _ in range(2):
+        for _ in range(exchange_steps):
+            policy.count_step()
+        policy.record_averaging(0, asked=True)
+    if other != "dead":
+        policy.record_refusal(1, busy=other == "busy")
+    policy.back_off()
+    policy.count_step()
+    assert policy.choose_partner({0}) == (None if waits else 0)
+    assert (policy.accepts(0), policy.accepts(1)) == (not waits, True)
+    partners_by_step(policy, exchange_steps, reachable=())
+    assert policy.accepts(0), "a hub may be busy all the time"
+
+
 def test_ad_psgd_draws_one_independent_partner_for_each_of_its_own_steps():
     policy = policy_of(3.0, 1.0, ad_psgd=True)
     policy.follow(100)

@@ -12,6 +12,10 @@ steps, no node earns credits.
 partner, and asks along the edge with the most credit. It never asks along an edge that is far ahead of its rate, so a
 neighbour that is always free cannot take the averagings of another.
 
+**On a slow network**, no edge gets ahead, and two nodes that finish may find all their other neighbours busy. If they
+kept averaging with each other, the graph would split into pairs. So after one repeat, they wait for a busy neighbour,
+at most as long as their own exchange took.
+
 **Some randomness remains**, because a strictly periodic pattern resonates with the optimizer's momentum, and large
 learning rates then diverge. Some partners are drawn, and averagings come a little early or late. The constants are
 tuned on a noisy quadratic, which `test_pairing.py` repeats.
@@ -73,7 +77,11 @@ class PairingPolicy:
         self._jitter = 0.0
         self._edge_credits = dict.fromkeys(rates, 0.0)
         self._last_partner: int | None = None
-        self._declined: set[int] = set()  # the neighbours that have declined since the last averaging or pause
+        self._steps_in_attempt = 0  # since the last averaging or pause
+        self._postponed: int | None = None  # the last partner, while this node waits for a busy neighbour
+        self._postponed_until = 0  # a value of `_credited_steps`
+        # For each neighbour that has declined since the last averaging or pause, whether it was busy.
+        self._declined: dict[int, bool] = {}
         self._backoff = MIN_BACKOFF_SECONDS
         self._idle_backoffs = 0
 
@@ -93,6 +101,9 @@ class PairingPolicy:
 
     def _earn_credits(self, steps: int) -> None:
         self._credited_steps += steps
+        self._steps_in_attempt += steps
+        if self._credited_steps >= self._postponed_until:
+            self._postponed = None
         self._idle_backoffs = 0
         self._credit = _earn(self._credit, self._rate, steps)
         for neighbour, rate in self.rates.items():
@@ -107,6 +118,7 @@ class PairingPolicy:
         """Return the neighbour to ask next. If none is left, return None; the caller must then `back_off`."""
         candidates = [node for node in self.rates if node in reachable and node not in self._declined]
         if not self.ad_psgd:
+            candidates = [node for node in candidates if node != self._postponed]
             steps_ahead = MAX_EDGE_DEBT / self._rate
             candidates = [node for node in candidates if self._edge_credits[node] > -steps_ahead * self.rates[node]]
         if not candidates:
@@ -119,34 +131,50 @@ class PairingPolicy:
 
     def accepts(self, neighbour: int) -> bool:
         """Return whether this node, if it is free, accepts a request."""
-        return neighbour in self.rates and (self.ad_psgd or self._credit > self._jitter - 1)
+        if neighbour not in self.rates:
+            return False
+        if self.ad_psgd:
+            return True
+        return neighbour != self._postponed and self._credit > self._jitter - 1
 
     def record_averaging(self, neighbour: int, *, asked: bool) -> None:
         """Pay for a finished averaging. `asked` says whether this node sent the request."""
+        is_repeat = neighbour == self._last_partner
+        is_link_slow = self._steps_in_attempt > 1 and self._credit >= _max_credit(self._rate)
+        self._postponed = neighbour if is_repeat and is_link_slow else None
+        self._postponed_until = self._credited_steps + self._steps_in_attempt
         if asked or not self.ad_psgd:
             self._credit -= 1
             self._edge_credits[neighbour] -= 1
         self._last_partner = neighbour
         self._jitter = self._max_jitter * (2 * self._rng.random() - 1)
         self._declined.clear()
+        self._steps_in_attempt = 0
         self._backoff = MIN_BACKOFF_SECONDS
         self._idle_backoffs = 0
 
     def record_refusal(self, neighbour: int, *, busy: bool = True) -> None:
         """Do not ask a neighbour again until the next averaging or pause. A `busy` one may accept once it is free."""
-        self._declined.add(neighbour)
-        if busy:
-            self._idle_backoffs = 0
+        self._declined[neighbour] = busy
 
     def back_off(self) -> float:
         """Return the seconds to pause before asking again. They are random, and double until an averaging succeeds."""
         seconds = self._backoff * (0.5 + self._rng.random())
         self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
+        if any(self._declined.values()):
+            self._idle_backoffs = 0
+        else:
+            self._idle_backoffs += 1
+            self._postponed = None
         self._declined.clear()
-        self._idle_backoffs += 1
+        self._steps_in_attempt = 0
         return seconds
 
 
 def _earn(credit: float, rate: float, steps: int) -> float:
     """Return the credit of a node or an edge after some steps."""
-    return min(credit + steps * rate, MAX_CREDIT * max(rate, 1.0))
+    return min(credit + steps * rate, _max_credit(rate))
+
+
+def _max_credit(rate: float) -> float:
+    return MAX_CREDIT * max(rate, 1.0)
