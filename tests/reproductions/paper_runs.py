@@ -48,6 +48,11 @@ def searches(method: MethodSweep) -> bool:
     return method.values.get("search_active") == [True]
 
 
+def has_longer_run(method: MethodSweep) -> bool:
+    """Return whether a method is repeated with twice the steps. Those that simulate seconds are not."""
+    return method.values.keys().isdisjoint({"clock", "step_time"})
+
+
 class PaperResults:
     """The finished runs in a file."""
 
@@ -91,7 +96,9 @@ class PaperResults:
     def missing(self, method: MethodSweep) -> Iterator[MethodSweep]:
         """Yield each missing run. Compute each run before asking for the next one."""
         yield from (single for single in self.trials(method) if self.find(single) is None)
-        yield from (single for single in [*self.seeds(method), self.longer(method)] if self.find(single) is None)
+        yield from (single for single in self.seeds(method) if self.find(single) is None)
+        if has_longer_run(method) and self.find(self.longer(method)) is None:
+            yield self.longer(method)
 
     def chosen(self, method: MethodSweep) -> list[dict]:
         """Return the stored runs of all seeds, with the best settings."""

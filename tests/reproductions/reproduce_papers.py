@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from matplotlib.figure import Figure
-from paper_runs import PaperResults, methods, planned, searches, settings_of
+from paper_runs import PaperResults, has_longer_run, methods, planned, searches, settings_of
 from results_page import command, documented
 from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Spread, Table
 
@@ -64,8 +64,10 @@ def table(results: PaperResults, paper: str) -> Table:
 
 
 def _accuracy(results: PaperResults, method: MethodSweep) -> str:
-    longer = results.find(results.longer(method))
-    text = f"{final(results.chosen(method)).text(1)} ({final([longer]).text(1)})"
+    text = final(results.chosen(method)).text(1)
+    if has_longer_run(method):
+        longer = results.find(results.longer(method))
+        text += f" ({final([longer]).text(1)})"
     if searches(method):
         return f"{text}, k={results.best_trial(method)['active']}"
     return text

@@ -3,7 +3,7 @@
 from functools import cache
 
 import torch
-from topokit_trainer.runner.local.data import fashion_mnist
+from topokit_trainer.runner.local.data import dirichlet_partition, fashion_mnist
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -17,19 +17,19 @@ def data() -> tuple[TensorDataset, TensorDataset]:
     return _shrunk(full.train), _shrunk(full.test)
 
 
-def data_without_every_eighth() -> tuple[TensorDataset, TensorDataset]:
-    """Return the data without the shares that nodes 7, 15, 23 and 31 of 32 have in a sorted split."""
-    return _without_shares([7, 15, 23, 31], is_sorted=True)
+def data_without_four_iid() -> tuple[TensorDataset, TensorDataset]:
+    """Return the data without four of 32 i.i.d. shares."""
+    return _without_shares("iid", [7, 15, 23, 31])
+
+
+def data_without_four_dirichlet() -> tuple[TensorDataset, TensorDataset]:
+    """Return the data without four of the 32 shares of one Dirichlet split."""
+    return _without_shares("dirichlet", [7, 15, 23, 31])
 
 
 def data_without_last_four() -> tuple[TensorDataset, TensorDataset]:
-    """Return the data without the shares that nodes 28 to 31 have in a sorted split. They include a whole class."""
-    return _without_shares([28, 29, 30, 31], is_sorted=True)
-
-
-def data_without_four_iid() -> tuple[TensorDataset, TensorDataset]:
-    """Return the data without four of 32 i.i.d. shares."""
-    return _without_shares([7, 15, 23, 31], is_sorted=False)
+    """Return the data without the last four of 32 sorted shares, which include a whole class."""
+    return _without_shares("sorted", [28, 29, 30, 31])
 
 
 def model() -> nn.Module:
@@ -37,11 +37,15 @@ def model() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(14 * 14, 64), nn.ReLU(), nn.Linear(64, 10))
 
 
-def _without_shares(nodes: list[int], is_sorted: bool) -> tuple[TensorDataset, TensorDataset]:
+def _without_shares(split: str, nodes: list[int]) -> tuple[TensorDataset, TensorDataset]:
     train, test = data()
     _, labels = train.tensors
-    order = labels.argsort(stable=True) if is_sorted else torch.arange(len(labels))
-    kept = [share for node, share in enumerate(order.chunk(32)) if node not in nodes]
+    orders = {
+        "iid": torch.arange(len(labels)),
+        "dirichlet": torch.from_numpy(dirichlet_partition(labels.numpy(), 32, 0.1, seed=0)).flatten(),
+        "sorted": labels.argsort(stable=True),
+    }
+    kept = [share for node, share in enumerate(orders[split].chunk(32)) if node not in nodes]
     return TensorDataset(*train[torch.cat(kept)]), test
 
 
