@@ -39,6 +39,9 @@ class PoissonPolicy:
     def record_averaging(self, neighbour, asked):
         self.credit -= 1
 
+    def back_off(self):
+        return 0.0
+
 
 def events_of(schedule, duration, speeds=None, spread=0.1, policy=PairingPolicy):
     """Return (node, None) for each step, and (node, partner) for each averaging, which takes no time.
@@ -73,6 +76,7 @@ def _spend_credit(node, policies):
     while own.wants_to_ask:
         partner = own.choose_partner([other for other in own.rates if policies[other].accepts(node)])
         if partner is None:
+            own.back_off()
             return
         own.record_averaging(partner, asked=True)
         policies[partner].record_averaging(node, asked=False)
