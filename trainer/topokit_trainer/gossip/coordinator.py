@@ -24,6 +24,7 @@ from threading import Event, RLock, Thread, current_thread
 from typing import Any, NamedTuple, NoReturn
 from uuid import uuid4
 
+import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
@@ -215,6 +216,8 @@ class Coordinator:
         return seconds
 
     def _run_watchdog(self) -> None:
+        if self.world.device.type == "cuda":  # a new thread starts on GPU 0, and this one queries events
+            torch.cuda.set_device(self.world.device)
         while not self._closed.wait(GPU_STALL_SECONDS / 2):
             stalled = self._check_on_peers()
             if stalled is not None:

@@ -112,6 +112,8 @@ class PairwiseGossip:
     def _start_thread(self, function: Callable[..., None], *arguments: object) -> None:
         def run() -> None:
             try:
+                if self._stream:  # a new thread starts on GPU 0, and would create a context there
+                    torch.cuda.set_device(self.state.device)
                 with torch.cuda.stream(self._stream) if self._stream else nullcontext():
                     function(*arguments)
             except Exception as error:  # the main thread re-raises the error
