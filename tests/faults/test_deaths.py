@@ -18,10 +18,12 @@ pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timed, pytest.mark
 
 @pytest.mark.parametrize("way", ["killed", "stopped"])
 @pytest.mark.parametrize(("graph", "size", "victim"), [("complete", 4, 0), ("ring", 6, 3)])
-def test_a_lost_rank_comes_back_and_catches_up(tmp_path, way, graph, size, victim):
+def test_a_lost_rank_comes_back_and_catches_up(tmp_path, monkeypatch, way, graph, size, victim):
     design("pairwise", size, graph=graph).save(tmp_path / "pairs.json")
     words = (*with_options(OPTIONS, "--eval-every", 25), "--survive", "--steps", 700, "--lr-schedule", "cosine")
     words += ("--acid",) if graph == "ring" else ()
+    words += ("--loss", "support.runner.async_workers:loss_that_delays_the_end")  # however fast the machine is
+    monkeypatch.setenv("MAY_END", str(tmp_path / "may end"))
     with launched(tmp_path / "run", tmp_path / "pairs.json", size, *words) as run:
         run.until(lambda: last_step(run.folder) >= 300, timeout=120)
         before, begun = last_step(run.folder), time.time()
@@ -40,6 +42,7 @@ def test_a_lost_rank_comes_back_and_catches_up(tmp_path, way, graph, size, victi
             run.until(lambda: len(entries(run.folder, "back", victim)) == size - 1, timeout=20)
         assert last_step(run.folder) > before, "the others did not go on without it"
         assert min(saw["time"] for saw in entries(run.folder, "lost", victim)) - begun < 10
+        (tmp_path / "may end").touch()
         status, errors = run.end(timeout=150)
         assert status == 0, errors
         summary, rows = summary_of(run.folder), read_metrics(run.folder)

@@ -1,8 +1,10 @@
 """Asynchronous training on real ranks in tests, and what it leaves."""
 
+import itertools
 import json
 import os
 import time
+import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,6 +20,7 @@ from topokit_trainer import TrainConfig, train
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.run_store import open_store
+from topokit_trainer.runner.asynchronous.worker import AsyncWorker
 
 # For runs with faults. Nodes sleep most of the time, so that ranks share few cores, and a run outlasts its faults.
 OPTIONS = (
@@ -66,6 +69,37 @@ def train_in_lockstep(*arguments: Any) -> dict[str, Any]:
 
     PairwiseGossip.add_credit = credit_and_wait  # the process is this test's own
     return train_here(*arguments)
+
+
+def train_with_late_rank(schedule: Schedule, config: TrainConfig) -> dict[str, Any]:
+    """Train, but let rank 1 write its last snapshot only after the run has ended without it."""
+    end = AsyncWorker._await_final_evaluation
+
+    def end_late(worker: AsyncWorker) -> bool:
+        worker.evaluations._timeout = 0.1  # `--timeout` would also limit the ranks' start
+        eventually(lambda: worker.rank == 0 or worker.recorder.finished)
+        return end(worker)
+
+    AsyncWorker._await_final_evaluation = end_late  # the process is this test's own
+    return train_here(schedule, config)
+
+
+def train_with_lr_warnings(schedule: Schedule, config: TrainConfig) -> list[str]:
+    """Train, and return the warnings about schedulers."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        train(schedule, config)
+    return [str(warning.message) for warning in caught if "scheduler" in str(warning.message)]
+
+
+_gradients = itertools.count()
+
+
+def loss_that_delays_the_end(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    """Return the cross entropy. After 450 steps, each takes a second with `OPTIONS`, until ``$MAY_END`` is a file."""
+    if torch.is_grad_enabled() and next(_gradients) > 450 and not os.path.exists(os.environ["MAY_END"]):
+        time.sleep(0.05)
+    return cross_entropy(outputs, targets)
 
 
 def snapshots(out: Path, step: int | None = None) -> dict[int, dict[str, Any]]:

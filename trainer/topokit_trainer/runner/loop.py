@@ -158,7 +158,8 @@ class Trainer:
         ``loss(logits, targets)``, a mean over the batch. Replaces the configured loss.
     evaluate : callable, optional
         ``evaluate(model)`` is called with the averaged model at every evaluation, on every rank. It returns a
-        dictionary of numbers, which are logged with the other metrics.
+        dictionary of numbers, which are logged with the other metrics. On a real clock, only the lowest living rank
+        calls it, and the others pause for at most ``timeout`` seconds.
     on_evaluation : callable, optional
         ``on_evaluation(row)`` is called on rank 0 with the metrics of each evaluation, as written to ``metrics.jsonl``.
     on_step : callable, optional

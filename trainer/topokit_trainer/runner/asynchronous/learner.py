@@ -12,6 +12,7 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit_trainer.common.averaging.node_state import NodeState
 from topokit_trainer.common.timing import synchronized_time
+from topokit_trainer.common.torch_private import mark_as_stepped
 from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
 from topokit_trainer.runner.assembly import Assembly
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
@@ -45,6 +46,8 @@ class Learner:
         self._schedulers = self.nodes.optimizer.schedulers
         self.nodes.optimizer.schedulers = []
         self._scheduler_steps = 0
+        for optimizer in self.nodes.optimizer.optimizers:
+            mark_as_stepped(optimizer)  # without schedulers, a local step may bypass the `step` that PyTorch watches
 
     @property
     def _fast_weights(self) -> list[Tensor]:

@@ -54,6 +54,7 @@ class Recorder:
         self.folder = RunFolder(out)
         self.code: UserCodeHashes | None = None
         self._averaged_step = -1  # the step of the snapshots that `evaluator.average` was last computed from
+        self._averaged_ranks: set[int] = set()
 
     def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str], data: Fingerprint) -> bool:
         """Let rank 0 prepare the folder, only once even if ranks restart. Return whether the run is resumed."""
@@ -127,7 +128,7 @@ class Recorder:
         distance, snapshots = self._average_snapshots(step, ranks)
         if not snapshots:
             return None
-        sizes = self.evaluator.sample_sizes_at(step, self.config, self.schedule.nodes)
+        sizes = self.evaluator.sample_sizes_at(step, self.config, self.schedule.nodes, on_one_rank=True)
         current = [s for s in snapshots if s["mark"] == step] or snapshots
         # Use the largest time, because a restarted rank has not counted the time while it was down.
         seconds = max(s["seconds"] for s in current)
@@ -135,6 +136,8 @@ class Recorder:
         samples = sum(s["train_count"] for s in current)
         rows = self.rows()
         before = rows[-1] if rows else {"seconds": seconds, "step": step}
+        # The rank whose clock is ahead may have skipped this snapshot, or be lost.
+        seconds = max(seconds, before["seconds"])
         elapsed = seconds - before["seconds"]
         steps = step - before["step"]
         averagings = sum(s["averagings"] for s in snapshots)
@@ -199,10 +202,11 @@ class Recorder:
         buffers = {name: x.double().mean(0) if kinds[name].has_mean(x) else x[0] for name, x in stacked.items()}
         self.evaluator.stacks.load_average(self.evaluator.average, means, buffers)
         self._averaged_step = step
+        self._averaged_ranks = {summary["rank"] for summary in summaries}
         return math.sqrt(squares / len(summaries)), summaries
 
-    def finish(self, ranks: Sequence[int], engine: str, gradients: Sequence[int]) -> None:
-        """Write the averaged model of the given ranks, and then the summary of all ranks."""
+    def finish(self, ranks: Sequence[int], engine: str, gradients: Sequence[int]) -> list[int]:
+        """Write the averaged model of the given ranks, and then the summary. Return the ranks that the model lacks."""
         step = self.config.steps
         size = self.schedule.nodes
         if self._averaged_step != step:
@@ -210,14 +214,17 @@ class Recorder:
         self.evaluator.stacks.warn_of_misfit()
         write_state_dict(self.out / "averaged-model.pt", full_state_dict(self.evaluator.average))
         newest = (self.snapshots.at(rank, step) for rank in range(size))
+        left_out = [rank for rank in range(size) if rank not in self._averaged_ranks]
         summary = {
             "finished": True,
             "engine": engine,
             "gradients": list(gradients),
             "averagings": [snapshot["averagings"] if snapshot else 0 for snapshot in newest],
+            "left_out": left_out,
             "events": merge_rank_logs(self.out, window=2 * self.config.lost_after),
         }
         write_json(self.out / "summary.json", self.rows()[-1] | summary)
+        return left_out
 
     def load_average(self) -> None:
         """Load the averaged model that the run has saved."""

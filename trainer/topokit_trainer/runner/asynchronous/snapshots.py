@@ -90,6 +90,10 @@ class Snapshots:
                 missing_ok=True
             )  # a "stopped" file must always be the newest snapshot
 
+    def exists(self, rank: int, step: int) -> bool:
+        """Return whether a rank has a snapshot at exactly this step."""
+        return self._snapshot_path(rank, step).exists()
+
     def newest(self, rank: int) -> Snapshot | None:
         """Return a rank's newest snapshot, or None if there is none."""
         path: Path | None = self._snapshot_path(rank, None)

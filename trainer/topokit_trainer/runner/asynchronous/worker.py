@@ -1,11 +1,11 @@
 """Asynchronous training on a real clock, with one node per rank. The run survives the loss of any rank.
 
-The main thread runs the gradient loop, and never waits for another rank. Other threads average (`PairwiseGossip`) and
+The main thread runs the gradient loop, and waits for no neighbour. Other threads average (`PairwiseGossip`) and
 exchange heartbeats (`Peers`). The run ends when all ranks together have computed the requested number of gradients.
 Fast ranks compute more gradients, and the surviving ranks make up for a lost rank.
 
-Every rank writes snapshots at regular steps (`Snapshots`). The lowest living rank evaluates them and writes the run's
-outputs (`Recorder`). If that rank is lost, the next lowest rank takes over.
+Every rank writes snapshots at regular steps (`Snapshots`). The ranks take turns to evaluate them (`Evaluations`) and
+to write the run's outputs (`Recorder`). The lowest living rank reports. If it is lost, the next lowest rank takes over.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb_initial_parameters
+from topokit_trainer.runner.asynchronous.evaluations import Evaluations, is_leader, living_ranks
 from topokit_trainer.runner.asynchronous.learner import Learner
 from topokit_trainer.runner.asynchronous.recorder import Recorder
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
@@ -47,11 +48,9 @@ from topokit_trainer.runner.record.telemetry import (
     RunResult,
     advice_after_interruption,
     evaluation_callbacks,
-    format_evaluation_line,
 )
 
 POLL_SECONDS = 0.2  # seconds between checks on the other ranks while idle
-SNAPSHOT_TIMEOUT = 10.0  # seconds to wait for a slow rank's snapshot, before its older snapshot is used
 RENUMBERED_RANKS_NOTE = "each rank plays its own node; the log and the files of this run call the rank of node k rank k"
 
 
@@ -181,6 +180,7 @@ class AsyncWorker:
             closing(self.peers),
             catch_stop_signals(signal.SIGINT, signal.SIGTERM) as self.stop,
         ):
+            self.evaluations = Evaluations(self.recorder, self.peers, timeout, self.report, self.observers)
             self._join_peers(resumed)
             try:
                 self._train()
@@ -195,8 +195,6 @@ class AsyncWorker:
         """Announce this rank to the others, and start averaging."""
         config = self.config
         count = self.learner.count
-        self.evaluated = self.recorder.last_evaluated_step()
-        self._waiting_since = time.monotonic()
         self.peers.publish(count=count, step=self.step, phase="training")
         key = self.rank, count, self.peers.incarnation
         partners = keyed_generator(config.seed, "partners", *key)
@@ -236,7 +234,10 @@ class AsyncWorker:
             if self.gossip.error is not None:
                 raise self.gossip.error
             self._save_if_due()
-            self._evaluate_if_due()
+            self.evaluations.poll()
+            if self.evaluations.should_pause():
+                self.peers.wait(lambda: not self.evaluations.should_pause(), POLL_SECONDS)
+                continue
             self.learner.take_local_step()
             self.gossip.add_credit(self.credit())
             self.peers.publish(count=self.learner.count)
@@ -261,7 +262,7 @@ class AsyncWorker:
         if self._any_rank_in_phase("done"):
             return True
         now = time.monotonic()
-        if len(self._living_ranks()) == self.world.size or now - self._summary_checked_at < self.config.lost_after:
+        if len(living_ranks(self.peers)) == self.world.size or now - self._summary_checked_at < self.config.lost_after:
             return False
         self._summary_checked_at = now
         return self.recorder.finished
@@ -274,20 +275,21 @@ class AsyncWorker:
             if self.stop.is_set():
                 self._save_and_interrupt()
             self._log_peer_events()
-            self._evaluate_if_due()
-            if self._is_leader() and self.evaluated >= self.config.steps:
-                self.recorder.finish(self._living_ranks(), self.engine, self.counts)
-                self._report_if_few_averagings()
+            self.evaluations.poll()
+            if is_leader(self.peers) and self.evaluations.is_complete:
+                self._write_results()
                 self.peers.publish(phase="done")
                 return True
             self.peers.wait(lambda: self.stop.is_set() or self._any_rank_in_phase("done"), POLL_SECONDS)
         return False
 
-    def _living_ranks(self) -> list[int]:
-        return sorted((*self.peers.living(), self.rank))
-
-    def _is_leader(self) -> bool:
-        return self._living_ranks()[0] == self.rank
+    def _write_results(self) -> None:
+        """Save the averaged model and the summary, and say what may make them worse than expected."""
+        ranks = self.evaluations.ranks_with_snapshot(self.config.steps)
+        left_out = self.recorder.finish(ranks, self.engine, self.counts)
+        for rank in left_out:
+            self.report(f"note: the saved model and the last metrics leave out rank {rank}")
+        self._report_if_few_averagings()
 
     def _any_rank_in_phase(self, phase: str) -> bool:
         """Return whether any rank has reported this phase, such as "trained" or "done"."""
@@ -295,7 +297,7 @@ class AsyncWorker:
 
     def _log_event(self, kind: str, rank: int, **details: int) -> None:
         sentence = self.recorder.log(self.rank, kind, rank, **details)
-        if self._is_leader():
+        if is_leader(self.peers):
             self.report(sentence)
 
     def _log_peer_events(self) -> None:
@@ -345,42 +347,6 @@ class AsyncWorker:
             "averagings": averagings,
             "bytes": averagings * self.learner.nodes.stacks.bytes_per_node,
         }
-
-    def _evaluate_if_due(self) -> None:
-        """Run the next evaluation, if its snapshots exist and this rank is the lowest living rank."""
-        every = self.config.eval_every
-        steps = self.config.steps
-        heard = max(self.peers.status_of(rank).get("evaluated", -1) for rank in range(self.world.size))
-        if heard > self.evaluated:
-            self.evaluated = heard
-            self._waiting_since = time.monotonic()
-        step = 0
-        if self.evaluated >= 0:
-            next_multiple = self.evaluated - self.evaluated % every + every
-            step = min(next_multiple, steps)
-        if step > self.step:
-            self._waiting_since = time.monotonic()
-        elif self.evaluated < steps and self._is_leader() and self._is_ready_to_evaluate(step):
-            row = self.recorder.evaluate(step, self._living_ranks())
-            self.evaluated = step
-            self._waiting_since = time.monotonic()
-            self.peers.publish(evaluated=step)
-            if row is not None:
-                self.report(format_evaluation_line(row))
-                for observe in self.observers:
-                    observe(dict(row))
-
-    def _is_ready_to_evaluate(self, step: int) -> bool:
-        """Return whether all living ranks have written their snapshots of a step, or the wait has timed out."""
-        living = self._living_ranks()
-        size = self.world.size
-        waited = time.monotonic() - self._waiting_since
-        # If this rank reaches fewer than half of the ranks, it may be cut off from a majority that is still evaluating.
-        if 2 * len(living) < size or (2 * len(living) == size and living[0] > 0):
-            return waited > 2 * self.config.lost_after
-        if waited > SNAPSHOT_TIMEOUT:
-            return True
-        return all(self.peers.status_of(rank).get("step", -1) >= step for rank in living)
 
     def _fetch_neighbour_model(self) -> None:
         """After this rank was restarted or considered lost, copy a neighbour's parameters and reset the optimizer."""

@@ -50,15 +50,18 @@ FULL_TEST_SET = SampleSizes()
 
 
 def evaluation_sample_sizes(
-    config: TrainConfig, nodes: int, averages: int, held_out: list[int], targets: int
+    config: TrainConfig, nodes: int, averages: int, held_out: list[int], targets: int, on_one_rank: bool = False
 ) -> SampleSizes:
     """Divide the budget of one evaluation among the nodes and the averaged models.
 
     `held_out` has the size of the test set, and then that of the validation set if there is one. A sample has `targets`
-    targets.
+    targets. If the averaged model is tested `on_one_rank` while the others train, it gets at most the samples that
+    one node trains on between two evaluations.
 
     >>> evaluation_sample_sizes(TrainConfig(), nodes=32, averages=1, held_out=[10_000], targets=1)
     SampleSizes(average=None, node=214)
+    >>> evaluation_sample_sizes(TrainConfig(), nodes=32, averages=1, held_out=[10_000], targets=1, on_one_rank=True)
+    SampleSizes(average=1600, node=214)
     """
     budget = int(TEST_SAMPLES_PER_TRAINING_SAMPLE * nodes * config.batch_size * config.eval_every)
     test_size = held_out[0]
@@ -69,6 +72,9 @@ def evaluation_sample_sizes(
     remaining_budget = budget - averages * sum(min(average_size, size) for size in held_out)
     # The averaged models are also tested on the nodes' sample; see `correct_for_sample_bias`.
     node_size = max(MIN_SAMPLES, MIN_TARGETS_OF_NODE // targets, remaining_budget // (nodes + averages))
+    if on_one_rank:
+        rank_budget = config.batch_size * config.eval_every // len(held_out)
+        average_size = min(average_size, max(min_average_size, rank_budget))
     estimates_average = average_size < max(held_out)
     estimates_nodes = max(node_size, min_average_size) < test_size
     return SampleSizes(average_size if estimates_average else None, node_size if estimates_nodes else None)

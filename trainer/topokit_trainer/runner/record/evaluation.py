@@ -140,12 +140,14 @@ class Evaluator:
         self.target: float | None = None
         self.outcomes: dict[str, int | None] = {}
 
-    def sample_sizes_at(self, step: int, config: TrainConfig, nodes: int, averages: int = 1) -> SampleSizes:
+    def sample_sizes_at(
+        self, step: int, config: TrainConfig, nodes: int, averages: int = 1, on_one_rank: bool = False
+    ) -> SampleSizes:
         """Return how many samples the evaluation after `step` may use, if `nodes` models train on all ranks."""
         if step == config.steps or config.exact_eval or self.average_only or self.split_eval:
             return FULL_TEST_SET
         held_out = [len(cast(Sized, data)) for data in (self.dataset, self.validation) if data is not None]
-        return evaluation_sample_sizes(config, nodes, averages, held_out, self._targets_per_sample)
+        return evaluation_sample_sizes(config, nodes, averages, held_out, self._targets_per_sample, on_one_rank)
 
     def __call__(self, averages: AveragingWeights, sizes: SampleSizes = FULL_TEST_SET) -> dict[str, dict[str, Any]]:
         """Return the test metrics and the consensus error for each averaged model. All ranks must call this."""
