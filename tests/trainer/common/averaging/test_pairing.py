@@ -111,6 +111,16 @@ def test_on_a_slow_link_a_node_waits_for_a_busy_neighbour_instead_of_repeating(e
     assert policy.accepts(0), "a hub may be busy all the time"
 
 
+def test_with_a_high_latency_a_node_is_free_for_longer_than_it_asks():
+    policy = policy_of(0.5, 0.5)
+    pauses = []
+    for _ in range(200):
+        policy.record_refusal(0, seconds=0.2)
+        policy.record_refusal(1, seconds=0.2)
+        pauses.append(policy.back_off())
+    assert 0.4 < np.mean(pauses) < 1.0
+
+
 def test_ad_psgd_draws_one_independent_partner_for_each_of_its_own_steps():
     policy = policy_of(3.0, 1.0, ad_psgd=True)
     policy.follow(100)

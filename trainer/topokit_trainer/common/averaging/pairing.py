@@ -39,6 +39,8 @@ MAX_EDGE_DEBT = 4.0  # the averagings by which a node's edges may be ahead toget
 TURN_PROBABILITY = 0.75  # the other partners are drawn in proportion to the rates
 MAX_JITTER = 0.5  # the credits by which an averaging may come early or late
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.001, 0.05  # the pause after all neighbours have declined
+# A node declines while it asks. So with a high latency, it pauses for up to this multiple of the time that it has asked.
+BACKOFF_PER_REQUEST_TIME = 4.0
 MAX_IDLE_BACKOFFS = 50  # after this many pauses without a busy neighbour, a node stops asking until it earns credit
 
 
@@ -82,6 +84,7 @@ class PairingPolicy:
         self._postponed_until = 0  # a value of `_credited_steps`
         # For each neighbour that has declined since the last averaging or pause, whether it was busy.
         self._declined: dict[int, bool] = {}
+        self._request_seconds = 0.0  # the time that these requests took
         self._backoff = MIN_BACKOFF_SECONDS
         self._idle_backoffs = 0
 
@@ -148,27 +151,35 @@ class PairingPolicy:
             self._edge_credits[neighbour] -= 1
         self._last_partner = neighbour
         self._jitter = self._max_jitter * (2 * self._rng.random() - 1)
-        self._declined.clear()
-        self._steps_in_attempt = 0
+        self._start_attempt()
         self._backoff = MIN_BACKOFF_SECONDS
         self._idle_backoffs = 0
 
-    def record_refusal(self, neighbour: int, *, busy: bool = True) -> None:
-        """Do not ask a neighbour again until the next averaging or pause. A `busy` one may accept once it is free."""
+    def record_refusal(self, neighbour: int, *, busy: bool = True, seconds: float = 0.0) -> None:
+        """Do not ask a neighbour again until the next averaging or pause.
+
+        A `busy` neighbour may accept once it is free. `seconds` is the time from the request to the answer.
+        """
         self._declined[neighbour] = busy
+        self._request_seconds += seconds
 
     def back_off(self) -> float:
         """Return the seconds to pause before asking again. They are random, and double until an averaging succeeds."""
-        seconds = self._backoff * (0.5 + self._rng.random())
+        draw = self._rng.random()
+        seconds = max(self._backoff * (0.5 + draw), BACKOFF_PER_REQUEST_TIME * self._request_seconds * draw)
         self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
         if any(self._declined.values()):
             self._idle_backoffs = 0
         else:
             self._idle_backoffs += 1
             self._postponed = None
-        self._declined.clear()
-        self._steps_in_attempt = 0
+        self._start_attempt()
         return seconds
+
+    def _start_attempt(self) -> None:
+        self._declined.clear()
+        self._request_seconds = 0.0
+        self._steps_in_attempt = 0
 
 
 def _earn(credit: float, rate: float, steps: int) -> float:

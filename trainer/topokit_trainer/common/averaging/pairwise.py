@@ -174,15 +174,19 @@ class PairwiseGossip:
         while (rank := self._wait_for_neighbour_to_ask()) is not None:
             with self._mark_free_on_exit():
                 try:
-                    with self._send_request(rank, "average") as (answer, link):
-                        if answer["accepted"]:
-                            self._average_with_peer(link, rank, asked=True)
-                        else:
-                            with self._condition:
-                                self._policy.record_refusal(rank, busy=answer.get("busy", True))
+                    self._ask(rank)
                 except OSError:
                     self._avoid_until[rank] = time.monotonic() + AVOID_NEIGHBOUR_SECONDS
                     self.peers.probe(rank)
+
+    def _ask(self, rank: int) -> None:
+        start = time.monotonic()
+        with self._send_request(rank, "average") as (answer, link):
+            if answer["accepted"]:
+                self._average_with_peer(link, rank, asked=True)
+                return
+        with self._condition:
+            self._policy.record_refusal(rank, busy=answer.get("busy", True), seconds=time.monotonic() - start)
 
     @contextmanager
     def _send_request(self, rank: int, purpose: str) -> Iterator[tuple[dict[str, Any], PeerLink]]:
