@@ -60,6 +60,17 @@ def test_pairs_share_an_uplink():
     assert 0.9 < edges.total() * 0.5 / now <= 1
 
 
+def test_a_slow_network_does_not_split_a_ring():
+    _, _, edges, _ = simulate([0.1] * 4, Network.uniform(4, "20Mbit/s"))
+    assert len(edges) == 4
+    assert min(edges.values()) > max(edges.values()) / 3
+
+
+def test_requests_on_long_links_do_not_keep_colliding():
+    _, gradients, edges, _ = simulate([0.5] * 8, Network.uniform(8, "1Gbit/s", "50ms"), steps=50, size=8)
+    assert 2 * edges.total() / gradients.sum() > 0.5
+
+
 def test_a_small_exchange_takes_three_round_trips():
     times = LinkTimes(Network.uniform(2, "1GB/s", "50ms"), np.array([[0, 1]]), size=8)
     assert times.reserve_exchange(1, 0, now=times.request_seconds(1, 0)) == pytest.approx(0.3)

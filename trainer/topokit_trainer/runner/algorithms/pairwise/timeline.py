@@ -160,7 +160,9 @@ class Timeline:
 
     def _receive_refusal(self, node: int, partner: int, was_busy: bool) -> None:
         self._is_busy[node] = False
-        self.policies[node].record_refusal(partner, busy=was_busy)
+        seconds = self._links.request_seconds(node, partner) + self._links.refusal_seconds(node, partner)
+        # A pause may grow with these seconds, and must not grow with the factor as well.
+        self.policies[node].record_refusal(partner, busy=was_busy, seconds=seconds / self._pause_factor)
         self._ask_if_due(node)
 
     def _end_averaging(self, node: int, partner: int) -> None:
