@@ -127,6 +127,11 @@ def test_a_note_says_that_the_network_lowers_the_rate(size, is_slow):
     assert lines[-1].endswith("averagings per gradient, against a target of 2") == is_slow
 
 
+def test_gradients_of_all_rows_at_once_match_those_of_single_nodes():
+    together, apart = (made(config_of(gradients=name, speeds="1,3:0.3", clip=0.5)).run() for name in ("vmap", "loop"))
+    assert without_time(together.metrics)[-1] == pytest.approx(without_time(apart.metrics)[-1], abs=1e-10)
+
+
 def _loss_on(device):
     return train(RING, config_of(acid=True, gradients="vmap", device=device), model=linear, data=blobs()).final["loss"]
 

@@ -33,9 +33,14 @@ from topokit_trainer.runner.algorithms.pairwise.row_optimizer import step_schedu
 from topokit_trainer.runner.algorithms.pairwise.timeline import AveragingEnd, AveragingStart, GradientEnd, Timeline
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_network import load_network
+from topokit_trainer.runner.local.data import NodeBatches
+from topokit_trainer.runner.local.gradients import VmapGradients
 from topokit_trainer.runner.local.optimizers import StackedSgd
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.record.criteria import SIMULATED_SECONDS
+
+# From this share of the nodes on, computing all gradients is faster than gathering and scattering the needed rows.
+MIN_SHARE_FOR_ALL_ROWS = 0.8
 
 
 class _Rows(NamedTuple):
@@ -160,6 +165,18 @@ class TimedGossip(AsyncGossip):
         self.optimizer.step_rows(row_numbers)
         for rows in chosen_rows:
             torch.sub(rows.parameters, rows.update, out=rows.update)
+
+    def _compute_gradients(self, nodes: Nodes, rows: list[int]) -> None:
+        """Compute the gradients of `rows`. Those of the other rows are never used, and may change."""
+        is_in_memory = isinstance(nodes.batches, NodeBatches) and nodes.batches.tensors is not None
+        is_stateless = isinstance(nodes.engine, VmapGradients)  # vmap takes no models with changing buffers
+        if not (is_in_memory and is_stateless and len(rows) >= MIN_SHARE_FOR_ALL_ROWS * len(self._local)):
+            super()._compute_gradients(nodes, rows)
+            return
+        inputs, targets = nodes.batches.of(self._local, self.tally[:, GRADIENTS_COLUMN].tolist())
+        nodes.losses += nodes.engine(inputs, targets, 0)[rows]
+        nodes.weigh_gradients()
+        nodes.clip_gradients()
 
     def _apply_update(self, node: int) -> None:
         """End a node's gradient, and start its next one."""
