@@ -105,6 +105,29 @@ def test_the_better_method_stays_ahead_with_twice_the_steps(paper, regime, highe
     assert with_twice_the_steps > 0
 
 
+@pytest.mark.parametrize(
+    ("paper", "regime", "best_first"),
+    [
+        (
+            "acid",
+            "Dirichlet",
+            ["A²CiD², 1 averaging, timed", "gossip, 2 averagings, timed", "gossip, 1 averaging, timed"],
+        ),
+        ("stragglers", "i.i.d.", ["all-reduce, fast nodes only", "A²CiD², ring", "all-reduce", "D-SGD, ring"]),
+        ("stragglers", "Dirichlet", ["all-reduce, fast nodes only", "A²CiD², ring", "all-reduce", "D-SGD, ring"]),
+        ("stragglers", "slow class", ["all-reduce", "asynchronous, complete", "all-reduce, fast nodes only"]),
+    ],
+)
+def test_the_order_on_the_timed_clock(paper, regime, best_first):
+    means = [final(stored().chosen(regimes(paper)[regime][name])).mean for name in best_first]
+    assert means == sorted(means, reverse=True)
+
+
+def test_all_methods_get_the_same_seconds_beside_slow_nodes():
+    for method in methods("stragglers"):
+        assert final(stored().chosen(method), "predicted_seconds", 1).mean == pytest.approx(80, rel=0.01)
+
+
 def noise_between_nodes(name):
     """Return the variance between 32 nodes, if each adds independent noise of variance 1 before every round."""
     schedule = as_schedule(name, 32)

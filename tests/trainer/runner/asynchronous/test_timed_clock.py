@@ -138,7 +138,7 @@ def _loss_on(device):
 
 @pytest.mark.gpu
 def test_a_gpu_gives_the_same_loss():
-    assert run_ranks(_loss_on, 1, "cuda", gpus=1) == [pytest.approx(_loss_on("cpu"), abs=1e-9)]
+    assert _loss_on("cuda") == pytest.approx(_loss_on("cpu"), abs=1e-9)
 
 
 @pytest.mark.parametrize(
