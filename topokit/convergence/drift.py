@@ -35,6 +35,7 @@ from topokit.convergence.stability import (
 from topokit.convergence.steps import preserves_mean_only_over_several_rounds
 from topokit.errors import InputError
 from topokit.kinds import Kind
+from topokit.kinds.caching import cached_by_rounds
 from topokit.kinds.steps import LazyMatrixProduct, check_rounds_per_step, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray
 from topokit.spectral import is_symmetric
@@ -108,14 +109,10 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True, rounds_per_
     >>> drift_rule(design("ring", 8).rule, "ring").gain()
     0.495
     """
-    steps = StepOperators(rule, check_rounds_per_step(rounds_per_step))
+    rounds_per_step = check_rounds_per_step(rounds_per_step)
     # The product of such rounds would no longer preserve the mean.
     can_scale = not preserves_mean_only_over_several_rounds(rule)
-    if scale_weights and can_scale:
-        correction = _rule_with_best_scale(steps)
-    else:
-        limit = steps.largest_gain(1.0)
-        correction = DriftRule(Scaling(), limit)
+    correction = _find_drift_rule(rule, rounds_per_step, scale_weights=scale_weights and can_scale)
     if correction.limit < MIN_GAIN_LIMIT:
         if can_scale and not scale_weights:
             advice = "turn on the scaling of the weights"
@@ -136,6 +133,14 @@ def legacy_drift_rule(rule: Kind, *, scale_weights: bool = True) -> DriftRule:
     """
     scaling = stabilising_scaling(rule, TARGET_EIGENVALUE, TARGET_EIGENVALUE) if scale_weights else Scaling()
     return DriftRule(scaling, largest_gain(rule, scaling.scale))
+
+
+@cached_by_rounds  # a ranking, the checks of a run, and each run of a sweep ask for the same rule
+def _find_drift_rule(rule: Kind, rounds_per_step: int, *, scale_weights: bool) -> DriftRule:
+    steps = StepOperators(rule, rounds_per_step)
+    if scale_weights:
+        return _rule_with_best_scale(steps)
+    return DriftRule(Scaling(), steps.largest_gain(1.0))
 
 
 def _rule_with_best_scale(steps: StepOperators) -> DriftRule:

@@ -28,6 +28,7 @@ from scipy import sparse
 from topokit.convergence.steps import guaranteed_round_sequences, preserves_mean, without_failures
 from topokit.graphs.adjacency import as_csr, largest_row_sum
 from topokit.kinds import Cyclic, Kind, Sampled
+from topokit.kinds.caching import cached_by_rounds
 from topokit.kinds.faults import find_property_violation
 from topokit.kinds.steps import MAX_ROUNDS_PER_STEP, LazyMatrixProduct, rounds_of_step
 from topokit.matrix import FloatArray, MixingMatrix
@@ -266,6 +267,7 @@ def _amplifies_an_error(rounds: Sequence[MixingMatrix]) -> bool:
     return False
 
 
+@cached_by_rounds
 def _overlapped_steps_are_stable(
     rule: Kind, scale: float, eigenvalue: float, momentum: float, rounds_per_step: int = 1
 ) -> bool:

@@ -72,6 +72,7 @@ def test_random_rounds_have_about_the_distance_of_their_products(name):
 @pytest.mark.parametrize("is_fixed", [False, True])
 def test_the_gain_limit_is_where_the_products_become_unstable(rounds, dense_nodes, is_fixed, monkeypatch):
     monkeypatch.setattr(drift, "MAX_DENSE_NODES", dense_nodes)
+    monkeypatch.setattr("topokit.kinds.caching.RESULT_CACHE", {})
     schedule = design("grid", 12, weights="laplacian") if is_fixed else pairs(nx.lollipop_graph(5, 5), 0.8)
     rule = drift_rule(schedule.rule, "", rounds_per_step=rounds)
 
