@@ -1,7 +1,7 @@
 """The last release's own tests pass on today's code, apart from those in `expected_failures.toml`.
 
-They run unchanged, with today's fixtures. A file that has not changed since the release is left out, because it runs
-as one of today's tests. So is a file in which only the `integration` markers have changed.
+They run unchanged, with today's fixtures. A test that has not changed since the release is left out, because it runs
+as one of today's tests. `support.released.changed_tests` says what counts as a change.
 """
 
 import json
@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from support.released.changed_tests import code_by_test, with_only_changed_tests
 from support.released.commits import LAST_RELEASE, PACKAGES, ROOT, code_of, import_paths
 
 pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(3600)]
@@ -40,23 +41,19 @@ def copy_of_checkout(folder):
     return folder
 
 
-def lines_of_tests(file):
-    """Return a file's lines, without empty ones and the markers that only choose which command of CI runs a test."""
-    ignored = (b"", b"@pytest.mark.integration", b"pytestmark = pytest.mark.integration")
-    return [line for line in file.read_bytes().splitlines() if line.strip() not in ignored]
-
-
 def restore_changed_tests(release, checkout, patterns):
-    """Put back the release's test files that were edited or removed in `checkout`, and return their names."""
+    """Put back the release's tests that were edited or removed in `checkout`, and return the names of their files."""
     restored = []
     for pattern in patterns:
         for file in sorted(release.glob(pattern)):
             name = file.relative_to(release)
             current = checkout / name
-            if current.exists() and lines_of_tests(current) == lines_of_tests(file):
+            current_source = current.read_text(encoding="utf-8") if current.exists() else ""
+            source = with_only_changed_tests(file.read_text(encoding="utf-8"), current_source)
+            if source is None:
                 continue
             current.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(file, current)
+            current.write_text(source, encoding="utf-8")
             restored.append(name)
     return restored
 
@@ -94,6 +91,60 @@ def test_a_changed_assertion_is_restored_but_a_new_marker_is_not(tmp_path):
         (checkout / name).write_text(edited)
     assert restore_changed_tests(release, checkout, ["*.py"]) == [Path("test_changed.py")]
     assert (checkout / "test_changed.py").read_text() == released
+
+
+RELEASED_FILE = """
+import pytest
+from math import ceil, floor
+pytestmark = pytest.mark.timeout(10)
+SIZE = 1.5
+CASES = [20]
+CASES.append(30)
+def rounded(): return ceil(SIZE)
+@pytest.fixture
+def size(): return rounded()
+@pytest.fixture(autouse=True)
+def seed(): return 40
+def test_a(size, seed): assert size == 0
+@pytest.mark.usefixtures("size")
+def test_ab(): assert not CASES
+def test_c(): assert floor(0.5)
+"""
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "changed"),
+    [
+        ("size == 0", "(size==0)  # a comment", ""),
+        ("def test_c", "from math import pi\ndef test_new(): assert pi\ndef test_c", ""),
+        ("size == 0", "size == 2", "a"),
+        ("test_c", "test_renamed", "c"),
+        ("def test_c", "@pytest.mark.slow\ndef test_c", "c"),
+        ("ceil, floor", "ceil, trunc as floor", "c"),
+        ("def test_c", "def floor(x): return 1\ndef test_c", "c"),
+        ("1.5", "0", "a ab"),
+        ("timeout(10)", "skip", "a ab c"),
+        ("30", "31", "a ab c"),
+        ("40", "41", "a ab c"),
+        ("import pytest", "import pytest, patches", "a ab c"),
+    ],
+)
+def test_an_edit_changes_the_tests_that_it_can_affect(before, after, changed):
+    assert before in RELEASED_FILE
+    old = code_by_test(RELEASED_FILE)
+    new = code_by_test(RELEASED_FILE.replace(before, after))
+    assert [name.removeprefix("test_") for name in old if old[name] != new.get(name)] == changed.split()
+
+
+def test_only_edited_and_removed_tests_run_again(tmp_path):
+    release, checkout = tmp_path / "release", tmp_path / "today"
+    release.mkdir()
+    checkout.mkdir()
+    (release / "test_removed.py").write_text("from math import lost\ndef test(): lost()")
+    (release / "test_edited.py").write_text(RELEASED_FILE)  # all of whose tests fail
+    (checkout / "test_edited.py").write_text(RELEASED_FILE.replace("not CASES", "CASES"))
+    failed, output = run_tests(checkout, restore_changed_tests(release, checkout, ["*.py"]))
+    assert failed == {"test_edited.py::test_ab", "test_removed.py"}, output
 
 
 def test_only_the_expected_tests_of_the_last_release_fail(tmp_path):
