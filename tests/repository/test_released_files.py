@@ -22,6 +22,7 @@ from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_por
 from support.elastic.sites import FOREVER
 from support.processes.ranks import in_turn, run_ranks
 from support.released import runs, trainers
+from support.released.commits import LAST_RELEASE
 from support.released.reloaded import flatten_and_convert
 from support.released.resumed import resume_mixer
 from support.released.runs import ELASTIC, FOURTH, MIXERS, RELEASES, RUNS, SCHEDULES, THIRD, cases_of
@@ -54,6 +55,10 @@ def stored(tmp_path_factory):
 
 def read(path):
     return json.loads(path.read_text())
+
+
+def test_the_files_of_the_last_release_are_stored():
+    assert RELEASES[-1] == LAST_RELEASE, "see the release steps in CONTRIBUTING.md"
 
 
 @pytest.mark.parametrize("release", RELEASES)

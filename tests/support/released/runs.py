@@ -1,6 +1,7 @@
 """Small runs that the released commits have stored, and that every later version has to resume.
 
-The released commits ran this file, so it uses the public interface only. To store the files of a release:
+The released commits ran this file, so it uses the public interface only. To store the files of a release, on a quiet
+machine, because a late site has only seconds to join:
 
     git archive COMMIT | tar -x -C OLD
     export MKL_CBWR=COMPATIBLE ATEN_CPU_CAPABILITY=default  # a rounding that every x86 processor can reproduce
@@ -29,8 +30,8 @@ from topokit.network import Network
 from topokit_trainer import TrainConfig, train
 
 RELEASED = Path(__file__).resolve().parents[2] / "data" / "released"
-RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced", "beedcdc", "805568e"]
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = RELEASES
+RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced", "beedcdc", "805568e", "53790fec"]
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = RELEASES
 STEPS = 24
 
 
@@ -126,6 +127,7 @@ def store_files(release, folder, scratch):
 
 OUTER = {"local_steps": 4}
 INT4 = {"local_steps": 4, "outer_compressor": "int:4"}
+UNEQUAL_PARTS = [list(range(*ends)) for ends in [(0, 5), (5, 15), (15, 35), (35, 60)]]
 SPARSE = "sparse:0.25"
 STREAMED = {"local_steps": 6, "fragments": 2, "outer_overlap": 2}  # an exchange is under way when a checkpoint is due
 
@@ -165,6 +167,14 @@ RUNS = {
     "local-sgd,trees": (FOURTH, 1, "tree-packing", 4, OUTER),
     "diloco,int4,streamed,trees": (FOURTH, 1, "tree-packing", 4, INT4 | STREAMED),
     "choco-sgd,int4": (FIFTH, 1, "ring", 4, {"compressor": "int:4"}),
+    "choco-sgd,model": (SEVENTH, 1, "ring", 4, {"compressor": "top-k:0.3", "compress_by": "model"}),
+    "sparq-sgd": (SEVENTH, 1, "ring", 4, {"trigger": "constant:4"}),
+    "push-pull": (SEVENTH, 1, "tree-push-pull", 4, {}),
+    "async-diloco": (SEVENTH, 1, "pairwise", 4, OUTER),
+    "async-gossip,speeds": (SEVENTH, 1, "pairwise", 4, {"acid": True, "momentum": 0.9, "speeds": "1,2:2,3:0.5"}),
+    "dsgd,drift": (SEVENTH, 1, "one-peer-exponential", 6, {"correct_drift": True, "rounds_per_step": 2}),
+    "dsgd,int8": (SEVENTH, 1, "ring", 4, {"message_dtype": "int8", "dtype": "float64"}),
+    "dsgd,samples": (SEVENTH, 1, "ring", 4, {"partition": UNEQUAL_PARTS, "node_weights": "samples"}),
 }
 
 
@@ -248,6 +258,9 @@ MIXERS = {
     "teleportation": (SIXTH, 4, "teleportation:active=2", {}, None),
     "squarm": (SIXTH, 3, "ring", {"every": 2, "compressor": "top-k:0.3", "trigger": "constant:4"}, None),
     "acid": (SIXTH, 3, "pairwise:graph=ring", {"acid": True}, None),
+    "drift": (SEVENTH, 4, "ring", {"correct_drift": True, "rounds_per_step": 2}, None),
+    "int8,layers": (SEVENTH, 3, "ring", {"message_dtype": "int8"}, None),
+    "quasi-global": (SEVENTH, 4, "ring", {"momentum_mixing": "quasi-global"}, None),
 }
 
 
@@ -291,7 +304,7 @@ def run_mixer(name, folder, dtype, resume):
     model = (layers() if "layers" in name else small_model()).to(dtype)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     outer_step = None if outer is None else OuterStep(name.split(",")[0], **outer)
-    if name in ("teleportation", "squarm"):
+    if name in ("teleportation", "squarm", "drift", "quasi-global"):
         arguments = arguments | {"optimizer": optimizer}
     mixer = GossipMixer(model, topology, outer=outer_step, **arguments)
     parts = {"model": model, "optimizer": optimizer, "mixer": mixer}

@@ -1,5 +1,6 @@
-"""Write the archive of a release, with the code of that release. `runs.py` has the command."""
+"""Write the archive and the code hashes of a release, with the code of that release. `runs.py` has the command."""
 
+import json
 import multiprocessing
 import os
 import shutil
@@ -9,15 +10,21 @@ import tempfile
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 
 import torch
 
+from topokit import __version__
 from topokit_cli.main import main as topokit_command
+from topokit_trainer import TrainConfig
 from topokit_trainer.elastic.connections.invitation import Invitation
 from topokit_trainer.elastic.quorum.lighthouse import coordination
+from topokit_trainer.runner.record.code_hashes import UserCodeHashes
 
 from support.released import runs, trainers
 from support.released.runs import ELASTIC, MIXERS, RUNS, cases_of, free_port
+
+CODE_HASHES = Path(__file__).parents[2] / "trainer/runner/record/released_code_hashes.json"
 
 
 def on_ranks(size, function, *arguments):
@@ -80,6 +87,21 @@ def store_trainer(library, folder, scratch):
         on_ranks(1, trainers.store_resumed_site, library, folder / "site", scratch / "resumed", address)
 
 
+def store_code_hashes(scratch):
+    """Hash the notebook cells of the earlier releases, each of which defines a loss f."""
+    records = json.loads(CODE_HASHES.read_text())
+    cells = [code for by_code in records.values() for code in by_code]
+    records[__version__] = {}
+    for code in dict.fromkeys(cells):
+        script = ModuleType("__main__")
+        original = sys.modules["__main__"]
+        sys.modules["__main__"] = script
+        exec(code, vars(script))
+        records[__version__][code] = UserCodeHashes(TrainConfig(), {"loss": script.f}, scratch).record
+        sys.modules["__main__"] = original
+    CODE_HASHES.write_text(json.dumps(records, indent=1) + "\n")
+
+
 def without_owner(member):
     return member.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
 
@@ -94,6 +116,7 @@ def main(release):
         store(release, Path(top), Path())
         with tarfile.open(runs.RELEASED / f"{release}.tar.xz", "w:xz") as archive:
             archive.add(top, ".", filter=without_owner)
+        store_code_hashes(Path())
 
 
 if __name__ == "__main__":
