@@ -18,6 +18,7 @@ from support.processes.launched import environment
 
 pytestmark = pytest.mark.integration
 
+RELEASED_HASHES = json.loads(Path(__file__).with_name("released_code_hashes.json").read_text())
 IMPORTS = """
 import abc, argparse, collections, dataclasses, enum, functools, logging, pathlib, re, sys, threading
 import networkx as nx, numpy as np, scipy.sparse, torch, topokit, topokit_trainer
@@ -232,14 +233,20 @@ def test_a_folder_with_the_hashes_of_0_8_resumes_until_it_is_edited(cell, tmp_pa
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the stored hashes are of this version's bytecode")
 @pytest.mark.filterwarnings(r"ignore:cannot check whether loss \(R\)")  # the releases hashed a report's private state
-@pytest.mark.parametrize("release", ["0.11.0", "0.12.0"])
+@pytest.mark.parametrize("release", RELEASED_HASHES)
 def test_released_hashes_of_code_that_uses_topokit_fit_until_it_is_edited(cell, tmp_path, release):
-    records = json.loads(Path(__file__).with_name("released_code_hashes.json").read_text())
-    for code, record in records[release].items():
+    for code, record in RELEASED_HASHES[release].items():
         store(tmp_path, record)
         UserCodeHashes(TrainConfig(), {"loss": cell(code).f}, tmp_path).require_same()
         with pytest.raises(InputError, match="the code of loss"):
             UserCodeHashes(TrainConfig(), {"loss": cell(code.replace("11", "12")).f}, tmp_path).require_same()
+
+
+def test_hashes_of_a_later_scheme_give_a_warning_and_are_not_called_an_edit(cell, tmp_path):
+    hashes = UserCodeHashes(TrainConfig(), {"loss": cell("f = lambda: 1").f}, tmp_path)
+    store(tmp_path, hashes.record | {"--scheme": hashes.record["--scheme"] + 1, "loss: ": "computed otherwise"})
+    with pytest.warns(RuntimeWarning, match="cannot check whether loss changed"):
+        hashes.require_same()
 
 
 @pytest.mark.parametrize("reading", ["a.to_dict(), a.nodes", "str(a)"])

@@ -8,6 +8,7 @@ import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from enum import IntEnum
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
@@ -27,8 +28,8 @@ from topokit_trainer.runner.stored_run import CODE_KEY, SETTINGS_FILE, StoredRun
 
 # The record has the hash of each module's file under its name, and those of objects under "part: name".
 PARTITION_KEY = "--partition"  # the name of that file's hash, which no module can have
-PYTHON_VERSION_KEY = "--python"  # the version whose bytecode was hashed; topokit 0.7 and before hashed no objects
-PUBLIC_NAMES_KEY = "--names"  # missing up to topokit 0.12, whose hashes included its own private names
+PYTHON_VERSION_KEY = "--python"  # the version whose bytecode was hashed
+SCHEME_KEY = "--scheme"  # the number of the `HashScheme`, if objects were hashed
 FLOAT_SUMS_KEY = "--floats"  # the `float_checksums` of the variables that hold floats, by the names of their hashes
 IMPORTABLE_SETTINGS = ("algorithm", "problem", "data", "model", "loss")  # in the order in which a new run imports them
 CALLBACK_NAMES = ("on_evaluation", "on_step", "report")  # they do not affect the results
@@ -36,6 +37,26 @@ CALLBACK_NAMES = ("on_evaluation", "on_step", "report")  # they do not affect th
 _MODULE_HASH_CACHE: dict[str, _LoadedModule] = {}
 # By a variable's name, identity and hash after a run: its hash before the first run that changed it.
 _HASHES_BEFORE_RUNS: dict[tuple[str, int, str], str] = {}
+
+
+class HashScheme(IntEnum):
+    """How a record was computed. A change to the hashes of objects needs a new number."""
+
+    FILES = 1  # up to topokit 0.7, which hashed no objects
+    PRIVATE_NAMES = 2  # 0.8 to 0.12, whose hashes included topokit's private names
+    PUBLIC_NAMES = 3
+
+
+CURRENT_SCHEME = max(HashScheme)
+
+
+def _scheme_of(record: Mapping[str, Any]) -> int:
+    """Return the number of a record's scheme. Up to topokit 0.13, only its keys show it."""
+    if SCHEME_KEY in record:
+        return int(record[SCHEME_KEY])
+    if "--names" in record:
+        return HashScheme.PUBLIC_NAMES
+    return HashScheme.PRIVATE_NAMES if PYTHON_VERSION_KEY in record else HashScheme.FILES
 
 
 class _LoadedModule(NamedTuple):
@@ -66,8 +87,8 @@ class UserCodeHashes:
             self.record = _hash_module_files(hashes.imported) | self.record
         self.record |= _flatten_digests(self._objects)
         if self._objects:
-            self.record[PUBLIC_NAMES_KEY] = "public"
-        self._uncomparable: list[str] = []  # the names of stored hashes that this version cannot compute
+            self.record[SCHEME_KEY] = CURRENT_SCHEME.value
+        self._uncomparable: list[str] = []  # what `_changed_names` could not compare, in words
         sums = {}
         for part, hashes in self._objects.items():
             for name, (outline, arrays) in hashes.floats.items():
@@ -80,7 +101,7 @@ class UserCodeHashes:
     def _hash_objects(
         self, like: Mapping[str, str] | None = None, *, as_released: bool = False
     ) -> dict[str, ObjectHashes]:
-        """Hash each part. `like` is a record without `PUBLIC_NAMES_KEY`, with which the hashes will be compared."""
+        """Hash each part. `like` is a record of `HashScheme.PRIVATE_NAMES`, to compare the hashes with."""
         if not self._out:
             return {}
         hashes = {}
@@ -145,7 +166,7 @@ class UserCodeHashes:
             how = ", but no more than rounding would" if rounded.issuperset(changed) else ""
             advice = "if that affects the results, pass --overwrite"
             warn(f"{_format_changed_names(changed)} changed since the run in {out}{how}; {advice}")
-        self._warn_of_uncomparable_code(out, stored_hashes)
+        self._warn_of_uncomparable_code(out)
 
     def _without_scheduler_steps(
         self, changed: list[str], stored_hashes: Mapping[str, str], stored_steps: Any
@@ -190,43 +211,44 @@ class UserCodeHashes:
             names.add(f"model: {INITIAL_WEIGHTS_KEY}")
         return names
 
-    def _warn_of_uncomparable_code(self, out: Path, stored_hashes: Mapping[str, str]) -> None:
-        if PYTHON_VERSION_KEY in stored_hashes:
-            unknown = [_format_changed_names([name]) for name in self._uncomparable]
-            for part, hashes in self._objects.items():
-                unknown += [f"the {kind} in {part}" for kind in sorted(hashes.unreadable)]
-        else:  # the stored run has only the hashes of files
-            unknown = [part for part in self._objects if part != "data" and not self._is_covered_by_file_hash(part)]
-        if unknown:
+    def _warn_of_uncomparable_code(self, out: Path) -> None:
+        if self._uncomparable:
             warn(
-                f"cannot check whether {join_with_and(unknown, 6)} changed since the run in {out}; if so, "
+                f"cannot check whether {join_with_and(self._uncomparable, 6)} changed since the run in {out}; if so, "
                 "pass --overwrite"
             )
 
     def _changed_names(self, stored_hashes: Mapping[str, str]) -> list[str]:
         """Return the names of the hashes that differ from `stored_hashes`. Changed files hide other changes."""
-        hashes = {name: digest for name, digest in self.record.items() if name != FLOAT_SUMS_KEY}
-        version = hashes.pop(PYTHON_VERSION_KEY)
-        if PYTHON_VERSION_KEY in stored_hashes:
-            parts = {name for name in stored_hashes.keys() ^ hashes.keys() if name.endswith(": ")}
-            added_or_removed = parts - {"data: "}  # the fingerprint decides whether the samples are the same
-            if added_or_removed:
-                return sorted(added_or_removed)
-        else:
-            for value in self._imported_objects.values():
-                _add_script_source_hash(value, hashes)
-        # Samples have an empty hash. A name that only one side has shows in the hash of the code that reads it.
-        changed = [
-            name for name, digest in hashes.items() if digest and stored_hashes.get(name) not in (digest, "", None)
+        scheme = _scheme_of(stored_hashes)
+        if scheme == HashScheme.FILES or scheme > CURRENT_SCHEME:
+            return self._changed_files(stored_hashes)
+        self._uncomparable = [
+            f"the {kind} in {part}" for part, hashes in self._objects.items() for kind in sorted(hashes.unreadable)
         ]
+        parts = {name for name in stored_hashes.keys() ^ self.record.keys() if name.endswith(": ")}
+        added_or_removed = parts - {"data: "}  # the fingerprint decides whether the samples are the same
+        if added_or_removed:
+            return sorted(added_or_removed)
+        changed = _differing_names(self.record, stored_hashes)
         if files := [name for name in changed if ": " not in name]:
             return files
-        if changed and PUBLIC_NAMES_KEY not in stored_hashes:
+        if changed and scheme == HashScheme.PRIVATE_NAMES:
             changed = self._changed_since_release(stored_hashes)
-        if not changed or stored_hashes[PYTHON_VERSION_KEY] == version:
+        if stored_hashes[PYTHON_VERSION_KEY] == self.record[PYTHON_VERSION_KEY]:
             return changed
         # Bytecode differs between versions of Python, whereas files do not.
         return [name for name in changed if not self._is_covered_by_file_hash(name.partition(":")[0])]
+
+    def _changed_files(self, stored_hashes: Mapping[str, str]) -> list[str]:
+        """Compare only source text, for a record without hashes of objects that this version can compute."""
+        self._uncomparable = [
+            part for part in self._objects if part != "data" and not self._is_covered_by_file_hash(part)
+        ]
+        hashes = {name: digest for name, digest in self.record.items() if ": " not in name}
+        for value in self._imported_objects.values():
+            _add_script_source_hash(value, hashes)
+        return _differing_names(hashes, stored_hashes)
 
     def _changed_since_release(self, stored_hashes: Mapping[str, str]) -> list[str]:
         """Return the names of the objects that differ from those in a folder of topokit 0.12 or earlier."""
@@ -234,7 +256,6 @@ class UserCodeHashes:
         digests = _flatten_digests(objects)
         of_0_8 = _flatten_digests(self._hash_objects(stored_hashes, as_released=True))
         changed = []
-        self._uncomparable = []
         for key, digest in digests.items():
             if not digest or stored_hashes.get(key) in (digest, of_0_8.get(key), self.record.get(key), "", None):
                 continue
@@ -244,7 +265,7 @@ class UserCodeHashes:
                 continue
             is_imported_by_name = getattr(objects[part].with_private_names[name], "__name__", None) == name
             if not (is_imported_by_name or self._is_covered_by_file_hash(part)):
-                self._uncomparable.append(key)
+                self._uncomparable.append(_format_changed_names([key]))
         return changed
 
     def _is_covered_by_file_hash(self, part: str) -> bool:
@@ -252,6 +273,12 @@ class UserCodeHashes:
         if part in self._passed_objects or "#" in getattr(self._config, part):  # see `import_path_of`
             return False
         return getattr(self._imported_objects[part], "__module__", None) != "__main__"
+
+
+def _differing_names(record: Mapping[str, Any], stored_hashes: Mapping[str, str]) -> list[str]:
+    names = [name for name in record if name not in (PYTHON_VERSION_KEY, SCHEME_KEY, FLOAT_SUMS_KEY)]
+    # Samples have an empty hash. A name that only one side has shows in the hash of the code that reads it.
+    return [name for name in names if record[name] and stored_hashes.get(name) not in (record[name], "", None)]
 
 
 def _flatten_digests(objects: Mapping[str, ObjectHashes]) -> dict[str, str]:
