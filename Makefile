@@ -97,10 +97,13 @@ types: .venv/test
 all-types: .venv/ready
 	nice $(BIN)/mypy
 
+# Each target prints its slowest tests, and saves the durations of all.
+DURATIONS = --durations 10 --junitxml build/durations/$@.xml
+
 # Three workers suit two cores, because many tests wait for ranks or for time to pass. More threads only slow them down.
 # Bytecode is always written: without it, each worker needs five seconds to rewrite the assertions.
 WORKERS ?= 3
-PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(DURATIONS)
 IN_PARALLEL = $(BIN)/pytest $(PARALLEL)
 core unit integrations rounding floors oldest oldest-torch newest slow timed: export OMP_NUM_THREADS = 1
 core unit integrations rounding floors oldest oldest-torch newest slow timed: export PYTHONDONTWRITEBYTECODE =
@@ -121,13 +124,13 @@ slow: .venv/ready
 
 # Tests with short time-outs run one at a time.
 timed: .venv/ready
-	$(BIN)/pytest -m "slow and timed"
+	$(BIN)/pytest $(DURATIONS) -m "slow and timed"
 
 # Runs the tests of stored numbers again, with kernels that round differently, and alike on all x86 processors.
 rounding: export MKL_CBWR = COMPATIBLE
 rounding: export ATEN_CPU_CAPABILITY = default
 rounding: .venv/ready
-	$(BIN)/pytest -m "not slow" tests/repository/test_released_files.py
+	$(BIN)/pytest $(DURATIONS) -m "not slow" tests/repository/test_released_files.py
 
 # Tests the hashes of users' code with each Python that is installed, because bytecode differs between versions.
 # It needs no packages. With PYENV_VERSION, pyenv also starts the versions that are not selected.

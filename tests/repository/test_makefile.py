@@ -37,6 +37,7 @@ def commands(*arguments):
         (["fault-tests"], "-m slow tests/faults"),
         (["demo-text", "TEXT=plays"], 'compare_language_model.py "plays" demo-text'),
         (["types"], "mypy"),
+        (["integrations"], "--junitxml build/durations/integrations.xml"),
         (["rounding"], "test_released_files.py"),
     ],
 )
