@@ -7,6 +7,7 @@ import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set, ValuesView
 from contextlib import contextmanager
+from functools import lru_cache
 from itertools import product
 from math import ceil
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -449,11 +450,16 @@ def _latex_to_mathtext(formula: str) -> str | None:
 
 def text_width_inches(text: str, size: float) -> float:
     """Return the width in inches of a line of text in matplotlib's notation, at a font size in points."""
-    from matplotlib.cbook import is_math_text
     from matplotlib.font_manager import FontProperties
+
+    return _measure_text(text, FontProperties(family="DejaVu Sans", size=size))
+
+
+@lru_cache(maxsize=4096)  # wrapping and fitting labels measures the same words many times
+def _measure_text(text: str, font: Any) -> float:
+    from matplotlib.cbook import is_math_text
     from matplotlib.textpath import text_to_path
 
-    font = FontProperties(family="DejaVu Sans", size=size)
     with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
         return float(text_to_path.get_text_width_height_descent(text, font, ismath=is_math_text(text))[0]) / 72
 

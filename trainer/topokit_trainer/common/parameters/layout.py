@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from topokit.errors import InputError
+from topokit.matrix import IntArray
 from topokit.network.tree_cost import reduce_pieces_for_trees
 from topokit_trainer.common.compression.codec import Piece
 from topokit_trainer.common.compression.four_bits.layout import MatrixShape, matrices_within
@@ -147,12 +148,17 @@ class Layout:
 
     def within(self, columns: Sequence[slice]) -> Layout:
         """Return the parameters that overlap a range of each stack, with columns relative to its start."""
-        entries = []
-        for entry in self.entries:
-            part = columns[entry.stack]
-            if max(entry.columns.start, part.start) < min(entry.columns.stop, part.stop):
-                entries.append(entry.relative_to(part.start))
-        return Layout(entries)
+        stacks, starts, stops = self._locations
+        firsts = np.array([part.start for part in columns])[stacks]
+        lasts = np.array([part.stop for part in columns])[stacks]
+        overlaps = np.maximum(starts, firsts) < np.minimum(stops, lasts)
+        return Layout([self.entries[k].relative_to(int(firsts[k])) for k in np.flatnonzero(overlaps)])
+
+    @cached_property
+    def _locations(self) -> IntArray:
+        """Three rows with the entries' stacks, first columns and ends. Each block of a large model searches them."""
+        locations = [(entry.stack, entry.columns.start, entry.columns.stop) for entry in self.entries]
+        return np.array(locations, dtype=np.int64).reshape(-1, 3).T
 
     def _fragment_boundaries(self, count: int) -> list[int]:
         """Return the index of the first tensor of each fragment, followed by the total number of tensors."""

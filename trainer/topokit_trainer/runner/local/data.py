@@ -8,6 +8,7 @@ import struct
 import zlib
 from collections.abc import Iterable, Sequence, Sized
 from dataclasses import dataclass, replace
+from functools import cache
 from importlib.util import find_spec
 from math import prod
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Any, cast
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset
 
@@ -114,13 +116,18 @@ def digits() -> Data:
     if package and package.origin:
         path = Path(package.origin).parent / "datasets/data/digits.csv.gz"
     if path and path.is_file():
-        rows = np.loadtxt(path, delimiter=",", dtype=np.uint8)
+        rows = _read_digits(path)
     else:
         from sklearn.datasets import load_digits  # the file was not found, so let scikit-learn locate it
 
         rows = np.column_stack(load_digits(return_X_y=True))
     images = torch.from_numpy(rows[:, :-1]).to(torch.float32).reshape(-1, 1, 8, 8)
     return hold_out_fifth(images / 16, torch.from_numpy(rows[:, -1]).long())
+
+
+@cache  # parsing the file can take longer than a short run of a sweep
+def _read_digits(path: Path) -> NDArray[np.uint8]:
+    return np.loadtxt(path, delimiter=",", dtype=np.uint8)
 
 
 def mnist(folder: Path) -> Data:
