@@ -8,6 +8,7 @@ import json
 import os
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -20,6 +21,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(900
 # A failure lists places, as "case/key/index". Copy each here with its right value, below a comment with the reason.
 INTENDED = {}
 UNSTABLE = {"topokit", "error"}  # keys whose values are the version, or the wording of an error
+OLDER_WITH_SWEEPS = ("09cd827", "bda09d5e", "2c6eb0be")
 
 
 def releases(*older):
@@ -27,16 +29,37 @@ def releases(*older):
     return [LAST_RELEASE, *(pytest.param(commit, marks=pytest.mark.slow) for commit in older)]
 
 
-def results(code, task, folder):
-    """Run a function of the corpus in `folder`, with the packages in `code`."""
-    folder.mkdir(exist_ok=True)
+def results(code, **folders):
+    """Run functions of the corpus with the packages in `code`. Each keyword names a function, and gives its folder."""
     paths = os.pathsep.join(map(str, [*import_paths(code), ROOT / "tests"]))
     # glibc then overwrites freed memory, so that its use does not go unnoticed.
     variables = {"PYTHONPATH": paths, "OMP_NUM_THREADS": "1", "FORK_SERVER_FILE": "", "MALLOC_PERTURB_": "165"}
-    command = [sys.executable, "-m", "support.released.behaviour", code, task]
-    done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False)
+    command = [sys.executable, "-m", "support.released.behaviour", code]
+    for task, folder in folders.items():
+        folder.mkdir(exist_ok=True)
+        command += [task, folder]
+    done = subprocess.run(command, cwd=code, env=os.environ | variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-5000:]
-    return json.loads((folder / f"{task}.json").read_text())
+    return {task: json.loads((folder / f"{task}.json").read_text()) for task, folder in folders.items()}
+
+
+@pytest.fixture(scope="module")
+def old_and_new(tmp_path_factory):
+    """Return a function that gives a commit's results and today's. Each side starts once, which takes seconds."""
+
+    @cache
+    def run_both(commit):
+        top = tmp_path_factory.mktemp(commit)
+        old = {"store": top / "runs"}
+        new = {"resume": top / "runs"}
+        if commit in (LAST_RELEASE, *OLDER_WITH_SWEEPS):
+            old["store_sweep"] = new["extend_sweep"] = top / "sweep"
+        if commit == LAST_RELEASE:
+            old["corpus"] = top / "old"
+            new["corpus"] = top / "new"
+        return results(code_of(commit, top), **old), results(ROOT, **new)
+
+    return run_both
 
 
 def has_failed(result):
@@ -74,9 +97,8 @@ def test_an_intended_change_allows_only_its_value():
     assert unintended_changes(old, old, intended) == ["ring/gaps/1: listed as intended, but has not changed"]
 
 
-def test_only_the_intended_results_have_changed(tmp_path):
-    old = results(code_of(LAST_RELEASE, tmp_path), "corpus", tmp_path / "old")
-    new = results(ROOT, "corpus", tmp_path / "new")
+def test_only_the_intended_results_have_changed(old_and_new):
+    old, new = (side["corpus"] for side in old_and_new(LAST_RELEASE))
     faults = unintended_changes(old, new, INTENDED)
     faults += [f"{name}: fails with {result['error']}" for name, result in new.items() if has_failed(result)]
     if faults:
@@ -87,24 +109,24 @@ def test_only_the_intended_results_have_changed(tmp_path):
 
 @pytest.mark.slow
 def test_what_0_11_0_broke_gives_the_results_of_0_10_0(tmp_path):
-    old = results(code_of("09cd827", tmp_path), "regressions", tmp_path / "old")
-    assert not any(map(has_failed, old.values()))
-    assert not dict(differences(old, results(ROOT, "regressions", tmp_path / "new")))
+    old = results(code_of("09cd827", tmp_path), regressions=tmp_path / "old")
+    assert not any(map(has_failed, old["regressions"].values()))
+    assert not dict(differences(old, results(ROOT, regressions=tmp_path / "new")))
 
 
-@pytest.mark.parametrize("commit", releases("09cd827", "bda09d5e", "2c6eb0be"))
-def test_further_seeds_of_a_stored_sweep_train_like_its_others(commit, tmp_path):
-    whole = results(code_of(commit, tmp_path), "store_sweep", tmp_path / "runs")
-    assert not dict(differences(whole, results(ROOT, "extend_sweep", tmp_path / "runs")))
+@pytest.mark.parametrize("commit", releases(*OLDER_WITH_SWEEPS))
+def test_further_seeds_of_a_stored_sweep_train_like_its_others(commit, old_and_new):
+    old, new = old_and_new(commit)
+    assert not dict(differences(old["store_sweep"], new["extend_sweep"]))
 
 
-@pytest.mark.parametrize("commit", releases("6e8b859", "09cd827", "bda09d5e", "2c6eb0be"))
-def test_compressed_diloco_on_a_graph_resumes_as_it_began(commit, tmp_path):
-    whole = results(code_of(commit, tmp_path), "store", tmp_path / "runs")
-    assert not dict(differences(whole, results(ROOT, "resume", tmp_path / "runs")))
+@pytest.mark.parametrize("commit", releases("6e8b859", *OLDER_WITH_SWEEPS))
+def test_compressed_diloco_on_a_graph_resumes_as_it_began(commit, old_and_new):
+    old, new = old_and_new(commit)
+    assert not dict(differences(old["store"], new["resume"]))
 
 
 if __name__ == "__main__":
     with TemporaryDirectory() as top:
-        both = [results(code_of(commit, Path(top)), "corpus", Path(top, f"run-{commit}")) for commit in sys.argv[1:]]
-    print(*unintended_changes(*both, {}), sep="\n")
+        both = [results(code_of(commit, Path(top)), corpus=Path(top, f"run-{commit}")) for commit in sys.argv[1:]]
+    print(*unintended_changes(*(side["corpus"] for side in both), {}), sep="\n")

@@ -379,7 +379,9 @@ def resume():
 
 
 if __name__ == "__main__":
-    code, task = sys.argv[1:]
+    code, *tasks = sys.argv[1:]
     assert all(Path(sys.modules[name].__file__).is_relative_to(code) for name in sys.modules if name[:7] == "topokit")
     warnings.simplefilter("ignore")
-    Path(f"{task}.json").write_text(json.dumps(globals()[task]()))
+    for task, folder in zip(tasks[::2], tasks[1::2], strict=True):
+        os.chdir(folder)
+        Path(f"{task}.json").write_text(json.dumps(globals()[task]()))
