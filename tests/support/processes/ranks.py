@@ -5,8 +5,10 @@ import multiprocessing
 import os
 import pickle
 import queue as queues
+import re
 import signal
 import socket
+import sys
 import time
 import traceback
 import warnings
@@ -26,6 +28,10 @@ from topokit_trainer.runner.launch import forked
 
 KILL, STOP = signal.SIGKILL, signal.SIGSTOP
 
+# The server imports these if the tests have, or else each rank of each test would.
+PRELOADED_PREFIXES = ("topokit", "support.ddp.", "support.gossip.", "support.mixer.")
+NOT_PRELOADED = re.compile("callbacks|hugging_face|lightning|gpu_kernel|__main__")  # they load more, or run a program
+
 _context = multiprocessing.get_context("forkserver")
 
 
@@ -36,7 +42,8 @@ def start_server() -> None:
     It takes ten seconds to load, so the workers of pytest-xdist share that of the first; multiprocessing has no public
     way to do so.
     """
-    paths = os.pathsep.join(filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")]))
+    tests = Path(__file__).parents[2]
+    paths = os.pathsep.join(filter(None, [str(tests), str(tests / "benchmarks"), os.environ.get("PYTHONPATH")]))
     shared = os.environ.get("FORK_SERVER_FILE")
     with open(shared, "a+b") if shared else TemporaryFile() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -46,9 +53,15 @@ def start_server() -> None:
             server.update(pickle.loads(published), _forkserver_alive_fd=os.open(os.devnull, os.O_WRONLY))
             server["ensure_running"] = forkserver.ensure_running = lambda: None
             return
-        with mock.patch.dict(os.environ, PYTHONPATH=paths):
+        with mock.patch.dict(os.environ, PYTHONPATH=paths, FORK_SERVER_MODULES=" ".join(_modules_to_preload())):
             forked.start_server("support.processes.warm_ranks")  # old releases run this line too
         pickle.dump({name: server.get(name) for name in ("_forkserver_address", "_forkserver_authkey")}, file)
+
+
+def _modules_to_preload() -> list[str]:
+    """Return the modules that this process has needed, without the former names of moved ones."""
+    names = [name for name in list(sys.modules) if name.startswith(PRELOADED_PREFIXES)]
+    return [name for name in names if not NOT_PRELOADED.search(name) and sys.modules[name].__name__ == name]
 
 
 @cache

@@ -6,6 +6,8 @@ import gc
 import multiprocessing.queues
 import multiprocessing.synchronize
 import os
+from contextlib import suppress
+from importlib import import_module
 from importlib.util import find_spec
 
 import pytest
@@ -39,4 +41,11 @@ if torch.__version__ >= "2.7":
     if find_spec("torchft"):
         coordination()
 
+gc.disable()
+for module in os.environ.pop("FORK_SERVER_MODULES").split():
+    import_module(module)
+with suppress(ImportError):  # each rank with an emulated GPU would load these
+    import triton.experimental.gluon
+    import triton.runtime.interpreter
+gc.enable()
 gc.freeze()  # ranks look for garbage, and for wrappers of models, among what is their own
