@@ -9,6 +9,7 @@ import re
 import subprocess
 from collections import defaultdict
 from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 from functools import cache, partial
 from importlib import import_module
 from importlib.metadata import version
@@ -122,6 +123,8 @@ def interpret() -> None:
     fused._disable_kernels_and_warn = partial(_unless_raised_in, run, fused._disable_kernels_and_warn)
     JITFunction.__call__ = lambda kernel, *arguments, **options: interpreted(kernel.fn).rewrite()(*arguments, **options)
     interpreter._patch_lang(import_module("triton.language.standard").zeros.fn)  # once, instead of in each inner call
+    if not IS_OLD:
+        _avoid_repeated_work(interpreter)
     interpreter.GridExecutor._init_args_hst = lambda _, arguments, options: (arguments, options)
     interpreter.GridExecutor._restore_args_dev = lambda *_: None
     interpreter._convert_float = _convert_bfloat16
@@ -130,6 +133,32 @@ def interpret() -> None:
     mixing.mix_columns = partial(_mix_columns, mixing.mix_columns)
     int8 = import_module("topokit_trainer.common.mixing.int8_gpu_kernels")
     WIDE_TILES.enter_context(mock.patch.object(int8, "GROUPS_PER_PROGRAM", int8.tl.constexpr(16)))
+
+
+def _avoid_repeated_work(interpreter) -> None:
+    """Spare the interpreter the work that does not affect its results."""
+    builder = interpreter.interpreter_builder
+    # It would repeat each integer operation in 64 bits, for an assertion that it evaluates only in debug mode.
+    builder.options = replace(builder.options, sanitize_overflow=builder.options.debug)
+
+    find_dtype = interpreter._get_np_dtype  # builds a table of all dtypes in each call
+    dtypes = {}
+
+    def cached_dtype(dtype):
+        if dtype.name not in dtypes:
+            dtypes[dtype.name] = find_dtype(dtype)
+        return dtypes[dtype.name]
+
+    interpreter._get_np_dtype = cached_dtype
+
+    # Each launch would patch the language and restore it, although this process never compiles a kernel.
+    patch_once = cache(interpreter._patch_lang)
+
+    def patch_for_good(function):
+        patch_once(function)
+        return SimpleNamespace(restore=lambda: None)
+
+    interpreter._patch_lang = patch_for_good
 
 
 def _unless_raised_in(function, give_up, module, device, dtype, error) -> None:
