@@ -112,7 +112,10 @@ def test_an_interrupted_run_resumes(stored, release, name, tmp_path):
     assert [row["step"] for row in metrics] == list(range(0, runs.STEPS + 1, 6))
     expected = read(folder / f"{name}.json")
     for key in ("round", "loss", "train_loss", "consensus_distance", "bytes_sent_per_node"):
-        assert metrics[-1][key] == pytest.approx(expected[key], **CLOSE), key
+        # Equal nodes move apart by their amplified rounding errors; see `mixer_tolerance`.
+        is_amplified = key == "consensus_distance" and runs.is_isotropic(name)
+        tolerance = CLOSE | {"abs": 1e-4} if is_amplified else CLOSE
+        assert metrics[-1][key] == pytest.approx(expected[key], **tolerance), key
 
 
 @pytest.mark.parametrize("release", RELEASES)
