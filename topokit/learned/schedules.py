@@ -11,7 +11,14 @@ from topokit.learned.on_network import NetworkGraph
 from topokit.learned.sequences.learned_sequence import LearnedSequence
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.recipe import records_recipe
+from topokit.schedule.recipe import (
+    REQUEST_ATTRIBUTE,
+    hash_of_inputs,
+    records_recipe,
+    with_further_requests,
+    with_recipe,
+    without_defaults,
+)
 from topokit.version import __version__
 
 
@@ -49,7 +56,6 @@ def graph_schedule(
     return _with_search_provenance(schedule, entry)
 
 
-@records_recipe
 def sequence_schedule(found: LearnedSequence, *, name: str = "learned-sequence") -> Schedule:
     """Create a schedule that repeats a learned sequence of rounds.
 
@@ -61,7 +67,10 @@ def sequence_schedule(found: LearnedSequence, *, name: str = "learned-sequence")
     (3, True)
     """
     schedule = Schedule.cyclic(found.rounds, provenance={"topology": name, "topokit": __version__})
-    return _with_search_provenance(schedule, found.provenance())
+    schedule = _with_search_provenance(schedule, found.provenance())
+    arguments = without_defaults({"found": found, "name": name}, {"name": "learned-sequence"})
+    schedule = with_recipe(schedule, hash_of_inputs("sequence_schedule", arguments))
+    return with_further_requests(schedule, getattr(found, REQUEST_ATTRIBUTE, None))
 
 
 def _with_search_provenance(schedule: Schedule, entry: Mapping[str, Any]) -> Schedule:

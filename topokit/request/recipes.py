@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from functools import partial
+from typing import Any
 
 from topokit.building.find_topology import nested_topology_families
 from topokit.network.quantities import parse_seconds, parse_size
 from topokit.request.model import Request
 from topokit.request.ranking import Recommendation
 from topokit.schedule import Schedule
-from topokit.schedule.recipe import hash_of_inputs, is_part_of_topokit, with_recipe, without_defaults
+from topokit.schedule.recipe import (
+    hash_of_inputs,
+    is_part_of_topokit,
+    with_further_requests,
+    with_recipe,
+    without_defaults,
+)
 
 
 def with_recipes_of_candidates(ranking: Recommendation, request: Request) -> Recommendation:
@@ -24,8 +32,15 @@ def with_recipes_of_candidates(ranking: Recommendation, request: Request) -> Rec
         hashes = [hash_of_inputs(inputs, candidate.label)]
         if candidate is ranking.best:
             hashes.insert(0, inputs)
-        candidates.append(candidate.edited(partial(_with_recipe_if_computed, hashes, is_fitted)))
-    return replace(ranking, candidates=tuple(candidates))
+        recorded = candidate.edited(partial(_with_recipe_if_computed, hashes, is_fitted))
+        # The ranking chose its winner, and searches chose the rounds on a named graph.
+        if candidate is ranking.best or not request.form.is_free:
+            recorded = recorded.edited(partial(_with_requests, hashes))
+        candidates.append(recorded)
+    reference = ranking.exact_mean
+    if reference is not None:
+        reference = reference.edited(partial(_with_requests, [hash_of_inputs(inputs, "reference")]))
+    return replace(ranking, candidates=tuple(candidates), exact_mean=reference)
 
 
 def with_recipe_of_answer(schedule: Schedule, request: Request) -> Schedule:
@@ -43,14 +58,29 @@ def _with_recipe_if_computed(hashes: list[str | None], is_fitted: bool, schedule
     return schedule  # a formula gives the same rounds everywhere
 
 
+def _with_requests(hashes: list[str | None], schedule: Schedule) -> Schedule:
+    return with_further_requests(schedule, *hashes)
+
+
+def with_recipe_of_prediction(schedule: Schedule, inner_names: Sequence[str], options: Mapping[str, Any]) -> Schedule:
+    """Record the arguments of `topokit.optimal_active_nodes` in the schedule with the number that it chose."""
+    if not all(map(_is_built_in, inner_names)):
+        return schedule
+    inputs = hash_of_inputs("active-nodes", schedule.nodes, inner_names, without_defaults(options, {}))
+    return with_further_requests(schedule, inputs, is_named=True, chosen=["active"])
+
+
+def _is_built_in(topology: str) -> bool:
+    """Return whether a name and its parameters involve neither the user's code nor a file."""
+    return all(family is not None and is_part_of_topokit(family) for family in nested_topology_families(topology))
+
+
 def _hash_of_request(request: Request) -> str | None:
     """Return the hash of a request, or None if it names the user's code or a file that it has not read."""
     if any(":" in parameter for parameter in request.parameters):  # such as graph=module:function
         return None
-    if request.topology is not None and request.links is None:
-        families = nested_topology_families(":".join([request.topology, *request.parameters]))
-        if not all(family is not None and is_part_of_topokit(family) for family in families):
-            return None
+    if request.topology is not None and not _is_built_in(":".join([request.topology, *request.parameters])):
+        return None
     # The command and Python write the same request in different ways.
     defaults = {field.name: field.default for field in fields(request)}
     options = {name: getattr(request, name) for name in defaults}

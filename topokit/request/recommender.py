@@ -309,10 +309,10 @@ def rank_candidates(request: Request) -> Recommendation:
             for candidate in source.candidates(judge):
                 judge.add(candidate)
                 del candidate  # free the schedule of a loser before the next one is built
-    ranking = with_recipes_of_candidates(judge.build_ranking(), request)
-    if request.form.task is Task.EXACT_MEAN:
-        return ranking
-    return replace(ranking, exact_mean=exact_mean_reference(request))
+    ranking = judge.build_ranking()
+    if request.form.task is not Task.EXACT_MEAN:
+        ranking = replace(ranking, exact_mean=exact_mean_reference(request))
+    return with_recipes_of_candidates(ranking, request)
 
 
 def _require_loss_rates(request: Request) -> None:

@@ -1,4 +1,4 @@
-"""What a solver or a search was asked for, so that two of its results can be recognized as one design.
+"""What a solver, a search or a rule was asked for, so that two of its results can be recognized as one design.
 
 Such results differ between processors and between versions of topokit. Their provenance therefore has a ``recipe``: a
 hash of the links, the rule and its options. Runs store these hashes, so `hash_of_inputs` must not change.
@@ -11,9 +11,10 @@ import inspect
 import json
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import fields, is_dataclass
+from dataclasses import fields, is_dataclass, replace
 from functools import wraps
 from numbers import Integral, Real
+from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar, cast
 
 import networkx as nx
@@ -21,12 +22,14 @@ import numpy as np
 from scipy import sparse
 
 from topokit.graphs.adjacency import GraphLike
-from topokit.graphs.links import Links
+from topokit.graphs.links import Links, is_zero_weight
 from topokit.kinds.failing import Failing
 from topokit.kinds.link_losses import LinkLosses
 from topokit.registry import WEIGHTS, Topology, Weighting
 from topokit.schedule.model import Schedule
 from topokit.schedule.origin import RECIPE_KEY
+from topokit.text.files import read_bytes
+from topokit.text.frames import is_frame
 
 P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
@@ -37,10 +40,11 @@ IGNORED_NAMES = {
     *("elapsed", "deadline"),  # readings of a clock, which differ in each run
 }
 INPUTS_ATTRIBUTE = "_hash_of_inputs"  # of a search's result that is not a schedule yet
+REQUEST_ATTRIBUTE = "_hash_of_further_request"  # the same for `records_further_request`
 
 
 class Recipe(NamedTuple):
-    """What a schedule was computed from. The fields after `inputs` serve to compare it with one that has no recipe.
+    """What a schedule was computed from. Only `inputs` decides whether two recipes match.
 
     Attributes
     ----------
@@ -52,12 +56,16 @@ class Recipe(NamedTuple):
         The parameters that topokit chose, and not the user.
     unused : sequence of pairs
         The links, as source and target, to which optimal weights gave no weight.
+    hashed_by_content : bool
+        Whether the schedule counts by its rounds where it is an input of another design, or of the user's code. These
+        are the results that had no recipe in topokit 0.13, so the hashes in stored runs stay valid.
     """
 
     inputs: Sequence[str]
     is_named: bool = False
     chosen: Sequence[str] = ()
     unused: Sequence[Sequence[int]] = ()
+    hashed_by_content: bool = False
 
 
 class _OpaqueInputError(Exception):
@@ -90,6 +98,26 @@ def with_recipe(schedule: Schedule, *inputs: str | None, **details: Any) -> Sche
     return schedule.recording(**{RECIPE_KEY: entry})
 
 
+def with_further_requests(schedule: Schedule, *inputs: str | None, **details: Any) -> Schedule:
+    """Record requests after those that a schedule already answers. Unlike `with_recipe`, this changes no other hash."""
+    recipe = recipe_of(schedule) or Recipe((), hashed_by_content=True)
+    details = recipe._asdict() | details
+    distinct_inputs = dict.fromkeys([*details.pop("inputs"), *inputs])
+    return with_recipe(schedule, *distinct_inputs, **details)
+
+
+def without_recipe(schedule: Schedule) -> Schedule:
+    """Return the same rounds without the record of their request."""
+    provenance = {key: value for key, value in schedule.provenance.items() if key != RECIPE_KEY}
+    return replace(schedule, provenance=provenance)
+
+
+def is_hashed_by_request(schedule: Schedule) -> bool:
+    """Return whether `hash_of_inputs` gives all results of the schedule's request the same hash."""
+    recipe = recipe_of(schedule)
+    return recipe is not None and not recipe.hashed_by_content
+
+
 def without_failures(schedule: Schedule) -> Schedule:
     """Return the rounds to which failures were added, without claims, or else the schedule itself."""
     if isinstance(schedule.rule, Failing):
@@ -99,22 +127,54 @@ def without_failures(schedule: Schedule) -> Schedule:
 
 def records_recipe(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
     """Record the arguments of a public search in its result. Its name and theirs are part of the hash."""
-    signature = inspect.signature(function)
-    defaults = {name: parameter.default for name, parameter in signature.parameters.items()}
 
     @wraps(function)
     def call_and_record(*args: P.args, **kwargs: P.kwargs) -> ResultT:
         result = function(*args, **kwargs)
-        arguments = signature.bind(*args, **kwargs).arguments
-        if any(isinstance(value, str) and os.path.isfile(value) for value in arguments.values()):
-            return result  # the file may be edited
-        inputs = hash_of_inputs(function.__name__, without_defaults(arguments, defaults))
-        if isinstance(result, Schedule):
-            return cast(ResultT, with_recipe(result, inputs))
-        vars(result)[INPUTS_ATTRIBUTE] = inputs  # it is no field, so an edited copy of the result loses it
+        given = _given_arguments(function, args, kwargs)
+        arguments = dict(given)
+        if "label_counts" in given:
+            arguments["label_counts"] = _content_of_table(given["label_counts"])
+        inputs = hash_of_inputs(function.__name__, arguments)
+        if not isinstance(result, Schedule):
+            vars(result)[INPUTS_ATTRIBUTE] = inputs  # it is no field, so an edited copy of the result loses it
+            return result
+        if arguments.get("label_counts") is not given.get("label_counts"):
+            return cast(ResultT, with_further_requests(result, inputs))
+        return cast(ResultT, with_recipe(result, inputs))
+
+    return call_and_record
+
+
+def records_further_request(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
+    """Record a search's arguments for `with_further_requests`. None of them may name a file or the user's code."""
+
+    @wraps(function)
+    def call_and_record(*args: P.args, **kwargs: P.kwargs) -> ResultT:
+        result = function(*args, **kwargs)
+        inputs = hash_of_inputs(function.__name__, *_given_arguments(function, args, kwargs).items())
+        vars(result)[REQUEST_ATTRIBUTE] = inputs
         return result
 
     return call_and_record
+
+
+def _given_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    signature = inspect.signature(function)
+    defaults = {name: parameter.default for name, parameter in signature.parameters.items()}
+    return without_defaults(signature.bind(*args, **kwargs).arguments, defaults)
+
+
+def _content_of_table(value: Any) -> Any:
+    """Replace a file, which may be edited, and a data frame by their content."""
+    if isinstance(value, str | os.PathLike):
+        path = Path(value)
+        if not path.is_file():  # a pipe cannot be read again, and a path has no hash
+            return path
+        return hashlib.sha256(read_bytes(path)).hexdigest()
+    if is_frame(value):
+        return value.to_csv()
+    return value
 
 
 def hash_of_inputs(*inputs: Any) -> str | None:
@@ -174,13 +234,13 @@ def _object_as_json(value: Any) -> Any:
         return inputs
     if isinstance(value, Schedule):
         recipe = recipe_of(value)
-        if recipe is None:
+        if recipe is None or recipe.hashed_by_content:
             return [value.content_hash, value.labels]
         rule = value.rule
         failures = [rule.link_failures, rule.node_failures] if isinstance(rule, Failing) else []
         return _as_json([recipe.inputs[0], value.labels, getattr(rule, "seed", None), *failures])
     if isinstance(value, nx.Graph) or sparse.issparse(value):
-        return [Links(cast(GraphLike, value)).nodes, sorted(links_of_graph(value))]
+        return _graph_as_json(cast(GraphLike, value))
     if isinstance(value, Links):
         rounds = [sorted((u, v) for u, v, _ in edges) for edges in value.rounds]
         return _as_json([value.graph, rounds])
@@ -192,9 +252,21 @@ def _object_as_json(value: Any) -> Any:
     raise _OpaqueInputError
 
 
+def _graph_as_json(graph: GraphLike) -> list[Any]:
+    links = links_of_graph(graph)
+    content = [Links(graph).nodes, sorted(links)]
+    if isinstance(graph, nx.DiGraph) and all((v, u) in links for u, v in links):
+        content.append("directed")  # such a graph gets other designs than the undirected one with the same links
+    return content
+
+
 def links_of_graph(graph: Any) -> set[tuple[int, int]]:
     """Return the source and the target of each link of a networkx graph or an adjacency matrix, in both directions."""
     if isinstance(graph, nx.Graph):
+        absent = [(u, v) for u, v, data in graph.edges(data=True) if is_zero_weight(data.get("weight"))]
+        if absent:
+            graph = graph.copy()
+            graph.remove_edges_from(absent)
         is_numbered = set(graph) == set(range(len(graph)))
         graph = nx.to_scipy_sparse_array(graph, sorted(graph) if is_numbered else None, weight=None)
     source, target = graph.nonzero()

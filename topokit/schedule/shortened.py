@@ -31,7 +31,15 @@ def replaced_hash(schedule: Schedule) -> str | None:
 def replaces(schedule: Schedule, longer: Schedule) -> bool:
     """Return whether `schedule` is a shortened form of `longer`, apart from their failures."""
     longer_hash = replaced_hash(schedule)
-    return longer_hash is not None and without_failures(longer).has_hash(longer_hash)
+    if longer_hash is None:
+        return False
+    if replaced_hash(longer) == longer_hash:  # an earlier version has shortened the same mean, but by less
+        return _rounds_with_messages(schedule) < _rounds_with_messages(longer)
+    return without_failures(longer).has_hash(longer_hash)
+
+
+def _rounds_with_messages(schedule: Schedule) -> int:
+    return sum(1 for W in without_failures(schedule).rounds if W.messages)
 
 
 def padded_to_step(schedule: Schedule, rounds_per_step: int) -> Schedule:
@@ -64,5 +72,5 @@ def padded_to_step(schedule: Schedule, rounds_per_step: int) -> Schedule:
     if longer_hash := replaced_hash(schedule):
         padded = padded.recording(replaces={without_failures(padded).content_hash: longer_hash})
     if recipe := recipe_of(schedule):
-        padded = with_recipe(padded, *recipe.inputs)
+        padded = with_recipe(padded, *recipe.inputs, hashed_by_content=recipe.hashed_by_content)
     return padded

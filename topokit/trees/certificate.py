@@ -16,6 +16,7 @@ from topokit.network.model import Network
 from topokit.network.names import has_default_host_names, node_names, subnetwork
 from topokit.schedule import Schedule
 from topokit.schedule.formats import FileModel
+from topokit.schedule.recipe import hash_of_inputs, with_further_requests
 from topokit.trees.packing import pack_trees
 
 PROVENANCE_KEY = "packing"  # the key of the design data in a schedule's provenance
@@ -150,4 +151,8 @@ def trees_among(schedule: Schedule, nodes: Sequence[int], message_bytes: float |
     provenance = {"topology": "tree-packing", "of": schedule.content_hash, **kind.remarks}
     if schedule.labels is not None:
         provenance["labels"] = [schedule.labels[node] for node in nodes]
-    return Schedule.of(kind, provenance=provenance)
+    redesigned = Schedule.of(kind, provenance=provenance)
+    if stored is None:
+        return redesigned
+    inputs = hash_of_inputs("trees_among", stored.network, nodes, message_bytes or stored.message_bytes)
+    return with_further_requests(redesigned, inputs)

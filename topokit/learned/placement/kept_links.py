@@ -18,6 +18,7 @@ from topokit.network.names import node_names_from_hosts
 from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.recipe import hash_of_inputs, with_further_requests
 from topokit.system.search import Search
 
 MAX_NODES = 512  # at this size, the search takes seconds
@@ -108,12 +109,13 @@ def keep_links(
     place = search.best
     kept = int((new_links * reusable[np.ix_(place, place)]).sum()) // 2
     links = int(old_links.sum()) // 2
-    if np.array_equal(place, np.arange(n)):
-        return KeptLinks(schedule, kept, links)
-    result = renumbered(schedule, place, placement=schedule.placement)
-    if schedule.labels is not None:
-        result = result.recording(labels=list(schedule.labels))
-    return KeptLinks(result, kept, links)
+    result = schedule
+    if not np.array_equal(place, np.arange(n)):
+        result = renumbered(schedule, place, placement=schedule.placement)
+        if schedule.labels is not None:
+            result = result.recording(labels=list(schedule.labels))
+    inputs = hash_of_inputs("keep_links", schedule, np.argwhere(reusable), network, pinned_nodes, seed)
+    return KeptLinks(with_further_requests(result, inputs), kept, links)
 
 
 def machine_names(schedule: Schedule) -> list[int | str] | None:

@@ -44,6 +44,7 @@ from topokit.network.cost import duplex_card_rates, exchange_seconds, message_se
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
 from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.recipe import records_further_request
 from topokit.system.search import Tell
 from topokit.weights.optimal.period import period_norm
 
@@ -54,6 +55,7 @@ MIN_ERROR_REDUCTION = 1e-6  # a period that reduces the error by less than this 
 
 
 @checks_argument_types
+@records_further_request
 def host_sequence(
     network: Network,
     message_bytes: str | float,

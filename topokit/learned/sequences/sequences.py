@@ -21,12 +21,13 @@ from topokit.learned.sequences.sequence_search import DEFAULT_ANNEALING_STEPS, S
 from topokit.matrix import BoolArray
 from topokit.network.cost import require_same_node_count
 from topokit.network.model import Network
-from topokit.schedule.recipe import records_recipe
+from topokit.schedule.recipe import records_further_request, records_recipe
 from topokit.system.integers import converts_numpy_arguments
 from topokit.system.search import Tell
 
 
 @converts_numpy_arguments
+@records_further_request  # `records_recipe` takes weights="equal" for the name of a user's weighting
 @records_recipe
 def learn_sequence(
     nodes: int,

@@ -235,7 +235,7 @@ def _choose_without_training(
     result.note_caveats()
     if request.form.out is not None:
         reason = "the bound's number" if result.bound_decides else "the recommended number"
-        _save_schedule(request, inner, result.active, reason)
+        _save_schedule(request, inner, result.active, reason, {**constants, "bound_decides": result.bound_decides})
     elif request.form.is_brief:
         out.advise("Save it", _design_command(request, inner, result.active))
     if request.plot is not None:
@@ -248,10 +248,17 @@ def _choose_without_training(
         _advise_after_prediction(request, inner)
 
 
-def _save_schedule(request: ActiveNodesOptions, inner: str, active: int, reason: str) -> None:
+def _save_schedule(
+    request: ActiveNodesOptions, inner: str, active: int, reason: str, predicted_from: Mapping[str, Any] | None = None
+) -> None:
+    from topokit.request.recipes import with_recipe_of_prediction
+
     schedule = topokit.design(
         "teleportation", request.nodes, active=[active], inner=inner, weights=request.weights, seed=request.seeds[0]
     )
+    if predicted_from is not None:  # a measured number depends on the user's model and data, which no recipe can hold
+        options = {"iterations": request.iterations, "weights": request.weights, "seed": request.seeds[0]}
+        schedule = with_recipe_of_prediction(schedule, request.inner_names, {**options, **predicted_from})
     out.note(f"Saving {reason}: TELEPORTATION with {count(active, 'active node')} on {inner}.")
     write_schedule(schedule, request.form.out)
 

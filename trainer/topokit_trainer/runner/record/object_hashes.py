@@ -34,7 +34,7 @@ import numpy as np
 import torch
 
 from topokit.schedule import Schedule
-from topokit.schedule.recipe import hash_of_inputs, recipe_of
+from topokit.schedule.recipe import hash_of_inputs, is_hashed_by_request
 from topokit_trainer.runner.config import TrainConfig
 
 LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
@@ -246,7 +246,7 @@ class ObjectHashes:
 
     def _topokit_parts(self, value: Any, name: str | None) -> list[Any]:
         """Return the public parts of one of topokit's objects. The list is empty if it is hashed like any other."""
-        is_identified_by_content = isinstance(value, Schedule) and recipe_of(value) is None
+        is_identified_by_content = isinstance(value, Schedule) and not is_hashed_by_request(value)
         if not _is_from_topokit(value) or isinstance(value, TrainConfig) or is_identified_by_content:
             return []
         if self._stored_names is not None:
