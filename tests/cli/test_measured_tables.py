@@ -14,6 +14,7 @@ import topokit
 from topokit import Schedule
 
 from support.commands.words import with_options
+from support.released.older import as_older_release
 
 pytestmark = pytest.mark.integration
 
@@ -86,6 +87,8 @@ def test_a_run_that_ignored_the_rates_resumes_without_them(run):
     whole = run("train", "survey.csv", *with_options(TRAIN, "--steps", 8)).stdout
     run("train", "survey.csv", *TRAIN, "--out", "run")
     Path("survey.csv").write_text("source,target,loss\na,b,0.5\nb,c,0.2\na,c,1\n")
+    assert run("train", "survey.csv", *TRAIN, "--out", "run").status == 1  # this version would have read the rates
+    as_older_release("run")
     _, resumed, said = astuple(run("train", "survey.csv", *with_options(TRAIN, "--steps", 8), "--out", "run"))
     assert "resumes without them" in said
     assert len({re.search(r'"distance_to_optimum": [^,]*', each)[0] for each in (whole, resumed)}) == 1

@@ -1,6 +1,7 @@
 """Stand-ins for what a solver returns on another processor, and ranks that resume or agree on such results."""
 
 import os
+import warnings
 from copy import deepcopy
 from dataclasses import replace
 from unittest.mock import patch
@@ -16,13 +17,16 @@ from topokit.kinds import Cyclic, Pairwise, Teleport
 from topokit.kinds.failing import Failing
 from topokit.schedule.recipe import recipe_of, with_recipe
 from topokit_trainer import Trainer, train
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip import GossipMixer
+from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.mixer.state_keys import unpacked
 from topokit_trainer.runner import for_data
 from topokit_trainer.runner.ranks.process_group import open_world
 
 from support.cases.problems import blobs, linear, settings
 from support.gossip.released_workers import COMPRESSED, four_steps
+from support.released.older import older_schedule, older_state
 
 
 def lazier(rule):
@@ -47,13 +51,31 @@ def other_result(schedule):
 
 def released_result(schedule):
     """Return other weights, without a recipe, as up to 0.12."""
-    provenance = {key: value for key, value in schedule.provenance.items() if key != "recipe"}
-    return Schedule.of(lazier(schedule.rule), provenance=provenance)
+    return older_schedule(other_result(schedule))
 
 
 def mixer_on(schedule, **options):
     model = nn.Linear(8, 8)
     return model, GossipMixer(model, schedule, optimizer=torch.optim.SGD(model.parameters(), lr=0.1), **options)
+
+
+def group_on(schedule):
+    """Return the part of a mixer that saves and checks its schedule. A whole mixer needs a rank for each node."""
+    _, mixer = mixer_on("ring")
+    return FixedGroup(World(), schedule, mixer._group._replica)
+
+
+def refuse_changed_requests(old, changed):
+    """Check that real mixers refuse each changed method, both for a saved state and beside rank 0's."""
+    warnings.filterwarnings("ignore", "single rounds of this schedule amplify")
+    _, mixer = mixer_on(**old)
+    state = mixer.state_dict()
+    for new in changed:
+        with pytest.raises(InputError, match="was saved with the schedule"):
+            mixer_on(**new)[1].load_state_dict(state)
+        with pytest.raises(InputError, match="on all"):
+            mixer_on(**(new if mixer.rank else old))
+    return len(changed)
 
 
 def resume_mixers():
@@ -72,7 +94,7 @@ def resume_mixers():
         assert torch.equal(four_steps(model, mixer), expected), (schedule, options)
         assert unpacked(mixer.state_dict())["schedule file"] == unpacked(state)["schedule file"]
 
-    released = {key: value for key, value in unpacked(state).items() if key != "schedule file"}
+    released = {key: value for key, value in older_state(state).items() if key != "schedule file"}
     ring = design("ring", 3, weights="fmmc")
     for schedule, saved in ((ring.recording(topology="path"), state), (ring, released), ("path", released)):
         with pytest.raises(InputError, match="was saved with the schedule"):
@@ -102,6 +124,9 @@ def agree_on_designs():
     _, mixer = mixer_on(schedule)
     with pytest.raises(InputError, match="use the same schedule on all ranks"):
         mixer_on(design("ring" if mixer.rank == 2 else "path", 3, weights="fmmc"))
+    stale = released_result(schedule) if mixer.rank == 0 else schedule
+    with pytest.raises(InputError, match="on all ranks"):  # no guess applies between ranks
+        mixer_on(stale)
     config = settings(steps=2)
     with open_world(config) as world, patch.object(for_data, "_design_for_label_counts", return_value=schedule):
         plain = Trainer(schedule, config, world, model=linear, data=blobs())

@@ -2,12 +2,15 @@
 
 from copy import deepcopy
 
+import pytest
 import torch
 from torch import nn
 
 from topokit import design
 from topokit_trainer.common.released_schedules import as_designed_by_old_release
 from topokit_trainer.gossip import GossipMixer
+
+from support.released.older import older_schedule, older_state
 
 COMPRESSED = {"compressor": "int:4", "consensus_step": 0.5}
 
@@ -22,7 +25,7 @@ def four_steps(model, mixer):
 
 def resume_by_name(*_):
     """Compare resumed with uninterrupted runs, and return the hashes of the resumed schedules."""
-    released = as_designed_by_old_release(design("matcha", 6))
+    released = older_schedule(as_designed_by_old_release(design("matcha", 6)))
     hashes = set()
     for options in ({}, COMPRESSED, COMPRESSED | {"outer": "noloco", "every": 1}):
         model = nn.Linear(8, 8)
@@ -33,7 +36,8 @@ def resume_by_name(*_):
         model = nn.Linear(8, 8)
         mixer = GossipMixer(model, "matcha", **options)
         model.load_state_dict(weights)
-        mixer.load_state_dict(state)
+        with pytest.warns(RuntimeWarning, match="older release"):
+            mixer.load_state_dict(older_state(state))
         assert torch.equal(four_steps(model, mixer), expected), options
         hashes.add(mixer.schedule.content_hash)
     return hashes

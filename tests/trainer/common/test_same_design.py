@@ -1,7 +1,9 @@
 """Runs, sweeps, races, mixers and ranks keep one result of a design, and refuse the results of other requests."""
 
+import shlex
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -12,7 +14,7 @@ import pytest
 from torch.distributed import HashStore
 
 from topokit import Schedule, design, recommend
-from topokit.errors import InputError
+from topokit.errors import InputError, InputWarning
 from topokit.learned import Limits, graph_schedule, learn, learn_sequence, sequence_schedule
 from topokit.request import Request, answer
 from topokit.schedule.recipe import recipe_of, with_recipe
@@ -21,12 +23,14 @@ from topokit_trainer import TrainConfig, compare_runs, sweep, train
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.same_design import is_same_design
 from topokit_trainer.compat.stored_schedules import doubt_about_match, match_stored_schedule
+from topokit_trainer.gossip import schedule_from_state
 from topokit_trainer.runner.asynchronous.worker import _agree_through_store
 from topokit_trainer.runner.schedules import ScheduleCache
 
 from support.cases import other_results
-from support.cases.other_results import lazier, other_result, released_result
+from support.cases.other_results import group_on, lazier, other_result, released_result
 from support.processes.ranks import run_ranks
+from support.released.older import as_older_release, older_schedule, older_state
 
 pytestmark = pytest.mark.integration
 
@@ -34,6 +38,10 @@ GRAPH = nx.lollipop_graph(4, 2)
 EDITED = nx.Graph([*GRAPH.edges, (0, 5)])
 TASK = {"problem": "quadratic:dimension=2", "lr": 0.1, "steps": 2}
 any_version = pytest.mark.parametrize("result", [other_result, released_result])
+
+
+def warns_if_guessed(result):
+    return pytest.warns(InputWarning, match="older release") if result is released_result else nullcontext()
 
 
 def compute_elsewhere(patch, result):
@@ -70,7 +78,7 @@ def designs():
 @any_version
 def test_a_result_stands_for_its_own_request_and_no_other(designs, result):
     stored = [Schedule.loads(result(schedule).dumps()) for schedule in designs]
-    matches = [[k for k, schedule in enumerate(designs) if is_same_design(each, schedule)] for each in stored]
+    matches = [[k for k, schedule in enumerate(designs) if match_stored_schedule(each, schedule)] for each in stored]
     assert matches == [[k] for k in range(len(designs))]
 
 
@@ -83,8 +91,8 @@ def test_teleportation_is_known_by_the_links_of_the_users_inner_graph(form, resu
         return design("teleportation", 8, active=[6], inner=inner, weights="fmmc")
 
     stored = Schedule.loads(result(on(GRAPH)).dumps())
-    assert is_same_design(stored, on(GRAPH))
-    assert not is_same_design(stored, on(EDITED))
+    assert match_stored_schedule(stored, on(GRAPH))
+    assert not match_stored_schedule(stored, on(EDITED))
 
 
 def test_requests_keep_the_hashes_that_runs_have_stored(designs):
@@ -122,10 +130,7 @@ def test_a_released_run_warns_if_unrecorded_options_of_its_weights_may_have_chan
     def bounded(upper):
         return design(name, 5, weights="fmmc", weight_options={"upper": upper}, **options)
 
-    stored = bounded(0.2)
-    released = replace(stored, provenance={k: v for k, v in stored.provenance.items() if k != "recipe"})
-    assert "does not record all inputs of its solver" in doubt_about_match(released, bounded(0.3))
-    assert not doubt_about_match(released, bounded(0.2 + 1e-6))  # as close as the results of two processors
+    assert "did not record all inputs" in doubt_about_match(older_schedule(bounded(0.2)), bounded(0.3))
 
 
 def test_a_rank_that_restarts_with_another_graph_waits_for_no_other_rank():
@@ -142,11 +147,12 @@ def test_a_rank_that_restarts_with_another_graph_waits_for_no_other_rank():
     assert start(1) == 1
 
 
-def test_a_guessed_number_of_active_nodes_stays():
+def test_a_chosen_number_of_active_nodes_stays_only_for_its_request():
     guessed = answer(Request.of("teleportation", 8, active="auto", iterations=100)).schedule
     active = guessed.rule.teams[0].active
     stored = design("teleportation", 8, active=[3 if active == 2 else 2])
-    assert is_same_design(stored, guessed)
+    assert not match_stored_schedule(stored, guessed)
+    assert doubt_about_match(older_schedule(stored), guessed)
     assert is_same_design(with_recipe(stored, *recipe_of(guessed).inputs), guessed)
     assert not is_same_design(stored, design("teleportation", 8, active=[active]))
 
@@ -166,12 +172,14 @@ def test_a_weight_function_may_round_differently_but_not_change():
 def test_a_run_continues_as_if_it_had_not_stopped(designs, result, tmp_path):
     longer = TASK | {"steps": 4}
     train(result(designs[0]), out=tmp_path, **TASK)
+    as_older_release(tmp_path)
     with pytest.raises(InputError, match="holds a run with schedule"):
         train(EDITED, weights="fmmc", out=tmp_path, **longer)
     lines = []
-    resumed = train(GRAPH, weights="fmmc", out=tmp_path, report=lines.append, **longer)
+    with warns_if_guessed(result):
+        resumed = train(GRAPH, weights="fmmc", out=tmp_path, report=lines.append, **longer)
     assert resumed.final["consensus_distance"] == train(result(designs[0]), **longer).final["consensus_distance"]
-    assert any("continuing with the stored graph-6" in line for line in lines)
+    assert any("continuing with the stored graph-6" in line for line in lines) == (result is other_result)
 
 
 @any_version
@@ -182,16 +190,66 @@ def test_a_run_continues_as_if_it_had_not_stopped(designs, result, tmp_path):
         ("learned:degree=2:searches=1", {"algorithm": "async-gossip"}),
     ],
 )
-@pytest.mark.filterwarnings("ignore:.*does not record all inputs of its solver")
 def test_new_seeds_of_a_sweep_join_the_stored_ones(name, options, result, tmp_path, monkeypatch):
     options = TASK | options | {"nodes": 4}
     with monkeypatch.context() as patch:
         compute_elsewhere(patch, result)
         sweep(name, seed=[1, 2], out=tmp_path, **options)
         expected = [ScheduleCache(print).of(options | {"schedule": name}, seed) for seed in (1, 2, 3)]
-    assert len(sweep(name, seed=[2, 3], out=tmp_path, **options).methods) == 1
+    as_older_release(tmp_path)
+    with warns_if_guessed(result):
+        assert len(sweep(name, seed=[2, 3], out=tmp_path, **options).methods) == 1
     (runs,) = compare_runs(tmp_path).methods.values()
     assert {run.schedule for run in runs} == set(expected)
+
+
+def test_only_a_run_of_an_older_release_gets_a_guess_and_it_warns_each_time(designs, tmp_path):
+    train(released_result(designs[0]), out=tmp_path, **TASK)
+    with pytest.raises(InputError, match="holds a run with schedule"):
+        train(designs[0], out=tmp_path, **TASK)
+    as_older_release(tmp_path)
+    for steps in (4, 6):
+        with warns_if_guessed(released_result):
+            train(designs[0], out=tmp_path, **TASK | {"steps": steps})
+
+
+def test_only_a_state_of_an_older_release_gets_a_guess_and_it_warns_each_time(designs):
+    state = group_on(released_result(designs[0])).state_dict()
+    with pytest.raises(InputError, match=r"schedule_from_state\(state\)"):
+        group_on(designs[0]).load_state_dict(state)
+    group_on(schedule_from_state(state)).load_state_dict(state)
+    state = older_state(state)
+    for _ in range(2):
+        mixer = group_on(designs[0])
+        with pytest.warns(RuntimeWarning, match="older release"):
+            mixer.load_state_dict(state)
+        state = mixer.state_dict()
+        assert schedule_from_state(state) == released_result(designs[0])
+    with pytest.raises(InputError, match="only the name of its schedule, ring-4"):
+        schedule_from_state(group_on(design("ring", 4)).state_dict())
+
+
+def test_the_command_in_a_refusal_continues_the_run(designs, tmp_path):
+    out = tmp_path / "my run"
+    train(designs[5], out=out, seed=3, **TASK)
+    with pytest.raises(InputError, match="To continue with the stored schedule") as refusal:
+        train(designs[6], out=out, seed=3, **TASK | {"steps": 4})
+    assert main(shlex.split(str(refusal.value).split("`")[1])[1:]) == 0
+    (run,) = compare_runs(out).records
+    assert (run.schedule, run.rows[-1]["step"]) == (designs[5], 4)
+
+
+@any_version
+def test_a_new_row_shares_only_the_recorded_result_of_the_very_same_schedule(designs, result, tmp_path):
+    asked = designs[0]
+    second_result = other_result(other_result(asked))
+    sweep(methods={"stored": {"schedule": result(asked)}}, out=tmp_path, **TASK)
+    as_older_release(tmp_path)
+    rows = {"same": asked, "stored": asked, "second": second_result}
+    with warns_if_guessed(result):
+        runs = sweep(methods={name: {"schedule": each} for name, each in rows.items()}, out=tmp_path, **TASK)
+    shared = result(asked) if result is other_result else asked
+    assert [runs.methods[name][0].schedule for name in rows] == [shared, result(asked), second_result]
 
 
 def test_a_race_finds_its_folder(tmp_path, monkeypatch):
@@ -202,6 +260,7 @@ def test_a_race_finds_its_folder(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         compute_elsewhere(patch, released_result)
         assert main(command) == 0
+    as_older_release("race")
     assert main(command) == 0
     assert len(list(Path("race/runs").iterdir())) == 1
 

@@ -1,5 +1,6 @@
 """Each kind of exact mean equals the all-reduce, also with the rounds per step or the stored runs of the tree."""
 
+from contextlib import nullcontext
 from functools import cache
 
 import networkx as nx
@@ -7,12 +8,15 @@ import numpy as np
 import pytest
 from torch import nn
 
-from topokit import Schedule, recommend
+from topokit import Schedule, recommend, with_failures
+from topokit.errors import InputWarning
+from topokit.schedule.shortened import padded_to_step
 from topokit_trainer import sweep, train
 from topokit_trainer.gossip import GossipMixer
 
 from support.gossip import whole_steps
 from support.gossip.workers import run_all
+from support.released.older import as_older_release
 
 pytestmark = pytest.mark.integration
 
@@ -67,12 +71,30 @@ def test_new_and_stored_runs_equal_the_all_reduce(name, is_fixed, tmp_path):
     for first, first_rounds in ((mean, rounds), (tree, TREE_ROUNDS)):
         options = PROBLEM | {"out": tmp_path / first.name}
         train(first, rounds_per_step=first_rounds, steps=2, **options)
-        final = train(mean, rounds_per_step=rounds, steps=6, **options).final
+        as_older_release(options["out"])
+        with pytest.warns(InputWarning, match="longer exact mean") if first is tree else nullcontext():
+            final = train(mean, rounds_per_step=rounds, steps=6, **options).final
         assert (final["gradient_norm"], final["round"]) == (pytest.approx(expected, rel=1e-6), 6 * first_rounds)
 
 
 def test_a_stored_sweep_continues_in_its_folders(tmp_path):
     mean, tree = mean_and_tree("factor-means")
     sweep([tree], rounds_per_step=tree.period, seed=[0, 1], steps=2, out=tmp_path, **PROBLEM)
-    sweep([mean], rounds_per_step=mean.period, seed=[0, 1, 2], steps=4, out=tmp_path, **PROBLEM)
+    as_older_release(tmp_path)
+    with pytest.warns(InputWarning, match="older release"):
+        sweep([mean], rounds_per_step=mean.period, seed=[0, 1, 2], steps=4, out=tmp_path, **PROBLEM)
     assert [Schedule.load(file) for file in tmp_path.glob("*/schedule.json")] == [tree] * 3
+
+
+def test_a_new_sweep_on_the_tree_gets_another_row_for_the_shorter_mean(tmp_path):
+    mean, tree = mean_and_tree("factor-means")
+    for schedule in (tree, mean):
+        sweep([schedule], rounds_per_step=TREE_ROUNDS, steps=2, out=tmp_path, **PROBLEM)
+    assert {Schedule.load(file) for file in tmp_path.glob("*/schedule.json")} == {tree, mean}
+
+
+def test_idle_rounds_keep_the_draws_of_the_failures():
+    mean, _ = mean_and_tree("factor-means")
+    padded = padded_to_step(with_failures(mean, link_failures=0.3, node_failures=0.1, seed=5), TREE_ROUNDS)
+    assert padded.rule.base.period == TREE_ROUNDS > mean.period
+    assert padded == with_failures(padded_to_step(mean, TREE_ROUNDS), link_failures=0.3, node_failures=0.1, seed=5)

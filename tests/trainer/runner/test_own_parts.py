@@ -17,6 +17,7 @@ from topokit_trainer.mixer.combinations import require_topology_of_sites
 from topokit_trainer.runner.search import plan_search
 
 from support.cases import own_parts
+from support.released.older import as_older_release
 
 RUN = {"steps": 2, "batch_size": 2, "gradients": "loop"}
 LEARNED = "learned:degree=3"
@@ -49,9 +50,14 @@ def test_weights_reach_teleportation_unless_its_stored_run_had_none(tmp_path):
     name = "teleportation:active=4:inner=star"
     sweep(["star", name], nodes=6, out=tmp_path, **RUN)
     (tmp_path / "star-seed0").rename(tmp_path / ".unused")
-    for out, weights in ((None, "laplacian"), (tmp_path, None)):
-        runs = sweep(["star", name], nodes=6, weights="laplacian", out=out, **RUN)
-        assert runs.methods[name][0].schedule == topokit.design(name, 6, weights=weights)
+    options = RUN | {"nodes": 6, "weights": "laplacian"}
+    assert sweep(["star", name], **options).methods[name][0].schedule == topokit.design(name, 6, weights="laplacian")
+    with pytest.raises(InputError, match="holds a run with schedule"):
+        sweep(["star", name], out=tmp_path, **options)
+    as_older_release(tmp_path)
+    with pytest.warns(InputWarning, match="without --weights"):
+        runs = sweep(["star", name], out=tmp_path, seed=[0, 1], **options)
+    assert [run.schedule for run in runs.methods[name]] == [topokit.design(name, 6, seed=seed) for seed in (0, 1)]
 
 
 def test_a_search_for_active_nodes_keeps_parameters_and_weights():

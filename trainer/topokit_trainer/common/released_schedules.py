@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import numpy as np
-
 from topokit.designer import design
 from topokit.facts import add_failures
 from topokit.graphs.adjacency import graph_of_edges
 from topokit.graphs.edge_colouring import decompose_into_matchings
-from topokit.kinds import Cyclic, Matchings
+from topokit.kinds import Matchings
 from topokit.kinds.failing import Failing
-from topokit.node_names import name_as_integer
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
-from topokit.schedule.origin import RECIPE_KEY
+from topokit.schedule.recipe import without_recipe
 from topokit.topologies.learned import LEARNED
 from topokit.topologies.matcha import matcha_rounds
 
@@ -48,25 +45,4 @@ def _redesign_with_edge_colouring(schedule: Schedule) -> Schedule:
     matchings = decompose_into_matchings(graph_of_edges(schedule.nodes, rule.edges))
     parameters = schedule.origin.parameters or {}
     rounds = matcha_rounds(matchings, schedule.nodes, parameters["budget"], rule.seed)
-    provenance = {key: value for key, value in schedule.provenance.items() if key != RECIPE_KEY}
-    return Schedule.of(rounds, provenance={**provenance, **rounds.remarks})
-
-
-def is_same_with_unsorted_nodes(stored: Schedule, schedule: Schedule) -> bool:
-    """Return whether `stored` is `schedule` with nodes such as "2", "0", "1" in the graph's order, as up to 0.7."""
-    numbers = []
-    for label in stored.labels or ():
-        number = name_as_integer(label)
-        if number is not None:
-            numbers.append(number)
-    if numbers == sorted(numbers):
-        return False
-    if sorted(numbers) != list(schedule.labels or range(schedule.nodes)):
-        return False
-    old = stored.rule
-    new = schedule.rule
-    if not (isinstance(old, Cyclic) and isinstance(new, Cyclic)) or old.copies * new.copies > 1:
-        return False
-    order = np.argsort(numbers)
-    differences = (A.to_csr()[order][:, order] - B.to_csr() for A, B in zip(old.rounds, new.rounds, strict=True))
-    return stored.period == schedule.period and all(np.allclose(each.data, 0) for each in differences)
+    return Schedule.of(rounds, provenance={**without_recipe(schedule).provenance, **rounds.remarks})

@@ -14,7 +14,7 @@ from typing import Any
 from topokit.version import __version__
 
 # Stored runs name their rules by these texts, so they must not follow the package's version. Add one when rules change.
-RELEASES = ("0.9", "0.10", "0.11")  # the first also stands for all earlier ones
+RELEASES = ("0.9", "0.10", "0.11", "0.14")  # the first also stands for all earlier ones
 RULES_FILE = ".partition-rule"  # in runs with the user's own split; it takes precedence over config.json
 VERSION_KEY = "topokit_version"  # the entry of config.json with the version that wrote this file
 RULES_KEY = "topokit_rules"  # the entry of config.json with one of `RELEASES`
@@ -29,6 +29,11 @@ class Rules:
     @property
     def _predates_0_11(self) -> bool:
         return self.release not in RELEASES[RELEASES.index("0.11") :]
+
+    @property
+    def records_requests(self) -> bool:
+        """Whether a schedule that topokit chose records its request, so that resuming needs no guess."""
+        return self.release in RELEASES[RELEASES.index("0.14") :]
 
     @property
     def checks_node_names(self) -> bool:

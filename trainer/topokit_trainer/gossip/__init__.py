@@ -87,7 +87,7 @@
 `drift`                                        the drift correction
 `optimizer_state`                              the optimizers' buffers and learning rates
 `scaling`                                      scaling unstable weights in overlapped or corrected rounds
-`state_format`                                 the keys of a saved state
+`state_format`, `saved_schedule`               the keys of a saved state; its schedule
 `triggered`                                    compressed gossip with an event trigger (SQuARM-SGD)
 `teleportation`, `handover`, `packing`         models that move between ranks, with their optimizers' state
 `asynchronous`, `meetings`                     averaging in the background (A²CiD²); collective calls of such ranks
@@ -99,6 +99,7 @@ from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.gossip.hooks import gossip
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.gossip.ranks import init_process_group
+from topokit_trainer.gossip.saved_schedule import schedule_from_state
 from topokit_trainer.mixer.core import Round
 
-__all__ = ["GossipMixer", "OuterStep", "Round", "gossip", "init_process_group"]
+__all__ = ["GossipMixer", "OuterStep", "Round", "gossip", "init_process_group", "schedule_from_state"]

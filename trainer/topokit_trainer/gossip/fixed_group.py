@@ -15,7 +15,9 @@ from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.compat import formats
 from topokit_trainer.gossip.saved_schedule import (
+    OLDER_RUN_KEY,
     SCHEDULE_FILE_KEY,
+    began_in_older_release,
     file_to_save,
     require_saved_schedule,
     schedule_of_state,
@@ -44,6 +46,7 @@ class FixedGroup(Group):
     rounds = 0
     under_way: RoundUnderWay | OuterSteps | None = None
     share: RankShare | None
+    _began_in_older_release = False
 
     def __init__(self, world: World, schedule: Schedule | None, replica: Replica) -> None:
         self.world = world
@@ -114,6 +117,7 @@ class FixedGroup(Group):
             "schedule": None if self.schedule is None else self.schedule.content_hash,
             "name": None if self.schedule is None else self.schedule.name,
             SCHEDULE_FILE_KEY: self._schedule_file,
+            OLDER_RUN_KEY: self._began_in_older_release,
             "settings": self._given_settings.values(),
             "steps": self.steps,
             "rounds": self.rounds,
@@ -136,6 +140,7 @@ class FixedGroup(Group):
         if schedule is not None and schedule != self.schedule:
             self._switch_schedule(schedule)
         self._load_tensors(state)
+        self._began_in_older_release = began_in_older_release(state)
         self.steps = state["steps"]
         self.rounds = state["rounds"]
         if self.share is not None:

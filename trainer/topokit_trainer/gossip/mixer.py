@@ -502,6 +502,7 @@ class GossipMixer(Mixer[FixedGroup]):
 
         If a solver or a search now gives another result for the same graph and options, the mixer continues with the
         saved schedule. A state of topokit 0.12 or earlier does not hold it, so the mixer warns and keeps its own.
+        If the request has changed, `topokit_trainer.gossip.schedule_from_state` returns the schedule that continues.
 
         Raises
         ------

@@ -180,16 +180,13 @@ class ScheduleCache:
 
 def schedule_of_run(what: Any, options: Mapping[str, Any], config: TrainConfig) -> Schedule:
     """Return the schedule of a single run. `what` is anything that `topokit.as_schedule` accepts."""
-    from topokit_trainer.runner.record.seed_draws import has_released_graph, schedule_of_seed
+    from topokit_trainer.runner.record.seed_draws import draw_to_resume, schedule_of_seed
 
     name = getattr(what, "__name__", None) or getattr(what, "name", None) or "the schedule"
     source = what if isinstance(what, str | PurePath) else Labelled(str(name), what)
     schedules = ScheduleCache(lambda note: None)
     options = {**options, "schedule": source, "algorithm": config.algorithm}
-    draw: ScheduleOfSeed = partial(schedules.of, options)
-    released = schedules.released_draw(options)
-    if released is not None and has_released_graph(draw, released, config):
-        draw = released
+    draw = draw_to_resume(partial(schedules.of, options), schedules.released_draw(options), config)
     return schedule_of_seed(draw, config)
 
 

@@ -29,11 +29,12 @@ from topokit.topologies.teleportation import search_plan
 from topokit.topologies.underlying import inner_topology_size_error, is_size_dependent_error, underlying_rounds
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.compat.stored_schedules import DRAW_OF_SEED_0
 from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.record.runs import read_record, split_metrics_by_team, team_sizes
-from topokit_trainer.runner.record.seed_draws import matching_stored_schedule
+from topokit_trainer.runner.record.seed_draws import keeps_earlier_reading, warn_of_guess
 from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key, write_json
 from topokit_trainer.runner.stored_run import SCHEDULE_FILE, SEARCH_FILE, StoredRun
 
@@ -302,7 +303,8 @@ def _plan_or_resume_search(
     if stored is None or plan.seed != config.seed:
         return plan
     plan_of_seed_0 = plan_search(schedule.recording(seed=0), all_powers=all_powers, inner=inner)
-    if matching_stored_schedule(plan_of_seed_0.together, stored.first_run_of_search()) is not None:
+    if keeps_earlier_reading(stored.first_run_of_search(), lambda: plan_of_seed_0.together, lambda: plan.together):
+        warn_of_guess(DRAW_OF_SEED_0, config)
         return plan_of_seed_0
     return plan
 

@@ -30,6 +30,7 @@ from topokit_trainer.runner.sweeps.planning import (
 )
 
 if TYPE_CHECKING:
+    from topokit.schedule import Schedule
     from topokit_trainer.runner.record.runs import Runs
 
 PATH_SETTINGS = ("schedule", "label_counts", "link_failures", "links", "plot", "partition", "data_path", "out")
@@ -150,19 +151,22 @@ def _clamp_warmup_to_steps(method: MethodSweep) -> MethodSweep:
 def _folder_of_runs(parent: Path, runs: Sequence[SweepRun], settings_in_names: set[str]) -> Path:
     """Return the folder that is named by `_hash_runs`, also if a solver gave other results when the race began."""
     from topokit.schedule.files import SCHEDULE_SUFFIXES
-    from topokit_trainer.runner.record.seed_draws import stored_result_of_design, with_draws_of
+    from topokit_trainer.runner.record.seed_draws import stored_result_of_design, stored_schedules_of_row, with_draws_of
     from topokit_trainer.runner.stored_run import StoredRun
 
     own = parent / _hash_runs(runs, settings_in_names)
     # A race judges the schedule files as they are, so a file that was designed again gets a new folder.
-    designed = {run.schedule for run in runs if not run.source.endswith(SCHEDULE_SUFFIXES)}
+    designed = {run.method: run for run in runs if not run.source.endswith(SCHEDULE_SUFFIXES)}
     if own.exists() or not parent.exists():
         return own
     if not designed:
         return _folder_with_longer_mean(parent, runs, settings_in_names) or own
     for folder in sorted(parent.glob("*/")):
-        stored = dict.fromkeys(filter(None, (run.intact_schedule() for run in StoredRun(folder).runs_in_subfolders())))
-        kept = {each: with_draws_of(each, stored_result_of_design(each, stored)) for each in designed}
+        kept: dict[Schedule, Schedule] = {}
+        for run in designed.values():
+            stored = stored_result_of_design(run.schedule, stored_schedules_of_row(StoredRun(folder / run.name)))
+            if stored is not run.schedule:
+                kept.setdefault(run.schedule, with_draws_of(run.schedule, stored))
         as_begun = [replace(run, schedule=kept.get(run.schedule, run.schedule)) for run in runs]
         if _hash_runs(as_begun, settings_in_names) == folder.name:
             return folder

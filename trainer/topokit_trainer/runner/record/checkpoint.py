@@ -23,6 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from topokit.errors import InputError
+from topokit.text.commands import command_line
 from topokit.text.files import open_atomic_write, read_bytes
 from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC, arithmetic_version_of
 from topokit_trainer.common.averaging.engine import TrafficCounts
@@ -34,7 +35,7 @@ from topokit_trainer.runner.config import TrainConfig, drop_unused_slowmo_defaul
 from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.nodes import Losses, Nodes
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
-from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, StoredRun
+from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, RUN_FILE, SCHEDULE_FILE, StoredRun
 
 VERSION = 3
 MODEL_FILE = "model.safetensors" if find_spec("safetensors") else "model.pt"
@@ -239,11 +240,28 @@ def require_same_settings(out: Path, stored: dict[str, Any], current: dict[str, 
         is_extension = name == "steps" and stored["steps"] < value
         if _strip_lambda_counter(stored.get(name)) != _strip_lambda_counter(value) and not is_extension:
             cause = ", so its links, weights or nodes differ" if name == "schedule" else ""
+            advice = _advice_on_stored_schedule(out, stored, current["steps"]) if name == "schedule" else ""
             raise InputError(
                 f"{out} holds a run with {name.replace('_', '-')} {stored.get(name)!r}, not {value!r}{cause}; "
-                "pass its original settings, a different --out, or --overwrite"
+                f"pass its original settings, a different --out, or --overwrite{advice}"
             )
     return int(stored["steps"])
+
+
+def _advice_on_stored_schedule(out: Path, stored: dict[str, Any], steps: int) -> str:
+    """Return the sentence that says how a run continues with its stored schedule, if its folder still has that."""
+    run = StoredRun(out)
+    schedule = run.intact_schedule()
+    if schedule is None or not schedule.has_hash(stored["schedule"]):
+        return ""
+    settings = run.settings_or_empty()
+    if settings.get("given") or not (out / RUN_FILE).exists():  # no command can pass a script's objects
+        return (
+            f". To continue with the stored schedule, pass {str(out / SCHEDULE_FILE)!r} as the schedule, without "
+            "options for its weights or failures"
+        )
+    command = command_line("train", out / RUN_FILE, steps=steps)
+    return f". To continue with the stored schedule, run `{command}`"
 
 
 def _strip_lambda_counter(setting: Any) -> Any:

@@ -6,42 +6,58 @@ Seed 0's draw stands for all draws of a schedule: the others record its hash, so
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from topokit.building.find_topology import nested_topology_families
-from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
+from topokit.errors import join_with_and, prefixing_errors, warn_user
 from topokit.kinds import Pairwise
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
 from topokit.schedule.recipe import recipe_of, with_recipe, without_failures
 from topokit.schedule.shortened import replaces
 from topokit.topologies.learned import LEARNED
-from topokit_trainer.common.same_design import differ_by_rounding
-from topokit_trainer.compat.stored_schedules import SOLVER_TOLERANCE, doubt_about_match, match_stored_schedule
+from topokit_trainer.common.same_design import differ_by_rounding, match_by_rule
+from topokit_trainer.compat.stored_schedules import (
+    DRAW_OF_SEED_0,
+    IGNORED_WEIGHTS,
+    doubt_about_match,
+    follows_earlier_reading,
+    match_stored_schedule,
+)
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.stored_run import StoredRun
+
+SOLVER_TOLERANCE = 1e-3  # stored weights that differ from today's by less get no note
 
 ScheduleOfSeed = Callable[[int], Schedule]  # returns the schedule of a seed
 
 
-def matching_stored_schedule(schedule: Schedule, run: StoredRun | None) -> Schedule | None:
-    """Return `schedule` in the form with which the stored `run` was started, or None if that had another design."""
-    stored = run.intact_schedule() if run else None
-    if stored is None:
-        return None
+def _match(stored: Schedule, schedule: Schedule, run: StoredRun) -> Schedule | None:
+    """Return the schedule with which `run` continues, or None. Only a run of an older release allows a guess."""
+    if run.rules().records_requests:
+        return match_by_rule(stored, schedule)
     return match_stored_schedule(stored, schedule)
+
+
+def warn_of_guess(doubt: str, config: TrainConfig) -> None:
+    """Warn that the run in ``--out`` may not do what the command asks for, unless `doubt` is empty."""
+    if doubt:
+        warn_user(f"the run in {config.out} {doubt}; if you have changed the request, pass another --out")
 
 
 def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:
     """Return `schedule`, or the result of the same design with which the run in ``--out`` was started."""
-    stored = matching_stored_schedule(schedule, StoredRun.to_resume(config.out, config.overwrite))
-    if stored is None:
+    run = StoredRun.to_resume(config.out, config.overwrite)
+    stored = run.intact_schedule() if run else None
+    if run is None or stored is None:
         return schedule
-    if doubt := doubt_about_match(stored, schedule):
-        warn_user(f"the run in {config.out} {doubt}")
-    return stored
+    kept = _match(stored, schedule, run)
+    if kept is None:
+        return schedule  # the check of the run's settings refuses it
+    warn_of_guess(doubt_about_match(kept, schedule), config)
+    return kept
 
 
 def config_for_kept_schedule(kept: Schedule, asked: Schedule, config: TrainConfig) -> TrainConfig:
@@ -64,22 +80,42 @@ def notes_on_kept_schedule(kept: Schedule, asked: Schedule) -> list[str]:
     return [f"continuing with the stored {kept.name}; the same design now gives other weights or links"]
 
 
-def stored_result_of_design(schedule: Schedule, stored_schedules: Iterable[Schedule]) -> Schedule:
-    """Return what another run has stored for the design of `schedule`, with any seed, or else `schedule`."""
-    for stored in stored_schedules:
+def stored_schedules_of_row(run: StoredRun) -> dict[Schedule, StoredRun]:
+    """Return the schedules of a run and of its other seeds and rates, each with a run that has stored it."""
+    runs_by_schedule: dict[Schedule, StoredRun] = {}
+    for each in sorted({run, *run.runs_of_same_row()}, key=lambda other: other.folder):
+        schedule = each.intact_schedule()
+        if schedule is not None:
+            runs_by_schedule.setdefault(schedule, each)
+    return runs_by_schedule
+
+
+def stored_result_of_design(schedule: Schedule, row: Mapping[Schedule, StoredRun]) -> Schedule:
+    """Return what a row has stored for the design of `schedule`, with any seed, or else `schedule`."""
+    for stored, run in row.items():
         redrawn = with_draws_of(schedule, stored)
         if redrawn == schedule:
             break
-        if match_stored_schedule(redrawn, schedule):
+        if _match(redrawn, schedule, run):
             return stored
     return schedule
+
+
+def schedule_of_row(schedule: Schedule, row: Mapping[Schedule, StoredRun], config: TrainConfig) -> Schedule:
+    """Return `stored_result_of_design` for a new seed or rate, and warn if that is a guess."""
+    kept = stored_result_of_design(schedule, row)
+    if kept is not schedule:
+        doubt = doubt_about_match(with_draws_of(schedule, kept), schedule)
+        if doubt:
+            warn_of_guess(f"belongs to a row that {doubt}", config)
+    return kept
 
 
 def with_draws_of(schedule: Schedule, stored: Schedule) -> Schedule:
     """Return `stored` with the seed of the failures, or of the pairs, of `schedule`."""
     old = stored.rule
     new = schedule.rule
-    if old is new:
+    if getattr(old, "seed", None) == getattr(new, "seed", None):
         return stored
     if isinstance(old, Failing) and isinstance(new, Failing):
         return replace(stored, rule=Failing(old.base, old.link_failures, old.node_failures, new.seed))
@@ -94,28 +130,41 @@ def with_draws_of(schedule: Schedule, stored: Schedule) -> Schedule:
     return redrawn
 
 
-def has_released_graph(draw: ScheduleOfSeed, released: ScheduleOfSeed, config: TrainConfig) -> bool:
-    """Return whether the run in ``--out`` was started with a schedule of `released`, and not with one of `draw`."""
-    run = StoredRun.to_resume(config.out, config.overwrite)
-    stored = run.intact_schedule() if run else None
-    if stored is None:
+def keeps_earlier_reading(
+    run: StoredRun | None, earlier: Callable[[], Schedule], current: Callable[[], Schedule]
+) -> bool:
+    """Return whether an older release began `run` with the `earlier` meaning of its command."""
+    if run is None or run.rules().records_requests:
         return False
-    seeds = {0, config.seed}
-    with suppress(InputError):  # the run then reports it, or that its schedule differs
-        if any(match_stored_schedule(stored, draw(seed)) for seed in seeds):
-            return False
-        return any(match_stored_schedule(stored, released(seed)) for seed in seeds)
-    return False
+    stored = run.intact_schedule()
+    return stored is not None and follows_earlier_reading(stored, earlier, current)
+
+
+def draw_to_resume(draw: ScheduleOfSeed, released: ScheduleOfSeed | None, config: TrainConfig) -> ScheduleOfSeed:
+    """Return `released` if the run in ``--out``, or the row of a new run, began with it, and otherwise `draw`."""
+    run = StoredRun.to_resume(config.out, config.overwrite)
+    if run is None or released is None:
+        return draw
+    begun_runs = [run] if run.has_settings else run.runs_of_same_row()
+    for begun in begun_runs:
+        for seed in {0, begun.settings_or_empty().get("seed", config.seed)}:
+            if keeps_earlier_reading(begun, partial(released, seed), partial(draw, seed)):
+                warn_of_guess(IGNORED_WEIGHTS, config)
+                return released
+    return draw
 
 
 def schedule_of_seed(draw: ScheduleOfSeed, config: TrainConfig) -> Schedule:
     """Return the schedule that a run's seed draws.
 
-    Up to topokit 0.8, all seeds trained with seed 0's draw. A run in ``--out`` that has stored that draw keeps it.
+    Up to topokit 0.8, all seeds trained with seed 0's draw. Such a run in ``--out`` keeps it.
     """
     seed = config.seed
     first = draw(0)
-    if seed == 0 or matching_stored_schedule(first, StoredRun.to_resume(config.out, config.overwrite)) is not None:
+    if seed == 0:
+        return first
+    if keeps_earlier_reading(StoredRun.to_resume(config.out, config.overwrite), lambda: first, partial(draw, seed)):
+        warn_of_guess(DRAW_OF_SEED_0, config)
         return first
     with prefixing_errors(f"seed {seed}"):
         drawn = draw(seed)

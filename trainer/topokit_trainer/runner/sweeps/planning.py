@@ -50,13 +50,6 @@ class SweepRun:
     released_draw: Callable[[int], Schedule] | None = None  # see `ScheduleCache.released_draw`
     has_own_loss_rates: bool = False  # whether its links fail at measured rates that other rows do not share
 
-    @property
-    def has_released_graph(self) -> bool:
-        """Whether the run's folder holds the schedule of a released version, which has changed since."""
-        from topokit_trainer.runner.record.seed_draws import has_released_graph
-
-        return self.released_draw is not None and has_released_graph(self.draw, self.released_draw, self.config)
-
     def with_kept_schedule(self, kept: Schedule) -> SweepRun:
         """Return the run with a stored result of its design."""
         from topokit_trainer.runner.record.seed_draws import config_for_kept_schedule
@@ -65,11 +58,9 @@ class SweepRun:
 
     def with_schedule_of_seed(self) -> SweepRun:
         """Return the run with the schedule of its seed. Its folder must be settled, since it may hold a schedule."""
-        from topokit_trainer.runner.record.seed_draws import schedule_of_seed
+        from topokit_trainer.runner.record.seed_draws import draw_to_resume, schedule_of_seed
 
-        draw = self.draw
-        if self.released_draw and self.has_released_graph:
-            draw = self.released_draw
+        draw = draw_to_resume(self.draw, self.released_draw, self.config)
         return replace(self, schedule=schedule_of_seed(draw, self.config))
 
 
@@ -380,7 +371,7 @@ def place_in_sweep_folders(runs: Sequence[SweepRun], note: NoteCallback) -> list
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
     runs = _adopt_names_of_longer_means(runs, folder)
     placed = [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
-    placed = [run.with_schedule_of_seed() for run in _adopt_stored_graphs(placed)]
+    placed = [run.with_schedule_of_seed() for run in placed]
     return _adopt_stored_learning_rates(_continue_stored_schedules(placed, note))
 
 
@@ -388,6 +379,7 @@ def _adopt_names_of_longer_means(runs: Sequence[SweepRun], folder: Path) -> list
     """Find the stored runs that are named after an exact mean, if the same design now gives a shorter one."""
     from topokit.schedule.recipe import without_failures
     from topokit.schedule.shortened import replaces
+    from topokit_trainer.runner.record.seed_draws import stored_result_of_design, stored_schedules_of_row
     from topokit_trainer.runner.stored_run import StoredRun
 
     if not any(run.schedule.origin.replaces for run in runs):
@@ -404,39 +396,50 @@ def _adopt_names_of_longer_means(runs: Sequence[SweepRun], folder: Path) -> list
         if old in sources:  # the sweep compares the two
             return run
         names = {key: getattr(run, key).replace(new, old) for key in ("name", "method", "label")}
+        row = stored_schedules_of_row(StoredRun(folder / names["name"]))
+        if stored_result_of_design(run.schedule, row) is run.schedule:  # a new row, or another request
+            return run
         return replace(run, **names)
 
     return list(map(rename, runs))
 
 
 def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list[SweepRun]:
-    """Give each run its stored schedule. A new run gets what the others have stored for the same design."""
+    """Give each run its stored schedule, and each new seed or rate that of its row.
+
+    A new row keeps its own schedule, unless another row passes the very same one, and has stored a result with the
+    record of that request. The two rows then share that result, so that they can be compared.
+    """
+    from topokit_trainer.common.same_design import is_same_design
     from topokit_trainer.runner.record import seed_draws
     from topokit_trainer.runner.stored_run import RATE_AND_SEED_SUFFIX, StoredRun
 
     rows = {run: RATE_AND_SEED_SUFFIX.sub("", run.name) for run in runs}
-    stored_by_row: dict[str, dict[Schedule, None]] = {}
-    stored_by_source: dict[str, dict[Schedule, None]] = {}
+    stored_by_row: dict[str, dict[Schedule, StoredRun]] = {}
+    results: dict[SweepRun, Schedule] = {}  # they may have the draws of another seed
     for run, row in rows.items():
         folder = StoredRun.to_resume(run.config.out, run.config.overwrite)
-        if folder is not None and row not in stored_by_row:  # the command may leave out the stored seeds
-            others = sorted(folder.runs_of_same_row(), key=lambda other: other.folder)
-            stored_by_row[row] = dict.fromkeys(filter(None, (other.intact_schedule() for other in others)))
-            stored_by_source.setdefault(run.source, {}).update(stored_by_row[row])
+        if folder is None:
+            results[run] = run.schedule
+            continue
+        if row not in stored_by_row:  # the command may leave out the stored seeds
+            stored_by_row[row] = seed_draws.stored_schedules_of_row(folder)
+        if folder.has_settings:
+            results[run] = seed_draws.schedule_to_resume(run.schedule, run.config)
+        elif stored_by_row[row]:
+            results[run] = seed_draws.schedule_of_row(run.schedule, stored_by_row[row], run.config)
+
+    shared_results: dict[Schedule, Schedule] = {}  # by the schedule that was passed
+    for run, kept in results.items():
+        if kept != run.schedule and is_same_design(seed_draws.with_draws_of(run.schedule, kept), run.schedule):
+            shared_results.setdefault(run.schedule, kept)
 
     schedules = {}
     notes: dict[str, None] = {}
     first_draws: dict[str, str] = {}  # what the runs of a row have in common, if today's result differs from theirs
     for run, row in rows.items():
-        folder = StoredRun.to_resume(run.config.out, run.config.overwrite)
-        if folder is None or folder.has_settings:
-            schedules[run] = seed_draws.schedule_to_resume(run.schedule, run.config)
-            kept = schedules[run]
-        else:
-            # Another row may lack the failures on purpose.
-            alike = [each for each in stored_by_source.get(run.source, ()) if each.kind == run.schedule.kind]
-            kept = seed_draws.stored_result_of_design(run.schedule, [*stored_by_row[row], *alike])
-            schedules[run] = seed_draws.with_draws_of(run.schedule, kept)
+        kept = results.get(run) or shared_results.get(run.schedule, run.schedule)
+        schedules[run] = seed_draws.with_draws_of(run.schedule, kept)
         if schedules[run] != run.schedule:
             first_draws.setdefault(row, seed_draws.hash_of_seed_0_draw(kept))
             notes |= dict.fromkeys(seed_draws.notes_on_kept_schedule(schedules[run], run.schedule))
@@ -447,18 +450,6 @@ def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list
         if row in first_draws and len({each.kind for each in stored_by_row[row]}) <= 1:
             schedules[run] = seed_draws.as_draw_of(first_draws[row], schedules[run])
     return [run.with_kept_schedule(schedules[run]) for run in runs]
-
-
-def _adopt_stored_graphs(runs: list[SweepRun]) -> list[SweepRun]:
-    """Give new runs the schedule that the stored runs of the same name keep, so that all can be compared."""
-    released_graphs = {(run.source, run.schedule.nodes) for run in runs if run.has_released_graph}
-    updated = []
-    for run in runs:
-        if run.released_draw is not None and (run.source, run.schedule.nodes) in released_graphs:
-            updated.append(replace(run, draw=run.released_draw, released_draw=None))
-        else:
-            updated.append(run)
-    return updated
 
 
 def _adopt_stored_learning_rates(runs: list[SweepRun]) -> list[SweepRun]:

@@ -1,0 +1,176 @@
+"""If one input of a solver, a search or a rule changes the schedule, nothing continues with the old schedule."""
+
+import inspect
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pandas as pd
+import pytest
+from torch.distributed import HashStore
+
+from topokit import Schedule, learned, recommend
+from topokit.building.recipes import COMPUTED_TOPOLOGIES
+from topokit.errors import InputError
+from topokit.registry import TOPOLOGIES
+from topokit.request import Request
+from topokit.schedule.recipe import hash_of_inputs, recipe_of, without_recipe
+from topokit.weights.optimal import optimal_weights
+from topokit_cli.main import main
+from topokit_trainer import TrainConfig, sweep, train
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.same_design import is_same_design
+from topokit_trainer.runner.asynchronous.worker import _agree_through_store
+
+from support.cases.other_results import group_on, refuse_changed_requests
+from support.cases.requests import CASES, COUNTS, GRAPH, ON_NETWORK, OTHER_COUNTS, PATH
+from support.processes.ranks import run_ranks
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.usefixtures("short_searches"),
+    pytest.mark.filterwarnings("ignore:the values on the graph's edges were ignored"),
+]
+
+TASK = {"problem": "quadratic:dimension=2", "lr": 0.01, "steps": 1}
+# Recipes hash the names of fields, so renaming one would make stored runs look like other requests.
+PINNED = {
+    "weights on a network": "722d97c1",
+    "weights of a period": "fe91a49b",
+    "tree-packing": "4f344072",
+    "place": "f7f60fc3",
+    "place_for_data": "f7b6b8eb",
+    "learn_for_data": "e922a44d",
+    "Request for active nodes": "875a1521",
+    "Request for training": "9c3de5a0",
+    "Request for training on a network": "97dd200f",
+    "Request for a placement": "3eafc6ef",
+}
+NOT_CHANGED = {
+    *("progress", "tell", "on_better", "caller", "workers", "deadline"),  # they are no part of a request
+    "nodes",  # schedules of different sizes never match
+    "round_time",  # a request with the user's function has no record
+    *("is_measured", "all_hosts"),  # these follow from the files
+}
+
+
+def have_same_rounds(one, other):
+    if (one.kind, one.nodes, one.trees) != (other.kind, other.nodes, other.trees):
+        return False
+    if one.period is None:
+        return one == other
+    return all(np.allclose(one.round(t).to_dense(), other.round(t).to_dense(), rtol=0, atol=1e-9) for t in range(12))
+
+
+def schedules_of_ranks(schedules):
+    store = HashStore()
+
+    def start(rank):
+        return _agree_through_store(schedules[rank], TrainConfig(), World(rank, len(schedules), store=store))[0]
+
+    with ThreadPoolExecutor(len(schedules)) as ranks:
+        return list(ranks.map(start, range(len(schedules))))
+
+
+def method_on(schedule):
+    rounds = schedule.period if schedule.mixing == "row-stochastic" else 1  # only its whole period keeps the mean
+    return {"schedule": schedule, "rounds_per_step": rounds}
+
+
+def old_and_changed_schedules(name):
+    build, request, changes = CASES[name]
+    old = Schedule.loads(build(**request).dumps())
+    changed = {}
+    for key, values in changes.items():
+        for number, value in enumerate(values):
+            new = build(**request | {key: value})
+            # This also holds for the inputs that do not change so small a result.
+            if recipe_of(new) and new.kind == old.kind:
+                assert recipe_of(new).inputs != recipe_of(old).inputs or key == "seed", key
+            if not have_same_rounds(old, new):
+                changed[f"{key}{number}"] = new
+    assert recipe_of(old)
+    assert changed
+    return old, changed
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_runs_sweeps_mixers_and_ranks_refuse_a_changed_request_or_use_it(name, tmp_path):
+    old, changed = old_and_changed_schedules(name)
+    sweep(methods={"old": method_on(old)}, out=tmp_path, **TASK)
+    state = group_on(old).state_dict()
+    for key, new in changed.items():
+        assert not is_same_design(new, old), key
+        with pytest.raises(InputError, match="holds a run with"):
+            train(**method_on(new), out=tmp_path / "old-seed0", **TASK)
+        with pytest.raises(InputError, match="holds a run with"):
+            sweep(methods={"old": method_on(new)}, out=tmp_path, **TASK)
+        with pytest.raises(InputError, match="was saved with the schedule"):
+            group_on(new).load_state_dict(state)
+    rows = {"old": old, **changed}
+    sweep(methods={key: method_on(each) for key, each in rows.items()}, out=tmp_path, **TASK)
+    assert {key: Schedule.load(tmp_path / f"{key}-seed0/schedule.json") for key in rows} == rows
+    # Each rank keeps its own schedule, so that the check of their hashes refuses them.
+    assert schedules_of_ranks(list(rows.values())) == list(rows.values())
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.parametrize("name", CASES)
+def test_mixers_on_real_ranks_refuse_a_changed_request(name):
+    old, changed = old_and_changed_schedules(name)
+    methods = [method_on(new) for new in changed.values() if new.nodes == old.nodes and new.kind != "failures"]
+    assert run_ranks(refuse_changed_requests, old.nodes, method_on(old), methods) == [len(methods)] * old.nodes
+
+
+def test_the_table_changes_every_input():
+    searches = [getattr(learned, name) for name in learned.__all__ if name in CASES]
+    inputs = {each.__name__: inspect.signature(each).parameters for each in (*searches, optimal_weights, Request)}
+    for name, entry in TOPOLOGIES.items():
+        if name in CASES or name in COMPUTED_TOPOLOGIES or entry.searches:
+            inputs[name] = entry.parameters
+    missing = []
+    for name, keys in inputs.items():
+        changed = {key for title, case in CASES.items() if title.split()[0] == name for key in case.changes}
+        missing += [(name, key) for key in keys.keys() - changed - NOT_CHANGED]
+    assert not missing
+
+
+@pytest.mark.parametrize(("name", "released"), PINNED.items())
+def test_requests_keep_the_hashes_that_0_13_0_has_stored(name, released):
+    build, request, _ = CASES[name]
+    assert recipe_of(build(**request)).inputs[0][:8] == released
+
+
+def test_a_record_that_0_13_0_lacked_changes_no_other_hash():
+    mean = recommend("grid", 6, goal="exact-mean").best.schedule
+    assert recipe_of(mean)
+    assert hash_of_inputs(mean) == hash_of_inputs(without_recipe(mean))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"nodes": GRAPH}, {"label_counts": COUNTS, "max_degree": 2}, {"step_seconds": 1, "max_degree": 2, **ON_NETWORK}],
+)
+def test_no_candidate_of_a_ranking_stands_for_another(options):
+    schedules = [each.schedule for each in recommend(goal="training", **options).candidates if each.schedule]
+    inputs = [each for recipe in filter(None, map(recipe_of, schedules)) for each in recipe.inputs]
+    assert len(set(inputs)) == len(inputs) > 2
+
+
+@pytest.mark.parametrize("form", ["file", "frame"])
+def test_a_table_of_label_counts_is_known_by_its_content(form, tmp_path):
+    def request_for(counts):
+        frame = pd.DataFrame(counts, columns=["cat", "dog"])
+        frame.to_csv(tmp_path / "counts.csv", index=False)
+        return recipe_of(learned.place_for_data(PATH, frame if form == "frame" else tmp_path / "counts.csv")).inputs
+
+    assert request_for(COUNTS) == request_for(COUNTS) != request_for(OTHER_COUNTS)
+
+
+def test_a_predicted_number_of_active_nodes_records_its_request(tmp_path):
+    def request_for(words):
+        assert main(["active-nodes", "-n", "8", *words.split(), "-o", str(tmp_path / "schedule.json")]) == 0
+        return recipe_of(Schedule.load(tmp_path / "schedule.json")).inputs[-1]
+
+    commands = ["ring -T 10", "ring -T 99", "path -T 10", "ring -T 10 --noise 5", "ring -T 10 --weights laplacian"]
+    assert len(set(map(request_for, commands))) == len(commands)
