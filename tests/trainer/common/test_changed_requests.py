@@ -29,6 +29,7 @@ pytestmark = [
     pytest.mark.integration,
     pytest.mark.usefixtures("short_searches"),
     pytest.mark.filterwarnings("ignore:the values on the graph's edges were ignored"),
+    pytest.mark.filterwarnings("ignore:single rounds of this schedule amplify"),
 ]
 
 TASK = {"problem": "quadratic:dimension=2", "lr": 0.01, "steps": 1}
@@ -44,6 +45,13 @@ PINNED = {
     "Request for training": "9c3de5a0",
     "Request for training on a network": "97dd200f",
     "Request for a placement": "3eafc6ef",
+}
+LONG_SEARCHES = {
+    "learn_on_network",
+    "Request for a graph",
+    "Request for seconds",
+    "Request for training",
+    "Request for training on a network",
 }
 NOT_CHANGED = {
     *("progress", "tell", "on_better", "caller", "workers", "deadline"),  # they are no part of a request
@@ -93,7 +101,9 @@ def old_and_changed_schedules(name):
     return old, changed
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.slow] if name in LONG_SEARCHES else []) for name in CASES]
+)
 def test_runs_sweeps_mixers_and_ranks_refuse_a_changed_request_or_use_it(name, tmp_path):
     old, changed = old_and_changed_schedules(name)
     sweep(methods={"old": method_on(old)}, out=tmp_path, **TASK)
