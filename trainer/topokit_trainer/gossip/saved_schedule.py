@@ -93,7 +93,7 @@ def _schedule_by_guess(state: Mapping[str, Any], own: Schedule) -> Schedule | No
         return None
     saved = _saved_schedule(state)
     guessed = guess_schedule_of_state(state, saved, own, predates_0_13=SCHEDULE_FILE_KEY not in state)
-    if saved is not None and guessed == saved and _fixed_at_creation(guessed) != _fixed_at_creation(own):
+    if guessed is not None and guessed == saved and _fixed_at_creation(guessed) != _fixed_at_creation(own):
         return None
     return guessed
 
