@@ -14,7 +14,7 @@ from typing import Any
 from topokit.version import __version__
 
 # Stored runs name their rules by these texts, so they must not follow the package's version. Add one when rules change.
-RELEASES = ("0.9", "0.10", "0.11")  # the first also stands for all earlier ones
+RELEASES = ("0.9", "0.10", "0.11", "0.14")  # the first also stands for all earlier ones
 RULES_FILE = ".partition-rule"  # in runs with the user's own split; it takes precedence over config.json
 VERSION_KEY = "topokit_version"  # the entry of config.json with the version that wrote this file
 RULES_KEY = "topokit_rules"  # the entry of config.json with one of `RELEASES`
@@ -49,6 +49,11 @@ class Rules:
     def uses_unsaved_drift_rule(self) -> bool:
         """Whether the drift correction has the scale and the gain of the releases that did not save them."""
         return self._predates_0_11
+
+    @property
+    def compresses_each_group(self) -> bool:
+        """Whether ``--compress-by model`` compresses each of the optimizer's groups separately."""
+        return self.release not in RELEASES[RELEASES.index("0.14") :]
 
     def link_groups(self, ranks: int) -> int | None:
         """Return the number of groups in `GivenLinks`, or None if each node is its own group."""

@@ -16,6 +16,7 @@ from topokit_trainer.runner.catalog import ALGORITHMS, ANY_SCHEDULE
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.record.criteria import DIVERGENCE_FACTOR, PROBLEM_METRICS, metric_in_words
+from topokit_trainer.runner.record.runs import notes_on_choice_by_test_set
 from topokit_trainer.runner.record.telemetry import Metrics
 
 DIVERGING_LOSS_FACTOR = 2  # a loss of this many times the initial one counts as diverging
@@ -38,6 +39,7 @@ def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algori
         notes.append(algorithm.instability)
     notes += _notes_on_unused_rounds(schedule, config, algorithm)
     notes += _notes_on_missing_paper_settings(config)
+    notes += notes_on_choice_by_test_set(schedule, config)
     if schedule.trees is not None and not algorithm.uses_trees:
         notes.append(
             f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"

@@ -61,7 +61,7 @@ from topokit_trainer.runner.local.own_split import (
 from topokit_trainer.runner.local.samples import BatchRequest, Samples
 from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
 from topokit_trainer.runner.local.trial import check_model_on_batch
-from topokit_trainer.runner.node_weights import loss_factors, set_loss_factors
+from topokit_trainer.runner.node_weights import loss_factors, set_loss_factors, statistics_weights
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.problem_specs import USER_PROBLEM_NAME
@@ -257,7 +257,10 @@ def assemble(
         stacks, gradient_engine, optimizer, batches, schedule, world, config.clip, _shared_memory_timeout(config, world)
     )
     notes += set_loss_factors(nodes, loss_factors(config, shares), config)
-    evaluator = Evaluator(stacks, loss, test, world, dtype, config.autocast, config.batch_size)
+    evaluator = Evaluator(stacks, loss, test, world, dtype, config.autocast)
+    evaluator.loss_factors = nodes.loss_factors
+    if nodes.loss_factors is not None and config.algorithm != "teleportation":  # whose models weigh their own
+        evaluator.weigh_statistics = partial(statistics_weights, nodes, config)
     evaluator.own = given.evaluate
     evaluator.average_only = config.average_only
     evaluator.target = config.target_loss

@@ -55,8 +55,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     With ``node_weights="samples"``, each gradient is multiplied by n times its node's share of the training samples:
 
-    - Weight decay, the averaged model, the designs of `for_data` and a model's reported losses are not weighted. A
-      problem's loss and optimum are those of all samples.
+    - Weight decay, the averaged model's parameters, the designs of `for_data` and a model's reported losses are not
+      weighted. The averaged model's BatchNorm statistics are. A problem's loss and optimum are those of all samples.
     - `clip` applies before the factor, unless the algorithm averages gradients (``allreduce``, ``gradient-tracking``
       and ``push-pull``). These accept the same optimizers as without the factor, but ``allreduce`` does not use DDP.
     - Other algorithms need SGD. Adam and AdamW also work with `correct_drift`, and in TELEPORTATION if their state

@@ -7,6 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
+import torch
+from torch import Tensor
 from torch.optim import SGD
 
 from topokit.errors import InputError
@@ -64,6 +66,18 @@ def set_loss_factors(nodes: Nodes, factors: FloatArray | None, config: TrainConf
             "own optima between two rounds"
         ]
     return []
+
+
+def statistics_weights(nodes: Nodes, config: TrainConfig, weights: Tensor) -> Tensor:
+    """Return each local node's share of the samples behind an averaged model. All ranks must call this.
+
+    `weights` are those of the nodes' parameters in that model.
+    """
+    assert nodes.loss_factors is not None
+    factors = torch.from_numpy(nodes.loss_factors[list(nodes.keys)])
+    if config.algorithm != "push-pull":  # the model of a tree's root learns from all nodes
+        factors = factors * (weights.cpu() != 0)
+    return factors / sum(nodes.world.gather(float(factors.sum())))
 
 
 def _require_proportional_steps(nodes: Nodes, config: TrainConfig) -> None:

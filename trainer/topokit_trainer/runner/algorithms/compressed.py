@@ -34,6 +34,8 @@ from topokit_trainer.common.averaging.compressed import theoretical_consensus_st
 from topokit_trainer.common.averaging.replicas import Replicas
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.codec import Piece, one_piece_per_stack
+from topokit_trainer.common.compression.compressor import CompressorFactory
+from topokit_trainer.common.compression.whole_model import WholeModelCodec
 from topokit_trainer.common.triggers import parse_trigger
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
 from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
@@ -41,8 +43,13 @@ from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimi
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import parse_consensus_step
+from topokit_trainer.runner.stored_run import rules_of_run
 
 DISPLAY_NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuARM-SGD"}
+SEPARATE_GROUPS_NOTE = (
+    "the stored run or sweep compresses each of the optimizer's groups separately; to compress the whole model as one "
+    "vector, pass --overwrite"
+)
 
 
 def split_for_compression(stacks: NodeStacks, by: str) -> list[Piece]:
@@ -64,6 +71,7 @@ class CompressedGossip(Configured):
         self.trigger = parse_trigger(config.trigger)
         self.resumed = self.is_synchronized = False
         self.gamma = 0.0
+        self._codec_notes: list[str] = []
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject asymmetric schedules and incompatible settings."""
@@ -90,7 +98,7 @@ class CompressedGossip(Configured):
         config = self.config
         compressor_factory = make_compressor(self.compressor)
         plans = ChannelPlans(schedule, nodes.world)
-        codec = Codec(split_for_compression(nodes.stacks, config.compress_by), compressor_factory, config.seed)
+        codec = self._make_codec(nodes, compressor_factory, step)
         self.replicas = Replicas(plans, codec, nodes, nodes.stacks.start(), self.trigger.name != "none")
         local_nodes = len(plans.local)
         nodes.keep("hat", self.replicas.own, [slice(row, None, local_nodes) for row in range(local_nodes)])
@@ -106,7 +114,26 @@ class CompressedGossip(Configured):
             "consensus step", [torch.full((local_nodes, 1), self.gamma, dtype=torch.float64)]
         )
 
+    def _make_codec(self, nodes: Nodes, make: CompressorFactory, step: int) -> Codec:
+        config = self.config
+        stacks = nodes.stacks
+        position = {name: k for k, (name, _) in enumerate(stacks.template.named_parameters())}
+        slots = sorted(stacks.slots, key=lambda slot: position[slot.name])
+        has_groups = len(set(stacks.group_of)) > 1
+        if config.compress_by == "model" and (has_groups or slots != stacks.slots):
+            is_new = step == 0 and not rules_of_run(config.out, config.overwrite).compresses_each_group
+            if nodes.constants.setdefault("joins_groups", is_new):
+                pieces = [Piece(s.stack, s.columns, s.shape, stacks.stacks[s.stack].dtype) for s in slots]
+                return WholeModelCodec(pieces, make, config.seed)
+            if has_groups:
+                self._codec_notes = [SEPARATE_GROUPS_NOTE]
+        return Codec(split_for_compression(stacks, config.compress_by), make, config.seed)
+
     def notes(self) -> list[str]:
+        """Return notes on what is compressed together, and on the consensus step size."""
+        return self._codec_notes + self._notes_on_step_size()
+
+    def _notes_on_step_size(self) -> list[str]:
         """Return a note with the consensus step size, if it was not given as a number."""
         how = self.config.consensus_step
         if how not in ("tuned", "theory") or not self.gamma:

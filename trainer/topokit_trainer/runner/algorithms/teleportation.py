@@ -19,6 +19,8 @@ nodes agree on the sample, and what happens to momentum.)
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from math import lcm
 from typing import cast
@@ -33,7 +35,9 @@ from topokit.kinds import Teleport
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.teleportation import TokenMovePlan
+from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.rounds import RoundPlans, off_diagonal_entries
+from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.runner.algorithms.algorithm import LocalUpdates
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.nodes import Nodes
@@ -100,7 +104,8 @@ class Teleportation(LocalUpdates):
 
     def _take_local_step(self, nodes: Nodes, step: int) -> None:
         if nodes.stacks.rows:
-            nodes.descend(step)
+            with _statistics_weighted_by_samples(nodes):
+                nodes.descend(step)
         else:
             nodes.optimizer.step()  # this rank holds no token, but its scheduler and step counters must advance
 
@@ -183,3 +188,31 @@ class Teleportation(LocalUpdates):
         optimizer.take_rows(moved)
         for buffer, rows in zip(nodes.stacks.buffers.values(), moved[len(optimizer.rows) :], strict=True):
             buffer[: len(rows)].copy_(rows)
+
+
+@contextmanager
+def _statistics_weighted_by_samples(nodes: Nodes) -> Iterator[None]:
+    """Multiply what a step adds to BatchNorm's running statistics by the factor on the holder's loss.
+
+    A token visits all nodes equally often, so its statistics cannot be weighted afterwards.
+    """
+    if nodes.loss_factors is None:
+        yield
+        return
+    stacks = nodes.stacks
+    before = {}
+    for name, rows in stacks.buffers.items():
+        if stacks.kinds[name] is Kind.STATISTIC and rows.is_floating_point():
+            before[name] = rows[: stacks.rows].clone()
+    yield
+    if not before:
+        return
+    layers = dict(stacks.template.named_modules())
+    factors = to_device(torch.from_numpy(nodes.loss_factors[list(nodes.data_owners())]), nodes.world.device)
+    for name, old in before.items():
+        momentum = getattr(layers[name.rpartition(".")[0]], "momentum", None) or 1.0
+        # A scaled momentum above 1 could make a variance negative.
+        scales = factors / max(1.0, momentum * float(nodes.loss_factors.max()))
+        scales = scales.to(old.dtype).view(-1, *[1] * (old.ndim - 1))
+        new = stacks.buffers[name][: stacks.rows]
+        new.copy_(old.lerp_(new, scales))

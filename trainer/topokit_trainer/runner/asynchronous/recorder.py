@@ -183,7 +183,12 @@ class Recorder:
         means: list[Tensor] = []
         squares = 0.0
         summaries: list[Snapshot] = []
-        for snapshot in filter(None, (self.snapshots.at(rank, step) for rank in ranks)):
+        present = []
+        for rank in ranks:
+            snapshot = self.snapshots.at(rank, step)
+            if not snapshot:
+                continue
+            present.append(rank)
             summaries.append({k: v for k, v in snapshot.items() if k == "buffers" or not isinstance(v, list | dict)})
             values = [x.to(self.evaluator.world.device, torch.float64) for x in snapshot["x"]]
             if not means:
@@ -195,8 +200,7 @@ class Recorder:
         if not summaries:
             return 0.0, summaries
         stacked = {name: torch.stack([one["buffers"][name] for one in summaries]) for name in summaries[0]["buffers"]}
-        kinds = self.evaluator.stacks.kinds
-        buffers = {name: x.double().mean(0) if kinds[name].has_mean(x) else x[0] for name, x in stacked.items()}
+        buffers = self.evaluator.average_buffers(stacked, present)
         self.evaluator.stacks.load_average(self.evaluator.average, means, buffers)
         self._averaged_step = step
         return math.sqrt(squares / len(summaries)), summaries

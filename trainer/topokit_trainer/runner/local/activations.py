@@ -12,6 +12,15 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 LIVE_TENSORS = 4  # without gradients: a layer's input, its output, its workspace, and a residual
+# Only the allocator of a GPU raises `torch.OutOfMemoryError`. That of the CPU, cuBLAS and cuDNN raise a `RuntimeError`.
+OUT_OF_MEMORY_PHRASES = ("DefaultCPUAllocator", "bad_alloc", "_ALLOC_FAILED", "out of memory")
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """Return whether an error says that an allocation failed, on any device."""
+    if isinstance(error, torch.OutOfMemoryError | MemoryError):
+        return True
+    return any(phrase in str(error) for phrase in OUT_OF_MEMORY_PHRASES)
 
 
 class ActivationSizes(TorchFunctionMode):
@@ -27,6 +36,7 @@ class ActivationSizes(TorchFunctionMode):
 
     largest = 0
     total = 0
+    fused_scores = 0  # the bytes of attention scores, which only an unfused kernel creates
 
     def record(self, forward: Callable[[], object]) -> None:
         """Run a forward pass, and add its tensors."""
@@ -49,6 +59,9 @@ class ActivationSizes(TorchFunctionMode):
         if func is functional.multi_head_attention_forward and len(args) >= 5:  # it need not return its large scores
             query, key, _, width, heads = args[:5]
             self._add(query.nbytes // width * heads * len(key))
+        if func is functional.scaled_dot_product_attention:
+            named = dict(zip(("query", "key"), args, strict=False)) | (kwargs or {})
+            self.fused_scores += named["query"].nbytes // named["query"].size(-1) * named["key"].size(-2)
         return result
 
     def _add(self, size: int) -> None:

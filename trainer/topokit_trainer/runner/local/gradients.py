@@ -3,6 +3,9 @@
 vmap turns n small matrix products into one batched product, which saves overhead. But a vmapped convolution becomes a
 grouped convolution, which can be slower than the loop on a CPU. So both are timed on a real batch, and the faster one
 is used for the whole run.
+
+vmap holds the activations of all nodes of a pass at once. Passes are therefore limited by an estimate of these, and are
+halved whenever memory runs out, down to the loop.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import ceil
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -24,11 +27,13 @@ from torch.nn.functional import linear, scaled_dot_product_attention
 from torch.overrides import TorchFunctionMode
 
 from topokit.errors import InputError
+from topokit_trainer.common.messages import logger
 from topokit_trainer.common.precision import full_precision, tf32
 from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.common.timing import synchronized_time
 from topokit_trainer.common.torch_private import compile_error_class, has_global_module_hooks, parameter_setter
-from topokit_trainer.runner.local.calls import ModelArguments, clone_tensors, run_forward, stack_batches
+from topokit_trainer.runner.local.activations import ActivationSizes, is_out_of_memory
+from topokit_trainer.runner.local.calls import ModelArguments, clone_tensors, run_forward, stack_batches, tensors_in
 from topokit_trainer.runner.local.dense import batched_mlp_forward, is_plain_mlp
 from topokit_trainer.runner.local.image_layers import faster_vmap_rule
 from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks
@@ -36,6 +41,17 @@ from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeS
 # Autograd returns a second copy of the gradients. Above this many values, vmap therefore takes the nodes in parts.
 MAX_VALUES_PER_PASS = 1 << 23
 MAX_PASSES = 8
+# The activations of one pass. The limit is lower on a CPU, where the system may end a process without an error.
+MAX_CPU_ACTIVATION_BYTES = 1 << 27
+MAX_GPU_ACTIVATION_BYTES = 1 << 31
+OUT_OF_MEMORY_REASON = "one node at a time, because vmap ran out of memory"
+
+
+class PassLimits(NamedTuple):
+    """How many nodes' activations fit into a pass of vmap, and whether a pass changes its batch in place."""
+
+    nodes: int
+    changes_batch: bool
 
 
 class LoopGradients:
@@ -115,8 +131,12 @@ class VmapGradients:
 
     name = "vmap"
 
-    def __init__(self, stacks: NodeStacks, loss: LossFunction, autocast: bool = False) -> None:
+    def __init__(
+        self, stacks: NodeStacks, loss: LossFunction, autocast: bool = False, limits: PassLimits | None = None
+    ) -> None:
         self.stacks = stacks
+        self._limits = limits or PassLimits(stacks.rows, changes_batch=False)
+        self._fitting_nodes: int | None = None  # set once a pass has run out of memory
         self._loop = LoopGradients(stacks, loss, autocast=autocast)  # for batches that cannot be stacked
         # Use a copy of the template, because a model may keep vmap's tensors as attributes.
         model = stacks.copier.copy_sharing({})
@@ -155,19 +175,37 @@ class VmapGradients:
 
     def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
         """Return the losses, and store the gradients in the stacks."""
-        if isinstance(inputs, list):
-            return self._loop(inputs, targets, step)
-        return self._compute_in_passes(None, inputs, targets)
+        losses = self._compute_within_memory(None, inputs, targets)
+        return self._loop(inputs, targets, step) if losses is None else losses
 
     def some(self, rows: Sequence[int], inputs: Any, targets: Tensor, numbers: Sequence[int]) -> Tensor:
         """Return the losses of the selected rows, and store their gradients in the stacks."""
-        if isinstance(inputs, list):
-            return self._loop.some(rows, inputs, targets, numbers)
-        return self._compute_in_passes(torch.tensor(rows, device=targets.device), inputs, targets)
+        losses = self._compute_within_memory(rows, inputs, targets)
+        return self._loop.some(rows, inputs, targets, numbers) if losses is None else losses
 
-    def _compute_in_passes(self, rows: Tensor | None, inputs: Any, targets: Tensor) -> Tensor:
+    @property
+    def lacks_memory(self) -> bool:
+        """Whether memory has run out even for small passes, so that the loop computes all gradients."""
+        return self._fitting_nodes is not None and self._fitting_nodes < 2
+
+    def _compute_within_memory(self, rows: Sequence[int] | None, inputs: Any, targets: Tensor) -> Tensor | None:
+        """Return the losses, or None if these batches need the loop."""
+        if isinstance(inputs, list):
+            return None
+        index = None if rows is None else torch.tensor(rows, device=targets.device)
+        while not self.lacks_memory:
+            size = self._fitting_nodes or self._nodes_per_pass(len(targets))
+            try:
+                return self._compute_in_passes(index, inputs, targets, size)
+            except (RuntimeError, MemoryError) as error:
+                if not is_out_of_memory(error):
+                    raise
+            self._fitting_nodes = ceil(size / 2)
+            logger.info(f"note: vmap ran out of memory; computing gradients {self._fitting_nodes} at a time")
+        return None
+
+    def _compute_in_passes(self, rows: Tensor | None, inputs: Any, targets: Tensor, size: int) -> Tensor:
         count = targets.shape[0]
-        size = self._nodes_per_pass(count)
         if size >= count:
             return self._run_pass(rows, inputs, targets)
         losses = []
@@ -178,18 +216,24 @@ class VmapGradients:
         return torch.cat(losses)
 
     def _nodes_per_pass(self, count: int) -> int:
-        passes = ceil(count * self._values_per_node / MAX_VALUES_PER_PASS)
-        return ceil(count / min(max(passes, 1), MAX_PASSES))
+        passes_for_gradients = min(ceil(count * self._values_per_node / MAX_VALUES_PER_PASS), MAX_PASSES)
+        passes_for_activations = ceil(count / self._limits.nodes)
+        return ceil(count / max(passes_for_gradients, passes_for_activations, 1))
 
     def _run_pass(self, rows: Tensor | slice | None, inputs: Any, targets: Tensor) -> Tensor:
         if self._layers.image_rules:
             try:
                 return self._forward_and_backward(rows, inputs, targets)
-            except RuntimeError:  # some of PyTorch's vmap rules reject channels-last inputs; other errors recur below
+            except RuntimeError as error:
+                if is_out_of_memory(error):
+                    raise
+                # Some of PyTorch's vmap rules reject channels-last inputs. Other errors recur below.
                 self._layers.image_rules = False
         return self._forward_and_backward(rows, inputs, targets)
 
     def _forward_and_backward(self, rows: Tensor | slice | None, inputs: Any, targets: Tensor) -> Tensor:
+        if self._limits.changes_batch:  # a pass that fails is repeated
+            inputs, targets = clone_tensors((inputs, targets))
         leaves, gradient_views = self._parameter_and_gradient_views()
         if rows is not None:
             leaves = [x.detach()[rows].requires_grad_() for x in leaves]
@@ -284,33 +328,68 @@ def choose_engine(
         return loop, "asked for"
     if requested == "auto" and stacks.rows == 1:
         return loop, "one node on this rank"
-    obstacle = None
-    if closures:
-        obstacle = "the optimizer evaluates the loss itself"
-    # The engines use different kernels, whose results differ by several percent with TF32.
-    convolutions: AbstractContextManager[Any] = nullcontext()
-    if stacks.stacks[0].is_cuda:
-        convolutions = tf32(torch.backends.cudnn, is_allowed=False)
-    with full_precision(), convolutions:
-        obstacle = obstacle or _why_vmap_fails(stacks, loss, traits, batch, autocast)
+    limits = None
+    obstacle = _why_vmap_cannot_apply(stacks, traits, batch, closures)
+    if obstacle is None:
+        try:
+            limits = _measure_pass_limits(stacks, loss, batch, autocast)
+            if requested == "auto" and limits.nodes == 1:
+                return loop, "one node at a time, because the activations of several would need much more memory"
+            # The engines use different kernels, whose results differ by several percent with TF32.
+            convolutions: AbstractContextManager[Any] = nullcontext()
+            if stacks.stacks[0].is_cuda:
+                convolutions = tf32(torch.backends.cudnn, is_allowed=False)
+            with full_precision(), convolutions:
+                obstacle = _why_vmap_fails(stacks, loss, batch, autocast)
+        except (RuntimeError, MemoryError) as error:
+            if not is_out_of_memory(error):
+                raise
+            if requested != "auto":  # no error, because a resumed run asks for what 'auto' chose with more memory
+                logger.info(f"note: computing the gradients of {OUT_OF_MEMORY_REASON}")
+            return loop, OUT_OF_MEMORY_REASON
     if obstacle is not None:
         if requested != "auto":
             raise InputError(f"--gradients {requested} does not work with this model: {obstacle}; use 'loop' or 'auto'")
         return loop, f"one node at a time, because {obstacle}"
     engine_class = CompiledGradients if requested == "compiled" else VmapGradients
-    vmapped = engine_class(stacks, loss, autocast)
+    vmapped = engine_class(stacks, loss, autocast, limits)
     if requested != "auto":
         return vmapped, "asked for"
     seconds = _time_engines((vmapped, loop), batch)
     for gradient in stacks.all_gradients:
         gradient.zero_()
+    if vmapped.lacks_memory:
+        return loop, OUT_OF_MEMORY_REASON
     fastest: GradientEngine = vmapped if seconds["vmap"] < seconds["loop"] else loop
     return fastest, f"measured: vmap {1e3 * seconds['vmap']:.1f} ms, loop {1e3 * seconds['loop']:.1f} ms per step"
 
 
-def _why_vmap_fails(
-    stacks: NodeStacks, loss: LossFunction, traits: ModelTraits, batch: tuple[Any, Tensor], autocast: bool
+@torch.no_grad()
+def _measure_pass_limits(
+    stacks: NodeStacks, loss: LossFunction, batch: tuple[Any, Tensor], autocast: bool
+) -> PassLimits:
+    """Run one node's forward pass, and derive the limits from the sizes of its tensors."""
+    original = batch[0][0], batch[1][0]
+    inputs, targets = clone_tensors(original)
+    model = stacks.copier.independent_copy()
+    device = stacks.stacks[0].device
+    sizes = ActivationSizes()
+    sizes.record(lambda: loss(run_forward(model, inputs, device, autocast), targets))
+    node_bytes = sizes.peak_bytes(with_gradients=True)
+    budget = MAX_GPU_ACTIVATION_BYTES
+    if device.type == "cpu":
+        node_bytes += 2 * sizes.fused_scores  # the math backend holds them before and after the softmax
+        budget = MAX_CPU_ACTIVATION_BYTES
+    pairs = zip(tensors_in(original), tensors_in((inputs, targets)), strict=True)
+    is_unchanged = all(old.layout == torch.strided and old.equal(new) for old, new in pairs)
+    return PassLimits(nodes=max(1, budget // max(node_bytes, 1)), changes_batch=not is_unchanged)
+
+
+def _why_vmap_cannot_apply(
+    stacks: NodeStacks, traits: ModelTraits, batch: tuple[Any, Tensor], closures: bool
 ) -> str | None:
+    if closures:
+        return "the optimizer evaluates the loss itself"
     if traits.changing_buffers:
         return f"the model's forward pass changes the buffer {traits.changing_buffers[0]}"
     if traits.random:
@@ -319,9 +398,14 @@ def _why_vmap_fails(
         return "the model's parameters are complex, or have hooks"
     if isinstance(stacks.template, torch.jit.ScriptModule | nn.DataParallel):
         return "vmap does not support TorchScript or DataParallel"
-    x, y = stack_batches([(batch[0][0], batch[1][0])] * 2)
-    if isinstance(x, list):
+    inputs, _ = stack_batches([(batch[0][0], batch[1][0])])
+    if isinstance(inputs, list):
         return "the model's arguments and targets are not all tensors"
+    return None
+
+
+def _why_vmap_fails(stacks: NodeStacks, loss: LossFunction, batch: tuple[Any, Tensor], autocast: bool) -> str | None:
+    x, y = stack_batches([(batch[0][0], batch[1][0])] * 2)
     # Two nodes are enough to test vmap. They get different parameters, so that a mix-up between nodes is detected.
     copier = stacks.copier.for_trial()
     trial = NodeStacks(copier.template, 2, stacks.groups, copier=copier)
@@ -333,8 +417,12 @@ def _why_vmap_fails(
         for _ in range(2):  # state that a model carries to its next call shows only then
             engine(clone_tensors(x), y, 0)
     except (RuntimeError, ValueError, NotImplementedError) as error:
+        if is_out_of_memory(error):
+            raise
         cause = textwrap.shorten(str(error).splitlines()[0].partition(". ")[0], 120, placeholder=" ...")
         return f"vmap does not support the model or its loss ({cause})"
+    if engine.lacks_memory:  # it has used the loop, so nothing was tested
+        raise MemoryError
     vmapped = [gradient.clone() for gradient in trial.gradients]
     LoopGradients(trial, loss, autocast=autocast)(x, y, 0)
     for a, b in zip(vmapped, trial.gradients, strict=True):

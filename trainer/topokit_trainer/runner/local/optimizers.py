@@ -185,11 +185,31 @@ def parameter_names_by_group(model: nn.Module, optimizer: Optimizer) -> list[lis
 def _build_scheduler(factory: SchedulerFactory, optimizer: Optimizer) -> LRScheduler:
     scheduler = factory(optimizer)
     if required := _required_arguments(scheduler.step):
-        raise InputError(
-            f"{type(scheduler).__name__} needs a value ({required[0]}) at every step, which would differ between "
-            "nodes; use a scheduler that depends only on the step number"
-        )
+        raise InputError(_explain_scheduler_argument(scheduler, required[0]))
     return scheduler
+
+
+def _explain_scheduler_argument(scheduler: object, argument: str) -> str:
+    """Say why a scheduler's ``step`` cannot have a required argument, and what to do instead."""
+    name = type(scheduler).__name__
+    if "metric" in argument or "loss" in argument:
+        return (
+            f"{name} needs a value ({argument}) at every step, which would differ between nodes; use a scheduler that "
+            "depends only on the step number"
+        )
+    lines = [
+        f"{name}.step() needs the argument {argument!r}, but topokit calls step() without arguments after each "
+        "training step. If it counts epochs or steps, use this subclass, and give the schedule's lengths in steps:",
+        "",
+        f"class Stepped({name}):",
+        "    steps_taken = 0",
+        "    def step(self):",
+        "        self.steps_taken += 1",
+        "        super().step(self.steps_taken)",
+    ]
+    if hasattr(scheduler, "step_update"):  # timm's schedulers react to one of the two, depending on `t_in_epochs`
+        lines.append("        self.step_update(self.steps_taken)")
+    return "\n".join(lines)
 
 
 def _required_arguments(function: Callable[..., Any]) -> list[str]:

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from topokit_trainer.common.seeding import seeded_global_rngs
+from topokit_trainer.runner.local.activations import is_out_of_memory
 from topokit_trainer.runner.local.calls import Batch, autocast_context, call_model, clone_tensors
 from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.losses import Loss, cross_entropy, logits_of, possible_class_axes
@@ -115,9 +116,9 @@ class Scorer:
         for point in points:
             try:
                 slopes = self._logit_gradient_at(batch, point)
-            except torch.OutOfMemoryError:
-                raise  # the evaluation continues with smaller batches
-            except Exception:  # the user's loss may refuse outputs that its model never gives, with any error
+            except Exception as error:  # the user's loss may refuse outputs that its model never gives, with any error
+                if is_out_of_memory(error):
+                    raise  # the evaluation continues with smaller batches
                 continue
             if slopes is not None:
                 self._is_differentiable = True

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
-from itertools import pairwise
 from math import sqrt
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 import torch
@@ -16,14 +15,15 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from topokit.errors import InputError
-from topokit.matrix import MixingMatrix
+from topokit.matrix import FloatArray, MixingMatrix
 from topokit.spectral import beta
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
+from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.local.activations import ActivationSizes
+from topokit_trainer.runner.local.activations import ActivationSizes, is_out_of_memory
 from topokit_trainer.runner.local.calls import Batch, clone_tensors, move_batch, run_forward, tensors_in
 from topokit_trainer.runner.local.data import subset
 from topokit_trainer.runner.local.losses import Loss, logits_of
@@ -31,6 +31,7 @@ from topokit_trainer.runner.local.samples import BatchRequest, Samples
 from topokit_trainer.runner.local.scores import Scorer
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.ranks.uneven_work import uneven_work
+from topokit_trainer.runner.record.batch_parts import SampleShape, join_parts, shapes_per_sample, split_evenly
 from topokit_trainer.runner.record.criteria import STEPS_TO_TARGET
 from topokit_trainer.runner.record.estimates import (
     FULL_TEST_SET,
@@ -41,6 +42,7 @@ from topokit_trainer.runner.record.estimates import (
     target_loss_screenings,
 )
 
+Result = TypeVar("Result")
 AveragingWeights = dict[str, Tensor]  # for each averaged model, by name: the weights of the local nodes
 EvaluationFunction = Callable[[nn.Module], Mapping[str, float]]
 MISLEADING_SAMPLE_WARNING = (
@@ -53,15 +55,33 @@ MEASURED_METRICS = ("loss", "accuracy", "perplexity")
 MAX_BATCH_SAMPLES = 1024
 MAX_BATCH_SAMPLES_WITH_GRADIENTS = 64  # `Scorer` differentiates a model that computes its own loss
 MAX_BATCH_TARGETS = 4096  # limits the size of an evaluation batch, whose logits must all fit in memory
-MAX_FORWARD_BYTES = 1 << 28  # the activations of one forward pass, unless those of a training batch are larger
+MAX_FORWARD_BYTES = 1 << 28  # the activations of one forward pass
+MAX_JOINED_BYTES = 1 << 25  # the outputs that are kept from several forward passes, to take their loss together
+MIN_FORWARD_SAMPLES = 4  # some models fail on a single sample
+MIN_FORWARD_TARGETS = 256  # this many targets, such as tokens, are enough even if they come from fewer samples
 PROBE_SAMPLES = 8  # the most samples on which the model is inspected
 
 
-class _BatchPart(NamedTuple):
-    """The samples of one forward pass. Ranks agree on the batches, but each splits them to fit its own memory."""
+class _LossBatch(NamedTuple):
+    """The samples of one call of the loss. Ranks agree on the batches, but each splits them to fit its own memory."""
 
     batch_number: int
-    indices: range
+    parts: list[range]  # the samples of each forward pass
+
+
+class _Probe(NamedTuple):
+    """The sizes in a forward pass of a few samples."""
+
+    samples: int
+    activation_bytes: int
+    output_bytes: int  # with the targets
+    shapes: list[SampleShape] | None  # of the outputs and the targets
+
+    def samples_within(self, budget: int, used: int) -> int:
+        """Return how many samples fit into `budget` bytes, if those of the probe have `used` some."""
+        fitting = max(budget * self.samples // max(used, 1), 1)
+        # Activations may depend a little on the weights. Rounding gives a resumed run the same batches.
+        return 1 << (fitting.bit_length() - 1)
 
 
 def summarize_metrics(average: Tensor, nodes: Tensor) -> dict[str, float]:
@@ -99,13 +119,20 @@ def compute_user_metrics(
 class Evaluator:
     """Evaluates the nodes on a test set.
 
-    A forward pass takes as many samples as fit into `MAX_FORWARD_BYTES`, and at least `train_batch_size`. A test
-    DataLoader sets this number instead. It is halved whenever a GPU runs out of memory.
+    The test loss is the mean over batches whose size depends only on the model and the test set. That matters for a
+    loss with class weights, or a sum. A forward pass takes as many samples as fit into `MAX_FORWARD_BYTES`, or the
+    batch of a test DataLoader, and half as many whenever memory runs out. The outputs of a batch's passes are joined
+    for the loss, up to `MAX_JOINED_BYTES`. If the model computes its own loss, or its outputs do not have the samples
+    on their first axis, each pass has its own loss.
 
     Attributes
     ----------
     outcomes : dict
         For each averaged model whose nodes have reached the `target` loss, the step; or None if they have diverged.
+    loss_factors : ndarray or None
+        The factors of all nodes, unless they count equally.
+    weigh_statistics : callable or None
+        Maps the local nodes' weights in an averaged model to those of their BatchNorm statistics, if these differ.
     """
 
     def __init__(
@@ -116,7 +143,6 @@ class Evaluator:
         world: World,
         dtype: torch.dtype,
         autocast: bool = False,
-        train_batch_size: int = PROBE_SAMPLES,
     ) -> None:
         self.stacks = stacks
         self.loss = loss
@@ -128,8 +154,8 @@ class Evaluator:
         self._targets_per_sample = max(1, targets[0].numel()) if targets else 1
         # Samples per batch.
         self.batch_size = min(MAX_BATCH_SAMPLES, max(1, MAX_BATCH_TARGETS // self._targets_per_sample))
-        self._train_batch_size = train_batch_size
         self._max_forward_samples: int | None = None  # what fits into memory, if that is known
+        self._max_joined_samples = 1
         self.autocast = autocast
         self.average = stacks.copier.independent_copy()
         self.average_only = False
@@ -139,6 +165,8 @@ class Evaluator:
         self.validation: Dataset[Any] | None = None
         self.target: float | None = None
         self.outcomes: dict[str, int | None] = {}
+        self.loss_factors: FloatArray | None = None
+        self.weigh_statistics: Callable[[Tensor], Tensor] | None = None
 
     def sample_sizes_at(self, step: int, config: TrainConfig, nodes: int, averages: int = 1) -> SampleSizes:
         """Return how many samples the evaluation after `step` may use, if `nodes` models train on all ranks."""
@@ -247,17 +275,37 @@ class Evaluator:
     def load_average(self, weights: Tensor, model: nn.Module | None = None) -> list[Tensor]:
         """Load the weighted mean of all nodes into `model` (default: the averaged model). Return the shared means."""
         means = node_mean(self.stacks.all_stacks, weights, self.world)
+        statistics = {}
         averaged = {}
         copied = {}
         for name, all_rows in self.stacks.buffers.items():
             stack = all_rows[: self.stacks.rows]
-            if self.stacks.kinds[name].has_mean(stack) and not stack.is_complex():
-                averaged[name] = stack
-            else:
+            kind = self.stacks.kinds[name]
+            if not kind.has_mean(stack) or stack.is_complex():
                 copied[name] = stack
+            elif kind is Kind.STATISTIC and self.weigh_statistics:
+                statistics[name] = stack
+            else:
+                averaged[name] = stack
         buffers = self._mean_buffers(averaged, weights) | self._buffers_of_first_node(copied)
+        if statistics and self.weigh_statistics:
+            buffers |= self._mean_buffers(statistics, self.weigh_statistics(weights))
         self.stacks.load_average(self.average if model is None else model, means, buffers)
         return means[: len(self.stacks.stacks)]
+
+    def average_buffers(self, stacks: Mapping[str, Tensor], nodes: Sequence[int]) -> dict[str, Tensor]:
+        """Return the averaged model's buffers from stacks with a row for each of `nodes`, without other ranks."""
+        buffers = {}
+        for name, stack in stacks.items():
+            kind = self.stacks.kinds[name]
+            if not kind.has_mean(stack):
+                buffers[name] = stack[0]
+            elif kind is Kind.STATISTIC and self.loss_factors is not None:
+                factors = torch.from_numpy(self.loss_factors[list(nodes)]).to(stack.device)
+                buffers[name] = torch.tensordot(factors / factors.sum(), stack.double(), dims=1)
+            else:
+                buffers[name] = stack.double().mean(0)
+        return buffers
 
     def _mean_buffers(self, stacks: dict[str, Tensor], weights: Tensor) -> dict[str, Tensor]:
         """Average stacks of buffers over all nodes, with one all-reduce."""
@@ -326,73 +374,161 @@ class Evaluator:
             model.eval()
         totals = None
         while totals is None:
-            parts = self._split_into_parts(samples) if models else []
+            plan = self._plan_batches(samples) if models else []
             try:
-                totals = self._sum_over_parts(models, shared, samples, parts, report_progress)
-            except torch.OutOfMemoryError:
-                largest = max(len(part.indices) for part in parts)
-                if largest == 1:
+                totals = self._sum_over_batches(models, shared, samples, plan, report_progress)
+            except (RuntimeError, MemoryError) as error:
+                if not is_out_of_memory(error) or not self._shrink_batches(plan):
                     raise
-                self._max_forward_samples = largest // 2
-                logger.info(f"note: evaluating {largest} samples at once ran out of memory; trying {largest // 2}")
         for model in set(models).intersection(self.nodes):
             model.train()
         self.stacks.reattach()
         return totals
 
-    def _sum_over_parts(
+    def _shrink_batches(self, plan: Sequence[_LossBatch]) -> bool:
+        """Lower the limits after `plan` ran out of memory. Return False if they cannot be lowered."""
+        largest = max(len(part) for batch in plan for part in batch.parts)
+        if largest > 1:
+            self._max_forward_samples = largest // 2
+        else:
+            largest = max(len(batch.parts) for batch in plan)
+            if largest == 1:
+                return False
+            self._max_joined_samples = largest // 2
+        logger.info(
+            f"note: evaluating {largest} samples at once ran out of memory; trying {largest // 2}, which may change a "
+            "loss that is not a plain mean"
+        )
+        return True
+
+    def _sum_over_batches(
         self,
         models: Sequence[nn.Module],
         shared: int,
         samples: Samples,
-        parts: Sequence[_BatchPart],
+        plan: Sequence[_LossBatch],
         report_progress: Callable[[], None],
     ) -> Tensor:
         totals = torch.zeros((len(models), 4), dtype=torch.float64)
-        if not parts:
+        if not plan:
             return totals
-        batches = self._load_batches(samples, [part.indices for part in parts])
-        for number, (batch, part) in enumerate(zip(batches, parts, strict=True)):
-            report_progress()
-            is_own_turn = part.batch_number % self.world.size == self.world.rank
-            tested = models if is_own_turn else models[: len(models) - shared]
-            for row, sums in enumerate(self._batch_metric_sums(tested, batch, len(part.indices), number)):
-                totals[row] += sums
-                report_progress()
+        for group in self._group_models(len(models), plan):
+            loaded = self._load_batches(samples, [part for batch in plan for part in batch.parts])
+            numbered = enumerate(loaded)
+            for batch in plan:
+                is_own_turn = batch.batch_number % self.world.size == self.world.rank
+                rows = [row for row in group if is_own_turn or row < len(models) - shared]
+                tested = [models[row] for row in rows]
+                for position, sums in self._score_batch(tested, batch.parts, numbered, report_progress):
+                    totals[rows[position]] += sums
+                    report_progress()
+            next(loaded, None)  # lets the workers finish their tasks
         return totals
+
+    def _group_models(self, count: int, plan: Sequence[_LossBatch]) -> list[range]:
+        """Split the models into groups whose joined outputs fit into memory. Each group reads the samples once."""
+        joined_samples = [sum(map(len, batch.parts)) for batch in plan if len(batch.parts) > 1]
+        if not joined_samples:
+            return [range(count)]
+        return split_evenly(range(count), self._max_joined_samples // max(joined_samples))
+
+    def _score_batch(
+        self,
+        models: Sequence[nn.Module],
+        parts: Sequence[range],
+        loaded: Iterator[tuple[int, Batch]],
+        report_progress: Callable[[], None],
+    ) -> Iterator[tuple[int, Tensor]]:
+        """Take the numbered `parts` of one batch from `loaded`, and yield positions in `models` with their sums."""
+        if len(parts) == 1:
+            number, batch = next(loaded)
+            report_progress()
+            results = (self._forward(model, batch, number) for model in models)
+            yield from enumerate(self._batch_metric_sums(results, batch, len(parts[0])))
+            return
+        passes = []
+        can_join = True
+        for part in parts:
+            number, (inputs, targets) = next(loaded)
+            report_progress()
+            outputs = []
+            for model in models:
+                outputs.append(clone_tensors(self._predict(model, inputs, number)))  # a view would keep its base alive
+                can_join &= shapes_per_sample((outputs[-1], targets), len(part)) == self._probe.shapes
+                report_progress()
+            passes.append((outputs, clone_tensors(targets)))
+        if not models:
+            return
+        lengths = [len(part) for part in parts]
+        if can_join:  # otherwise the shapes depend on the samples, as with padding
+            passes = [join_parts(passes)]
+            lengths = [sum(lengths)]
+        for (outputs, targets), length in zip(passes, lengths, strict=True):
+            results = ((logits, self._loss_of(logits, targets, number)) for logits in outputs)
+            yield from enumerate(self._batch_metric_sums(results, (None, targets), length))
 
     @cached_property
     def _scorer(self) -> Scorer:
-        """The scorer. Creating it inspects the model, which also limits the samples of a forward pass."""
-        samples = Samples.of(self.dataset)
-        count = min(PROBE_SAMPLES, samples.batch_size or self.batch_size, len(samples))
-        if samples.batch_size is None:
-            self._max_forward_samples = self._count_fitting_samples(min(count, self._train_batch_size))
-            count = min(count, self._max_forward_samples)
+        """The scorer. Creating it inspects the model, which also sets the limits of the batches."""
+        probe = self._probe
+        self._max_joined_samples = probe.samples_within(MAX_JOINED_BYTES, probe.output_bytes)
+        if Samples.of(self.dataset).batch_size is None:
+            fitting = probe.samples_within(MAX_FORWARD_BYTES, probe.activation_bytes)
+            self._max_forward_samples = max(fitting, min(self._min_forward_samples, self._max_joined_samples))
         scorer = Scorer(self.loss, self.stacks.copier, self.world.device, self.autocast)
-        while True:
+
+        def detect_layout(count: int) -> None:
             batch = self._first_samples(count)
-            try:
-                scorer.detect_layout(batch, self._forward(self.average.eval(), batch, 0)[0])
-                break
-            except torch.OutOfMemoryError:
-                if count == 1:
-                    raise
-                count //= 2
+            scorer.detect_layout(batch, self._forward(self.average.eval(), batch, 0)[0])
+
+        self._inspect_within_memory(detect_layout, min(PROBE_SAMPLES, self._max_forward_samples or PROBE_SAMPLES))
         if scorer.layout and self.loss.of_logits is None:
             self.batch_size = min(self.batch_size, MAX_BATCH_SAMPLES_WITH_GRADIENTS)
         return scorer
 
-    def _count_fitting_samples(self, probed: int) -> int:
-        """Return how many samples a forward pass may take, from the activations of the first `probed` ones."""
-        batch = self._first_samples(probed)
+    @property
+    def _min_forward_samples(self) -> int:
+        return min(MIN_FORWARD_SAMPLES, math.ceil(MIN_FORWARD_TARGETS / self._targets_per_sample))
+
+    @cached_property
+    def _probe(self) -> _Probe:
+        count = max(2, self._min_forward_samples)
+        if Samples.of(self.dataset).batch_size is not None:  # the user says what fits
+            count = PROBE_SAMPLES
+        return self._inspect_within_memory(self._measure_sizes, count)
+
+    @cached_property
+    def _can_join_outputs(self) -> bool:
+        """Whether the loss takes outputs and targets whose first axis, and no other, grows with the samples."""
+        probe = self._probe
+        if self.loss.of_logits is None or probe.shapes is None:
+            return False
+        other = self._inspect_within_memory(self._measure_sizes, 2 if probe.samples != 2 else 3)
+        return other.samples != probe.samples and other.shapes == probe.shapes
+
+    def _inspect_within_memory(self, inspect: Callable[[int], Result], count: int) -> Result:
+        """Call `inspect` with a number of samples up to `count`, which is halved whenever memory runs out."""
+        samples = Samples.of(self.dataset)
+        count = min(count, samples.batch_size or self.batch_size, len(samples))
+        while True:
+            try:
+                return inspect(count)
+            except (RuntimeError, MemoryError) as error:
+                if count == 1 or not is_out_of_memory(error):
+                    raise
+                count //= 2
+
+    def _measure_sizes(self, count: int) -> _Probe:
+        inputs, targets = self._first_samples(count)
         sizes = ActivationSizes()
-        sizes.record(lambda: self._forward(self.average.eval(), batch, 0))
-        peak = sizes.peak_bytes(with_gradients=self.loss.of_logits is None)
-        fitting = max(MAX_FORWARD_BYTES * probed // max(peak, 1), 1)
-        # Activations may depend a little on the weights. Rounding gives a resumed run the same batches.
-        power_of_two = 1 << (fitting.bit_length() - 1)
-        return max(power_of_two, self._train_batch_size)
+        outputs: list[Any] = []
+        sizes.record(lambda: outputs.append(self._predict(self.average.eval(), inputs, 0)))
+        return _Probe(
+            samples=count,
+            activation_bytes=sizes.peak_bytes(with_gradients=self.loss.of_logits is None),
+            output_bytes=sum(x.numel() * x.element_size() for x in tensors_in((outputs, targets))),
+            shapes=shapes_per_sample((outputs, targets), count),
+        )
 
     def _first_samples(self, count: int) -> Batch:
         batch = Samples.of(self.dataset).read(BatchRequest(range(count)))
@@ -401,21 +537,28 @@ class Evaluator:
     def _forward(self, model: nn.Module, batch: Batch, number: int) -> tuple[Any, float]:
         """Return the logits and the loss."""
         inputs, targets = clone_tensors(batch)  # a model may change its inputs in place
-        seeding: AbstractContextManager[Any] = nullcontext()
-        if self.is_random:
-            seeding = seeded_global_rngs(keyed_seed(0, "test forward", number), self.world.device)
-        with seeding:
+        with self._seeded("test forward", number):
             outputs = run_forward(model, inputs, self.world.device, self.autocast)
             return logits_of(outputs), float(self.loss(outputs, targets))
 
-    def _batch_metric_sums(
-        self, models: Sequence[nn.Module], batch: Batch, samples: int, number: int
-    ) -> Iterator[Tensor]:
-        """Yield each model's (loss, accuracy, cross entropy, 1) for a batch, multiplied by its number of targets."""
+    def _predict(self, model: nn.Module, inputs: Any, number: int) -> Any:
+        with self._seeded("test forward", number):
+            return logits_of(run_forward(model, clone_tensors(inputs), self.world.device, self.autocast))
+
+    def _loss_of(self, logits: Any, targets: Any, number: int) -> float:
+        with self._seeded("test loss", number):
+            return float(self.loss(logits, clone_tensors(targets)))
+
+    def _seeded(self, purpose: str, number: int) -> AbstractContextManager[Any]:
+        if self.is_random:
+            return seeded_global_rngs(keyed_seed(0, purpose, number), self.world.device)
+        return nullcontext()
+
+    def _batch_metric_sums(self, results: Iterable[tuple[Any, float]], batch: Batch, samples: int) -> Iterator[Tensor]:
+        """From each model's logits and loss, yield (loss, accuracy, cross entropy, 1) times the number of targets."""
         counted = None  # which targets count, if the scorer can tell
         count = samples
-        for row, model in enumerate(models):
-            logits, loss = self._forward(model, batch, number)
+        for row, (logits, loss) in enumerate(results):
             if row == 0 and self._scorer.layout:
                 counted, count = self._scorer.find_counted_predictions(batch, logits, loss)
             if not count:
@@ -426,16 +569,19 @@ class Evaluator:
                 scores = self._scorer.scores(logits, batch[1], counted)
             yield torch.tensor([loss, *scores, 1], dtype=torch.float64).mul(count)
 
-    def _split_into_parts(self, samples: Samples) -> list[_BatchPart]:
-        """Split the samples into batches, and each batch evenly into the fewest parts that fit into memory."""
-        size = samples.batch_size or self.batch_size
-        parts = []
+    def _plan_batches(self, samples: Samples) -> list[_LossBatch]:
+        """Split the samples into batches, and each batch evenly into the fewest calls of the loss and the model."""
+        size = min(samples.batch_size or self.batch_size, len(samples))
+        forward_limit = self._max_forward_samples or size
+        loss_limit = forward_limit
+        if forward_limit < min(size, self._max_joined_samples) and self._can_join_outputs:
+            loss_limit = self._max_joined_samples
+        plan = []
         for number, start in enumerate(range(0, len(samples), size)):
-            length = min(size, len(samples) - start)
-            count = math.ceil(length / (self._max_forward_samples or length))
-            edges = [start + length * k // count for k in range(count + 1)]
-            parts += [_BatchPart(number, range(first, end)) for first, end in pairwise(edges)]
-        return parts
+            batch = range(start, min(start + size, len(samples)))
+            for indices in split_evenly(batch, loss_limit):
+                plan.append(_LossBatch(number, split_evenly(indices, forward_limit)))
+        return plan
 
     def _load_batches(self, samples: Samples, parts: Sequence[range]) -> Iterator[Batch]:
         """Yield the samples of each range, on the device."""

@@ -269,6 +269,7 @@ def _curves_over_node_counts(runs: Runs) -> list[_Curve]:
             raise InputError(f"the number of nodes of {name} is unknown, because its schedule.json is missing")
         nodes = seeds[0].schedule.nodes
         label = runs.labels[name].replace(f", {nodes} nodes", "")
+        label = label.replace(f", default batch size {seeds[0].config.batch_size}", "")  # it follows from the nodes
         series.setdefault(label, {})[nodes] = seeds
     firsts = [sizes[min(sizes)][0] for sizes in series.values()]
     methods = []

@@ -171,6 +171,23 @@ def team_sizes(schedule: Schedule) -> list[int]:
     return [team.active for team in cast(Teleport, schedule.rule).teams]
 
 
+def notes_on_choice_by_test_set(schedule: Schedule | None, config: TrainConfig) -> list[str]:
+    """Return a note if a run tries several numbers of active nodes, and the test set decides among them."""
+    if schedule is None or not isinstance(schedule.rule, Teleport) or len(schedule.rule.teams) == 1 or config.problem:
+        return []
+    remedies = []
+    if config.target_loss is not None:
+        remedies.append("omit --target-loss")
+    if not config.validate:
+        remedies.append("pass --validate (validate=True in Python)")
+    if not remedies:
+        return []
+    return [
+        "the best number of active nodes is chosen on the test set, so its test metrics may be too good; to choose on "
+        f"validation data, {' and '.join(remedies)}"
+    ]
+
+
 def split_metrics_by_team(schedule: Schedule, rows: Sequence[Metrics]) -> dict[int, list[Metrics]]:
     """Split the evaluations of a run by team. The training loss, the bytes and the seconds stay those of all teams."""
     sizes = team_sizes(schedule)
@@ -261,6 +278,8 @@ class Runs:
         self.methods = {name: row.runs for name, row in zip(names, chosen, strict=True)}
         self.notes += notes_on_shared_draws({name: [r.schedule for r in runs] for name, runs in self.methods.items()})
         self.notes += _notes_on_link_loss_rates(self.methods)
+        for name, (run, *_) in self.methods.items():
+            self.notes += [f"{name}: {note}" for note in notes_on_choice_by_test_set(run.schedule, run.config)]
 
     def _choose_best_runs(self, choices: dict[Hyperparameters, list[Record]]) -> _TableRow:
         """Return a method's runs with the best choice, and add a note on why it is the best."""

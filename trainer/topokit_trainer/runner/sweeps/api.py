@@ -154,7 +154,9 @@ def sweep(
     )
     result = SweepResult([record_of_run(run, rows) for run, rows in evaluations.items()])
     result.notes += dict.fromkeys(note.removeprefix("note: ") for note in notes)
-    result.notes += [f"{join_with_and(names, most=3)}: {text}" for text, names in remarks.items()]
+    for text, names in remarks.items():
+        if not any(note.endswith(f": {text}") for note in result.notes):  # the table may say it of a whole row
+            result.notes.append(f"{join_with_and(names, most=3)}: {text}")
     return result
 
 

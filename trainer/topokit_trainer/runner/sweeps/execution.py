@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from math import ceil
 from pathlib import Path
@@ -42,7 +43,23 @@ def check_sweep_runs(runs: Sequence[SweepRun], check: Callable[[SweepRun], None]
     for method, reason in left_out.items():
         note(f"note: {method} is left out: {reason}")
     _warn_if_test_classes_differ(runnable, note)
-    return runnable
+    return _label_lowered_batch_sizes(runnable)
+
+
+def _label_lowered_batch_sizes(runs: list[SweepRun]) -> list[SweepRun]:
+    """Add the batch size to the labels of the runs that lower the default one, unless all runs have the same."""
+    from topokit_trainer.runner.local.default_batch import with_default_batch
+
+    sizes = [with_default_batch(run.config, run.schedule, run.parts.get("data"))[0].batch_size for run in runs]
+    if len(set(sizes)) == 1:
+        return runs
+    labelled = []
+    for run, size in zip(runs, sizes, strict=True):
+        if size == run.config.batch_size:
+            labelled.append(run)
+        else:
+            labelled.append(replace(run, label=f"{run.label}, default batch size {size}"))
+    return labelled
 
 
 def _find_settings_errors(runs: Sequence[SweepRun]) -> ErrorsByMethod:

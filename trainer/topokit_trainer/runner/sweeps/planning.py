@@ -29,6 +29,8 @@ MAX_RUNS = 10_000
 POINTS_PER_CURVE = 20
 OWN_LOSS_RATES_SUFFIX = ", own loss rates"  # ends the label of a row whose links fail, unlike those of others
 LEADING_OPTIONS = ("schedule", "nodes", "weights", "algorithm")  # runs are sorted and named by these options first
+# These say how to read a file or to build a schedule. Labels name what results from them, if it differs.
+UNLABELLED_OPTIONS = ("nodes", "weights", "header", "data_path")
 OPTIONS_WITHIN_ROW = ("lr", "seed")  # runs that differ only in these options share one row of the results table
 
 
@@ -158,13 +160,15 @@ def expand_to_runs(
     in `parts` may be objects instead of names.
     """
     combinations = [(method, options) for method in methods for options in method.combinations()]
+    uneven_options: set[str] = set()
     if len(combinations) > 1:
-        combinations = _drop_ignored_options(combinations, schedules, note)
+        combinations, uneven_options = _drop_ignored_options(combinations, schedules, note)
     validate = _needs_validation(combinations, criterion)
     runs: dict[str, SweepRun] = {}
     share_loss_rates = len({schedules.measured_loss_rates(options) for _, options in combinations}) == 1
     shows_weights = weightings_differ([schedules.of(options).origin.weights for _, options in combinations])
-    for method, options in combinations:
+    differences = _unswept_differences(combinations, uneven_options, schedules)
+    for (method, options), unswept in zip(combinations, differences, strict=True):
         own = passed_objects(options, parts)
         settings = {name: value for name, value in options.items() if name not in own}
         if "problem" in own:
@@ -174,7 +178,7 @@ def expand_to_runs(
         config = config_from_arguments(settings)
         if plotted and "eval_every" not in options:
             config = replace(config, eval_every=_eval_interval_for_plots(config))
-        run = _make_named_run(method, options, config, schedules, shows_weights)
+        run = _make_named_run(method, options, config, schedules, shows_weights, unswept)
         has_own_loss_rates = not share_loss_rates and bool(schedules.measured_loss_rates(options))
         run = replace(run, parts=own, criterion=criterion, has_own_loss_rates=has_own_loss_rates)
         is_labelled = method.label or has_own_label(options["schedule"])
@@ -197,8 +201,43 @@ def _needs_validation(combinations: Sequence[Combination], criterion: Criterion 
     return any(method.varies("lr") and options.get("target_loss") is None for method, options in combinations)
 
 
+def _unswept_differences(
+    combinations: Sequence[Combination], uneven_options: Collection[str], schedules: ScheduleCache
+) -> list[dict[str, Any]]:
+    """Return for each combination the settings in which it differs from others, although they may have one value.
+
+    These are the `uneven_options`, which some rows ignore, and what follows from a row's schedule.
+    """
+    if len(combinations) == 1:
+        return [{}]
+    algorithms = [_algorithm_of(options, schedules) for _, options in combinations]
+    sizes = [schedules.of(options).nodes for _, options in combinations]
+    algorithms_differ = len(set(algorithms)) > 1
+    sizes_differ = len(set(sizes)) > 1
+    differences = []
+    for (method, options), algorithm, nodes in zip(combinations, algorithms, sizes, strict=True):
+        shown: dict[str, Any] = {}
+        # The user's own label stands for the schedule, and for the options of the method's table.
+        if not method.label and not has_own_label(options["schedule"]):
+            if sizes_differ:
+                shown["nodes"] = nodes
+            is_evident = algorithm == "dsgd" or algorithm in str(options["schedule"])
+            if algorithms_differ and not is_evident:
+                shown["algorithm"] = algorithm
+        for name, value in options.items():
+            if name in uneven_options and name not in method.own and name not in UNLABELLED_OPTIONS:
+                shown[name] = value
+        differences.append(shown)
+    return differences
+
+
 def _make_named_run(
-    method: MethodSweep, options: Mapping[str, Any], config: TrainConfig, schedules: ScheduleCache, shows_weights: bool
+    method: MethodSweep,
+    options: Mapping[str, Any],
+    config: TrainConfig,
+    schedules: ScheduleCache,
+    shows_weights: bool,
+    unswept: Mapping[str, Any],
 ) -> SweepRun:
     row = row_name(method.label, method.distinguishing_options(options))
     words = [row]
@@ -215,6 +254,8 @@ def _make_named_run(
         weights = draw(0).origin.weights
         if weights is not None:
             shown.setdefault("weights", weights)  # each topology has its own default, which no option shows
+    for option, value in unswept.items():
+        shown.setdefault(option, value)
     if config.acid and not is_labelled:
         shown["acid"] = True  # only in the label, because stored runs are found by their names
     label = row_label(method.label, shown)
@@ -281,8 +322,8 @@ def _expand_active_node_searches(runs: Sequence[SweepRun], note: NoteCallback) -
 
 def _drop_ignored_options(
     combinations: Sequence[Combination], schedules: ScheduleCache, note: NoteCallback
-) -> list[Combination]:
-    """Remove from each combination the options that it would ignore.
+) -> tuple[list[Combination], set[str]]:
+    """Remove from each combination the options that it would ignore. Also return those in which rows then differ.
 
     An option that every combination would ignore is kept, so that it raises the same error as in a single run.
     """
@@ -314,7 +355,7 @@ def _drop_ignored_options(
         result.append((method, remaining))
     for name, rows in left_out.items():
         note(f"note: {option_flag(name)} does not apply to {join_with_and(list(rows))}")
-    return result
+    return result, set(left_out)
 
 
 def _ignored_options(options: Mapping[str, Any], schedules: ScheduleCache) -> set[str]:
@@ -350,15 +391,21 @@ def _ignored_options(options: Mapping[str, Any], schedules: ScheduleCache) -> se
     return ignored
 
 
-def _options_of_algorithm(options: Mapping[str, Any], schedules: ScheduleCache) -> set[str]:
-    """Return the options that the algorithm of a combination declares."""
+def _algorithm_of(options: Mapping[str, Any], schedules: ScheduleCache) -> str:
+    """Return the algorithm with which a combination trains."""
     from topokit_trainer.runner.checks import algorithm_for
 
     algorithm = TrainConfig(algorithm=options.get("algorithm", "auto")).algorithm  # TrainConfig rejects unknown names
     if algorithm == "auto" and options.get("search_active"):
-        algorithm = "teleportation"
-    elif algorithm == "auto":
-        algorithm = algorithm_for(schedules.of(options))
+        return "teleportation"
+    if algorithm == "auto":
+        return algorithm_for(schedules.of(options))
+    return algorithm
+
+
+def _options_of_algorithm(options: Mapping[str, Any], schedules: ScheduleCache) -> set[str]:
+    """Return the options that the algorithm of a combination declares."""
+    algorithm = _algorithm_of(options, schedules)
     if algorithm in ALGORITHMS:
         return set(ALGORITHMS[algorithm].options)
     from topokit_trainer.runner.algorithms import import_algorithm_class  # this loads PyTorch
