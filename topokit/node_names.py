@@ -16,6 +16,7 @@ from unicodedata import normalize
 
 from topokit.compat import deprecated_property
 from topokit.errors import InputError, did_you_mean, join_with_and
+from topokit.system.pickling import PickledWithoutCaches
 
 Name: TypeAlias = int | str
 # Float columns write integers as "1.0"; "07" is a name, not an integer.
@@ -33,7 +34,7 @@ class RowMatch(NamedTuple):
 
 
 @dataclass(frozen=True)
-class NodeNames:
+class NodeNames(PickledWithoutCaches):
     """What the nodes 0 to n - 1 of a graph or a schedule are called.
 
     Attributes

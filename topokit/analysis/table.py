@@ -15,6 +15,7 @@ from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.skew.decay_factors import DEFAULT_DECAY
+from topokit.system.pickling import PickledWithoutCaches
 from topokit.text.tables import (
     Mean,
     add_weightings_to_labels,
@@ -169,7 +170,7 @@ def split_column_names(text: str) -> list[str]:
 
 
 @dataclass(frozen=True)
-class Comparison:
+class Comparison(PickledWithoutCaches):
     """A table that compares schedules, as returned by `topokit.compare`.
 
     In text, notebook and LaTeX output, schedules that differ only in their seed are merged into one row, which shows

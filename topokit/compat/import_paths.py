@@ -12,6 +12,8 @@ from types import ModuleType
 
 import lazy_loader
 
+from topokit.compat.pickled_names import NAMES_IN_REMOVED_MODULES, getattr_for_pickled_names
+
 MOVED = {
     "topokit.analysis.shortcuts": "topokit.analysis.single_metrics",
     "topokit.answers": "topokit.text.answers",
@@ -72,7 +74,7 @@ class MovedModuleFinder(MetaPathFinder, Loader):
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Return a specification if `fullname` is a superseded path."""
-        if fullname in _FORMER_PACKAGES:
+        if fullname in _FORMER_PACKAGES or fullname in NAMES_IN_REMOVED_MODULES:
             return ModuleSpec(fullname, self, is_package=True)
         if fullname in MOVED:
             return ModuleSpec(fullname, self)
@@ -81,6 +83,9 @@ class MovedModuleFinder(MetaPathFinder, Loader):
     def exec_module(self, module: ModuleType) -> None:
         """Make the superseded path another name for the present module and its submodules."""
         old = module.__name__
+        if old in NAMES_IN_REMOVED_MODULES:
+            vars(module)["__getattr__"] = getattr_for_pickled_names(old)
+            return
         if old in _FORMER_PACKAGES:
             names = vars(module)
             names["__getattr__"], names["__dir__"], _ = lazy_loader.attach(old, former_submodules(old))

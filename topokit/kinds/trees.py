@@ -24,12 +24,13 @@ from topokit.kinds.sequences import Cyclic
 from topokit.matrix import FloatArray
 from topokit.matrix.traffic import MessageList, Traffic
 from topokit.system.integers import converts_numpy_arguments
+from topokit.system.pickling import PickledWithoutCaches
 
 MAX_TREE_NODES = 4096  # limited because the mixing matrix J and the result of `even_trees` have n * n entries
 
 
 @dataclass(frozen=True)
-class Tree:
+class Tree(PickledWithoutCaches):
     """A share of the vector, and the spanning tree that carries it.
 
     The share is summed from the leaves up to the root, and the root's message comes back down the same edges.

@@ -26,6 +26,7 @@ from topokit.learned.starts import random_connected_graph
 from topokit.matrix import IntArray
 from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.recipe import records_recipe
+from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.search import STOP_REASON_SUFFIXES, ProgressMessage, Stopped, Tell, deadline_of
 from topokit.text.bounds import format_lower_bound, format_upper_bound
 
@@ -46,7 +47,7 @@ MIN_CONNECTED_FIEDLER = 1e-9  # a graph counts as connected if its mu_2 exceeds 
 
 
 @dataclass(frozen=True)
-class LearnedGraph:
+class LearnedGraph(PickledWithoutCaches):
     """The best graph that was found.
 
     Attributes

@@ -17,11 +17,12 @@ from topokit.matrix import BoolArray, IntArray
 from topokit.network.model import Network
 from topokit.network.names import has_default_host_names, node_names
 from topokit.system.integers import convert_numpy_fields
+from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.sizes import SEARCH_NODES_LIMIT
 
 
 @dataclass(frozen=True)
-class Limits:
+class Limits(PickledWithoutCaches):
     """Limits on a connected undirected graph.
 
     Parameters

@@ -19,6 +19,7 @@ from scipy import sparse
 
 from topokit.errors import InputError
 from topokit.matrix.null_filter import NullFilter
+from topokit.system.pickling import PickledWithoutCaches
 from topokit.text.frames import align_frames_by_name
 
 IntArray: TypeAlias = NDArray[np.int64]
@@ -50,7 +51,7 @@ def quotients(numerator: IntArray, denominator: IntArray) -> FloatArray:
 
 
 @dataclass(frozen=True, eq=False)
-class MixingMatrix:
+class MixingMatrix(PickledWithoutCaches):
     """The n x n mixing matrix W of one gossip round, as coordinates sorted by (target, source).
 
     ``weight[k]`` is the weight of the value of node ``source[k]`` in the next value of node ``target[k]``, that is

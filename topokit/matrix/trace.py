@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from scipy import sparse
 
 from topokit.matrix.mixing_matrix import FloatArray, IntArray, MixingMatrix
+from topokit.system.pickling import PickledWithoutCaches
 
 MATRIX_ARRAY_FIELDS = ("target", "source", "weight", "numerator", "denominator")
 MAX_DENSE_MEMBERS = 12  # the weights of a larger round take less memory as a sparse matrix
@@ -40,7 +41,7 @@ class RoundsOperator(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class Trace(Sequence[MixingMatrix]):
+class Trace(PickledWithoutCaches, Sequence[MixingMatrix]):
     """Rounds whose rows or columns sum to 1. A whole mixing matrix is built only when it is indexed.
 
     Attributes

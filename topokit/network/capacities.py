@@ -15,6 +15,7 @@ from topokit.matrix import FloatArray, IntArray
 from topokit.network.model import Network
 from topokit.network.names import node_display_name
 from topokit.network.parts import Host, Site
+from topokit.system.pickling import PickledWithoutCaches
 
 NetworkPart = Literal["fabric", "uplink", "card", "inside", "link"]
 Direction = Literal["send", "receive", "both"]
@@ -46,7 +47,7 @@ class _LimitGroup(NamedTuple):
     used: list[IntArray]
 
 
-class Capacities:
+class Capacities(PickledWithoutCaches):
     """The rate limits of a network in array form, for computing the load that spanning trees put on each limit.
 
     Attributes

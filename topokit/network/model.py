@@ -27,13 +27,14 @@ from topokit.network.parts import (
 )
 from topokit.network.quantities import parse_rate, parse_seconds
 from topokit.system.integers import converts_numpy_arguments
+from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.sizes import NETWORK_NODES_LIMIT
 from topokit.text.files import read_bytes, write_text
 from topokit.text.frames import Frame, is_frame, table_of_frame
 
 
 @dataclass(frozen=True)
-class Network:
+class Network(PickledWithoutCaches):
     """Hosts, the links between their nodes, and shared rate limits such as network cards and uplinks.
 
     Parameters

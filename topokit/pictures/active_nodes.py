@@ -53,7 +53,7 @@ def plot_active_nodes(
     if measured and len(measured) != len(results):
         raise InputError(f"measured must hold one dictionary for each result, {len(results)} in all")
     panels = {
-        "predicted noise": [({p.active: p.noise for p in one.predictions}, one.recommended) for one in results],
+        "predicted noise": [({p.active: p.noise for p in one.predictions}, one.recommended or 0) for one in results],
         "the paper's bound": [(_bound_curve(one), one.active) for one in results],
     }
     if measured:

@@ -112,6 +112,12 @@ class Plan:
         machines = self.machines or tuple(range(schedule.nodes * self.team))
         vars(self).update(schedule=schedule, task=self.task or Task(), machines=machines)
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "algorithm" in state:  # from topokit 0.1
+            init_plan_from_old_keywords(Plan.__init__, self, **state)
+        else:
+            vars(self).update(state)
+
     @property
     def algorithm(self) -> str:
         """The value of ``topokit train --algorithm``, if that command can run the method.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from html import escape
@@ -17,6 +18,7 @@ from topokit.planner.methods import POWER_SGD
 from topokit.planner.one_plan import DERIVED, HOOK_MARGIN, MARGIN, Plan
 from topokit.planner.steps import LOSS_RANGE, MOST_OUTER_NODES, PESSIMISTIC, Task
 from topokit.planner.timing import FORMULAS
+from topokit.system.pickling import PickledWithoutCaches
 from topokit.text.tables import to_html
 
 SHOWN = 5
@@ -27,7 +29,7 @@ TRIES = 42  # which reaches 10,000 times more or less
 
 @accepts_deprecated_keywords(init_plans_from_old_keywords, instead="considered=")
 @dataclass(frozen=True)
-class Plans:
+class Plans(PickledWithoutCaches):
     """All plans that the network allows, the fastest first.
 
     Attributes
@@ -56,6 +58,17 @@ class Plans:
             raise InputError("there are no plans; pass at least one")
         if self.network is None:  # only its number of nodes is used
             vars(self)["network"] = Network.uniform(1 + max(max(plan.machines) for plan in self.considered), inf)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        self.__post_init__()  # topokit 0.1 stored no network
+
+    @classmethod
+    def _without_caches(cls, state: Mapping[str, Any]) -> dict[str, Any]:
+        kept = super()._without_caches(state)
+        if "plans" in state and "_serving" not in state:  # they were passed to the constructor, and not computed
+            kept["plans"] = state["plans"]
+        return kept
 
     @cached_property
     def plans(self) -> tuple[Plan, ...]:

@@ -106,7 +106,13 @@ class Candidate:
         return unevaluated_fields(self)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        for name, value in state.items():
+        # Pickles of released versions may lack these fields.
+        added = {
+            "settings": {},
+            "is_cut_short": STOP_REASON_SUFFIXES["time"] in state["why"],
+            "is_bound": UPPER_BOUND_NOTE in state["why"],
+        }
+        for name, value in (added | state).items():
             object.__setattr__(self, name, value)
 
     @property
@@ -179,6 +185,11 @@ class Recommendation:
     fewest: Fewest = "messages"
     on_links: bool = False
     exact_mean: Candidate | None = field(default=None, kw_only=True)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if "fewest" not in state and self.all_reduce is not None:  # topokit 0.1 ranked by seconds on any network
+            vars(self)["fewest"] = "seconds"
 
     @property
     def best(self) -> Candidate | None:

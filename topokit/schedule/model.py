@@ -33,6 +33,7 @@ from topokit.matrix.trace import Trace, stored_matrices
 from topokit.node_names import NodeNames
 from topokit.schedule.claims import Claims, check_claims, compute_claims
 from topokit.schedule.origin import RECIPE_KEY, Origin
+from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.sizes import DENSE_ARRAY_NODES_LIMIT
 from topokit.text.bounds import format_contraction_bound
 from topokit.text.files import read_bytes
@@ -53,7 +54,7 @@ class Place:
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class Schedule:
+class Schedule(PickledWithoutCaches):
     """An infinite sequence of mixing matrices, one per round, with its provenance and its verified claims.
 
     Create a schedule with `Schedule.cyclic`, `Schedule.of`, `Schedule.load` or `topokit.design`. These validate their

@@ -91,8 +91,9 @@ class ActiveNodes:
 
     Attributes
     ----------
-    recommended : int
-        The fewest active nodes that are predicted to train about as well as the best number.
+    recommended : int or None
+        The fewest active nodes that are predicted to train about as well as the best number. None in a result that
+        topokit 0.12 or earlier has pickled, which has no `predictions` either.
     predictions : tuple of Prediction
         For each number that the recommendation compared: ``active``, the ``noise`` that stays in a model, and the
         ``messages`` of a step.
@@ -139,23 +140,28 @@ class ActiveNodes:
     candidate: int
     weights: str | None = None
     refusal: str | None = None
-    recommended: int = 1
-    predictions: tuple[Prediction, ...] = field(default=(Prediction(1, noise=1.0, messages=1.0),), repr=False)
+    recommended: int | None = None
+    predictions: tuple[Prediction, ...] = field(default=(), repr=False)
+
+    def _known_predictions(self) -> tuple[Prediction, ...]:
+        if not self.predictions:
+            raise InputError("this result has only the bound, and no recommendation; call optimal_active_nodes again")
+        return self.predictions
 
     @property
     def prediction(self) -> Prediction:
         """The noise and the messages of the recommended number."""
-        return next(prediction for prediction in self.predictions if prediction.active == self.recommended)
+        return next(prediction for prediction in self._known_predictions() if prediction.active == self.recommended)
 
     @property
     def lowest_noise(self) -> float:
         """The lowest predicted noise of any compared number."""
-        return min(prediction.noise for prediction in self.predictions)
+        return min(prediction.noise for prediction in self._known_predictions())
 
     @property
     def gradients_saved(self) -> float:
         """The share of the gradients that the recommendation saves, compared with all nodes active."""
-        return 1 - self.recommended / self.nodes
+        return 1 - self.prediction.active / self.nodes
 
     @property
     def messages_saved(self) -> float:
@@ -163,7 +169,7 @@ class ActiveNodes:
 
         If n is not among the `predictions`, its messages per node are taken from the largest number that is.
         """
-        largest = self.predictions[-1]
+        largest = self._known_predictions()[-1]
         return 1 - self.prediction.messages / largest.messages * largest.active / self.nodes
 
     def lines(self) -> list[tuple[str, str]]:
@@ -179,10 +185,10 @@ class ActiveNodes:
         search: try 1, 2, 4, 8 in one run, then 25; the best of these is 8
         """
         bound = f"a bound of {self.bound:.4g} after {self.iterations} iterations (unit constants)"
-        lines = [
-            ("recommended", f"{self.recommended} of {self.nodes} nodes active on {self.inner}"),
-            ("active nodes", f"{self.active} of {self.nodes} on {self.inner}, with {bound}"),
-        ]
+        lines = []
+        if self.recommended is not None:
+            lines.append(("recommended", f"{self.recommended} of {self.nodes} nodes active on {self.inner}"))
+        lines.append(("active nodes", f"{self.active} of {self.nodes} on {self.inner}, with {bound}"))
         if self.growth is not None:
             growth = f"the best k grows like {self.growth} and the bound falls like {self.rate}"
             lines.append(("growth", f"{growth}, while k < {self.nodes}"))

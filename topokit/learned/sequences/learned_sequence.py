@@ -18,12 +18,13 @@ from topokit.network.model import Network
 from topokit.network.prediction import consensus_seconds
 from topokit.schedule import Schedule
 from topokit.system.integers import converts_numpy_arguments
+from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.search import STOP_REASON_SUFFIXES, Search, Stopped
 from topokit.weights.optimal.period import period_norm
 
 
 @dataclass(frozen=True)
-class LearnedSequence:
+class LearnedSequence(PickledWithoutCaches):
     """A period of rounds found by a search.
 
     Attributes

@@ -35,7 +35,7 @@ class PredictionResult(Result):
     @property
     def active(self) -> int:
         """The number of active nodes that is the answer."""
-        return self.chosen.active if self.bound_decides else self.chosen.recommended
+        return self.chosen.active if self.bound_decides else self.chosen.prediction.active
 
     def print_json(self) -> None:
         """Print the predictions and the bounds of all compared numbers."""
@@ -145,7 +145,7 @@ class PredictionResult(Result):
         if self.missing_flags:
             out.note(f"This starting point comes from the bound with {join_with_and(self.missing_flags)} set to 1.")
         out.note("The paper's bound on the squared gradient decides, because you passed its constants.")
-        if best.active < best.recommended:
+        if best.active < best.prediction.active:
             out.note("The bound can favour far fewer active nodes than training does.")
 
 

@@ -1,0 +1,156 @@
+"""Results that released versions have pickled load with true values, and pickles hold no caches."""
+
+import io
+import json
+import pickle
+import tarfile
+from dataclasses import fields, is_dataclass
+from functools import cache, cached_property
+
+import numpy as np
+import pytest
+
+import topokit
+from topokit.learned import Limits, learn
+from topokit.pictures import plot_active_nodes
+
+from support.released.commits import LAST_RELEASE, ROOT
+from support.released.pickled_results import RESULTS, plain_values
+
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:topokit.* is deprecated")]
+
+DESCRIPTIONS = ("__str__", "__repr__", "_repr_html_", "to_dict", "lines", "sentence", "to_latex", "to_csv")
+# Values that are true of results from before these attributes existed, although today's results have others.
+FORMER_VALUES = {
+    "selected": True,  # LaTeX showed all columns
+    "most_steps": np.inf,  # plans had no limit
+    "has_default_batch": False,  # runs did not lower their batch size
+}
+
+
+@cache
+def stored_files():
+    with tarfile.open(ROOT / "tests/data/released/pickled-results.tar.xz") as archive:
+        return {member.name: archive.extractfile(member).read() for member in archive if member.isfile()}
+
+
+def load(release, name):
+    return pickle.loads(stored_files()[f"{release}/{name}.used.pickle"])
+
+
+def released_results(name):
+    """Yield the path, the result, and the numbers that its release has read from it."""
+    for path, content in stored_files().items():
+        stem = path.partition(".")[0]
+        if stem.endswith(f"/{name}") and path.endswith(".pickle"):
+            yield path, pickle.loads(content), json.loads(stored_files()[f"{stem}.json"])
+
+
+def objects_in(result):
+    """Return the instances of topokit's classes that a pickle of `result` holds."""
+    objects = []
+
+    class Collector(pickle.Pickler):
+        def reducer_override(self, value):
+            if type(value).__module__.startswith("topokit") and hasattr(value, "__dict__"):
+                objects.append(value)
+            return NotImplemented
+
+    Collector(io.BytesIO()).dump(result)
+    return objects
+
+
+def cache_names(value):
+    return {name for name in dir(type(value)) if isinstance(getattr(type(value), name, None), cached_property)}
+
+
+def absent_fields(value):
+    """Return the fields that were added after an object was pickled."""
+    if not is_dataclass(value):
+        return []
+    return [field.name for field in fields(value) if field.name not in vars(value)]
+
+
+@cache
+def todays(name):
+    return RESULTS[name]()
+
+
+def test_the_last_release_is_stored():
+    assert f"{LAST_RELEASE}/static.used.pickle" in stored_files()
+
+
+@pytest.mark.parametrize("name", RESULTS)
+def test_a_released_result_has_its_own_numbers_or_todays(name):
+    now = plain_values(todays(name))
+    released = list(released_results(name))
+    assert released
+    for path, result, then in released:
+        assert type(result) in type(todays(name)).__mro__, path
+        values = plain_values(result)
+        assert values.keys() >= then.keys() & now.keys(), path
+        for key, value in values.items():
+            assert pytest.approx(value, nan_ok=True) in (then.get(key, FORMER_VALUES.get(key)), now.get(key)), (
+                path,
+                key,
+            )
+        for method in DESCRIPTIONS:
+            if hasattr(result, method):
+                assert getattr(result, method)(), (path, method)
+        if isinstance(result, topokit.Schedule):
+            saved = topokit.Schedule.loads(result.dumps())
+            assert (result, result.origin) == (saved, saved.origin), path
+            np.testing.assert_array_equal(result.round(3).to_dense(), saved.round(3).to_dense())
+
+
+@pytest.mark.parametrize("name", RESULTS)
+def test_a_field_that_was_added_later_is_unknown_or_true(name):
+    """If this fails for a new field, give it the default None, or derive its value in ``__setstate__``."""
+    present = objects_in(todays(name))
+    for path, result, _ in released_results(name):
+        for old in objects_in(result):
+            for field in absent_fields(old):
+                value = getattr(old, field)
+                true_values = [getattr(new, field) for new in present if isinstance(new, type(old))]
+                assert value in (None, (), "", FORMER_VALUES.get(field), *true_values), (
+                    path,
+                    type(old).__name__,
+                    field,
+                )
+
+
+@pytest.mark.parametrize("name", [*RESULTS, "learned"])
+def test_caches_are_neither_saved_nor_loaded(name):
+    result = learn(Limits(4, max_degree=2)) if name == "learned" else todays(name)
+    by_class = {type(value): value for value in objects_in(result)}
+    for kind, value in by_class.items():
+        if stale := dict.fromkeys(cache_names(value), "stale"):
+            twin = kind.__new__(kind)
+            twin.__setstate__(vars(value) | stale)
+            assert stale.keys().isdisjoint(vars(twin))
+            vars(twin).update(stale)
+            assert b"stale" not in pickle.dumps(twin)
+
+
+def test_a_schedule_that_was_used_before_it_was_pickled_can_be_analysed():
+    assert topokit.analyze(load("2c6eb0be", "static")).slem == pytest.approx(1 / 3)
+
+
+def test_active_nodes_without_a_recommendation_do_not_invent_one():
+    result = load("2c6eb0be", "active-nodes")
+    assert result.recommended is None
+    assert result.lines() == todays("active-nodes").lines()[1:]
+    assert not plot_active_nodes(result).axes[0].collections  # no number is circled
+    with pytest.raises(topokit.InputError, match="call optimal_active_nodes again"):
+        _ = result.gradients_saved
+
+
+def test_an_old_lower_bound_claims_nothing_about_more_peers():
+    assert "without more peers" in load("2c6eb0be", "free-exact-mean").bound_sentence()
+
+
+def test_plans_that_were_chosen_by_hand_are_no_cache():
+    ranking = todays("plans")
+    with pytest.warns(DeprecationWarning, match="considered="):
+        chosen = topokit.Plans(ranking.considered, plans=ranking.plans[-1:])
+    assert pickle.loads(pickle.dumps(chosen)).best.label == ranking.plans[-1].label != ranking.best.label
