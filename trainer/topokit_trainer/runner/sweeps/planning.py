@@ -224,10 +224,8 @@ def _unswept_differences(
             is_evident = algorithm == "dsgd" or algorithm in str(options["schedule"])
             if algorithms_differ and not is_evident:
                 shown["algorithm"] = algorithm
-        for name, value in options.items():
-            if name in uneven_options and name not in method.own and name not in UNLABELLED_OPTIONS:
-                shown[name] = value
-        differences.append(shown)
+        named = set(uneven_options).difference(method.own, UNLABELLED_OPTIONS)
+        differences.append(shown | {name: value for name, value in options.items() if name in named})
     return differences
 
 
