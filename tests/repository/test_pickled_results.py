@@ -90,10 +90,8 @@ def test_a_released_result_has_its_own_numbers_or_todays(name):
         values = plain_values(result)
         assert values.keys() >= then.keys() & now.keys(), path
         for key, value in values.items():
-            assert pytest.approx(value, nan_ok=True) in (then.get(key, FORMER_VALUES.get(key)), now.get(key)), (
-                path,
-                key,
-            )
+            former = then.get(key, FORMER_VALUES.get(key))
+            assert pytest.approx(value, nan_ok=True) in (former, now.get(key)), (path, key)
         for method in DESCRIPTIONS:
             if hasattr(result, method):
                 assert getattr(result, method)(), (path, method)
@@ -112,11 +110,8 @@ def test_a_field_that_was_added_later_is_unknown_or_true(name):
             for field in absent_fields(old):
                 value = getattr(old, field)
                 true_values = [getattr(new, field) for new in present if isinstance(new, type(old))]
-                assert value in (None, (), "", FORMER_VALUES.get(field), *true_values), (
-                    path,
-                    type(old).__name__,
-                    field,
-                )
+                true_values.append(FORMER_VALUES.get(field))
+                assert value in (None, (), "", *true_values), (path, type(old).__name__, field)
 
 
 @pytest.mark.parametrize("name", [*RESULTS, "learned"])

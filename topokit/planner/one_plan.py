@@ -12,7 +12,7 @@ from topokit.compat import accepts_deprecated_keywords, init_plan_from_old_keywo
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.network.strategies import LOCAL, StrategyName
-from topokit.planner.methods import ALL_REDUCE, DDP_LABELS, UNCHECKED, WITHOUT_GOSSIP, PlanMethod
+from topokit.planner.methods import ALL_REDUCE, DDP_LABELS, POWER_SGD, UNCHECKED, WITHOUT_GOSSIP, PlanMethod
 from topokit.planner.scripts import (
     DDP_IMPORT,
     FSDP_IMPORT,
@@ -117,6 +117,8 @@ class Plan:
             init_plan_from_old_keywords(Plan.__init__, self, **state)
         else:
             vars(self).update(state)
+        if self.algorithm == POWER_SGD and not self.options:  # topokit 0.5 and 0.6 planned only this rank
+            vars(self)["method"] = self.method._replace(options={"rank": 4})
 
     @property
     def algorithm(self) -> str:

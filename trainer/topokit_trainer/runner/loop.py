@@ -155,7 +155,9 @@ class Trainer:
     scheduler : callable, optional
         ``scheduler(optimizer)`` returns a torch learning-rate scheduler, which is stepped after every optimizer step.
     loss : callable, optional
-        ``loss(logits, targets)``, a mean over the batch. Replaces the configured loss.
+        ``loss(logits, targets)``, a mean over the batch. Replaces the configured loss. The test loss is its mean over
+        batches of up to 1,024 samples or 4,096 targets, whatever ``batch_size`` is. They are smaller if the outputs
+        are large, or if a large model computes its own loss. To set their size, pass a test DataLoader.
     evaluate : callable, optional
         ``evaluate(model)`` is called with the averaged model at every evaluation, on every rank. It returns a
         dictionary of numbers, which are logged with the other metrics.

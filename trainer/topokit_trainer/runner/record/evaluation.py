@@ -73,7 +73,7 @@ class _Probe(NamedTuple):
     """The sizes in a forward pass of a few samples."""
 
     samples: int
-    activation_bytes: int
+    activations: ActivationSizes
     output_bytes: int  # with the targets
     shapes: list[SampleShape] | None  # of the outputs and the targets
 
@@ -472,9 +472,7 @@ class Evaluator:
         """The scorer. Creating it inspects the model, which also sets the limits of the batches."""
         probe = self._probe
         self._max_joined_samples = probe.samples_within(MAX_JOINED_BYTES, probe.output_bytes)
-        if Samples.of(self.dataset).batch_size is None:
-            fitting = probe.samples_within(MAX_FORWARD_BYTES, probe.activation_bytes)
-            self._max_forward_samples = max(fitting, min(self._min_forward_samples, self._max_joined_samples))
+        self._limit_forward_passes(with_gradients=self.loss.of_logits is None)
         scorer = Scorer(self.loss, self.stacks.copier, self.world.device, self.autocast)
 
         def detect_layout(count: int) -> None:
@@ -484,7 +482,15 @@ class Evaluator:
         self._inspect_within_memory(detect_layout, min(PROBE_SAMPLES, self._max_forward_samples or PROBE_SAMPLES))
         if scorer.layout and self.loss.of_logits is None:
             self.batch_size = min(self.batch_size, MAX_BATCH_SAMPLES_WITH_GRADIENTS)
+        else:
+            self._limit_forward_passes(with_gradients=False)
         return scorer
+
+    def _limit_forward_passes(self, with_gradients: bool) -> None:
+        if Samples.of(self.dataset).batch_size is None:
+            probe = self._probe
+            fitting = probe.samples_within(MAX_FORWARD_BYTES, probe.activations.peak_bytes(with_gradients))
+            self._max_forward_samples = max(fitting, min(self._min_forward_samples, self._max_joined_samples))
 
     @property
     def _min_forward_samples(self) -> int:
@@ -525,7 +531,7 @@ class Evaluator:
         sizes.record(lambda: outputs.append(self._predict(self.average.eval(), inputs, 0)))
         return _Probe(
             samples=count,
-            activation_bytes=sizes.peak_bytes(with_gradients=self.loss.of_logits is None),
+            activations=sizes,
             output_bytes=sum(x.numel() * x.element_size() for x in tensors_in((outputs, targets))),
             shapes=shapes_per_sample((outputs, targets), count),
         )
