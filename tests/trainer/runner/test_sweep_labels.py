@@ -2,7 +2,7 @@
 
 import pytest
 
-from topokit import design
+from topokit import InputError, design
 from topokit_trainer import compare_runs, sweep, train
 from topokit_trainer.runner.schedules import ScheduleCache
 from topokit_trainer.runner.sweeps.planning import expand_to_runs, merge_methods
@@ -38,6 +38,16 @@ def test_latex_and_legend_have_the_labels_while_folders_and_keys_keep_their_name
     assert {folder.name for folder in tmp_path.iterdir()} == {f"{name}-seed0" for name in labels}
     assert all(label in runs.to_latex() for label in labels.values())
     assert runs.plot("loss").axes[0].get_legend_handles_labels()[1] == list(labels.values())
+
+
+@pytest.mark.integration
+def test_a_row_can_be_renamed_without_all_settings_of_its_label(tmp_path):
+    options = {"algorithm": ["dsgd", "choco-sgd"], "local_steps": 2, "consensus_step": "0.3"}
+    sweep("ring", settings(steps=2), nodes=4, out=tmp_path, **options, **TASK)
+    assert list(compare_runs(tmp_path, labels=["ring, CHOCO-SGD=B", "ring, D-SGD=H=2"]).labels) == ["H=2", "B"]
+    for name in ("ring", "ring, D-SGD, 3 local steps"):  # both rows fit, or none
+        with pytest.raises(InputError, match="names no row"):
+            compare_runs(tmp_path, labels=[f"{name}=A", "ring, CHOCO-SGD=B"])
 
 
 @pytest.mark.integration

@@ -269,7 +269,7 @@ class Runs:
         row_labels = [max(run.label for run in row.runs) or name for name, row in zip(names, chosen, strict=True)]
         row_labels = make_labels_unique(row_labels, folders)
         if labels:
-            renamed = _match_labels_to_rows(names, [row_labels, folders], labels)
+            renamed = _match_labels_to_rows(names, row_labels, folders, labels)
             self.notes += [f"{name} is labelled {label}" for name, label in renamed.items()]
             row_labels = [renamed.get(name, label) for name, label in zip(names, row_labels, strict=True)]
             row_labels = make_labels_unique(row_labels, folders)
@@ -519,13 +519,21 @@ def _steps_cell(run: Record) -> Any:
 
 
 def _match_labels_to_rows(
-    names: Sequence[str], aliases: Sequence[Sequence[str]], labels: Sequence[str]
+    names: Sequence[str], row_labels: Sequence[str], folders: Sequence[str], labels: Sequence[str]
 ) -> dict[str, str]:
     """Map row names to labels. Either all labels are ``NAME=LABEL``, or there is one per row, in order.
 
-    Each of `aliases` has another accepted NAME for each row, such as the name that its folders share.
+    NAME may also be the name that a row's folders share, or its present label. That label may lack some settings, as
+    long as only one row fits, because the settings in a label depend on the other rows.
     """
-    known = {alias: name for others in (*aliases, names) for alias, name in zip(others, names, strict=True)}
+    known = {}
+    for label in labels:
+        short = label.partition("=")[0]
+        fitting = [name for name, full in zip(names, row_labels, strict=True) if _is_short_for(short, full)]
+        if len(fitting) == 1:
+            known[short] = fitting[0]
+    for aliases in (row_labels, folders, names):
+        known.update(zip(aliases, names, strict=True))
     rows = [_row_named_in(label, list(known)) for label in labels]
     listed = ", ".join(names)
     if not any(rows):
@@ -540,6 +548,13 @@ def _match_labels_to_rows(
             raise InputError(f"the row {row} has two labels; pass only one")
         renamed[known[row]] = label.removeprefix(f"{row}=")
     return renamed
+
+
+def _is_short_for(short: str, label: str) -> bool:
+    """Return whether `short` has the first part of a label, and any of the settings that follow it."""
+    first, *settings = short.split(", ")
+    first_of_label, *settings_of_label = label.split(", ")
+    return first == first_of_label and set(settings) <= set(settings_of_label)
 
 
 def _row_named_in(label: str, names: Sequence[str]) -> str | None:
