@@ -262,6 +262,12 @@ def test_rows_are_labelled_in_words(options, labels):
     ] == labels
 
 
+def test_the_label_names_the_nodes_that_only_one_row_leaves_out(planned):
+    Path("links.csv").write_text("source,target\na,b\nb,c\nc,d\nd,e\n")
+    runs = planned("links.csv ring -n 3 --weights metropolis --without a --without b").values()
+    assert {one.name: one.label for one in runs} == {"links-seed0": "links, without a and b", "ring-seed0": "ring"}
+
+
 def test_the_label_says_a2cid2_and_the_name_does_not(planned):
     runs = planned("pairwise:graph=ring -n 4 --algorithm async-gossip,ad-psgd --acid").values()
     assert [(one.name, one.label) for one in runs] == [

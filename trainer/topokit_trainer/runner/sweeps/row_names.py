@@ -8,7 +8,7 @@ from numbers import Number
 from pathlib import Path
 from typing import Any
 
-from topokit.errors import count
+from topokit.errors import count, join_with_and
 from topokit_trainer.runner.schedules import Labelled
 
 # The spellings of the papers. Other algorithms, optimizers, models, datasets and weightings keep their names.
@@ -112,6 +112,8 @@ def _option_in_label(name: str, value: Any) -> str:
         return f"{count(value, 'round')} per step"
     if name == "node_weights":
         return "nodes weighted by samples" if value == "samples" else "nodes weighted equally"
+    if name == "without" and isinstance(value, tuple | list):
+        return f"without {join_with_and(value)}"
     if name in COUNT_OPTIONS:
         return count(value, words.removesuffix("s"))
     if isinstance(value, bool):
