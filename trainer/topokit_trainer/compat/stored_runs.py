@@ -55,6 +55,11 @@ class Rules:
         """Whether the drift correction has the scale and the gain of the releases that did not save them."""
         return self._predates_0_11
 
+    @property
+    def compresses_each_group(self) -> bool:
+        """Whether ``--compress-by model`` compresses each of the optimizer's groups separately."""
+        return self.release not in RELEASES[RELEASES.index("0.14") :]
+
     def link_groups(self, ranks: int) -> int | None:
         """Return the number of groups in `GivenLinks`, or None if each node is its own group."""
         return {"0.9": 1, "0.10": ranks}.get(self.release)
