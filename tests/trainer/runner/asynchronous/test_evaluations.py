@@ -141,6 +141,38 @@ def test_a_hung_rank_is_named_and_delays_only_one_evaluation_and_the_last(cluste
     assert ["leaves out rank 3" in note for note in cluster.notes()] == [True, True]
 
 
+def test_a_late_rank_is_awaited_again_after_its_next_snapshot(cluster):
+    cluster.advance(0)
+    cluster.save(10, [0, 1, 2])
+    assert cluster.poll(0, after=TIMEOUT + 1) == [0, 10]
+    cluster.save(10, [3])
+    cluster.save(20, [0, 1, 2])
+    assert cluster.poll(0) == [0, 10]
+    cluster.advance(20)
+    assert cluster.mean() == pytest.approx(21.5)
+
+
+@pytest.mark.parametrize("living", [{0, 1, 2, 3}, {1, 2, 3}, {3}], ids=["leader", "new leader", "cut off"])
+def test_the_wait_starts_after_a_ranks_own_snapshot(cluster, living):
+    leader = min(living)
+    cluster.advance(0, 10, 20)
+    cluster.poll(leader)
+    cluster.now += TIMEOUT + 1  # it trains, and tests its own model
+    cluster.save(30, [leader])
+    cluster.living = living
+    assert 30 not in cluster.poll(leader)
+    assert 30 in cluster.poll(leader, after=TIMEOUT + 1)
+
+
+def test_last_snapshots_count_before_the_first_heartbeats_of_a_resumed_run(cluster):
+    cluster.advance(0, 10, 20, 30)
+    for status in cluster.statuses[1:]:
+        status.clear()
+    resumed = cluster.make_rank(0)
+    assert resumed.is_complete
+    assert resumed.ranks_with_snapshot(30) == [0, 1, 2, 3]
+
+
 def test_ranks_pause_for_a_users_function_only_while_the_leader_lives_and_is_in_time(cluster, tmp_path):
     pauses = []
 

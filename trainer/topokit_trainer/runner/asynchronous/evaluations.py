@@ -61,7 +61,8 @@ class Evaluations:
         self._reported = self._evaluated
         self._assignment: Assignment | None = None  # this rank's last one as the leader
         self._waiting_since = time.monotonic()  # for the next step's snapshots, and then for its evaluation
-        self._late_ranks: set[int] = set()  # they were left out of the last evaluation, although they live
+        self._is_due = False  # whether this rank had saved the next step at the last poll
+        self._late_ranks: dict[int, int] = {}  # the living ranks that the last evaluation left out, and their steps
         self._pause_step = -1
         self._pause_deadline = 0.0
         peers.publish(evaluated=self._evaluated)
@@ -76,6 +77,10 @@ class Evaluations:
         statuses = [self._peers.status_of(rank) for rank in range(self._peers.size)]
         self._note_evaluated(max(status.get("evaluated", -1) for status in statuses))
         self._reported = max(self._reported, *(status.get("reported", -1) for status in statuses))
+        # Any rank can become the leader. Its own training and snapshot do not count as waiting for the others.
+        if not self._is_due:
+            self._waiting_since = time.monotonic()
+        self._is_due = self._status(self._peers.rank, "step") >= self._next_step()
         if is_leader(self._peers):
             self._report_new_rows()
             self._assign_if_due()
@@ -97,10 +102,10 @@ class Evaluations:
 
     def ranks_with_snapshot(self, step: int) -> list[int]:
         """Return the living ranks that have written a snapshot at this step or later."""
-        ranks = [rank for rank in living_ranks(self._peers) if self._status(rank, "step") >= step]
+        ranks = living_ranks(self._peers)
         if step < self._config.steps:
-            return ranks
-        # On a network file system, a heartbeat can arrive before the file.
+            return [rank for rank in ranks if self._status(rank, "step") >= step]
+        # On a network file system, a heartbeat can arrive before the file. In a resumed run, the file comes first.
         return [rank for rank in ranks if self._recorder.snapshots.exists(rank, step)]
 
     def _status(self, rank: int, name: str) -> int:
@@ -153,13 +158,10 @@ class Evaluations:
         return min(next_multiple, self._config.steps)
 
     def _assign_if_due(self) -> None:
-        if self.is_complete:
+        if self.is_complete or not self._is_due:
             return
         step = self._next_step()
         own_rank = self._peers.rank
-        if self._status(own_rank, "step") < step:
-            self._waiting_since = time.monotonic()
-            return
         living = living_ranks(self._peers)
         waited = time.monotonic() - self._waiting_since
         if self._may_be_cut_off(living) and waited <= 2 * self._config.lost_after:
@@ -173,7 +175,7 @@ class Evaluations:
         late = set(living).difference(ready)
         awaited = late
         if step < self._config.steps:  # a hung rank must not delay each evaluation by another time-out
-            awaited = late - self._late_ranks
+            awaited = {rank for rank in late if self._status(rank, "step") != self._late_ranks.get(rank)}
         if awaited and not has_timed_out:
             return
         for rank in sorted(awaited):
@@ -181,7 +183,7 @@ class Evaluations:
                 f"note: the evaluation leaves out rank {rank}, which has not saved step {step} within "
                 f"{self._timeout:g} seconds; raise --timeout to wait longer"
             )
-        self._late_ranks = late
+        self._late_ranks = {rank: self._status(rank, "step") for rank in late}
         left_out = [rank for rank in range(self._peers.size) if rank not in ready]
         self._assign(Assignment(step, self._choose_rank(ready), left_out))
 
