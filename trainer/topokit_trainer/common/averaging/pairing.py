@@ -39,7 +39,7 @@ MAX_EDGE_DEBT = 4.0  # the averagings by which a node's edges may be ahead toget
 TURN_PROBABILITY = 0.75  # the other partners are drawn in proportion to the rates
 MAX_JITTER = 0.5  # the credits by which an averaging may come early or late
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.001, 0.05  # the pause after all neighbours have declined
-# A node declines while it asks. So with a high latency, it pauses for up to this multiple of the time that it has asked.
+# A node declines while it asks. So with a high latency, it pauses for up to this multiple of its requests' time.
 BACKOFF_PER_REQUEST_TIME = 4.0
 MAX_IDLE_BACKOFFS = 50  # after this many pauses without a busy neighbour, a node stops asking until it earns credit
 
