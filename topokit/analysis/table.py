@@ -15,6 +15,7 @@ from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.skew.decay_factors import DEFAULT_DECAY
+from topokit.text.bounds import Inexact, qualified_mean
 from topokit.text.tables import (
     Mean,
     add_weightings_to_labels,
@@ -323,6 +324,8 @@ def _merge_seed_cells(cells: Sequence[Cell | Mean]) -> Cell | Mean:
     different = sorted({cell for cell in cells if cell is not None}, key=str)
     if not different:
         return None
+    if any(isinstance(cell, Inexact) for cell in cells):  # the range of bounds would not bound the range
+        return qualified_mean([cell for cell in cells if is_number(cell)])
     if len(different) == 1:
         return different[0]
     if all(is_number(cell) or isinstance(cell, Mean) for cell in different):

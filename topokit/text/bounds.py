@@ -2,10 +2,80 @@
 
 from __future__ import annotations
 
-from decimal import ROUND_CEILING, ROUND_FLOOR, Context
+from collections.abc import Sequence
+from decimal import ROUND_CEILING, ROUND_FLOOR, ROUND_HALF_EVEN, Context
+from math import inf
+from typing import ClassVar
 
 # Differences beyond this many further digits are rounding errors, which should not turn 0.5 into 0.4999.
 GUARD_DIGITS = 4
+
+
+class Inexact(float):
+    """A number that tables and sentences show with a qualifier. `str` and `format_for_display` add it.
+
+    Examples
+    --------
+    >>> str(AtLeast(2 / 3)), str(AtMost(2 / 3)), str(AtMost(23781)), str(About(0.67))
+    ('at least 0.6666', 'at most 0.6667', 'at most 23781', 'about 0.67')
+    """
+
+    qualifier: ClassVar[str]
+    rounding: ClassVar[str]
+
+    def __str__(self) -> str:
+        digits = 4
+        if 1e4 <= abs(self) < 1e6:  # 23781 is shorter than 2.379e+04
+            digits = len(str(int(abs(self))))
+        return f"{self.qualifier} {_format_rounded(self, digits, self.rounding)}"
+
+
+class AtLeast(Inexact):
+    """A lower bound."""
+
+    qualifier = "at least"
+    rounding = ROUND_FLOOR
+
+
+class AtMost(Inexact):
+    """An upper bound."""
+
+    qualifier = "at most"
+    rounding = ROUND_CEILING
+
+
+class About(Inexact):
+    """A number that has been rounded to the digits that are known."""
+
+    qualifier = "about"
+    rounding = ROUND_HALF_EVEN
+
+
+def possible_range(value: float) -> tuple[float, float]:
+    """Return the smallest and the largest value that a number may stand for."""
+    if isinstance(value, AtLeast):
+        return value, inf
+    if isinstance(value, AtMost):
+        return -inf, value
+    return value, value
+
+
+def qualified_mean(values: Sequence[float]) -> float:
+    """Return the mean, which is a bound if a value is one.
+
+    Examples
+    --------
+    >>> str(qualified_mean([AtLeast(1), 2.0])), qualified_mean([1, 2])
+    ('at least 1.5', 1.5)
+    """
+    mean = sum(values) / len(values)
+    kinds = {type(value) for value in values if isinstance(value, Inexact)}
+    if not kinds:
+        return mean
+    bounds = kinds - {About}
+    if len(bounds) == 1:
+        return bounds.pop()(mean)
+    return About(mean)
 
 
 def format_lower_bound(value: float, digits: int) -> str:

@@ -14,6 +14,7 @@ from math import floor, isclose, isfinite, log10
 from typing import TextIO, TypeGuard
 
 from topokit.errors import InputError, did_you_mean
+from topokit.text.bounds import Inexact
 
 LATEX_REPLACEMENTS = {letter: f"\\{letter}" for letter in "{}&%$#_"}
 LATEX_REPLACEMENTS |= {"\\": r"\textbackslash{}", "^": r"\textasciicircum{}", "~": r"\textasciitilde{}"}
@@ -81,7 +82,7 @@ def format_for_display(value: object) -> str:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
-    if isinstance(value, float):
+    if isinstance(value, float) and not isinstance(value, Inexact):
         if 1e4 <= abs(value) < 1e6:  # 23781 is shorter than 2.378e+04
             return f"{value:.0f}"
         return f"{value:.4g}"
@@ -161,9 +162,11 @@ def _format_latex_column(values: Sequence[object]) -> tuple[str, list[str]]:
 
 
 def _as_finite_mean(value: object) -> Mean | None:
-    """Return a numeric cell as a `Mean`, or None if the cell is not a finite number."""
+    """Return a numeric cell as a `Mean`, or None if the cell is not a finite number without a qualifier."""
     number = Mean(value) if is_number(value) else value
-    if isinstance(number, Mean) and all(map(isfinite, (number.value, *number.spread))):
+    if not isinstance(number, Mean) or isinstance(number.value, Inexact):
+        return None
+    if all(map(isfinite, (number.value, *number.spread))):
         return number
     return None
 
