@@ -242,7 +242,11 @@ def lazy_report(
     )
     report = Report.of(metrics, name=name, optimality=optimality, trees=trees)
     # The disagreement assumes a gradient step before each round.
-    if counts is not None and not preserves_mean_only_over_several_rounds(schedule.rule):
+    if (
+        counts is not None
+        and schedule.kind != "pairwise"
+        and not preserves_mean_only_over_several_rounds(schedule.rule)
+    ):
         report = report.having(disagreement=data_disagreement(schedule, counts))
     if schedule.origin.weights not in (None, "given"):
         report = report.having(weighting=schedule.origin.weights)
@@ -318,6 +322,9 @@ def spectral_gap(
     error is that of the first copy after one period. If only the rows or only the columns sum to 1, as in push-sum, the
     gap is that of the long run: 1 - |lambda_2|^(1/period), for the product of a period. TELEPORTATION, push-pull
     schedules, and random rounds that are not doubly stochastic have no gap.
+
+    Random rounds can be faster in the long run than their gap says. A round of a pairwise schedule is one averaging;
+    `Report.pairwise` has the long-run gap per step, which tables and plots show.
 
     Parameters
     ----------

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import permutations, product, zip_longest
+from itertools import chain, permutations, product, zip_longest
 from math import ceil, log, sqrt
 from numbers import Integral
 from typing import Any, NamedTuple, Unpack
@@ -31,6 +31,11 @@ from topokit.analysis.fields import Goal, context_of, costs_per_step
 from topokit.analysis.figures import Column, metric_columns, with_distance_heading
 from topokit.analysis.goals import check_goal
 from topokit.analysis.metrics import Metrics
+from topokit.analysis.pairwise import (
+    STEPS_NOTE,
+    acid_variants,
+    check_has_pairs,
+)
 from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT, lower_bound_note
 from topokit.analysis.report import Report, compute_full_report
 from topokit.analysis.table import (
@@ -93,6 +98,7 @@ def compare(
     label_counts: LabelCountsLike | None = None,
     memory: float | None = None,
     rounds_per_step: int = 1,
+    acid: bool = False,
     seeds: int = 1,
     seed: int = 0,
     columns: Sequence[str] | None = None,
@@ -133,6 +139,8 @@ def compare(
     rounds_per_step : int, default 1
         The rounds after each training step, for the steady distance and the costs per step. Several imply the goal
         "training", unless you pass the other.
+    acid : bool, default False
+        Show each pairwise schedule both without and with A²CiD², on the Poisson clocks of its paper.
     seeds, seed : int, default 1 and 0
         Number of samples of each random topology, and the seed of the first sample.
     columns : sequence of str, optional
@@ -222,7 +230,11 @@ def compare(
     rows = []
     designed = with_shared_rates([(each.schedule, each.facts) for each in members])
     left_out += _notes_on_loss_rates(designed)
-    for row in builder.schedule_rows(name_rows(members, is_sweep, len(rules) > 1), designed, failure_cells):
+    row_names = name_rows(members, is_sweep, len(rules) > 1)
+    if acid:
+        row_names, designed = _with_acid_rows(row_names, designed)
+        total += len(designed) - len(members)
+    for row in builder.schedule_rows(row_names, designed, failure_cells):
         rows.append(row)
         search.report_progress(f"analysed {len(rows)} of {total * max(len(failure_cells), 1)} schedules")
     rows = _rescale_transients(rows, chosen_columns, sigma, zeta, left_out)
@@ -234,6 +246,7 @@ def compare(
         warn_user(note)
     notes = (
         *_notes_on_input(rows),
+        *_notes_on_pairs(rows),
         *_notes_on_failures(rows, goal),
         *left_out,
         *label_count_reading_notes(counts, label_counts),
@@ -247,6 +260,19 @@ def compare(
         goal,
     )
     return replace(table, answer=best_schedule_sentence(table))
+
+
+def _with_acid_rows(
+    row_names: Sequence[RowName], designed: Sequence[ScheduleAndFacts]
+) -> tuple[list[RowName], list[ScheduleAndFacts]]:
+    """Follow each pairwise schedule by its variant with A²CiD²."""
+    check_has_pairs(schedule for schedule, _ in designed)
+    by_name: dict[RowName, list[ScheduleAndFacts]] = {}  # in a sweep, the rows of a name stay together
+    for row, (schedule, facts) in zip(row_names, designed, strict=True):
+        for suffix, variant in acid_variants(schedule).items():
+            name = RowName(row.name + suffix, row.label + suffix, row.has_own_label)
+            by_name.setdefault(name, []).append((variant, facts))
+    return [name for name, group in by_name.items() for _ in group], list(chain(*by_name.values()))
 
 
 def _warn_of_unused_weights(
@@ -427,10 +453,10 @@ class _RowBuilder(NamedTuple):
             cells["bytes_per_node"] = bytes_per_node(schedule, self.message_bytes).mean
         if self.rounds_per_step > 1:
             cells |= costs_per_step(report)
-            cells["bytes_per_step"] = self.message_bytes and self.rounds_per_step * cells["bytes_per_node"]
+            cells["bytes_per_step"] = self.message_bytes and cells["rounds_per_step"] * cells["bytes_per_node"]
         row = Compared(name, cells, report, schedule)
         for column in self.chosen_columns:
-            row.cell(column)  # computed now, so that the progress report is true
+            row.shown(column)  # computed now, so that the progress report is true
         return row
 
     def _build_report(self, name: str, schedule: Schedule, counts: LabelCounts | None) -> Report:
@@ -510,6 +536,15 @@ def _notes_on_input(rows: Sequence[Compared]) -> list[str]:
     for row in rows:
         if row.schedule:
             notes += [f"{row.name}: {note}" for note in row.schedule.notes]
+    return list(dict.fromkeys(notes))
+
+
+def _notes_on_pairs(rows: Sequence[Compared]) -> list[str]:
+    """Name the clocks and the unit of pairwise schedules, and explain their empty cells."""
+    notes = []
+    for row in rows:
+        if row.report and row.report.kind == "pairwise":
+            notes += [STEPS_NOTE, *(f"{row.name}: {why}" for why in context_of(row.report).unknown.values())]
     return list(dict.fromkeys(notes))
 
 
@@ -594,7 +629,10 @@ def _shown_columns(
     if not chosen:
         possible = (*metric_columns(), *PER_STEP_COLUMNS)
         chosen = [column for column in possible if any(row.cell(column) is not None for row in rows)]
-        if goal == "agreement":
+        lacks_steps = all(column.key != "worst_case_rounds" for column in chosen) and any(
+            row.report and row.report.pairwise for row in rows
+        )
+        if goal == "agreement" or lacks_steps:
             chosen.append(ROUNDS_TO_AGREE_COLUMN)
     shown = [NAME_COLUMN]
     if is_sweep:

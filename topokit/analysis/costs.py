@@ -15,6 +15,7 @@ from topokit.convergence.averaging import simulated_rounds
 from topokit.convergence.consensus import MAX_SIMULATED_ROUNDS
 from topokit.convergence.messages import expected_rounds, messages_of_busiest_node
 from topokit.convergence.neighbours import EffectiveNeighbours, effective_neighbours
+from topokit.convergence.pairwise.clocks import AcidPairs
 from topokit.convergence.stability import step_amplifies_error
 from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations
 from topokit.errors import ConvergenceError, InputError
@@ -65,7 +66,7 @@ class CostMetrics(RateMetrics):
 
         It ranges from 1 (an isolated node) to n (exact averaging in every round).
         """
-        if not self._is_plain_averaging:
+        if not self._is_plain_averaging or isinstance(self.rule, AcidPairs):
             return None
         try:
             return self._compute_or_note(
@@ -85,6 +86,10 @@ class CostMetrics(RateMetrics):
         if self.nodes > TRAINING_RANKING_NODES_LIMIT.most or diverges_with_failures(self):
             return None
         try:
+            if self.kind == "pairwise":  # its rates set the rounds of a step
+                return self._compute_or_note(
+                    "the steady distance", estimate_distance, self.rule, self.label_counts, memory=self.memory
+                )
             return estimate_distance(
                 self.rule, self.label_counts, memory=self.memory, rounds_per_step=self.rounds_per_step
             )
@@ -128,6 +133,8 @@ class CostMetrics(RateMetrics):
         """Rounds needed to reduce the consensus error 1000-fold from random initial values."""
         if self.failures is not None:
             return self.failures.rounds
+        if isinstance(self.rule, AcidPairs):
+            return None  # its rounds lack the second copies
         # Without doubly stochastic weights, there is no shortcut through many rounds.
         is_fast_one_sided = (
             is_one_sided(self) and (self.worst_case_rounds or MAX_SIMULATED_ROUNDS) < MAX_SIMULATED_ROUNDS
@@ -184,6 +191,8 @@ class CostMetrics(RateMetrics):
         rounds = self.worst_case_rounds if self._preserves_mean else None
         if self._is_random and self.expectation is not None:
             rounds = expected_rounds(self.expectation.value, ERROR_REDUCTION_FACTOR)
+        if self.pairwise is not None:
+            rounds = self.pairwise.rounds
         if self.failures is not None:
             rounds = self.failures.rounds
         return None if rounds is None else messages_of_busiest_node(self.rule, rounds)

@@ -9,6 +9,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeAlias
 import topokit
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import NodeLoss
+from topokit.analysis.pairwise import (
+    qualified,
+)
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
 from topokit.analysis.timeline import Timeline
@@ -19,6 +22,7 @@ from topokit.convergence.expectation import Expectation
 from topokit.convergence.failures import UnderFailures
 from topokit.convergence.messages import expected_rounds
 from topokit.convergence.neighbours import EffectiveNeighbours
+from topokit.convergence.pairwise.agreement import PairwiseAgreement
 from topokit.convergence.proofs.push_pull import PushPullProof
 from topokit.convergence.proofs.windows import Windows
 from topokit.convergence.transient import MixingTime, Transient
@@ -27,6 +31,7 @@ from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.skew.steady import distance_cell
 from topokit.spectral import Spectrum
 from topokit.system.lazy_fields import lazy_field, with_lazy_fields
+from topokit.text.bounds import AtMost
 from topokit.text.tables import Mean
 from topokit.weights.optimal.recheck import Optimality
 
@@ -83,6 +88,8 @@ class ReportFields:
     gap_per_round: float | None = lazy_field(default=None)
     expectation: Expectation | None = lazy_field(default=None)
     failures: UnderFailures | None = lazy_field(default=None)
+    averagings_per_step: float | None = None
+    pairwise: PairwiseAgreement | None = lazy_field(default=None)
     exact_averaging: AveragingProof | None = lazy_field(default=None)
     exact_after: int | None = lazy_field(default=None)
     windows: Windows | None = lazy_field(default=None)
@@ -121,7 +128,12 @@ class ReportFields:
 
     @property
     def rounds_to_agree(self) -> int | None:
-        """Rounds that reduce the consensus error 1000-fold: in the worst case, or in expectation if they are random."""
+        """Rounds that reduce the consensus error 1000-fold: in the worst case, or in expectation if they are random.
+
+        A round of a pairwise schedule is one averaging. For random rounds, the printed report says if this is a bound.
+        """
+        if self.pairwise is not None:
+            return self.pairwise.rounds
         if self.failures is not None:
             return self.failures.rounds
         if self.period is not None:
@@ -130,12 +142,20 @@ class ReportFields:
             return self.simulated_rounds
         return expected_rounds(self.expectation.value, ERROR_REDUCTION_FACTOR)
 
-    # Columns read the next three properties by name, also in pickled comparisons.
+    # Columns read the next properties by name, also in pickled comparisons.
 
     @property
     def _distance_cell(self) -> float | Mean | None:
         """The steady distance, with its error if that is above 5 %."""
         return distance_cell(self.steady_distance, self.steady_distance_error)
+
+    @property
+    def _rounds_cell(self) -> float | None:
+        return mark_like_rounds(self, self.rounds_to_agree)
+
+    @property
+    def _messages_cell(self) -> float | None:
+        return mark_like_rounds(self, self.messages_to_shrink)
 
     @property
     def _eigenvalues_text(self) -> str | None:
@@ -153,6 +173,17 @@ class ReportFields:
         return None if self.exact_averaging is None else self.exact_averaging.status
 
 
+def mark_like_rounds(report: ReportFields, cost: float | None) -> float | None:
+    """Mark a cost of the rounds to agree, if these are only a bound or an estimate."""
+    if cost is None or report.failures is not None:
+        return cost
+    if report.pairwise is not None:
+        return qualified(cost, report.pairwise)
+    if report.expectation is not None and not report.expectation.is_tight:
+        return AtMost(cost)
+    return cost
+
+
 def context_of(report: ReportFields) -> ReportContext:
     """Return the context of a report. For a lazy report, it covers the metrics that have been read."""
     source = report._source
@@ -168,9 +199,10 @@ def notes_so_far(report: ReportFields) -> tuple[str, ...]:
 
 def costs_per_step(report: ReportFields) -> dict[str, Any]:
     """Return the rounds, a node's mean messages and the predicted seconds of a step, if it has several rounds."""
-    rounds = context_of(report).rounds_per_step
+    rounds: float = context_of(report).rounds_per_step
     if rounds == 1:
         return {}
+    rounds = report.averagings_per_step or rounds
     costs = {"rounds_per_step": rounds, "messages_per_step": rounds * report.messages_per_node_and_round}
     if report.prediction is not None:
         costs["seconds_per_step"] = rounds * report.prediction.round.seconds

@@ -10,6 +10,9 @@ from dataclasses import dataclass, replace
 from math import isfinite
 from typing import Any, NamedTuple, TypeVar
 
+from topokit.analysis.pairwise import (
+    cell_in_steps,
+)
 from topokit.skew.decay_factors import append_distance_settings
 from topokit.text.tables import Mean
 
@@ -61,8 +64,10 @@ class Column:
         return cell
 
     def shown(self, report: Any) -> Cell | Mean:
-        """Return this column's value in a report, with its error if it is a rough estimate."""
-        return getattr(report, self.marked) if self.marked else self.read(report)
+        """Return this column's value as people read it: marked if it is inexact, and in steps for pairs."""
+        value = getattr(report, self.marked) if self.marked else self.read(report)
+        cell: Cell | Mean = cell_in_steps(self.key, value, report)
+        return cell
 
 
 class ReportLine(NamedTuple):

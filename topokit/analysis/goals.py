@@ -6,11 +6,15 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import get_args
 
-from topokit.analysis.fields import Goal, ReportFields, context_of
+from topokit.analysis.fields import Goal, ReportFields, context_of, mark_like_rounds
+from topokit.analysis.pairwise import (
+    shown_steps,
+)
 from topokit.errors import InputError, join_with_and
 from topokit.skew.decay_factors import append_distance_settings
 from topokit.skew.steady import DISTANCE_TIE_FACTOR, distance_cell
 from topokit.text.answers import CONSENSUS_GOAL_TEXT, describe_best, finite_means
+from topokit.text.bounds import AtMost, Inexact
 from topokit.text.tables import Mean, format_for_display
 
 AMPLIFICATION_REASON = "single rounds amplify the differences that each step adds"
@@ -29,18 +33,33 @@ def best_for_goal_sentence(goal: Goal, reports: Mapping[str, Sequence[ReportFiel
     return _best_for_agreement_sentence(reports)
 
 
+def _shown_rounds(report: ReportFields) -> float | None:
+    """Return the rounds to agree, or the steps of a pairwise schedule."""
+    if report.averagings_per_step is None:
+        return mark_like_rounds(report, report.rounds_to_agree)
+    return None if report.pairwise is None else shown_steps(report.pairwise)
+
+
 def _best_for_agreement_sentence(reports: Mapping[str, Sequence[ReportFields]]) -> str:
-    rounds = finite_means({name: [report.rounds_to_agree for report in by_seed] for name, by_seed in reports.items()})
+    rounds = finite_means({name: [_shown_rounds(report) for report in by_seed] for name, by_seed in reports.items()})
     if not rounds:
         return f"No schedule is known to {CONSENSUS_GOAL_TEXT}."
     fewest = min(rounds.values())
     best_names = [name for name, value in rounds.items() if value == fewest]
+    unit = "step" if any(by_seed[0].averagings_per_step for by_seed in reports.values()) else "round"
+    number = str(fewest) if isinstance(fewest, Inexact) else f"{fewest:.6g}"
     subject = join_with_and(best_names, most=3)
     verb = "needs" if len(best_names) == 1 else "need"
     if len(reports) == 1:
-        unit = "round" if fewest == 1 else "rounds"
-        return f"{subject} {verb} {fewest:.6g} {unit} to {CONSENSUS_GOAL_TEXT}."
-    return f"{subject} {verb} the fewest rounds to {CONSENSUS_GOAL_TEXT}: {fewest:.6g}."
+        units = unit if fewest == 1 else f"{unit}s"
+        return f"{subject} {verb} {number} {units} to {CONSENSUS_GOAL_TEXT}."
+    bounded = [name for name, value in rounds.items() if isinstance(value, AtMost) and best_names != [name]]
+    if bounded:
+        return (
+            f"{subject} {verb} the fewest {unit}s that are known to {CONSENSUS_GOAL_TEXT}: {number}. There is only an "
+            f"upper bound for {join_with_and(bounded, most=3)}."
+        )
+    return f"{subject} {verb} the fewest {unit}s to {CONSENSUS_GOAL_TEXT}: {number}."
 
 
 def _best_for_training_sentence(reports: Mapping[str, Sequence[ReportFields]]) -> str:

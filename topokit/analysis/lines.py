@@ -11,15 +11,22 @@ from dataclasses import replace
 from decimal import Decimal
 from typing import TYPE_CHECKING, Protocol
 
-from topokit.analysis.fields import ReportFields, context_of, costs_per_step
+from topokit.analysis.fields import ReportFields, context_of, costs_per_step, mark_like_rounds
 from topokit.analysis.figures import FIGURES, Column, report_line
 from topokit.analysis.node_loss import NodeLoss
+from topokit.analysis.pairwise import (
+    qualified,
+    shown_gap,
+    shown_steps,
+)
 from topokit.analysis.rates import MAX_LISTED_ROUNDS, has_long_run_rate
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.stability import MIXED_MOMENTUM_EIGENVALUE_THRESHOLD
 from topokit.errors import count, factor
 from topokit.skew.decay_factors import append_distance_settings
 from topokit.skew.steady import distance_cell
+from topokit.text.answers import format_count, format_number
+from topokit.text.bounds import Inexact
 from topokit.text.tables import Mean
 
 if TYPE_CHECKING:
@@ -150,6 +157,14 @@ def _describe_random_rounds(report: ReportFields) -> str | None:
     return None
 
 
+@report_line("step")
+def _describe_step_of_pairs(report: ReportFields) -> str | None:
+    """The time of one gradient, in which each edge of a pairwise schedule fires as often as its rate, on average."""
+    if report.averagings_per_step is None:
+        return None
+    return f"{report.averagings_per_step:.6g} rounds on Poisson clocks; a round averages one pair"
+
+
 @report_line("trace")
 def _describe_trace(report: ReportFields) -> str | None:
     """The length of the trace of contacts from which the schedule was made."""
@@ -162,8 +177,14 @@ def _describe_gap(report: ReportFields) -> str | None:
 
     It is the fraction of the consensus error that a round removes in the long run. For one matrix W, it is 1 - SLEM,
     where the SLEM is the second largest eigenvalue modulus of W. If W is symmetric, every round removes that much. In
-    other schedules, a single round may remove nothing.
+    other schedules, a single round may remove nothing. For random rounds, it is what each round is expected to remove
+    at least. Pairwise schedules also have the mean rate per step, until the error is 1000 times smaller.
     """
+    if report.pairwise is not None:
+        text = f"{format_number(shown_gap(report.pairwise))} per step in the long run"
+        if report.gap_per_round is not None:
+            text += f", {report.gap_per_round:.4g} in the worst round"
+        return f"{text}, in expectation"
     gap = report.gap_per_round
     if gap is None:
         return None
@@ -363,18 +384,16 @@ def describe_steady_distance(report: ReportFields) -> str | None:
 
     It combines the effects of gradient noise and of different data: the worst differences, or those of the label
     counts. A lower value predicts a lower loss of the nodes' own models, but values within 10 % count as equal.
-    A value with ± is an estimate that may be off by more than 5 %. There is none for push-sum, asynchronous
-    pairs, schedules that diverge, over 5,000 nodes, and very long or dense periods.
+    A value with ± is an estimate that may be off by more than 5 %. There is none for push-sum, schedules that
+    diverge, over 5,000 nodes (1,024 for asynchronous pairs), and very long or dense periods.
     """
     cell = distance_cell(report.steady_distance, report.steady_distance_error)
     if cell is None:
         return None
     number = str(cell) if isinstance(cell, Mean) else f"{cell:.3g}"
     context = context_of(report)
-    return (
-        f"{append_distance_settings(number, context.memory, context.rounds_per_step)} in training (0 is best, "
-        "1 never mixes)"
-    )
+    rounds_per_step = 1 if report.kind == "pairwise" else context.rounds_per_step  # its rates set its rounds
+    return f"{append_distance_settings(number, context.memory, rounds_per_step)} in training (0 is best, 1 never mixes)"
 
 
 @report_line("effective mixing time")
@@ -400,11 +419,14 @@ def _describe_rounds_to_shrink(report: ReportFields) -> str | None:
     """
     worst = report.worst_case_rounds
     simulated = report.simulated_rounds
-    if report.failures is not None or (worst is None and simulated is None):
+    if report.failures is not None or (worst is None and simulated is None and report.pairwise is None):
         return None
     parts = []
     if report.period is not None:
         parts.append("unknown in the worst case" if worst is None else f"{worst} in the worst case")
+    if report.pairwise is not None:
+        rounds = qualified(report.pairwise.rounds, report.pairwise)
+        parts.append(f"{rounds} ({format_count(shown_steps(report.pairwise), 'step')}) expected in the worst case")
     if simulated is not None:
         parts.append(f"{simulated} simulated")
     return ", ".join(parts)
@@ -432,14 +454,17 @@ def _describe_time_to_agree(report: ReportFields) -> str | None:
         "1000x, messages",
         "messages to consensus",
         title="messages for 1000x less error, busiest node",
+        marked="_messages_cell",
     ),
     Column("bytes_per_node", "bytes/node", "bytes", of_row=True),
 )
 def _describe_messages(report: ReportFields) -> str:
     """Number of parameter vectors sent from one node to another."""
     text = f"{report.messages_per_round:.6g} per round, {report.messages_per_node_and_round:.4g} per node per round"
-    if report.messages_to_shrink is not None:
-        text += f"; the busiest node sends {report.messages_to_shrink:.6g} {_error_target_phrase(report)}"
+    messages = mark_like_rounds(report, report.messages_to_shrink)
+    if messages is not None:
+        number = str(messages) if isinstance(messages, Inexact) else f"{messages:.6g}"
+        text += f"; the busiest node sends {number} {_error_target_phrase(report)}"
     return text
 
 
@@ -461,7 +486,9 @@ def _describe_seconds(report: ReportFields) -> str | None:
     text = f"{report.prediction.round.seconds:.4g} per round"
     seconds_to_agree = report.prediction.consensus.seconds
     if seconds_to_agree is not None:
-        text += f", {seconds_to_agree:.4g} {_error_target_phrase(report)}"
+        if report.pairwise is not None:
+            seconds_to_agree = qualified(seconds_to_agree, report.pairwise)
+        text += f", {format_number(seconds_to_agree)} {_error_target_phrase(report)}"
     return text
 
 

@@ -15,6 +15,8 @@ from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, simulated_rounds, worst_case_rounds
 from topokit.convergence.expectation import Expectation, expectation_or_reason
 from topokit.convergence.failures import UnderFailures, convergence_under_failures, gap_under_failures
+from topokit.convergence.pairwise.agreement import PairwiseAgreement, pairwise_agreement
+from topokit.convergence.pairwise.clocks import AcidPairs
 from topokit.convergence.perron import perron_vector
 from topokit.convergence.proofs.numerical import Contraction, contraction_of, spectral_norm
 from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
@@ -23,6 +25,7 @@ from topokit.convergence.push_sum import asymptotic_rate, dense_product, rounds_
 from topokit.convergence.stability import smallest_eigenvalue
 from topokit.convergence.sustained import contraction_per_round_over_periods, sustained_contraction
 from topokit.errors import GraphError
+from topokit.kinds import Pairwise
 from topokit.kinds.failing import Failing
 from topokit.matrix import EPS, FloatArray, MixingMatrix
 from topokit.matrix.trace import stored_matrices
@@ -355,13 +358,20 @@ class RateMetrics(StructureMetrics):
 
         A random round multiplies the expected squared consensus error by at most this factor.
         """
-        if not self._is_random or self.kind == "failures":
+        if not self._is_random or self.kind == "failures" or isinstance(self.rule, AcidPairs):
             return None
         result = expectation_or_reason(self.rule)
         if isinstance(result, str):
             self._add_note(f"the expected contraction {result}")
             return None
         return result
+
+    @cached_property
+    def pairwise(self) -> PairwiseAgreement | None:
+        """Rounds and steps that a pairwise schedule needs to reduce the error 1000-fold, and its gap per step."""
+        if not isinstance(self.rule, Pairwise):
+            return None
+        return self._compute_or_note("the number of steps to agree", pairwise_agreement, self.rule)
 
     @cached_property
     def failures(self) -> UnderFailures | None:

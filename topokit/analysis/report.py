@@ -14,11 +14,23 @@ from math import inf
 from typing import Any, Self, TypeVar
 
 from topokit.analysis.costs import diverges_with_failures
-from topokit.analysis.fields import ReportContext, ReportFields, context_of, costs_per_step, notes_so_far
+from topokit.analysis.fields import (
+    ReportContext,
+    ReportFields,
+    context_of,
+    costs_per_step,
+    mark_like_rounds,
+    notes_so_far,
+)
 from topokit.analysis.figures import ReportLine, metric_columns, with_distance_heading
 from topokit.analysis.goals import AMPLIFICATION_REASON
 from topokit.analysis.lines import FIGURES, describe_steady_distance
 from topokit.analysis.metrics import Metrics
+from topokit.analysis.pairwise import (
+    heading_in_steps,
+    shown_gap,
+    shown_steps,
+)
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
 from topokit.compat import warn_deprecated
@@ -27,7 +39,12 @@ from topokit.errors import factor as format_factor
 from topokit.kinds import Kind
 from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.system.lazy_fields import unevaluated_fields
-from topokit.text.answers import describe_rounds_to_consensus, describe_spectral_gap, format_spectral_gap
+from topokit.text.answers import (
+    describe_rounds_to_consensus,
+    describe_spectral_gap,
+    format_number,
+    format_spectral_gap,
+)
 from topokit.text.bounds import format_contraction_bound
 from topokit.text.tables import format_for_display, to_html
 
@@ -37,13 +54,14 @@ ReportT = TypeVar("ReportT", bound="Report")
 
 NO_DISTANCE_REASON = (
     "it is computed for synchronous rounds whose rows sum to 1, with one model per node, up to 5,000 nodes, and "
-    "periods that are not very long or dense"
+    "periods that are not very long or dense, and for pairs up to 1,024 nodes"
 )
 # The lines of the short report.
 LABELS_BEFORE_GAP = (
     "lost nodes",
     "added links",
     "remaining links",
+    "step",
     "trace",
     "active nodes",
     "expected rounds",
@@ -98,6 +116,10 @@ class Report(ReportFields):
         The predicted disagreement of D-SGD, if label counts were passed.
     without : NodeLoss or None
         With ``analyze --without``: the lost nodes, and the added links on which the metrics depend.
+    averagings_per_step : float or None
+        For a pairwise schedule, whose round is one averaging: the expected rounds in a gradient step.
+    pairwise : PairwiseAgreement or None
+        For a pairwise schedule: the ``rounds`` and ``steps`` to agree, the ``gap_per_step``, and their ``method``.
     trace : Timeline or None
         For a trace of contacts: its length, and the time and the passes through it that the nodes need to agree.
     """
@@ -248,7 +270,7 @@ class Report(ReportFields):
         memory = context_of(self).memory
         if memory != DEFAULT_DECAY:
             values["memory"] = memory
-        for key in ("disagreement", "without", "failures", "trace", "goal"):
+        for key in ("disagreement", "without", "failures", "trace", "goal", "averagings_per_step", "pairwise"):
             if values[key] is None:
                 del values[key]
         for key in ("faults", "notes", "rounds", "eigenvalues"):  # put the long lists last, for readability
@@ -371,8 +393,13 @@ def _speed_sentence(report: Report) -> str:
         return f"{report.name} {describe_rounds_to_consensus(proof.period, exact=True)} ({how})."
     if report.worst_case_rounds is not None:
         return f"{report.name} {describe_rounds_to_consensus(report.worst_case_rounds, exact=False)}."
-    if report.goal == "agreement" and report.kind != "teleport" and report.rounds_to_agree is not None:
-        return f"{report.name} {describe_rounds_to_consensus(report.rounds_to_agree, exact=False, random=True)}."
+    if report.pairwise is not None:
+        steps = shown_steps(report.pairwise)
+        return f"{report.name} {describe_rounds_to_consensus(steps, exact=False, random=True, unit='step')}."
+    if report.goal == "agreement" and report.kind != "teleport":
+        rounds = mark_like_rounds(report, report.rounds_to_agree)
+        if rounds is not None:
+            return f"{report.name} {describe_rounds_to_consensus(rounds, exact=False, random=True)}."
     if report.gap_per_round is not None:
         return f"{describe_spectral_gap(report.name, report.gap_per_round, report.period)}."
     return f"{report.name}: {_explain_missing_gap(report)}."
@@ -394,8 +421,10 @@ def main_lines(report: Report) -> list[tuple[str, str]]:
     """Return the spectral gap and the few other lines of a report that explain its `answer`, as (label, text)."""
     lines = _format_lines(report, SHORT_REPORT_LINES)
     ordered = [(label, text) for label, text in lines if label in LABELS_BEFORE_GAP]
-    if report.gap_per_round is not None:
-        scale = "0 never mixes, 1 is best"
+    scale = "0 never mixes, 1 is best"
+    if report.pairwise is not None:
+        ordered.append(("spectral gap", f"{format_number(shown_gap(report.pairwise))} per step ({scale})"))
+    elif report.gap_per_round is not None:
         if report.gap_per_round == 1 and report.period:
             scale = "as for every schedule that averages exactly"
         ordered.append(("spectral gap", f"{format_spectral_gap(report.gap_per_round, report.period)} ({scale})"))
@@ -410,7 +439,7 @@ def main_lines(report: Report) -> list[tuple[str, str]]:
     return ordered
 
 
-def key_metrics_as_text(report: Report) -> dict[str, str]:
+def key_metrics_as_text(report: Report, *, in_steps: bool = False) -> dict[str, str]:
     """Return the metrics that a comparison would show, as a dict from label to text. Missing ones are omitted."""
     context = context_of(report)
     shown = (
@@ -418,7 +447,12 @@ def key_metrics_as_text(report: Report) -> dict[str, str]:
         for column in metric_columns()
         if not column.of_row
     )
-    cells = {column.title or column.heading: column.shown(report) for column in shown}
+    cells = {}
+    for column in shown:
+        heading = column.title or column.heading
+        if in_steps or report.averagings_per_step:
+            heading = heading_in_steps(column.key, heading)
+        cells[heading] = column.shown(report)
     return {heading: format_for_display(value) for heading, value in cells.items() if value is not None}
 
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from topokit.convergence.messages import NUM_SAMPLED_ROUNDS, Counts, message_counts_by_round
 from topokit.errors import ConvergenceError, ScheduleError
-from topokit.kinds import Cyclic, Kind, Teleport
+from topokit.kinds import Cyclic, Kind, Pairwise, Teleport
 from topokit.kinds.failing import Failing
 from topokit.kinds.faults import EXPECTED_TEXT_BY_PROPERTY, check_connected, find_property_violation
 from topokit.matrix import IntArray, MixingMatrix
@@ -65,6 +65,7 @@ class StructureMetrics:
         self.mixing: str = rule.mixing
         self.period: int | None = None
         self.connected = True
+        self.averagings_per_step = rule.averagings_per_step if isinstance(rule, Pairwise) else None
 
         # These three are replaced instead of modified, so that a shallow copy has its own log.
         self.notes = tuple(notes)
@@ -170,7 +171,7 @@ class StructureMetrics:
         if isinstance(self.rule, Failing) and self.rule.base.period:
             self._add_note("peers and messages include those of failed links")
             return message_counts_by_round(self.rule.base)  # only whole periods give the exact mean
-        if self._is_random:
+        if self._is_random and self.kind != "pairwise":  # each round of pairs has two messages
             note = f"peers and messages are counted in rounds 0 to {NUM_SAMPLED_ROUNDS - 1}"
             if isinstance(self.rule, Failing):
                 note += ", including those of failed links"

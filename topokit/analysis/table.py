@@ -11,6 +11,10 @@ from typing import Any
 
 from topokit.analysis.fields import Goal, context_of
 from topokit.analysis.figures import Cell, Column, metric_columns
+from topokit.analysis.pairwise import (
+    cell_in_steps,
+    heading_in_steps,
+)
 from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
@@ -46,8 +50,14 @@ PER_STEP_COLUMNS = tuple(  # only with several rounds per step
 )
 EIGENVALUES_COLUMN = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
 # Only the goal of agreement adds this column, which is also filled for random rounds.
-ROUNDS_TO_AGREE_COLUMN = Column("rounds_to_agree", "rounds to agree", "rounds")
+ROUNDS_TO_AGREE_COLUMN = Column("rounds_to_agree", "rounds to agree", "rounds", marked="_rounds_cell")
 DISTANCE_ERROR_COLUMN = Column("steady_distance_error", "error", "error")
+# With pairwise schedules, rows and CSV keep these columns in rounds, and add them in steps under these keys.
+STEP_KEYS = {
+    "gap_per_round": "gap_per_step",
+    "worst_case_rounds": "steps_to_agree",
+    "rounds_to_agree": "steps_to_agree",
+}
 # The columns of a LaTeX table if the user selects none. Together, they fit the width of a page.
 DEFAULT_LATEX_KEYS = (
     "name",
@@ -105,6 +115,15 @@ class Compared:
             return self.cells.get(column.key)
         return column.read(self.report)
 
+    def shown(self, column: Column) -> Cell | Mean:
+        """Return the value in a column as people read it: marked if it is inexact, and in steps for pairs."""
+        if self.report is None:
+            return self.cell(column)
+        if not column.of_row:
+            return column.shown(self.report)
+        cell: Cell = cell_in_steps(column.key, self.cell(column), self.report)
+        return cell
+
     def to_dict(self) -> dict[str, Any]:
         """Return the whole report as a JSON-serializable dict. For an all-reduce, return its cells."""
         return dict(self.cells) if self.report is None else self.report.to_dict()
@@ -117,7 +136,7 @@ def columns_named(names: Sequence[str], *, shows_rounds_to_agree: bool = False) 
     """
     by_full_name = _columns_by_full_name()
     if shows_rounds_to_agree:
-        by_full_name["rounds"] = ROUNDS_TO_AGREE_COLUMN
+        by_full_name["rounds"] = by_full_name["steps"] = ROUNDS_TO_AGREE_COLUMN
     headings = {column.key: column.heading for column in _abbreviable_columns()}
     columns = []
     for name in names:
@@ -146,6 +165,8 @@ def _columns_by_full_name() -> dict[str, Column]:
         for name in (column.key, column.heading, SHORT_HEADINGS.get(column.key), column.latex, column.title):
             if name:
                 by_name.setdefault(name, column)
+    for name, column in list(by_name.items()):
+        by_name.setdefault(heading_in_steps(column.key, name), column)
     return by_name
 
 
@@ -176,6 +197,9 @@ class Comparison:
     In text, notebook and LaTeX output, schedules that differ only in their seed are merged into one row, which shows
     the mean, the minimum and the maximum. If the weightings differ, a column or the rows' names show them.
 
+    These outputs count a pairwise schedule in gradient steps. In `rows` and CSV, its round is one averaging, and the
+    further keys ``gap_per_step`` and ``steps_to_agree`` have the printed numbers.
+
     Attributes
     ----------
     left_out : tuple of str
@@ -203,7 +227,36 @@ class Comparison:
         columns = list(self.columns)
         if any(column.key == "steady_distance" for column in columns):
             columns.append(DISTANCE_ERROR_COLUMN)
-        return [{column.key: row.cell(column) for column in columns} for row in self.compared]
+        rows = []
+        for compared in self.compared:
+            row = {column.key: compared.cell(column) for column in columns}
+            for key, column in self._columns_in_steps.items():
+                value = compared.shown(column)
+                row[key] = float(value) if is_number(value) else None
+            rows.append(row)
+        return rows
+
+    @cached_property
+    def has_pairs(self) -> bool:
+        """Whether a schedule is pairwise, and so is counted in steps."""
+        return any(row.report and row.report.averagings_per_step for row in self.compared)
+
+    @property
+    def _columns_in_steps(self) -> dict[str, Column]:
+        if not self.has_pairs:
+            return {}
+        return {STEP_KEYS[column.key]: column for column in self.columns if column.key in STEP_KEYS}
+
+    @property
+    def _exported_keys(self) -> list[str]:
+        return [*(column.key for column in self.columns), *self._columns_in_steps]
+
+    def heading(self, column: Column, *, latex: bool = False) -> str:
+        """Return the heading of a column. Beside pairs, it names steps, unless other steps have several rounds."""
+        heading = column.latex if latex else column.heading
+        if self.has_pairs and self.rounds_per_step == 1:
+            return heading_in_steps(column.key, heading)
+        return heading
 
     @property
     def memory(self) -> float:
@@ -217,13 +270,15 @@ class Comparison:
 
     def to_csv(self) -> str:
         """Return the rows as CSV, with numbers at full precision."""
-        return to_csv([column.key for column in self.columns], self.rows)
+        return to_csv(self._exported_keys, self.rows)
 
     def to_latex(self) -> str:
         """Return the table in LaTeX, for the package booktabs. One metric gets a column per size, if they fit."""
         main_keys = {*DEFAULT_LATEX_KEYS, CONDITIONS_COLUMN.key}
         if self.goal == "training":
             main_keys.add("steady_distance")
+        if self.has_pairs and all(column.key != "worst_case_rounds" for column in self.columns):
+            main_keys.add(ROUNDS_TO_AGREE_COLUMN.key)
         columns = [column for column in self.columns if self.selected or column.key in main_keys]
         headings, rows = self._table_with_merged_seeds(columns, latex=True)
         is_sweep_of_one_metric = columns[:-1] == [NAME_COLUMN, *SWEEP_COLUMNS]
@@ -239,7 +294,7 @@ class Comparison:
             import pandas
         except ImportError:
             raise InputError("a DataFrame needs pandas, which is not installed: pip install pandas") from None
-        return pandas.DataFrame(self.rows, columns=[column.key for column in self.columns])
+        return pandas.DataFrame(self.rows, columns=self._exported_keys)
 
     def table(self) -> tuple[list[str], list[list[Cell | Mean]]]:
         """Return the headings and the rows of the printed table."""
@@ -267,7 +322,7 @@ class Comparison:
         table = []
         for group in _group_by_all_but_seed(self._rows_as_shown(columns, latex=latex)):
             table.append([_merge_seed_cells([row[column.key] for row in group]) for column in columns])
-        headings = [column.latex if latex else column.heading for column in columns]
+        headings = [self.heading(column, latex=latex) for column in columns]
         return headings, table
 
     def _rows_as_shown(self, columns: Sequence[Column], *, latex: bool) -> list[dict[str, Any]]:
@@ -279,9 +334,8 @@ class Comparison:
             names = add_weightings_to_labels(names, [row.weights for row in self.compared])
         rows = []
         for place, compared in enumerate(self.compared):
-            row: dict[str, Any] = self.rows[place] | {"name": names[place]}
-            if compared.report is not None:
-                row |= {column.key: column.shown(compared.report) for column in columns if column.marked}
+            row: dict[str, Any] = self.rows[place] | {column.key: compared.shown(column) for column in columns}
+            row["name"] = names[place]
             if not compared.shows_transient:
                 row = row | {column.key: None for column in columns if is_transient_column(column)}
             rows.append(row)

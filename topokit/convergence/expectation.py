@@ -51,6 +51,9 @@ class Expectation:
         possible rounds.
     interval, confidence, draws
         Always None, since no value is an estimate; kept for compatibility with version 0.1.
+    is_tight
+        Whether the worst direction is known to shrink by exactly this factor in every round. Otherwise, the rounds
+        that follow from it are an upper bound.
     """
 
     value: float
@@ -58,6 +61,7 @@ class Expectation:
     interval: None = field(default=None, repr=False)
     confidence: None = field(default=None, repr=False)
     draws: None = field(default=None, repr=False)
+    is_tight: bool = field(default=False, repr=False, compare=False)
 
     def sentence(self) -> str:
         """Describe the value and how it was computed."""
@@ -75,6 +79,14 @@ def expected_contraction(kind: Kind) -> Expectation | None:
     return expectation if isinstance(expectation, Expectation) else None
 
 
+def is_contraction_tight(kind: Kind) -> bool:
+    """Return `Expectation.is_tight` without solving for an eigenvalue."""
+    if isinstance(kind, Drawn):
+        expectation = expected_contraction(kind)
+        return expectation is not None and expectation.is_tight
+    return expected_squared_mode_factors(kind) is not None
+
+
 def expectation_or_reason(kind: Kind) -> Expectation | str:
     """Return the result of `expected_contraction` or, if there is none, a phrase such as "is not defined: ..."."""
     if isinstance(kind, Cyclic):
@@ -85,7 +97,7 @@ def expectation_or_reason(kind: Kind) -> Expectation | str:
         return f"is not defined: its rounds are {kind.mixing}, so they do not preserve the mean"
     squares = expected_squared_mode_factors(kind)
     if squares is not None:
-        return Expectation(float(squares.max()), "enumeration")
+        return Expectation(float(squares.max()), "enumeration", is_tight=True)
     if isinstance(kind, Drawn):
         return _expected_contraction_of_sampler(kind)
     if not isinstance(kind, Sampled | Matchings | Pairwise):
@@ -210,7 +222,7 @@ def _expected_contraction_of_sampler(kind: Drawn) -> Expectation:
         k = parameters["peers"]
         idle = n % 2
         squared_frobenius_norm = ((k + 1) * n + 2 * k * idle + k * (k - 1) * Fraction(n, n - 1 + idle)) / (k + 1) ** 2
-    return Expectation(float((squared_frobenius_norm - 1) / (n - 1)), "closed form")
+    return Expectation(float((squared_frobenius_norm - 1) / (n - 1)), "closed form", is_tight=True)
 
 
 def _mode_factors_of_shift_matchings(kind: Drawn) -> FloatArray:

@@ -16,15 +16,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import ceil, log
-from typing import Any, Literal, TypeAlias
+from typing import Any, ClassVar, Literal, TypeAlias
 
 import numpy as np
 import scipy  # loads its subpackages on first use, which shortens the start of a command
 from scipy.sparse.linalg import LinearOperator, cg, lgmres
 
 from topokit.convergence.expectation import expected_contraction, expected_squared_mode_factors, second_moment_terms
+from topokit.convergence.pairwise.moments import PlainMoment
 from topokit.errors import ConvergenceError, InputError
-from topokit.graphs.adjacency import weighted_laplacian
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
 from topokit.kinds.faults import find_property_violation, find_wrong_sum
 from topokit.kinds.kind import HasRule
@@ -76,6 +76,7 @@ class EffectiveNeighbours:
     confidence: float | None = None
     probes: int | None = None
     worst: float | None = None
+    _unit: ClassVar[str] = "round"
 
     def sentence(self) -> str:
         """Describe the value and how it was computed.
@@ -90,9 +91,9 @@ class EffectiveNeighbours:
             "Fourier": "Fourier transform",
             "Lyapunov": "the Lyapunov equation",
         }
-        rounds = "one round"
+        rounds = f"one {self._unit}"
         if self.decay:
-            rounds = f"the last {1 / (1 - self.decay):.4g} rounds"
+            rounds = f"the last {1 / (1 - self.decay):.4g} {self._unit}s"
         how = method_phrases.get(self.method, self.method)
         if self.interval is not None:
             how += f"; {self.interval[0]:.4g} to {self.interval[1]:.4g} with confidence {self.confidence:g}"
@@ -100,6 +101,12 @@ class EffectiveNeighbours:
         if self.worst is not None and f"{self.worst:.4g}" != f"{self.value:.4g}":
             nodes += f", and over {self.worst:.4g} at the worst node"
         return f"noise from {rounds} is effectively averaged over {nodes} (by {how})"
+
+
+class PairwiseNeighbours(EffectiveNeighbours):
+    """The effective neighbours of a pairwise schedule, whose decay is per gradient step."""
+
+    _unit = "step"
 
 
 def effective_neighbours(
@@ -170,13 +177,14 @@ def effective_neighbours(
         return _estimate_by_stochastic_trace(symmetric_round, decay, probes, confidence, seed)
     per_round = decay
     if isinstance(kind, Pairwise):  # its decay is per unit of time, and a round is one event
-        per_round = decay ** (1 / sum(map(float, kind.rates)))
+        per_round = decay ** (1 / kind.averagings_per_step)
     method, excess = _excess_variance(kind, per_round)
     if isinstance(kind, Drawn):  # a sampler treats all nodes alike, so they differ only by the error of a simulation
         excess = float(np.mean(excess))
     value = kind.nodes / (1 + (1 - per_round) * float(np.mean(excess)))
     worst = kind.nodes / (1 + (1 - per_round) * float(np.max(excess)))
-    return EffectiveNeighbours(value, float(decay), method, worst=worst)
+    result_type = PairwiseNeighbours if isinstance(kind, Pairwise) else EffectiveNeighbours
+    return result_type(value, float(decay), method, worst=worst)
 
 
 def neighbours_by_decay(
@@ -410,16 +418,8 @@ def _covariance_map_of_terms(terms: Sequence[tuple[float, Any]]) -> CovarianceMa
 
 
 def _covariance_map_of_pairwise(kind: Pairwise) -> CovarianceMap:
-    mean = weighted_laplacian(kind.nodes, kind.edges, kind.chances)
-    u, v = kind.edges.T
-
-    def covariance_map(X: FloatArray) -> FloatArray:
-        # W = I - d d^T / 2 with d = e_u - e_v: expand W X W, and take the mean over the edges.
-        difference_variances = X[u, u] + X[v, v] - X[u, v] - X[v, u]
-        inner = weighted_laplacian(kind.nodes, kind.edges, kind.chances * difference_variances / 4)
-        return np.asarray(X - (mean @ X + (mean @ X.T).T) / 2 + inner.toarray())
-
-    return covariance_map
+    moment = PlainMoment(kind)
+    return lambda X: X + moment.change(X)
 
 
 def _require_row_stochastic(rounds: Sequence[MixingMatrix]) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from fractions import Fraction
+from functools import cached_property
+from math import fsum
 from typing import Any, ClassVar
 
 import numpy as np
@@ -159,6 +161,11 @@ class Pairwise(Kind):
         shares = [rate / total for rate in rates]
         self.chances = np.array(shares, dtype=np.float64)  # the probability that each edge fires in an event
         self._bounds = thresholds(shares)
+
+    @cached_property
+    def averagings_per_step(self) -> float:
+        """The expected number of events in one gradient step, which is the sum of the rates."""
+        return fsum(map(float, self.rates))
 
     def edge(self, t: int) -> tuple[int, int]:
         """Draw the edge that fires in event t."""

@@ -7,9 +7,10 @@ from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
 from topokit.convergence.consensus import simulated_rounds
+from topokit.convergence.pairwise.agreement import pairwise_agreement
 from topokit.convergence.push_sum import worst_case_rounds_for_any_sums
 from topokit.errors import ConvergenceError, InputError
-from topokit.kinds import Cyclic
+from topokit.kinds import Cyclic, Pairwise
 from topokit.network.allreduce import best_allreduce_seconds_or_none
 from topokit.network.cost import BytesPerNode, RoundCost, bytes_per_node, round_seconds
 from topokit.network.model import Network
@@ -39,7 +40,8 @@ class ConsensusTime:
     Attributes
     ----------
     worst_rounds, worst_seconds : int, float, or None
-        For the worst initial values; None if there is no guarantee, as with random rounds.
+        For the worst initial values; None if there is no guarantee, as with random rounds. For pairwise
+        schedules, they hold in expectation.
     simulated_rounds, simulated_seconds : int, float, or None
         For random initial values; None if the error does not shrink enough.
     """
@@ -164,6 +166,9 @@ def _consensus_time(schedule: Schedule, seconds: float, factor: float, report: H
         worst, simulated = report.worst_case_rounds, report.simulated_rounds
     else:
         worst, simulated = _count_rounds_to_consensus(schedule, factor)
+    if isinstance(schedule.rule, Pairwise):
+        with suppress(ConvergenceError):
+            worst = pairwise_agreement(schedule.rule, factor).rounds
     worst_seconds = None if worst is None else worst * seconds
     simulated_seconds = None if simulated is None else simulated * seconds
     return ConsensusTime(factor, seconds, worst, worst_seconds, simulated, simulated_seconds)

@@ -33,7 +33,7 @@ from topokit.pictures.round_panels import is_long_trace, representative_rounds
 from topokit.pictures.spectra import plot_known_spectra
 from topokit.pictures.style import figure_bytes
 from topokit.schedule import Schedule
-from topokit.text.answers import describe_best
+from topokit.text.answers import describe_best, finite_means
 from topokit.text.commands import command_line
 from topokit.text.files import write_text
 from topokit.text.tables import format_for_display, make_labels_unique, weightings_differ
@@ -143,16 +143,17 @@ def _best_schedule_sentence(names: Sequence[str], entries: Sequence[PageEntry]) 
     comparable = {name: report for name, report in reports.items() if report.kind != "teleport"}
     if (goal := entries[0].report.goal) is not None:
         return best_for_goal_sentence(goal, {name: [report] for name, report in comparable.items()})
-    gaps = {name: report.gap_per_round for name, report in comparable.items() if report.gap_per_round is not None}
+    gaps = finite_means({name: [THEORY_COLUMNS["gap_per_round"].shown(report)] for name, report in comparable.items()})
     if not gaps:
         return ""
     return f"{describe_best(gaps, 'spectral gap', 'largest')}."
 
 
 def _overview_section(entries: Mapping[str, PageEntry]) -> str:
-    figures = {name: key_metrics_as_text(entry.report) for name, entry in entries.items()}
+    in_steps = any(entry.report.averagings_per_step for entry in entries.values())
+    figures = {name: key_metrics_as_text(entry.report, in_steps=in_steps) for name, entry in entries.items()}
     for name in names_with_incomparable_transients((name, entry.report) for name, entry in entries.items()):
-        figures[name] = key_metrics_as_text(entries[name].report.having(transient=None))
+        figures[name] = key_metrics_as_text(entries[name].report.having(transient=None), in_steps=in_steps)
     weightings = {name: entry.schedule.origin.weights for name, entry in entries.items()}
     if weightings_differ(weightings.values()):
         figures = {name: {"weights": weightings[name] or NO_VALUE, **each} for name, each in figures.items()}

@@ -29,7 +29,8 @@ from topokit.pictures.spectra import draw_spectra, spectra_height, spectra_of
 from topokit.pictures.style import figure_style, new_figure
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
-from topokit.text.tables import add_weightings_to_labels, is_number
+from topokit.text.bounds import AtMost
+from topokit.text.tables import Mean, add_weightings_to_labels, is_number
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -204,9 +205,18 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
                 curve = draw_mean_with_band(axes, sizes, [values[n] for n in sizes], band, **styles[line])
                 curves.setdefault(styles[line]["label"], curve)
             _format_sweep_axes(axes, lines, x_column)
-            axes.set_ylabel(column.latex)
+            axes.set_ylabel(_sweep_axis_label(comparison, column))
         add_legend(panels[0], curves, ax is None, title)
     return panels[0].figure if ax is None else ax
+
+
+def _sweep_axis_label(comparison: Comparison, column: Column) -> str:
+    label = comparison.heading(column, latex=True)
+    if any(isinstance(row.shown(column), AtMost) for row in comparison.compared):
+        label += ", at most"
+    if comparison.has_pairs:
+        label += "\n(pairs on Poisson clocks)"
+    return label
 
 
 def _sweep_x_column_and_lines(comparison: Comparison) -> tuple[Column, list[SweepLine]]:
@@ -239,9 +249,10 @@ def _values_by_column(
         for each in comparison.columns
         if each not in (*SWEEP_COLUMNS, *FAILURE_COLUMNS) and each.key != "rounds_margin"
     ]
-    for row, line in zip(comparison.rows, line_of_row, strict=True):
+    for row, compared, line in zip(comparison.rows, comparison.compared, line_of_row, strict=True):
         for column in metrics:
-            value = row[column.key]
+            cell = compared.shown(column)
+            value = cell.value if isinstance(cell, Mean) else cell
             if row[x_column.key] is not None and is_number(value):
                 values_of_line = values_by_column.setdefault(column, {}).setdefault(line, {})
                 values_of_line.setdefault(row[x_column.key], []).append(value)

@@ -10,14 +10,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
+from topokit.analysis.pairwise import (
+    with_acid_variants,
+)
 from topokit.analysis.report import Report
 from topokit.analysis.timeline import Timeline
 from topokit.convergence.consensus import is_push_sum, push_sum_error, push_sum_initial_state, simulate_consensus
 from topokit.convergence.failures import expected_errors, max_exactly_computed_rounds
+from topokit.convergence.pairwise.clocks import simulate_errors_by_step
 from topokit.convergence.proofs.numerical import spectral_norm
 from topokit.errors import InputError
 from topokit.inputs import Keywords
-from topokit.kinds import Cyclic
+from topokit.kinds import Cyclic, Pairwise
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
 from topokit.pictures.activity import time_axis_scale
@@ -69,6 +73,10 @@ EXPECTED_BOUND_CURVE = PredictedCurve(
 EXPECTED_WITH_FAILURES_CURVE = PredictedCurve(
     "expected", (1, 1), "Finely dotted: with failures, the root of the expected square over all runs."
 )
+PAIRWISE_RATE_CURVE = PredictedCurve(
+    "rate of the gap", (3, 1, 1, 1), "Finely dash-dotted: the spectral gap per step of a pairwise schedule."
+)
+STEP_AXIS_LABEL = "step (pairs on Poisson clocks)"
 
 
 @checks_argument_types
@@ -78,6 +86,7 @@ def plot_consensus(
     *,
     weights: Weights = None,
     rounds: int | range | None = None,
+    acid: bool = False,
     seed: int = 0,
     width: float = 7.2,
     ax: Axes | None = None,
@@ -97,7 +106,9 @@ def plot_consensus(
     rounds : int or range, optional
         The rounds to show, or their number; at most 100,000. Default: enough for the fastest schedules to converge,
         and to show the trend of slower ones. Traces are shown in their whole length, with time on the axis if
-        their rounds have a length.
+        their rounds have a length. Pairwise schedules count gradient steps instead.
+    acid : bool, default False
+        Show each pairwise schedule both without and with A²CiD², on the Poisson clocks of its paper.
     seed : int, default 0
         Seed of the random initial values (standard normal, 64 coordinates per node).
     width : float, default 7.2
@@ -134,6 +145,8 @@ def plot_consensus(
     'log'
     """
     named = schedules_by_label(schedules, nodes, weights, keywords, seed=seed)
+    if acid:
+        named = with_acid_variants(named)
     with given_or_new_axes(ax, width, min(4.2, 0.66 * width)) as (axes,):
         draw_consensus(axes, named, owns_figure=ax is None, rounds=rounds, seed=seed)
     return axes.figure if ax is None else ax
@@ -209,6 +222,9 @@ def draw_consensus(
     axes.xaxis.set_major_locator(MaxNLocator(nbins="auto", steps=[1, 2, 5, 10], integer=unit == "round"))
     axes.set(xlabel=unit, ylabel="consensus error")
     CAPTIONS[axes] = "Simulated consensus error, relative to its initial value."
+    if any(schedule.kind == "pairwise" for schedule in named.values()):
+        axes.set_xlabel(STEP_AXIS_LABEL)
+        CAPTIONS[axes] += " Pairs average on Poisson clocks; other schedules have one round per gradient step."
     for bound in bounds:
         lines.setdefault(bound.label, Line2D([], [], color=MUTED_COLOUR, dashes=bound.dashes, linewidth=1.2 * scale))
         CAPTIONS[axes] += f" {bound.caption}"
@@ -301,6 +317,8 @@ def _simulate_consensus_errors(schedule: Schedule, X: FloatArray, times: IntArra
 
 def _simulate_consensus_distances(schedule: Schedule, times: IntArray, seed: int) -> FloatArray:
     """Simulate the consensus error, up to a constant factor."""
+    if isinstance(schedule.rule, Pairwise):
+        return simulate_errors_by_step(schedule.rule, int(times[-1]), seed=seed)
     if Timeline.of(schedule) is None:
         return simulate_consensus(schedule.rule, int(times[-1]), seed=seed)
     X = np.random.default_rng(seed).standard_normal((schedule.nodes, 64))
@@ -340,16 +358,26 @@ def _predicted_curve(schedule: Schedule, report: Report, times: IntArray) -> tup
         return EXPECTED_WITH_FAILURES_CURVE, np.sqrt(
             [1, *takewhile(lambda square: EXACT_AVERAGING_TOLERANCE < square < 1 / EXACT_AVERAGING_TOLERANCE, squares)]
         )
+    if schedule.kind == "pairwise":
+        if report.pairwise is None:
+            return None
+        return PAIRWISE_RATE_CURVE, (1 - report.pairwise.gap_per_step) ** times.astype(np.float64)
     if report.contraction_per_round is None:
         return None
     return _worst_case_curve(schedule, report.contraction_per_round, times)
+
+
+def _rounds_or_steps_to_agree(report: Report) -> float | None:
+    if report.kind == "pairwise":
+        return None if report.pairwise is None else report.pairwise.steps
+    return report.simulated_rounds or report.worst_case_rounds
 
 
 def _default_last_round(reports: Mapping[str, Report]) -> int:
     # A linear axis cannot show both 4 rounds and 4,000. The fastest schedule sets the range, and slower schedules show
     # only their trend.
     connected = [report for report in reports.values() if report.connected]  # the others never agree
-    needed = [report.simulated_rounds or report.worst_case_rounds or 1000 for report in connected] or [100]
+    needed = [_rounds_or_steps_to_agree(report) or 1000 for report in connected] or [100]
     limit_by_fastest = max(24, 6 * min(needed))
     last_round = min(max(needed), limit_by_fastest, 1000)
     return int(last_round * 1.15) + 1

@@ -49,7 +49,7 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
     rounds = getattr(result, "rounds_per_step", 1)
     if hasattr(result, "distance_cost"):  # a ranking on a network
         xlabel = "predicted seconds per step"
-    elif rounds > 1:
+    elif rounds > 1 or (isinstance(result, Comparison) and result.has_pairs):
         xlabel = "messages per node and step"
     else:
         xlabel = "messages per node and round"
@@ -83,11 +83,11 @@ def _points_of_comparison(table: Comparison) -> PointsByLabel:
     reports = [(label, row.report) for label, row in zip(labels, table.compared, strict=True) if row.report is not None]
     if len(dict(reports)) < len(reports):
         raise InputError("a schedule has several rows in this comparison; draw it with plot_sweep")
-    points = {
-        label: (table.rounds_per_step * report.messages_per_node_and_round, report.steady_distance)
-        for label, report in reports
-        if report.steady_distance is not None
-    }
+    points = {}
+    for label, report in reports:
+        if report.steady_distance is not None:
+            rounds_per_step = report.averagings_per_step or table.rounds_per_step
+            points[label] = (rounds_per_step * report.messages_per_node_and_round, report.steady_distance)
     missing = [label for label, _ in reports if label not in points]
     if points and missing:
         warn_user(f"left out of the figure, because there is no steady distance: {join_with_and(missing)}")

@@ -10,8 +10,9 @@ import numpy as np
 
 from topokit.analysis.fields import context_of
 from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT
-from topokit.analysis.report import Report
+from topokit.analysis.report import THEORY_COLUMNS, Report
 from topokit.convergence.expectation import expected_eigenvalues
+from topokit.convergence.pairwise.clocks import AcidPairs
 from topokit.convergence.push_sum import reliable_eigenvalues
 from topokit.errors import ConvergenceError, InputError, count
 from topokit.inputs import Keywords
@@ -35,6 +36,7 @@ from topokit.pictures.style import FAINT_COLOUR, MUTED_COLOUR
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.spectral.products import spectrum_per_round
+from topokit.text.tables import is_number
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -70,6 +72,12 @@ class SpectrumRow(NamedTuple):
     spectrum: SpectrumOfPeriod | str  # or the reason why there is none
     report: Report
     colour: str
+
+    @property
+    def gap(self) -> float | None:
+        """The spectral gap as tables show it, which is per step for a pairwise schedule."""
+        gap = THEORY_COLUMNS["gap_per_round"].shown(self.report)
+        return gap if is_number(gap) else None
 
 
 Spectra = Mapping[str, SpectrumRow]
@@ -113,6 +121,7 @@ def plot_spectra(
         row, and the ticks show their moduli. Eigenvalues that rounding errors move visibly are omitted.
         For random rounds and failures, dotted ticks show the roots of the eigenvalues of E[W^T (I - J) W]. With
         failures, they describe one period, which can be slower than the long run; the gap is then shaded below them.
+        The same holds for a pairwise schedule, whose row is per gradient step.
 
     Raises
     ------
@@ -165,7 +174,7 @@ def spectra_of(schedules: Mapping[str, Schedule]) -> Spectra:
 
 
 def _spectrum_or_reason(schedule: Schedule, report: Report) -> SpectrumOfPeriod | str:
-    if schedule.copies > 1:
+    if schedule.copies > 1 or isinstance(schedule.rule, AcidPairs):
         return "keeps two copies: there is no single spectrum; plot its rounds instead"
     if schedule.nodes > MAX_NODES:
         return f"has more than {MAX_NODES} nodes"
@@ -205,6 +214,8 @@ def _has_circle(row: SpectrumRow) -> bool:
 def _tick_positions(row: SpectrumRow) -> np.ndarray[Any, Any]:
     if isinstance(row.spectrum, str):
         return np.empty(0)
+    if row.report.averagings_per_step:
+        return row.spectrum.values**row.report.averagings_per_step
     return np.abs(row.spectrum.values) if row.spectrum.has_circle else row.spectrum.values
 
 
@@ -252,14 +263,16 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
                 plane = _add_complex_plane(axes, y, height, remark_size)
                 _draw_unit_circle(plane, row.spectrum.values, row.report.gap_per_round, row.colour)
             shown.append(row.spectrum)
-        if (gap := row.report.gap_per_round) is not None:
+        if (gap := row.gap) is not None:
             _mark_gap(axes, y, row, gap)
             sign = "≥ " if context_of(row.report).is_lower_bound else ""
             _add_gap_legend(axes, y, row.colour, f"{sign}{gap:.4g}", size)
     x_limit = 1.03 * max([1.0, *(np.abs(each.values).max(initial=0.0) for each in shown)])
     periodic = any(each.period > 1 for each in shown)
     heading = "spectral gap"
-    if periodic or len(shown) < len(spectra):
+    if any(row.report.averagings_per_step for row in spectra.values()):
+        heading += "\nper step"
+    elif periodic or len(shown) < len(spectra):
         heading += "\nper round"
     axes.text(1.02, 1, heading, fontsize=size, linespacing=1, va="bottom", transform=axes.transAxes)
     axes.set(xlim=(-x_limit, x_limit), ylim=(-heights.sum(), 0))
@@ -296,6 +309,8 @@ def _row_annotation(row: SpectrumRow) -> str:
     """Say why a row has no spectrum, that it is an expected one, or after how many rounds the mean is exact."""
     if isinstance(row.spectrum, str):
         return f"no spectrum: it {row.spectrum.split(':')[0]}"
+    if row.report.averagings_per_step:
+        return "bounds from single averagings"
     if row.spectrum.is_random:
         return "root mean square over random rounds"
     if row.spectrum.values.size == 0 and not row.spectrum.is_complete:
@@ -314,9 +329,9 @@ def _gap_shade_style(colour: str) -> dict[str, Any]:
 
 def _has_ticks_beyond_gap(row: SpectrumRow) -> bool:
     """Return whether the ticks of a random period show a slower rate than the gap, which is that of many periods."""
-    if isinstance(row.spectrum, str) or not row.spectrum.is_random or row.report.gap_per_round is None:
+    if isinstance(row.spectrum, str) or not row.spectrum.is_random or row.gap is None:
         return False
-    return bool((row.spectrum.values > 1 - row.report.gap_per_round + EQUALITY_TOLERANCE).any())
+    return bool((_tick_positions(row) > 1 - row.gap + EQUALITY_TOLERANCE).any())
 
 
 def _mark_gap(axes: Axes, y: float, row: SpectrumRow, gap: float) -> None:

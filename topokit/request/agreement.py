@@ -18,6 +18,7 @@ from typing import Any
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.averaging import worst_case_rounds
 from topokit.convergence.consensus import MAX_APPLIED_ROUNDS
+from topokit.convergence.expectation import is_contraction_tight
 from topokit.convergence.failures import convergence_under_failures
 from topokit.convergence.lower_bounds import error_stays_above
 from topokit.convergence.messages import expected_rounds, messages_of_busiest_node
@@ -297,12 +298,16 @@ def _with_upper_bound_on_rounds(candidate: Candidate, schedule: Schedule) -> Can
 def _count_rounds_and_messages(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
     claims = schedule.claims
     rounds = None
+    is_bound = False
     if schedule.period is None:
         if claims.expected_contraction is not None:
             rounds = expected_rounds(claims.expected_contraction, ERROR_REDUCTION_FACTOR)
+            is_bound = not is_contraction_tight(schedule.rule)
     elif claims.exact_averaging or _agrees_in_exactly_one_period(schedule):
         rounds = schedule.period
     elif suits_plain_dsgd(schedule):
         rounds = worst_case_rounds(schedule.rounds, ERROR_REDUCTION_FACTOR)
     messages = None if rounds is None else messages_of_busiest_node(schedule.rule, rounds)
-    return replace(candidate_from_schedule(name, parameters, schedule), rounds=rounds, score=messages)
+    return replace(
+        candidate_from_schedule(name, parameters, schedule), rounds=rounds, score=messages, is_bound=is_bound
+    )

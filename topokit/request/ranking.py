@@ -18,6 +18,7 @@ from topokit.schedule import Schedule
 from topokit.skew.steady import distance_cell
 from topokit.system.lazy_fields import lazy_field, unevaluated_fields, with_lazy_fields
 from topokit.system.search import STOP_REASON_SUFFIXES
+from topokit.text.bounds import AtMost
 from topokit.text.tables import Mean, to_html
 from topokit.topologies.tree_packing import TREE_PACKING
 
@@ -88,6 +89,12 @@ class Candidate:
     is_cut_short: bool = field(default=False, repr=False)
     is_bound: bool = field(default=False, repr=False)
 
+    def marked(self, cost: float | None) -> float | None:
+        """Return a cost of its rounds, as a number that prints with "at most" if these are a bound."""
+        if cost is not None and self.is_bound and self.failures is None:
+            return AtMost(cost)
+        return cost
+
     def cut_short(self) -> Candidate:
         """Return the candidate, marked as one whose search the time limit has ended."""
         return replace(self, why=self.why + STOP_REASON_SUFFIXES["time"], is_cut_short=True)
@@ -130,7 +137,7 @@ class Candidate:
 
     def to_dict(self) -> dict[str, Any]:
         """Return all attributes except the schedule as a JSON-serializable dict."""
-        omitted = ("schedule", "is_cut_short", "is_bound", "failures")  # `why` includes the two flags
+        omitted = ("schedule", "is_cut_short", "is_bound", "failures")
         values = {each.name: getattr(self, each.name) for each in fields(self) if each.name not in omitted}
         if self.failures is not None:
             values["failures"] = self.failures.to_dict()
@@ -238,7 +245,7 @@ class Recommendation:
         has_cheaper = any(ranking_cost(other, self.fewest) < amount for other in self.candidates if other.ranked)
         aside = " (excluding all-to-all)" if has_cheaper else ""
         cost = {
-            "rounds": f"in the fewest rounds{aside}: {best.rounds}",
+            "rounds": f"in the fewest rounds{aside}: {best.marked(best.rounds)}",
             "messages": f"with the fewest messages{aside}: at most {amount:.4g} per node",
             "seconds": f"in the least time{aside}: {amount:.4g} s",
         }
@@ -289,7 +296,12 @@ class Recommendation:
 
     def printed_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the table that is shown to people. Unlike those of `table`, its columns depend on the request."""
-        return self.table()
+        headings, rows = self.table()
+        for candidate, row in zip(self.candidates, rows, strict=True):
+            for k, heading in enumerate(headings):
+                if heading in ("rounds", "messages", "seconds"):
+                    row[k] = candidate.marked(row[k])
+        return headings, rows
 
     def _repr_html_(self) -> str:
         headings, rows = self.printed_table()

@@ -27,6 +27,7 @@ from topokit.schedule.shortened import padded_to_step
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.skew.decay_factors import DEFAULT_DECAY, MAX_DECAY
 from topokit.skew.disagreement import OWN_BIAS_SQUARED_NORM
+from topokit.skew.pairwise import pairwise_responses
 from topokit.skew.responses import RepeatedRounds, choose_num_directions, zero_mean_directions
 from topokit.text.tables import Mean
 
@@ -88,7 +89,9 @@ def steady_distance(
     Parameters
     ----------
     schedule : Schedule
-        Synchronous rounds whose rows sum to 1. They may be directed or random, and may have failures.
+        Synchronous rounds whose rows sum to 1. They may be directed or random, and may have failures. Or a pairwise
+        schedule of up to 1,024 nodes: all nodes then take their gradient steps together, and the edges fire on Poisson
+        clocks in between. Uneven speeds and delayed gradients are not modelled.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Anything that `as_label_counts` accepts. The differences between the nodes' labels replace the worst bias,
         and count as much as the noise: the value is then (N B)^(1/2).
@@ -146,8 +149,10 @@ def estimate_distance(
         names = None
     if not isinstance(rule, Kind):
         raise InputError(f"expected a Schedule, got a {type(rule).__name__}; convert it with topokit.as_schedule")
-    if isinstance(rule, Pairwise | Teleport) or rule.copies > 1 or rule.mixing == "push-pull":
-        raise InputError("the steady distance needs synchronous rounds that mix one model per node")
+    if isinstance(rule, Teleport) or rule.copies > 1 or rule.mixing == "push-pull":
+        raise InputError("the steady distance needs pairs, or synchronous rounds that mix one model per node")
+    if isinstance(rule, Pairwise) and rounds_per_step > 1:
+        raise InputError("the rates of a pairwise schedule set its rounds per step; omit rounds_per_step")
     counts = None
     if label_counts is not None:
         counts = as_label_counts(label_counts).of_nodes(rule.nodes, names)
@@ -155,7 +160,7 @@ def estimate_distance(
         return Estimate(0.0)
     bias_exponent = WORST_BIAS_EXPONENT if counts is None else LABEL_BIAS_EXPONENT
     scale = (1 - memory**2) ** (1 - bias_exponent) * (1 - memory) ** (2 * bias_exponent)
-    closed_form = _closed_form_responses(rule, memory, rounds_per_step)
+    closed_form = _closed_form_responses(rule, memory, rounds_per_step, counts)
     if closed_form is not None:
         noise_response, bias_response = closed_form
         return Estimate(float(scale * noise_response ** (1 - bias_exponent) * bias_response**bias_exponent))
@@ -213,7 +218,9 @@ def notes_on_rounds_per_step(schedules: Iterable[Schedule], rounds_per_step: int
         designed_rounds = schedule.origin.rounds_per_step
         rule = padded_to_step(schedule, rounds_per_step).rule
         why = why_mean_changes(rule, rounds_per_step, ROUNDS_OPTION_TEMPLATE)
-        if why:
+        if isinstance(rule, Pairwise) and rounds_per_step > 1:
+            notes.append(f"the rounds per step do not apply to {schedule.name}, whose rates set its averagings")
+        elif why:
             notes.append(f"in training, {schedule.name} {why}")
         elif rounds_per_step == 1 and designed_rounds:
             notes.append(
@@ -236,8 +243,12 @@ def distance_cell(value: float | None, error: float | None) -> float | Mean | No
     return value
 
 
-def _closed_form_responses(rule: Kind, decay: float, rounds_per_step: int) -> tuple[float, float] | None:
-    """Return the responses to noise and to a bias, if the random rounds treat all directions alike."""
+def _closed_form_responses(
+    rule: Kind, decay: float, rounds_per_step: int, counts: LabelCounts | None
+) -> tuple[float, float] | None:
+    """Return the responses to noise and to a bias, for pairs, and if the random rounds treat all directions alike."""
+    if isinstance(rule, Pairwise):
+        return pairwise_responses(rule, decay, counts)
     if not isinstance(rule, Drawn):
         return None
     factor = expected_contraction(rule)

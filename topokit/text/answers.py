@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from math import isclose, isfinite
+from math import ceil, isclose, isfinite
 from typing import Any
 
 from topokit.errors import count, join_with_and
@@ -12,12 +12,19 @@ from topokit.text.tables import is_number
 CONSENSUS_GOAL_TEXT = "reduce the consensus error 1000-fold"
 
 
-def describe_rounds_to_consensus(rounds: int, *, exact: bool, random: bool = False) -> str:
+def format_count(number: float, unit: str) -> str:
+    """Format a whole number with its unit, and with its qualifier if it is `Inexact`."""
+    if isinstance(number, Inexact):
+        return f"{number.qualifier} {count(ceil(number), unit)}"
+    return count(ceil(number), unit)
+
+
+def describe_rounds_to_consensus(rounds: float, *, exact: bool, random: bool = False, unit: str = "round") -> str:
     """Say what a schedule achieves in a number of rounds. The sentence lacks its subject."""
     if exact:
-        return f"averages exactly in {count(rounds, 'round')}"
-    qualifier = "about " if random else ""
-    return f"needs {qualifier}{count(rounds, 'round')} to {CONSENSUS_GOAL_TEXT}"
+        return f"averages exactly in {format_count(rounds, unit)}"
+    qualifier = "about " if random and not isinstance(rounds, Inexact) else ""
+    return f"needs {qualifier}{format_count(rounds, unit)} to {CONSENSUS_GOAL_TEXT}"
 
 
 def format_spectral_gap(gap: float, period: int | None) -> str:

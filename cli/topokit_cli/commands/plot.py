@@ -7,6 +7,7 @@ from typing import Literal
 
 import topokit
 from topokit_cli.options.shared import (
+    ACID,
     FIGURE_WIDTH,
     LABELS,
     option,
@@ -30,6 +31,7 @@ def plot(
     layout: Literal["auto", "circle", "spring", "spectral"] = option(
         "auto", "--layout", "Graph layout; 'auto' chooses one that suits the topology."
     ),
+    acid: bool = ACID,
     labels: list[str] = LABELS,
     figure_width: float | None = FIGURE_WIDTH,
 ) -> None:
@@ -44,12 +46,13 @@ def plot(
     --what graph draws the graph of each round, and --what weights its mixing matrix as a heat map. --what spectrum
     draws the eigenvalues of all schedules on one axis. --what consensus draws the simulated and the predicted consensus
     error, for a range of rounds or a number such as --rounds 200. A long trace shows its activity over time in place
-    of its graphs, unless you pass --rounds.
+    of its graphs, unless you pass --rounds. The consensus error of a pairwise schedule is drawn by gradient step.
 
     \b
     More examples:
       topokit plot mine.json ring.json --spectra --label a --label b -o a.pdf
       topokit plot schedule.json --rounds 4:8 --layout circle -o rounds.svg
+      topokit plot pairwise:graph=ring -n 32 -w consensus --acid -o acid.png
     """
     from topokit.analysis.conditions import apply_failures_for_plot
     from topokit.pictures import plot_weights
@@ -61,6 +64,8 @@ def plot(
     round_range = _parse_plot_rounds(what, rounds)
     if what != "graph" and layout != "auto":
         refuse("--layout", f"it only applies to --what graph, not to --what {what}")
+    if acid and what != "consensus":
+        refuse("--acid", f"it only applies to --what consensus, not to --what {what}")
     designs = list(source_options.design(source_options.read(source_options.links.read())))
     schedules_with_facts = [(each.schedule, each.facts) for each in designs]
     groups = apply_failures_for_plot(
@@ -90,7 +95,7 @@ def plot(
         figure = topokit.plot_spectra(schedules, width=figure_width or 7.2)
     else:
         figure = topokit.plot_consensus(
-            schedules, rounds=round_range, seed=source_options.seed, width=figure_width or 7.2
+            schedules, rounds=round_range, acid=acid, seed=source_options.seed, width=figure_width or 7.2
         )
     write_figure(figure, output)
 

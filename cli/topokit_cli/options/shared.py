@@ -66,6 +66,7 @@ JSON = option(False, "--json", "Print JSON.")
 FIGURE_WIDTH = option(
     None, "--figure-width", "Figure width in inches; 3.3 fits one column of a paper.", "INCHES", min=2, max=50
 )
+ACID = option(False, "--acid", "Show each pairwise schedule both without and with A2CiD2, on Poisson clocks.")
 LABELS = option([], "--label", "Label of a schedule, with $...$ for math; pass it once per schedule, in order.", "TEXT")
 PLOT = option(None, "--plot", "Also save a plot (.png, .svg or .pdf).", "FILE")
 SEED = option(0, "--seed", "Random seed.", "S", min=0)

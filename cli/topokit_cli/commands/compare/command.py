@@ -14,6 +14,7 @@ from topokit_cli.commands.compare.result import ComparisonResult
 from topokit_cli.options.formats import TableFormat
 from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import (
+    ACID,
     FIGURE_WIDTH,
     GOAL,
     GRAPH,
@@ -67,6 +68,7 @@ def compare(
     label_counts: str | None = LABEL_COUNTS,
     memory: float | None = MEMORY_OPTION,
     rounds_per_step: int = ROUNDS_PER_STEP,
+    acid: bool = ACID,
     width: float | None = SOLVER_TOLERANCE,
     time_limit: float | None = TIME_LIMIT,
     seed: int = SEED,
@@ -114,6 +116,8 @@ def compare(
     With several seeds, the table, --latex and the plot show the mean, minimum and maximum over them. --csv and --json
     have one row per seed.
 
+    Tables and plots count pairwise schedules in gradient steps. In --csv and --json, their round is one averaging.
+
     With --link-failures or --node-failures, the table and the plot show the rounds that reduce the expected error
     1000-fold at each probability, and how far the mean drifts.
 
@@ -122,7 +126,8 @@ def compare(
       peers, degree    maximum out-degree in a round
       period           rounds per period; empty for random schedules
       gap/round        spectral gap: the long-run rate per round at which the
-                       worst consensus error shrinks; 1 for exact schedules
+                       worst consensus error shrinks; 1 for exact schedules;
+                       random rounds can be faster
       contraction      worst-case factor on the consensus error per period; for
                        random schedules, the root-mean-square factor per round
       exact            whether a period averages exactly, and if that is proved
@@ -185,6 +190,7 @@ def compare(
         label_counts=counts,
         memory=memory,
         rounds_per_step=rounds_per_step,
+        acid=acid,
         seeds=seeds,
         seed=seed,
         columns=[name for text in columns for name in split_column_names(text)],

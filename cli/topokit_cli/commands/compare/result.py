@@ -94,7 +94,7 @@ def _show_main_columns(table: Comparison) -> None:
     columns = {column.key: column for column in table.columns}
     if table.goal == "agreement" or "expected_rounds" not in columns:
         # Random rounds have no worst case. The key stays, because an all-reduce has its rounds under it.
-        rounds = Column("worst_case_rounds", "rounds", "rounds", "rounds_to_agree")
+        rounds = Column("worst_case_rounds", "rounds", "rounds", "rounds_to_agree", marked="_rounds_cell")
         if any(row.cell(rounds) is not None for row in table.compared):
             columns[rounds.key] = rounds
     hidden = {"rounds_to_agree"}
@@ -114,7 +114,7 @@ def _show_main_columns(table: Comparison) -> None:
     out.table(*replace(table, columns=tuple(main_columns)).table())
     out.text()
     if not is_per_step:
-        out.text(COSTS_LEGEND)
+        out.text(COSTS_LEGEND.replace("Rounds", "Steps") if table.has_pairs else COSTS_LEGEND)
     if any(column.key == "steady_distance" for column in main_columns):
         out.text(DISTANCE_LEGEND)
     out.text(f"See {len(table.columns) - len(main_columns)} more columns with --all.")

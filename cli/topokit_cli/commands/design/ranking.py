@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from topokit.text.answers import describe_rounds_to_consensus
+from topokit.text.answers import describe_rounds_to_consensus, format_number
 from topokit_cli.commands.design.result import schedule_as_json
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
@@ -141,18 +141,23 @@ def _print_table_legend(ranking: Recommendation, shown: list[Candidate], hidden:
 
 
 def _describe_convergence(best: Candidate) -> str:
-    if best.is_bound:
-        return f"needs at most {best.rounds} rounds to reduce the consensus error 1000-fold"
-    time = "" if best.seconds is None else f" ({best.seconds:.4g} s)"
+    time = "" if best.seconds is None else f" ({format_number(best.marked(best.seconds) or 0)} s)"
     if best.failures is not None:
         return f"{best.failures.describe_convergence()}{time}"
-    return describe_rounds_to_consensus(best.rounds or 0, exact=bool(best.exact), random=best.period is None) + time
+    return (
+        describe_rounds_to_consensus(best.marked(best.rounds) or 0, exact=bool(best.exact), random=best.period is None)
+        + time
+    )
 
 
 def _table_row(candidate: Candidate) -> dict[str, object]:
-    costs = {"peers": candidate.max_degree, "rounds": candidate.rounds, "messages": candidate.score}
+    costs = {
+        "peers": candidate.max_degree,
+        "rounds": candidate.marked(candidate.rounds),
+        "messages": candidate.marked(candidate.score),
+    }
     if candidate.seconds is not None:
-        costs["seconds"] = candidate.seconds
+        costs["seconds"] = candidate.marked(candidate.seconds)
     failures = candidate.failures
     if failures is not None:
         rounds = failures.rounds_text if failures.margin else failures.rounds

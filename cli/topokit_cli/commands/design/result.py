@@ -100,6 +100,8 @@ class ScheduleResult(Result):
         if gap is None:
             return schedule.sentence()
         sentence = describe_spectral_gap(schedule.name, gap, schedule.period)
+        if schedule.kind == "pairwise":
+            return f"{sentence} (a round averages one pair)"
         # The bound holds only for the weights that the search assumed.
         if self.search and self.search.stopped == "bound" and self.search.objective == schedule.origin.weights:
             return f"{sentence}, the best of any {self.search.rival}"

@@ -1,0 +1,96 @@
+"""How tables and plots show pairwise schedules: in steps, so that they can stand beside lockstep schedules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from math import ceil
+from typing import TYPE_CHECKING, Any
+
+from topokit.convergence.pairwise.agreement import PairwiseAgreement
+from topokit.convergence.pairwise.clocks import AcidPairs
+from topokit.errors import InputError
+from topokit.kinds import Pairwise
+from topokit.text.bounds import About, AtLeast, AtMost, Inexact
+
+if TYPE_CHECKING:
+    from topokit.schedule import Schedule
+
+ACID_SUFFIX = ", A²CiD²"
+STEPS_NOTE = (
+    "pairs average on Poisson clocks, as in the paper on A2CiD2, and are counted in gradient steps; other schedules "
+    "are counted in rounds"
+)
+COSTS_PER_ROUND = ("messages_per_node_and_round", "bytes_per_node", "seconds_per_round")
+KEYS_IN_STEPS = ("gap_per_round", "worst_case_rounds", "rounds_to_agree", "simulated_rounds", *COSTS_PER_ROUND)
+
+
+def qualified(value: float, agreement: PairwiseAgreement, bound: type[Inexact] = AtMost) -> float:
+    """Mark a number that follows from the rounds of an agreement, unless these are exact."""
+    if agreement.method == "exact":
+        return value
+    if agreement.method == "bound":
+        return bound(value)
+    return About(f"{value:.3g}")
+
+
+def shown_steps(agreement: PairwiseAgreement) -> float:
+    """Return the steps to agree, rounded up like the rounds of other schedules."""
+    return qualified(ceil(round(agreement.steps, 9)), agreement)
+
+
+def shown_gap(agreement: PairwiseAgreement) -> float:
+    """Return the spectral gap per step."""
+    return qualified(agreement.gap_per_step, agreement, AtLeast)
+
+
+def cell_in_steps(key: str, value: Any, report: Any) -> Any:
+    """Convert the value of a column from rounds to steps, if the report is that of a pairwise schedule."""
+    rate = report.averagings_per_step
+    if rate is None:
+        return value
+    if key == "gap_per_round":
+        return report.pairwise and shown_gap(report.pairwise)
+    if key in ("worst_case_rounds", "rounds_to_agree"):
+        return report.pairwise and shown_steps(report.pairwise)
+    if value is None:
+        return None
+    if key == "simulated_rounds":
+        return ceil(value / rate)
+    if key == "contraction":
+        return value**rate
+    if key in COSTS_PER_ROUND:
+        return value * rate
+    if key == "seconds_to_shrink" and report.pairwise:
+        return qualified(value, report.pairwise)
+    return value
+
+
+def heading_in_steps(key: str, heading: str) -> str:
+    """Return the heading of a column in a table that counts steps."""
+    return heading.replace("round", "step") if key in KEYS_IN_STEPS else heading
+
+
+def check_has_pairs(schedules: Iterable[Schedule]) -> None:
+    """Raise `InputError` if A²CiD² applies to none of the schedules."""
+    if not any(schedule.kind == "pairwise" for schedule in schedules):
+        raise InputError("A2CiD2 needs a pairwise schedule, but there is none; add one, such as 'pairwise:graph=ring'")
+
+
+def acid_variants(schedule: Schedule) -> dict[str, Schedule]:
+    """Return a schedule, and a pairwise one also with A²CiD², by the suffix of their labels."""
+    rule = schedule.rule
+    if not isinstance(rule, Pairwise) or isinstance(rule, AcidPairs):
+        return {"": schedule}
+    accelerated = AcidPairs(rule.nodes, rule.edges.tolist(), rule.rates, rule.seed)
+    return {"": schedule, ACID_SUFFIX: replace(schedule, rule=accelerated)}
+
+
+def with_acid_variants(named: Mapping[str, Schedule]) -> dict[str, Schedule]:
+    """Follow each pairwise schedule by its variant with A²CiD²."""
+    check_has_pairs(named.values())
+    return {
+        label + suffix: variant
+        for label, schedule in named.items()
+        for suffix, variant in acid_variants(schedule).items()
+    }
