@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -20,6 +20,13 @@ from topokit.graphs.messages import require_connected
 from topokit.graphs.products import cartesian_factors
 from topokit.learned.exact_mean.bounds import LowerBound, bound_from_peers, bounds_from_cut_nodes, eccentricities
 from topokit.learned.exact_mean.broadcast import find_broadcast, find_one_way_broadcast
+from topokit.learned.exact_mean.known import (
+    HOPS_NAME,
+    MATRIX_POWERS_NAME,
+    find_hops,
+    find_matrix_powers,
+    uses_only_links,
+)
 from topokit.learned.exact_mean.merging import find_merging_rounds
 from topokit.learned.exact_mean.rounds import (
     ALTERNATING_PAIRS_NAME,
@@ -32,7 +39,7 @@ from topokit.learned.exact_mean.rounds import (
     is_even_ring,
     tree_mean_schedule,
 )
-from topokit.matrix import Graph, IntArray
+from topokit.matrix import Graph, IntArray, MixingMatrix
 from topokit.network import Network
 from topokit.request.agreement import AgreementJudge
 from topokit.request.families import MAX_NODES_FOR_SEQUENCE_SEARCH, search_exact_sequence, shortest_exact_of_each_family
@@ -42,16 +49,21 @@ from topokit.request.settings import training_keywords
 from topokit.schedule import Schedule
 from topokit.schedule.shortened import as_replacement_of
 from topokit.system.sizes import EXACT_MEAN_SIZE_LIMIT
+from topokit.topologies.base_k import base_graph
+from topokit.topologies.euclid import euclid_sequence
 
 HYPERCUBE = "one-peer-hypercube"
 WITHIN_LIMITS = "within these limits"
+# Up to these sizes, families are built to see whether a graph has their links.
+MAX_NODES_FOR_FAMILIES = 4096
+MAX_BASE_PEERS = 4
 
 
 @dataclass(frozen=True, kw_only=True)
 class ExactMeanRecommendation(Recommendation):
     """A ranking of sequences whose product is the mean. A candidate's ``settings`` run one period in every step.
 
-    On given links, factors, merged groups and named sequences are listed only if they save rounds over the tree, and
+    On given links, factors, merged groups and known sequences are listed only if they save rounds over the tree, and
     not with ``fewest="messages"``. Their weights are nonnegative fractions. A step that is longer than their period is
     filled with idle rounds, so it gives the mean too.
 
@@ -109,6 +121,12 @@ class ExactMeanJudge(AgreementJudge):
             what, goal="exact-mean", max_degree=self.max_peers, undirected=self.needs_symmetry, seed=self.request.seed
         )
         return ExactMeanJudge(request)
+
+    def with_symmetry(self) -> ExactMeanJudge:
+        """Return a copy that accepts only symmetric rounds."""
+        judge = copy(self)
+        judge.needs_symmetry = True
+        return judge
 
     @property
     def graph(self) -> Graph:
@@ -222,8 +240,7 @@ def exact_candidates_on_links(judge: ExactMeanJudge, *, is_factor: bool = False)
     if judge.fewest == "messages" or best.rounds == bound:  # the others save rounds by sending more messages
         return basic
     if best.symmetric and not is_factor:  # scripts may rely on that, for rounded messages or for single rounds
-        judge = copy(judge)
-        judge.needs_symmetry = True
+        judge = judge.with_symmetry()
     shorter = list(_shorter_candidates(judge, best.rounds - 1))
     return basic + [candidate.edited(partial(as_replacement_of, best.schedule)) for candidate in shorter]
 
@@ -258,11 +275,40 @@ def _shorter_candidates(judge: ExactMeanJudge, max_rounds: int) -> Iterator[Cand
     constructions = [_best_family, _along_factors, _merged_groups]
     if judge.graph.is_directed():
         constructions = [_on_two_way_links]
+    is_best_symmetric = False
     for construct in constructions:
         candidate = construct(judge, max_rounds)
         if candidate is not None and candidate.rounds is not None and candidate.rounds <= max_rounds:
             yield candidate
             max_rounds = candidate.rounds - 1
+            is_best_symmetric = bool(candidate.symmetric)
+    if max_rounds < judge.lower_bound_on_links.rounds:
+        return
+    if is_best_symmetric:  # scripts may rely on that, as for the basic constructions
+        judge = judge.with_symmetry()
+    for name, rounds in _known_sequences(judge, max_rounds):
+        if rounds is not None and len(rounds) <= max_rounds:
+            candidate = judge.try_build(name, {}, partial(exact_schedule, name, rounds))
+            if candidate.ranked:
+                yield candidate
+                max_rounds = len(rounds) - 1
+
+
+def _known_sequences(judge: ExactMeanJudge, max_rounds: int) -> Iterator[tuple[str, Sequence[MixingMatrix] | None]]:
+    """Yield the names of known exact sequences, and their rounds if the graph has their links."""
+    nodes = judge.request.nodes
+    links = sparse.csr_array(judge.adjacency.T, dtype=np.int64)
+    yield HOPS_NAME, find_hops(links, judge.max_peers, symmetric=judge.needs_symmetry)
+    yield MATRIX_POWERS_NAME, find_matrix_powers(links, judge.max_peers, max_rounds)
+    mean_degree = links.nnz / nodes
+    if nodes > MAX_NODES_FOR_FAMILIES or mean_degree < nodes.bit_length() - 2:  # they need about log2(n) neighbours
+        return
+    families = {"euclid": euclid_sequence(nodes)}
+    for peers in range(1, min(judge.max_peers, MAX_BASE_PEERS) + 1):
+        families[f"base-{peers + 1}"] = base_graph(nodes, peers)
+    for name, rounds in families.items():
+        if uses_only_links(rounds, links):
+            yield name, rounds
 
 
 def _best_family(judge: ExactMeanJudge, max_rounds: int) -> Candidate | None:
