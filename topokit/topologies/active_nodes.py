@@ -20,7 +20,7 @@ Koloskova et al., "A Unified Theory of Decentralized SGD with Changing Topology 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import ceil, inf, pi
 from typing import Any
 
@@ -37,6 +37,7 @@ from topokit.system.integers import converts_numpy_arguments
 from topokit.system.sizes import ACTIVE_NODE_CHOICE_LIMIT
 from topokit.topologies.active_noise import (
     CANDIDATE_COUNTS,
+    NOISE_TOLERANCE,
     Prediction,
     candidate_counts,
     fewest_with_low_noise,
@@ -231,6 +232,21 @@ def recommended_inner_result(results: Sequence[ActiveNodes]) -> ActiveNodes:
     return min(
         _without_complete_graph(results), key=lambda result: (round(result.lowest_noise, 9), result.prediction.messages)
     )
+
+
+def cheapest_equal_result(results: Sequence[ActiveNodes]) -> ActiveNodes | None:
+    """Return the topology and number with the fewest messages whose noise is within the tolerance of the lowest.
+
+    Return None unless they save messages over those of `recommended_inner_result`.
+    """
+    chosen = recommended_inner_result(results)
+    cheapest = chosen
+    for result in _without_complete_graph(results):
+        for prediction in result.predictions:
+            is_equal = prediction.noise <= chosen.lowest_noise + NOISE_TOLERANCE
+            if result is not chosen and is_equal and prediction.messages < cheapest.prediction.messages:
+                cheapest = replace(result, recommended=prediction.active)
+    return None if cheapest is chosen else cheapest
 
 
 def _without_complete_graph(results: Sequence[ActiveNodes]) -> Sequence[ActiveNodes]:

@@ -74,6 +74,7 @@ class SearchPlan:
     between: Schedule | None = None  # the power of two below n that does not fit beside the others, if it is tried
     refusals: tuple[str, ...] = ()  # why a user's function gave no topology for some numbers
     topology: InnerTopology | None = None  # the topology with its weights, if the name alone does not give it
+    extra: Schedule | None = None  # a further number that the caller asked for
 
     def schedule(self, active: int) -> Schedule:
         """Return the schedule for a given number of active nodes."""
@@ -82,7 +83,7 @@ class SearchPlan:
     @property
     def runs(self) -> dict[str, Schedule]:
         """The schedule of each run, by the name of its folder."""
-        runs = {"together": self.together, "between": self.between, "everyone": self.everyone}
+        runs = {"together": self.together, "between": self.between, "extra": self.extra, "everyone": self.everyone}
         return {name: schedule for name, schedule in runs.items() if schedule is not None}
 
     @property
@@ -125,12 +126,18 @@ def _schedule_seed(schedule: Schedule, default: int) -> int:
 
 
 def plan_search(
-    schedule: Schedule, *, all_powers: bool = False, seed: int = 0, inner: InnerTopology | None = None
+    schedule: Schedule,
+    *,
+    all_powers: bool = False,
+    seed: int = 0,
+    inner: InnerTopology | None = None,
+    extra: int | None = None,
 ) -> SearchPlan:
     """Plan the runs of a search, from a teleportation schedule or from a named topology for the active nodes.
 
     With `all_powers`, the plan covers every power of two below n, which can take a third run. `seed` draws the active
-    nodes, unless the schedule has a seed of its own. `inner` replaces the topology that the schedule names.
+    nodes, unless the schedule has a seed of its own. `inner` replaces the topology that the schedule names. The
+    number `extra` gets a run of its own, unless the plan has it anyway.
 
     Examples
     --------
@@ -151,6 +158,10 @@ def plan_search(
     if all_powers and left_out < n:
         wanted.append(left_out)
     wanted.append(n)
+    if extra in wanted:
+        extra = None
+    if extra is not None:
+        wanted.append(extra)
     possible, errors = _feasible_active_counts(wanted, topology, seed)
     if errors and possible == [1]:
         raise errors[max(errors)]
@@ -158,7 +169,9 @@ def plan_search(
     together = _design_teleportation(n, [k for k in powers if k in possible], topology, seed)
     everyone = _design_teleportation(n, [n], topology, seed) if n in possible else None
     plan = SearchPlan(n, topology.name, seed, together, everyone, refusals=refusals, topology=topology)
-    if left_out < n and left_out in possible:
+    if extra is not None and extra in possible:
+        plan = replace(plan, extra=plan.schedule(extra))
+    if all_powers and left_out < n and left_out in possible:
         return replace(plan, between=plan.schedule(left_out))
     return plan
 
@@ -236,13 +249,14 @@ def search_active(
     *,
     all_powers: bool = False,
     inner: InnerTopology | None = None,
+    extra: int | None = None,
     **parts: Any,
 ) -> SearchResult:
     """Find the best number of active nodes. Under a launcher, every rank calls this with the same arguments.
 
     Parameters
     ----------
-    schedule, all_powers, inner
+    schedule, all_powers, inner, extra
         See `plan_search`.
     config : TrainConfig
         The settings of all runs. The folder ``out`` receives a subfolder for each of `SearchPlan.runs`, the file
@@ -261,7 +275,7 @@ def search_active(
     say = report if world.rank == 0 else lambda line: None
     with world.raising_on_all_ranks():
         settings = config_of_search_runs(with_problem(config, parts.get("problem")))
-        plan = _plan_or_resume_search(schedule, config, all_powers, inner)
+        plan = _plan_or_resume_search(schedule, config, all_powers, inner, extra)
         settings = _match_stored_search(settings, config)
     metrics: dict[str, list[Metrics]] = {}
     for name, run_schedule in plan.runs.items():
@@ -274,7 +288,7 @@ def search_active(
     for name, run_schedule in plan.runs.items():
         for active, rows in split_metrics_by_team(run_schedule, metrics[name]).items():
             finals[active] = rows[-1]
-    candidates = [_candidate_from_metrics(active, row) for active, row in finals.items()]
+    candidates = [_candidate_from_metrics(active, finals[active]) for active in sorted(finals)]
     for note in plan.notes:
         say(f"note: {note}")
     if not settings.problem and not all("validation_loss" in row for row in finals.values()):
@@ -294,14 +308,14 @@ def search_active(
 
 
 def _plan_or_resume_search(
-    schedule: Schedule, config: TrainConfig, all_powers: bool, inner: InnerTopology | None
+    schedule: Schedule, config: TrainConfig, all_powers: bool, inner: InnerTopology | None, extra: int | None
 ) -> SearchPlan:
     """Plan with the run's seed. A search that has stored the active nodes of seed 0, as up to 0.8, keeps them."""
-    plan = plan_search(schedule, all_powers=all_powers, seed=config.seed, inner=inner)
+    plan = plan_search(schedule, all_powers=all_powers, seed=config.seed, inner=inner, extra=extra)
     stored = StoredRun.to_resume(config.out, config.overwrite)
     if stored is None or plan.seed != config.seed:
         return plan
-    plan_of_seed_0 = plan_search(schedule.recording(seed=0), all_powers=all_powers, inner=inner)
+    plan_of_seed_0 = plan_search(schedule.recording(seed=0), all_powers=all_powers, inner=inner, extra=extra)
     if matching_stored_schedule(plan_of_seed_0.together, stored.first_run_of_search()) is not None:
         return plan_of_seed_0
     return plan

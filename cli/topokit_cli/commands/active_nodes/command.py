@@ -124,9 +124,9 @@ def active_nodes(
     TELEPORTATION trains on only some of the N nodes in each step. The command recommends the fewest that are predicted
     to train about as well as the best number. If you pass any of the constants L, R, SIGMA and ZETA, the paper's bound
     decides instead, with the others set to 1. With --search, the command trains with 1, 2, 4, ... and N active nodes,
-    and picks the number with the lowest validation loss.
+    and with the recommended number. It picks the number with the lowest validation loss.
 
-    The smaller numbers train at the same time on separate nodes, so a search takes at most three runs per topology,
+    The smaller numbers train at the same time on separate nodes, so a search takes at most four runs per topology,
     learning rate and seed. With several seeds, it compares the means, and says which numbers do not differ beyond their
     standard deviations. The default batch size is reduced if the nodes have fewer samples.
 

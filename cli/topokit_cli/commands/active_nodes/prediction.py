@@ -37,6 +37,13 @@ class PredictionResult(Result):
         """The number of active nodes that is the answer."""
         return self.chosen.active if self.bound_decides else self.chosen.recommended
 
+    @property
+    def cheapest(self) -> ActiveNodes | None:
+        """Another topology that is predicted to train as well with fewer messages."""
+        from topokit.topologies.active_nodes import cheapest_equal_result
+
+        return None if self.bound_decides else cheapest_equal_result(self.optima)
+
     def print_json(self) -> None:
         """Print the predictions and the bounds of all compared numbers."""
         out.json([self._as_json(optimum) for optimum in self.optima], indent=2)
@@ -45,6 +52,7 @@ class PredictionResult(Result):
         values = asdict(optimum)
         plan = values.pop("plan")
         candidate = values.pop("candidate")
+        cheapest = self.cheapest
         return {
             "recommended": optimum.recommended,
             **values,
@@ -53,6 +61,7 @@ class PredictionResult(Result):
             "search": plan | {"candidate": candidate},
             "basis": "starting point" if self.missing_flags else "bound",
             "chosen": self.active if optimum is self.chosen else None,
+            "cheapest": cheapest.recommended if cheapest and cheapest.inner == optimum.inner else None,
         }
 
     def print_report(self) -> None:
@@ -93,10 +102,21 @@ class PredictionResult(Result):
         else:
             out.answer(f"Recommended: {answer}")
             out.text(_describe_savings(chosen))
+            self._print_cheapest()
         rows = [self._table_row(optimum) for optimum in self.optima]
         out.text()
         out.table(list(rows[0]), [list(row.values()) for row in rows])
         out.text()
+
+    def _print_cheapest(self) -> None:
+        cheapest = self.cheapest
+        if cheapest is None:
+            return
+        out.text(
+            f"With {cheapest.recommended} active, {cheapest.inner} is predicted to train as well, and sends only "
+            f"{cheapest.prediction.messages:.0f} messages per step:"
+        )
+        out.text(f"  {self.design_command(cheapest.inner, cheapest.recommended)}")
 
     def _table_row(self, optimum: ActiveNodes) -> dict[str, object]:
         row: dict[str, object] = {"topology": optimum.inner}

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from dataclasses import asdict, dataclass
 from functools import cache
-from itertools import product
 from math import inf
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any, cast
@@ -149,11 +148,24 @@ def run_trials(
         batch = _reduced_batch_option(nodes, configs[0])
     if configs[0].problem and "lr" not in options:
         tasks = [tasks[0] | {"lr": _default_learning_rate(nodes, configs[0])}]
-    outcomes = [_run_trial(nodes, name, task | batch, seeds) for name, task in product(inner, tasks)]
+    outcomes = []
+    for topology in inner:
+        recommended = _recommended_number(nodes, topology, options["steps"], seeds[0])
+        outcomes += [_run_trial(nodes, topology, task | batch, seeds, recommended) for task in tasks]
     trials = [trial for trial in outcomes if trial is not None]
     if not trials:
         raise InputError("no number of active nodes ended with a finite loss: a lower --lr or --clip may help")
     return sorted(trials, key=_trial_sort_key)
+
+
+def _recommended_number(nodes: int, inner: InnerTopology, steps: int, seed: int) -> int | None:
+    """Return the number of active nodes that the command recommends without ``--search``, if there is one."""
+    out.status(f"comparing numbers of active nodes on {inner.name}")
+    try:
+        result = topokit.optimal_active_nodes(nodes, inner.topology, iterations=steps, weights=inner.weights, seed=seed)
+    except InputError:  # the search itself says if it cannot use the topology either
+        return None
+    return result.recommended
 
 
 def _trial_sort_key(trial: Trial) -> tuple[int, float]:
@@ -188,7 +200,9 @@ def _reduced_batch_option(nodes: int, config: TrainConfig) -> dict[str, int]:
     return {}
 
 
-def _run_trial(nodes: int, inner: InnerTopology, options: Mapping[str, Any], seeds: Sequence[int]) -> Trial | None:
+def _run_trial(
+    nodes: int, inner: InnerTopology, options: Mapping[str, Any], seeds: Sequence[int], recommended: int | None
+) -> Trial | None:
     """Search with each seed. Return None if every candidate diverges with some seed."""
     from topokit_trainer.runner.search import DivergenceError
 
@@ -198,7 +212,9 @@ def _run_trial(nodes: int, inner: InnerTopology, options: Mapping[str, Any], see
             out.note(line)
 
     try:
-        results = {seed: _search_with_seed(nodes, inner, {**options, "seed": seed}, report) for seed in seeds}
+        results = {
+            seed: _search_with_seed(nodes, inner, {**options, "seed": seed}, report, recommended) for seed in seeds
+        }
     except DivergenceError:
         results = {}
     trial = Trial(inner.name, options, results)
@@ -209,7 +225,7 @@ def _run_trial(nodes: int, inner: InnerTopology, options: Mapping[str, Any], see
 
 
 def _search_with_seed(
-    nodes: int, inner: InnerTopology, options: Mapping[str, Any], report: Callable[[str], None]
+    nodes: int, inner: InnerTopology, options: Mapping[str, Any], report: Callable[[str], None], recommended: int | None
 ) -> SearchResult:
     from topokit_trainer.runner.ranks.process_group import open_world
     from topokit_trainer.runner.search import plan_search, search_active
@@ -218,7 +234,7 @@ def _search_with_seed(
     config = config_from_arguments({**options, "eval_every": options["steps"], "average_only": True})
     schedule = topokit.design("teleportation", nodes, active=[1], seed=config.seed)
     out.status(f"designing the candidates on {inner.name}")
-    total = len(plan_search(schedule, all_powers=True, inner=inner).runs) * config.steps
+    total = len(plan_search(schedule, all_powers=True, inner=inner, extra=recommended).runs) * config.steps
     done = 0
 
     def on_step(_: int) -> None:
@@ -227,7 +243,9 @@ def _search_with_seed(
         out.status(f"searching on {inner.name} at rate {config.lr:g}, seed {config.seed}: step {done} of {total}")
 
     with open_world(config) as world:
-        return search_active(schedule, config, world, report, all_powers=True, inner=inner, on_step=on_step)
+        return search_active(
+            schedule, config, world, report, all_powers=True, inner=inner, extra=recommended, on_step=on_step
+        )
 
 
 def lowest_losses(trials: Sequence[Trial], inner: str, metric: str) -> dict[int, float]:
