@@ -39,6 +39,7 @@ from topokit.readers.edge_tables import (
 )
 from topokit.readers.graph_builder import ID_ATTRIBUTES, GraphBuilder, NamedEdge
 from topokit.readers.matrix_files import Matrices, matrix_from_named_rows
+from topokit.readers.neighbour_rows import diagnose_neighbour_rows
 from topokit.readers.objects import is_table_or_edge_data, to_table_or_graph
 from topokit.readers.pajek import PajekParser
 from topokit.readers.rate_matrices import RateMatrix, is_rate_matrix_header, read_rate_matrix
@@ -223,6 +224,8 @@ def _add_table(builder: GraphBuilder, table: Table) -> None:
             builder.add_matrices(matrix_files.matrices_from_table(table))
             return
         raise_if_diagnosed(diagnose_totals_row(table.rows))  # its label would become a node
+        if builder.options.header is None and table.header_rows is None:  # Python's tuples are edges
+            raise_if_diagnosed(diagnose_neighbour_rows(table.rows))
         builder.notes += table.notes
         if table.rows:
             _add_edge_table(builder, build_edge_table(table, builder.options, builder.notes), table.separator)

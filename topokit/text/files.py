@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from fractions import Fraction
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from math import isfinite
 from pathlib import Path
 from secrets import token_hex
@@ -39,6 +39,7 @@ MARKDOWN_MARKUP_PATTERN = re.compile(r"^ *\||\*\*|`")  # the left border of a ta
 # Cells without a value, in lower case.
 MISSING_VALUE_WORDS = {"n/a", "na", "#n/a", "<na>", "nan", "null", "none", "-", "--", "?"}
 SEPARATOR_SAMPLE_LINES = 5000  # the lines that decide on the separator
+MAX_COORDINATES = 3  # in the name of a grid's node
 MOVE_RETRIES = 20 if os.name == "nt" else 0  # Windows refuses to rename a file while a reader has it or its target open
 
 Row: TypeAlias = "tuple[int, list[str]]"  # the line number where the row begins, and the row's cells
@@ -134,7 +135,7 @@ def read_table(text: str) -> Table:
 
     Empty rows and comments are skipped. A comment is a line that begins with ``#``, or the text after a ``#`` that is
     surrounded by spaces. A Markdown table is read without its borders and code fences. In two columns of names
-    such as ``(0, 1)`` or ``0,1``, the names stay whole.
+    such as ``(0, 1)`` or ``0,1``, the names stay whole. A matrix may have both tabs and spaces between its numbers.
 
     Examples
     --------
@@ -156,6 +157,9 @@ def read_table(text: str) -> Table:
         separator = "|"
     else:
         separator = _detect_separator(content[:SEPARATOR_SAMPLE_LINES])
+    if separator == "\t" and " " in text and _mixes_tabs_and_spaces(content[:SEPARATOR_SAMPLE_LINES]):
+        content = [line.replace("\t", " ") for line in content]
+        separator = " "
     if content[0].lower() == f"sep={separator}":  # Excel declares the separator in a first line such as "sep=;"
         content[0] = ""
     rows = split_rows(content, separator)
@@ -217,6 +221,41 @@ def _detect_separator(lines: list[str]) -> str:
         unquoted = re.sub("(?<=[0-9]),(?=[0-9])", "", unquoted)  # decimal commas may outnumber the separators
     separator = max(",;\t|", key=unquoted.count)
     return separator if separator in unquoted else " "
+
+
+def _mixes_tabs_and_spaces(lines: list[str]) -> bool:
+    """Return whether the lines end in a square matrix, or a stack of them, that tabs alone do not split."""
+    lines = [line.strip() for line in lines if line.strip()]
+    width = len(lines[-1].split()) if lines else 0
+    if width < 2:
+        return False
+    body = list(takewhile(lambda line: _is_row_of_numbers(line.split(), width), reversed(lines)))
+    has_row_names = len(body) == width - 1
+    if not body or not (has_row_names or len(body) % width == 0):
+        return False
+    rows = [[cell.split() for cell in line.split("\t") if cell.strip()] for line in body]
+    if all(len(row) == width for row in rows):  # only the header may have spaces
+        names = [line.split()[0] for line in reversed(body)]
+        header = lines[-len(body) - 1] if len(lines) > len(body) else ""
+        return header.split()[-len(names) :] == names and header.count("\t") < len(names) - 1
+    return not all(map(_may_have_names_with_spaces, rows))
+
+
+def _is_row_of_numbers(words: list[str], width: int) -> bool:
+    """Return whether there are `width` words, of which only the first may be a name."""
+    values = (word for word in words[1:] if word.lower() not in MISSING_VALUE_WORDS)
+    return len(words) == width and all(read_number(word) is not None for word in values)
+
+
+def _may_have_names_with_spaces(cells: list[list[str]]) -> bool:
+    """Return whether the words of a row's cells begin with a name such as ``client 1``, or two such as ``0 1``."""
+    if len(cells) < 2 or any(len(words) > 1 for words in cells[2:]):
+        return False
+    first, second = cells[:2]
+    if read_number(first[0]) is None:
+        return len(second) == 1
+    are_integers = all(word.lstrip("-").isdecimal() for word in first + second)
+    return are_integers and len(first) == len(second) <= MAX_COORDINATES
 
 
 def _detect_separator_between_comma_names(lines: list[str]) -> str | None:
