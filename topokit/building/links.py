@@ -14,7 +14,7 @@ from scipy import sparse
 from topokit.building.find_weighting import find_weighting, record_weighting
 from topokit.building.own_graphs import graphs_of_rounds, has_attributes, warn_of_changes, warn_of_self_loops
 from topokit.building.recipes import with_recipe_of_weights
-from topokit.errors import GraphError, InputError, by_name, count, prefixing_errors
+from topokit.errors import GraphError, InputError, by_name, count, prefixing_errors, warn_user
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.edge_weights import is_weighted, warn_of_edge_weights
 from topokit.graphs.links import Links, as_networkx, relabel_with_attributes
@@ -39,7 +39,7 @@ from topokit.text.files import read_bytes
 from topokit.version import __version__
 from topokit.weights import optimal
 from topokit.weights.by_round import weighted_rounds
-from topokit.weights.smallest_slem import check_option_names, refuse_unknown_options
+from topokit.weights.smallest_slem import check_option_names, describe_if_slower_than_balanced, refuse_unknown_options
 
 TWO_WAY_GRAPH_NOTE = (
     "all links go both ways, but the graph is directed and so got balanced weights; for the default of undirected "
@@ -234,6 +234,7 @@ def apply_weights(
         raise InputError(
             f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc', 'auto', 'sdp'), not to {rule.name}"
         )
+    optimum = None
     try:
         if rule.is_own:
             require_connected(graph)  # the registered rules check this themselves
@@ -247,6 +248,9 @@ def apply_weights(
             provenance["optimality"] = optimum.provenance()
     except GraphError as error:
         raise GraphError(by_name(str(error), provenance.get("labels"))) from None
+    if optimum is not None and (note := describe_if_slower_than_balanced(graph, optimum, rule.name)):
+        warn_user(note)
+        provenance["notes"] = [*provenance.get("notes", ()), note]
     schedule = make_cyclic_schedule([matrix], rule, provenance)
     if schedule.claims.symmetric and (schedule.claims.period_contraction or 0) > 1 + 1e-9:
         if rule.is_own:

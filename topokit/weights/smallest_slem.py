@@ -12,12 +12,15 @@ from functools import partial
 from math import log
 from typing import TYPE_CHECKING, Any, Literal
 
+from topokit.convergence.averaging import worst_case_rounds
 from topokit.errors import ConvergenceError, GraphError, InputError, describe_choices
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import MixingMatrix
 from topokit.registry import Optimised, weighting
 from topokit.system.search import make_value_reporter
+from topokit.text.answers import CONSENSUS_GOAL_TEXT
 from topokit.weights import optimal
+from topokit.weights.directed import balanced_weights
 
 if TYPE_CHECKING:
     from topokit.weights.optimal import NetworkWeights, OptimalWeights
@@ -48,6 +51,29 @@ def refuse_unknown_options(options: Mapping[str, Any], known: Collection[str], w
             raise InputError(
                 f"{OPTION_DESCRIPTIONS.get(name, name)} applies only to minimising the SLEM of one graph, not to {what}"
             )
+
+
+def describe_if_slower_than_balanced(graph: GraphLike, optimum: Optimised, name: str) -> str | None:
+    """Return a warning if a directed graph needs more rounds with its optimal weights than with the default ones."""
+    # The other methods give normal matrices, whose rounds follow from the norm that was minimised.
+    if not isinstance(optimum, optimal.OptimalWeights) or optimum.method != "interior-point":
+        return None
+    problem = optimum.problem
+    if not problem.directed:
+        return None
+    balanced = balanced_weights(graph)
+    senders, receivers = problem.edges.T
+    if problem.excess(balanced.to_dense()[receivers, senders]) > 1e-9:  # the user's bounds rule them out
+        return None
+    rounds = worst_case_rounds([optimum.matrix])
+    balanced_rounds = worst_case_rounds([balanced])
+    if rounds is None or balanced_rounds is None or rounds <= balanced_rounds:
+        return None
+    return (
+        f"{name} weights need {rounds} rounds to {CONSENSUS_GOAL_TEXT}, but balanced weights only {balanced_rounds}: "
+        f"on a directed graph, {name} minimizes the worst error after one round (beta); for fewer rounds, pass "
+        '--weights balanced (in Python, weights="balanced")'
+    )
 
 
 def _optimise_weights(
