@@ -12,7 +12,7 @@ import topokit
 from topokit.analysis.fields import Goal, notes_so_far
 from topokit.analysis.goals import check_goal
 from topokit.analysis.metrics import Metrics
-from topokit.analysis.rates import lower_bound_note
+from topokit.analysis.rates import lower_bound_note, rough_gap_note
 from topokit.analysis.report import Report, compute_full_report, stated_rounds_to_agree
 from topokit.analysis.single_metrics import are_matrices
 from topokit.analysis.timeline import Timeline
@@ -40,6 +40,7 @@ from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.skew.steady import choose_decay, distance_cell, estimate_distance, notes_on_rounds_per_step
 from topokit.system.threads import limit_blas_threads
+from topokit.text.bounds import About
 from topokit.weights.optimal.recheck import check_optimality
 
 if TYPE_CHECKING:
@@ -309,7 +310,7 @@ def spectral_gap(
     For a sequence, it is 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T), where J computes the exact mean, and T counts the
     rounds of the whole periods that reduce the consensus error 1000-fold. It is therefore 1 for every schedule that
     averages exactly, although a single round may remove nothing. If the SLEM of a doubly stochastic matrix cannot be
-    computed to about four digits, this rate is returned with a warning, because it is a lower bound on 1 - SLEM.
+    computed even roughly, this rate is returned with a warning, because it is a lower bound on 1 - SLEM.
 
     If links or nodes fail, the gap is 1 - ||E[P^T (I - J) P]||_2^(1/(2T)), where P is the product of the T rounds of
     the whole periods that reduce the expected error 1000-fold from random values. It is near the long-run rate.
@@ -344,6 +345,7 @@ def spectral_gap(
     -----
     RuntimeWarning
         If the result is only a lower bound, because the schedule is large and slow, or its SLEM is not known.
+        Also if fewer than four of its digits are known.
 
     See Also
     --------
@@ -366,6 +368,8 @@ def spectral_gap(
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
     if metrics.is_lower_bound:
         warnings.warn(f"{schedule.name}: {lower_bound_note(metrics.unknown)}", RuntimeWarning, stacklevel=3)
+    elif isinstance(metrics.shown_gap, About):
+        warnings.warn(f"{schedule.name}: {rough_gap_note(metrics.shown_gap)}", RuntimeWarning, stacklevel=3)
     return metrics.gap_per_round
 
 

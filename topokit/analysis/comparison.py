@@ -27,11 +27,11 @@ from topokit.analysis.families import (
     read_compared_items,
     resolve_node_counts,
 )
-from topokit.analysis.fields import Goal, context_of, costs_per_step
+from topokit.analysis.fields import Goal, context_of, costs_per_step, shown_gap
 from topokit.analysis.figures import Column, metric_columns, with_distance_heading
 from topokit.analysis.goals import check_goal
 from topokit.analysis.metrics import Metrics
-from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT, lower_bound_note
+from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT, lower_bound_note, rough_gap_note
 from topokit.analysis.report import Report, compute_full_report
 from topokit.analysis.table import (
     CONDITIONS_COLUMN,
@@ -70,6 +70,7 @@ from topokit.skew import LabelCounts, LabelCountsLike
 from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell, notes_on_rounds_per_step
 from topokit.system.search import Search, Tell
+from topokit.text.bounds import About
 from topokit.text.columns import header_has_rate_role
 from topokit.text.tables import Mean, weightings_differ
 
@@ -552,7 +553,11 @@ def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[s
     notes = []
     reliable_reports = []
     for report in reports:
+        gap = shown_gap(report)
         context = context_of(report)
+        if isinstance(gap, About):
+            notes.append(f"{report.name}: {rough_gap_note(gap)}")
+            continue
         if context.is_lower_bound:
             notes.append(f"{report.name}: {lower_bound_note(context.unknown)}")
             continue
@@ -605,17 +610,7 @@ def _shown_columns(
         shown.append(WEIGHTS_COLUMN)
     if any(CONDITIONS_COLUMN.key in row.cells for row in rows):
         shown.append(CONDITIONS_COLUMN)
-    if any(
-        row.report and context_of(row.report).is_lower_bound for row in rows
-    ):  # tables and plots do not show the notes
-        shown = list(map(_mark_gap_as_lower_bound, shown))
     return tuple(dict.fromkeys(shown))
-
-
-def _mark_gap_as_lower_bound(column: Column) -> Column:
-    if column.key != "gap_per_round":
-        return column
-    return replace(column, heading=f"{column.heading}, at least", latex=f"{column.latex}, at least")
 
 
 def names_with_incomparable_transients(reports: Iterable[tuple[str, Report | None]]) -> list[str]:

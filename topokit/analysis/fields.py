@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeAlias
 import topokit
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import NodeLoss
-from topokit.analysis.rates import RoundReport
+from topokit.analysis.rates import RoundReport, qualify_gap
 from topokit.analysis.structure import Degree
 from topokit.analysis.timeline import Timeline
 from topokit.convergence import ERROR_REDUCTION_FACTOR
@@ -45,6 +45,7 @@ class ReportContext(NamedTuple):
     rounds_per_step: int = 1
     is_lower_bound: bool = False
     unknown: Mapping[str, str] = {}
+    gap_error: float = 0.0
 
 
 @with_lazy_fields
@@ -130,12 +131,16 @@ class ReportFields:
             return self.simulated_rounds
         return expected_rounds(self.expectation.value, ERROR_REDUCTION_FACTOR)
 
-    # Columns read the next three properties by name, also in pickled comparisons.
+    # Columns read the next properties by name, also in pickled comparisons.
 
     @property
     def _distance_cell(self) -> float | Mean | None:
         """The steady distance, with its error if that is above 5 %."""
         return distance_cell(self.steady_distance, self.steady_distance_error)
+
+    @property
+    def _gap_cell(self) -> float | None:
+        return shown_gap(self)
 
     @property
     def _eigenvalues_text(self) -> str | None:
@@ -156,7 +161,14 @@ class ReportFields:
 def context_of(report: ReportFields) -> ReportContext:
     """Return the context of a report. For a lazy report, it covers the metrics that have been read."""
     source = report._source
-    return ReportContext(source.memory, source.rounds_per_step, source.is_lower_bound, source.unknown)
+    return ReportContext(source.memory, source.rounds_per_step, source.is_lower_bound, source.unknown, source.gap_error)
+
+
+def shown_gap(report: ReportFields) -> float | None:
+    """Return the gap per round with its qualifier; see `qualify_gap`."""
+    gap = report.gap_per_round  # computing it completes the context
+    context = context_of(report)
+    return qualify_gap(gap, context.is_lower_bound, context.gap_error)
 
 
 def notes_so_far(report: ReportFields) -> tuple[str, ...]:

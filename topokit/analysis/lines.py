@@ -11,7 +11,7 @@ from dataclasses import replace
 from decimal import Decimal
 from typing import TYPE_CHECKING, Protocol
 
-from topokit.analysis.fields import ReportFields, context_of, costs_per_step
+from topokit.analysis.fields import ReportFields, context_of, costs_per_step, shown_gap
 from topokit.analysis.figures import FIGURES, Column, report_line
 from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.rates import MAX_LISTED_ROUNDS, has_long_run_rate
@@ -20,6 +20,7 @@ from topokit.convergence.stability import MIXED_MOMENTUM_EIGENVALUE_THRESHOLD
 from topokit.errors import count, factor
 from topokit.skew.decay_factors import append_distance_settings
 from topokit.skew.steady import distance_cell
+from topokit.text.bounds import Inexact
 from topokit.text.tables import Mean
 
 if TYPE_CHECKING:
@@ -156,7 +157,9 @@ def _describe_trace(report: ReportFields) -> str | None:
     return _sentence_or_none(report.trace)
 
 
-@report_line("spectral gap", Column("gap_per_round", "gap/round", "gap", title="spectral gap per round"))
+@report_line(
+    "spectral gap", Column("gap_per_round", "gap/round", "gap", title="spectral gap per round", marked="_gap_cell")
+)
 def _describe_gap(report: ReportFields) -> str | None:
     """How fast the nodes agree, from 0 (never) to 1 (exactly, after one or more rounds).
 
@@ -164,18 +167,19 @@ def _describe_gap(report: ReportFields) -> str | None:
     where the SLEM is the second largest eigenvalue modulus of W. If W is symmetric, every round removes that much. In
     other schedules, a single round may remove nothing.
     """
-    gap = report.gap_per_round
+    gap = shown_gap(report)
     if gap is None:
         return None
+    if isinstance(gap, Inexact):
+        return f"{gap} per round"
     if report.period is None:
         return f"{gap:.4g} per round, in expectation"
     if report.slem is not None and report.beta is not None:
         return f"{gap:.4g} (SLEM {factor(report.slem)}, beta {factor(report.beta)})"
-    is_from_eigenvalue = report.beta is not None and not context_of(report).is_lower_bound
-    if has_long_run_rate(report) or is_from_eigenvalue:
+    if has_long_run_rate(report) or report.beta is not None:
         return f"{gap:.4g} per round, in the long run"
     gap_of_one_period = 1 - (report.contraction_per_round or 0)
-    if gap > gap_of_one_period + GAP_TOLERANCE and not context_of(report).is_lower_bound:
+    if gap > gap_of_one_period + GAP_TOLERANCE:
         return f"{gap:.4g} per round, on average until the error is {ERROR_REDUCTION_FACTOR} times smaller"
     return f"{gap:.4g} per round"
 

@@ -29,6 +29,8 @@ class Metrics(CostMetrics):
         A log, to which a computation adds the reason if its metric is missing or inexact.
     is_lower_bound : bool
         Whether the gap that was computed may be too small.
+    gap_error : float
+        The estimated error of that gap, if it comes from an eigenvalue that is sensitive to rounding.
     unknown : mapping
         The note on each computation that did not converge, by the subject of the note.
 

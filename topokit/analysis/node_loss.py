@@ -23,6 +23,7 @@ from topokit.matrix.traffic import messages_of_matrix
 from topokit.registry import WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import CONNECTIVITY_SAMPLE_ROUNDS
+from topokit.text.answers import format_number
 
 # Text shortens longer lists.
 MAX_LISTED_LINKS = 100
@@ -104,7 +105,8 @@ class NodeLoss:
             return f"Without {self._connectivity_phrase()}."
         gap = ""
         if self.remaining_gap:
-            gap = f", and {self.remaining_weights} weights give them a spectral gap of {self.remaining_gap:.4g}"
+            number = format_number(self.remaining_gap)
+            gap = f", and {self.remaining_weights} weights give them a spectral gap of {number}"
         return (
             f"Without {self._connectivity_phrase()}{gap}. A run that loses a node passes its weights on to its "
             f"neighbours, so the results below need {count(len(self._added_link_names()), 'added link')}."
@@ -115,7 +117,7 @@ class NodeLoss:
         if self.remaining_gap is None:
             return None
         how = f"with {self.remaining_weights} weights" if self.connected else "because they are not connected"
-        return f"alone, they have the gap {self.remaining_gap:.4g}, {how}"
+        return f"alone, they have the gap {format_number(self.remaining_gap)}, {how}"
 
     def sentence(self) -> str:
         """Say whether the survivors are connected, and otherwise into which parts they fall."""

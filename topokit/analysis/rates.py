@@ -32,6 +32,7 @@ from topokit.spectral.not_normal import SlemEstimate, estimate_slem
 from topokit.spectral.one_matrix import SYMMETRY_TOLERANCE, spectrum_from_norm
 from topokit.spectral.periods import MAX_NODES_FOR_DENSE_ARRAYS, common_translation_group, prefers_dense_product
 from topokit.spectral.products import MAX_UNSCALED_ERROR, reversible_eigenvalues
+from topokit.text.bounds import SHOWN_DIGITS, About, AtLeast
 
 MAX_PROOF_WORK = 2e10  # limit on the multiplications of a proof; more would take minutes
 MAX_NODES_WITH_TWO_COPIES = 1000  # limit for the worst case of two copies, which has no shortcut
@@ -77,6 +78,21 @@ def has_long_run_rate(metrics: ReportOrMetrics) -> bool:
 def lower_bound_note(unknown: Mapping[str, str]) -> str:
     """Say why a gap is only a lower bound, given `Metrics.unknown`."""
     return unknown.get(SLEM_SUBJECT, GAP_LOWER_BOUND_NOTE)
+
+
+def rough_gap_note(gap: About) -> str:
+    """Say how much is known of a gap that has an error."""
+    return f"the spectral gap is {gap}: the matrix is not normal, and rounding errors may move it by {gap.error:.1g}"
+
+
+def qualify_gap(gap: float | None, is_lower_bound: bool, error: float) -> float | None:
+    """Return the gap as sentences and tables show it: marked if it is a bound, or if fewer digits are known."""
+    if gap is None:
+        return None
+    if is_lower_bound:
+        return AtLeast(gap)
+    estimate = About(gap, error)
+    return gap if estimate.known_digits == SHOWN_DIGITS else estimate
 
 
 class RateMetrics(StructureMetrics):
@@ -133,6 +149,8 @@ class RateMetrics(StructureMetrics):
             return estimate
         if estimate.determines_gap:
             self._add_note(f"the SLEM and the spectral gap are known only to about four digits: {estimate.reason}")
+        elif estimate.approximates_gap:
+            self._add_note(rough_gap_note(About(1 - estimate.value, estimate.error)))
         elif self._is_plain_averaging:
             self._note_unknown(
                 SLEM_SUBJECT,
@@ -289,7 +307,9 @@ class RateMetrics(StructureMetrics):
         if self.spectrum is not None and self.spectrum.gap is not None:
             return self._snap_gap_to_0_or_1(self.spectrum.gap)  # more accurate than a subtraction, if it is small
         estimate = self._slem_estimate
-        if estimate is not None and estimate.determines_gap:
+        if estimate is not None and estimate.approximates_gap:
+            if not estimate.is_accurate:
+                self.gap_error = estimate.error
             return self._snap_gap_to_0_or_1(1 - estimate.value)
         if SLEM_SUBJECT in self.unknown:
             self.is_lower_bound = True  # no power of W - J has a norm below that power of the SLEM
@@ -297,6 +317,12 @@ class RateMetrics(StructureMetrics):
         if rate is None:
             return None
         return self._snap_gap_to_0_or_1(1 - rate)
+
+    @property
+    def shown_gap(self) -> float | None:
+        """`gap_per_round` with its qualifier; see `qualify_gap`."""
+        gap = self.gap_per_round  # computing it sets the other two
+        return qualify_gap(gap, self.is_lower_bound, self.gap_error)
 
     def _snap_gap_to_0_or_1(self, gap: float) -> float:
         """Return exactly 0 or 1 for a gap that differs from it only by rounding errors."""

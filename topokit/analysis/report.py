@@ -14,7 +14,7 @@ from math import inf
 from typing import Any, Self, TypeVar
 
 from topokit.analysis.costs import diverges_with_failures
-from topokit.analysis.fields import ReportContext, ReportFields, context_of, costs_per_step, notes_so_far
+from topokit.analysis.fields import ReportContext, ReportFields, context_of, costs_per_step, notes_so_far, shown_gap
 from topokit.analysis.figures import ReportLine, metric_columns, with_distance_heading
 from topokit.analysis.goals import AMPLIFICATION_REASON
 from topokit.analysis.lines import FIGURES, describe_steady_distance
@@ -373,8 +373,9 @@ def _speed_sentence(report: Report) -> str:
         return f"{report.name} {describe_rounds_to_consensus(report.worst_case_rounds, exact=False)}."
     if report.goal == "agreement" and report.kind != "teleport" and report.rounds_to_agree is not None:
         return f"{report.name} {describe_rounds_to_consensus(report.rounds_to_agree, exact=False, random=True)}."
-    if report.gap_per_round is not None:
-        return f"{describe_spectral_gap(report.name, report.gap_per_round, report.period)}."
+    gap = shown_gap(report)
+    if gap is not None:
+        return f"{describe_spectral_gap(report.name, gap, report.period)}."
     return f"{report.name}: {_explain_missing_gap(report)}."
 
 
@@ -394,11 +395,12 @@ def main_lines(report: Report) -> list[tuple[str, str]]:
     """Return the spectral gap and the few other lines of a report that explain its `answer`, as (label, text)."""
     lines = _format_lines(report, SHORT_REPORT_LINES)
     ordered = [(label, text) for label, text in lines if label in LABELS_BEFORE_GAP]
-    if report.gap_per_round is not None:
+    gap = shown_gap(report)
+    if gap is not None:
         scale = "0 never mixes, 1 is best"
         if report.gap_per_round == 1 and report.period:
             scale = "as for every schedule that averages exactly"
-        ordered.append(("spectral gap", f"{format_spectral_gap(report.gap_per_round, report.period)} ({scale})"))
+        ordered.append(("spectral gap", f"{format_spectral_gap(gap, report.period)} ({scale})"))
     if report.slem is not None and report.beta is not None:
         slem = format_factor(report.slem)
         beta = format_factor(report.beta)

@@ -66,10 +66,11 @@ class StructureMetrics:
         self.period: int | None = None
         self.connected = True
 
-        # These three are replaced instead of modified, so that a shallow copy has its own log.
+        # These four are replaced instead of modified, so that a shallow copy has its own log.
         self.notes = tuple(notes)
         self.unknown: Mapping[str, str] = {}
         self.is_lower_bound = False
+        self.gap_error = 0.0
 
         self._matrices: Sequence[MixingMatrix] = ()  # the rounds of a period
         self._is_random = not isinstance(rule, Cyclic)

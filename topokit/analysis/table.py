@@ -74,7 +74,7 @@ SHORT_HEADINGS = {
     "exact_averaging": "exact",
     "conditions": "failures",
 }
-# What a table may add to a heading: that the gap is a bound, or the memory and the rounds of the steady distance.
+# What a table or a plot may add to a heading: that the gap is a bound, or the settings of the steady distance.
 HEADING_SUFFIX = re.compile(r", at least$| \((memory [^(),]+|(memory [^(),]+, )?\d+ rounds)\)$")
 
 
@@ -104,6 +104,12 @@ class Compared:
         if column.of_row or self.report is None:
             return self.cells.get(column.key)
         return column.read(self.report)
+
+    def shown(self, column: Column) -> Cell | Mean:
+        """Like `cell`, but with the qualifier or the error that tables for people show."""
+        if column.marked and self.report is not None:
+            return column.shown(self.report)
+        return self.cell(column)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the whole report as a JSON-serializable dict. For an all-reduce, return its cells."""

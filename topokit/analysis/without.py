@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import topokit
+from topokit.analysis.fields import shown_gap
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import NodeLoss, reweight_remaining_links
 from topokit.analysis.report import Report
@@ -131,7 +132,7 @@ def _with_remaining_gap(
     if before.kind == "cyclic" and before.nodes <= MAX_NODES_FOR_REMAINING_GAP:
         with suppress(InputError):  # one node is left, or the period exceeds the limits of a trace
             remaining = reweight_remaining_links(before, lost, weights, given)
-            gap = Metrics(remaining.rule).gap_per_round
+            gap = Metrics(remaining.rule).shown_gap
             return replace(loss, remaining_gap=gap, remaining_weights=remaining.origin.weights)
     return loss
 
@@ -139,7 +140,7 @@ def _with_remaining_gap(
 def with_node_loss(report: Report, loss: NodeLoss | None) -> Report:
     """Add the lost nodes to a report. Survivors that only added links connect do not count as connected."""
     if loss is not None and not loss.is_repaired:
-        loss = replace(loss, remaining_gap=report.gap_per_round, remaining_weights=report.weighting or "given")
+        loss = replace(loss, remaining_gap=shown_gap(report), remaining_weights=report.weighting or "given")
     if loss is None or loss.connected:
         return report.having(without=loss)
     return report.having(without=loss, connected=False, faults={**report.faults, "connected": loss.sentence()})

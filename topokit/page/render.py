@@ -15,6 +15,7 @@ from string import Template
 from typing import TYPE_CHECKING, Any
 
 from topokit.analysis.comparison import names_with_incomparable_transients
+from topokit.analysis.fields import shown_gap
 from topokit.analysis.figures import FIGURES
 from topokit.analysis.goals import best_for_goal_sentence
 from topokit.analysis.report import (
@@ -33,7 +34,7 @@ from topokit.pictures.round_panels import is_long_trace, representative_rounds
 from topokit.pictures.spectra import plot_known_spectra
 from topokit.pictures.style import figure_bytes
 from topokit.schedule import Schedule
-from topokit.text.answers import describe_best
+from topokit.text.answers import describe_best, finite_means
 from topokit.text.commands import command_line
 from topokit.text.files import write_text
 from topokit.text.tables import format_for_display, make_labels_unique, weightings_differ
@@ -143,7 +144,7 @@ def _best_schedule_sentence(names: Sequence[str], entries: Sequence[PageEntry]) 
     comparable = {name: report for name, report in reports.items() if report.kind != "teleport"}
     if (goal := entries[0].report.goal) is not None:
         return best_for_goal_sentence(goal, {name: [report] for name, report in comparable.items()})
-    gaps = {name: report.gap_per_round for name, report in comparable.items() if report.gap_per_round is not None}
+    gaps = finite_means({name: [shown_gap(report)] for name, report in comparable.items()})
     if not gaps:
         return ""
     return f"{describe_best(gaps, 'spectral gap', 'largest')}."

@@ -10,6 +10,7 @@ If the rows or the columns of W sum to 1, then W - J has the eigenvalues of W, w
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from math import inf, isqrt, nan
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -21,11 +22,13 @@ from scipy.sparse.linalg import ArpackError, LinearOperator, eigs
 from topokit.graphs.adjacency import as_csr
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
 from topokit.spectral.bounds import DENSE_LIMIT
-from topokit.spectral.repeated import without_repeated_eigenvalues
+from topokit.spectral.repeated import merge_twins, without_repeated_eigenvalues
 
 PERTURBATION_FACTOR = 1000  # the errors that test an eigenvalue are this many times larger than the solver's
 MAX_EIGENVALUE_ERROR = 1e-9  # an eigenvalue or a SLEM with a larger estimated error is not reported
 MAX_RELATIVE_GAP_ERROR = 2e-4  # a gap is printed with four digits
+# Relative to the gap. Larger errors come from long Jordan blocks, which the larger perturbation moves little further.
+MAX_TRUSTED_GAP_ERROR = 0.02
 NEGLIGIBLE_GAP_ERROR = 1e-12
 VANISHED_ERROR = 1e-14  # a consensus error that has shrunk by this factor may consist of rounding errors
 MIN_ERROR_BEFORE_VANISHING = 1e-5  # if it was smaller one round earlier, it has only decayed
@@ -44,11 +47,19 @@ class SlemEstimate(NamedTuple):
     value: float
     error: float
     eigenvalues: np.ndarray[Any, Any] | None = None  # those of W by descending modulus after the 1, if all are accurate
+    is_dense: bool = True  # two iterative results may instead differ because both have missed the largest eigenvalue
 
     @property
     def determines_gap(self) -> bool:
         """Whether 1 - `value` has about four correct digits."""
         return self.error <= max(NEGLIGIBLE_GAP_ERROR, MAX_RELATIVE_GAP_ERROR * abs(1 - self.value))
+
+    @property
+    def approximates_gap(self) -> bool:
+        """Whether 1 - `value` has any correct digits."""
+        if self.determines_gap:
+            return True
+        return self.is_dense and self.error <= MAX_TRUSTED_GAP_ERROR * abs(1 - self.value)
 
     @property
     def is_accurate(self) -> bool:
@@ -88,19 +99,34 @@ def _compute_estimate(W: sparse.csr_array) -> SlemEstimate:
     errors = _simulate_errors(W, min(nodes, MIN_POWER + 4 * max_power))
     if errors[-1] <= VANISHED_ERROR and errors[-2] >= MIN_ERROR_BEFORE_VANISHING:
         return SlemEstimate(0.0, 0.0, np.append(1.0, np.zeros(nodes - 1)))  # a power of W - J is zero
+    best = SlemEstimate(nan, inf)
+    for estimate in _estimates(W, errors, max_power):
+        if estimate.is_accurate:
+            return estimate
+        if estimate.error < best.error:
+            best = estimate
+    return best
+
+
+def _estimates(W: sparse.csr_array, errors: list[float], max_power: int) -> Iterator[SlemEstimate]:
+    """Yield the estimate of each method that applies. `errors` are those of `_simulate_errors`."""
+    nodes = W.shape[0]
+    if nodes <= DENSE_LIMIT:
+        yield _estimate_densely(W.toarray() - 1 / nodes)
+    smaller_matrix = without_repeated_eigenvalues(W)
+    if smaller_matrix is not None:
+        yield _estimate_densely(smaller_matrix)._replace(eigenvalues=None)
+    for matrix in (W, as_csr(W.T)):  # twins have the same senders, or the same receivers
+        quotient = merge_twins(matrix)
+        if quotient.removed and quotient.shares.size <= DENSE_LIMIT:
+            known_radius = max(map(abs, quotient.removed))
+            estimate = _estimate_densely(quotient.matrix.toarray() - quotient.shares, known_radius)
+            yield estimate._replace(eigenvalues=None)
     if nodes > DENSE_LIMIT:
         rounds = len(errors) - 1
         # The slower the matrix, the closer its largest eigenvalues are, and the higher the power that separates them.
         power = min(max(MIN_POWER, 3 * isqrt(rounds)), max_power)
-        return _estimate_iteratively(W, power, rough_slem=max(errors[-1], EPS) ** (1 / rounds))
-    estimate = _estimate_densely(W.toarray() - 1 / nodes)
-    if estimate.is_accurate:
-        return estimate
-    smaller_matrix = without_repeated_eigenvalues(W)
-    if smaller_matrix is None:
-        return estimate
-    value, error, _ = _estimate_densely(smaller_matrix)
-    return SlemEstimate(value, error) if error < estimate.error else estimate
+        yield _estimate_iteratively(W, power, rough_slem=max(errors[-1], EPS) ** (1 / rounds))
 
 
 def _simulate_errors(W: sparse.csr_array, max_rounds: int) -> list[float]:
@@ -114,14 +140,14 @@ def _simulate_errors(W: sparse.csr_array, max_rounds: int) -> list[float]:
     return errors
 
 
-def _estimate_densely(matrix: FloatArray) -> SlemEstimate:
-    """Estimate the SLEM from all eigenvalues of `matrix`, which are those of W - J."""
+def _estimate_densely(matrix: FloatArray, known_radius: float = 0.0) -> SlemEstimate:
+    """Estimate the SLEM from all eigenvalues of `matrix`, which are those of W - J, apart from known ones."""
     noise_size = PERTURBATION_FACTOR * EPS * np.linalg.norm(matrix) / len(matrix)
     noise = np.random.default_rng(0).normal(0, noise_size, matrix.shape)
     values = np.linalg.eigvals(matrix)
     perturbed = np.linalg.eigvals(matrix.T + noise)
-    radius = float(np.abs(values).max())
-    error = abs(radius - float(np.abs(perturbed).max()))
+    radius = float(np.abs(values).max(initial=known_radius))
+    error = abs(radius - float(np.abs(perturbed).max(initial=known_radius)))
     distances = np.abs(values[:, None] - perturbed)
     if max(distances.min(axis=0).max(), distances.min(axis=1).max()) > MAX_EIGENVALUE_ERROR:
         return SlemEstimate(radius, error)
@@ -141,7 +167,7 @@ def _estimate_iteratively(W: sparse.csr_array, power: int, rough_slem: float) ->
         perturbed = _radius_by_arnoldi(as_csr(W.T + noise), power + 1, rough_slem, rng.standard_normal(nodes))
     except ArpackError:
         return SlemEstimate(nan, inf)
-    return SlemEstimate(radius, abs(radius - perturbed))
+    return SlemEstimate(radius, abs(radius - perturbed), is_dense=False)
 
 
 def _radius_by_arnoldi(W: sparse.csr_array, power: int, scale: float, start: FloatArray) -> float:

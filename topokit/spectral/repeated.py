@@ -1,13 +1,15 @@
-"""Remove repeated eigenvalues in exact arithmetic. Small directed graphs often have them, and floats split them.
+"""Remove repeated eigenvalues before floats split them. Directed graphs often have them.
 
-A polynomial is an array of fractions that starts with the constant term.
+In line graphs, such as those of Kautz and de Bruijn, they come from nodes with the same neighbours, which can be
+merged. Small matrices are reduced in exact arithmetic, where a polynomial is an array of fractions that starts with the
+constant term.
 """
 
 from __future__ import annotations
 
 from fractions import Fraction
 from math import lcm
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.polynomial.polynomial import polycompanion, polyder, polydiv
@@ -17,6 +19,59 @@ from topokit.matrix import EPS, FloatArray
 
 MAX_NODES = 16  # the roots of longer polynomials are themselves too sensitive to rounding
 MAX_DENOMINATOR = 10**6
+MAX_SELF_WEIGHTS = 8  # twins are looked for with this many of the most frequent self weights
+MAX_MERGING_PASSES = 32  # a pass undoes one of the steps that made an iterated line graph
+TWIN_TOLERANCE = 4 * EPS  # weights that differ by less are roundings of the same number
+
+
+class Quotient(NamedTuple):
+    """A matrix on groups of nodes. W - J has the eigenvalues of ``matrix - shares``, and the `removed` ones."""
+
+    matrix: sparse.csr_array
+    shares: FloatArray  # of all nodes, in each group
+    removed: frozenset[float]
+
+
+def merge_twins(W: sparse.csr_array) -> Quotient:
+    """Merge twins, again and again: nodes whose rows of W - c I are equal, for a self weight c.
+
+    A round multiplies the difference between twins by c. So c is an eigenvalue, and all others belong to vectors in
+    which twins are equal.
+
+    Examples
+    --------
+    >>> quotient = merge_twins(sparse.csr_array(np.array([[2, 0, 2], [0, 2, 2], [1, 1, 2]]) / 4))
+    >>> quotient.matrix.toarray().tolist(), set(quotient.removed)
+    ([[0.5, 0.5], [0.5, 0.5]], {0.5})
+    """
+    values, counts = np.unique(W.diagonal(), return_counts=True)
+    self_weights = values[np.argsort(-counts, kind="stable")[:MAX_SELF_WEIGHTS]]
+    quotient = Quotient(W, np.full(W.shape[0], 1 / W.shape[0]), frozenset())
+    for _ in range(MAX_MERGING_PASSES):
+        before = quotient
+        for self_weight in self_weights.tolist():
+            quotient = _merge_twins_once(quotient, self_weight)
+        if quotient is before:
+            break
+    return quotient
+
+
+def _merge_twins_once(quotient: Quotient, self_weight: float) -> Quotient:
+    nodes = quotient.shares.size
+    shifted = sparse.csr_array(quotient.matrix - self_weight * sparse.eye_array(nodes))
+    # Equal rows have equal products with a random vector. The rows themselves then confirm each match.
+    keys = (shifted @ np.random.default_rng(0).random(nodes)).round(10)
+    _, first_with_key, key_index = np.unique(keys, return_index=True, return_inverse=True)
+    twin = first_with_key[key_index]
+    differences = sparse.coo_array(shifted - shifted[twin])
+    unmatched = differences.row[np.abs(differences.data) > TWIN_TOLERANCE]
+    twin[unmatched] = unmatched
+    representatives, group = np.unique(twin, return_inverse=True)
+    if representatives.size == nodes:
+        return quotient
+    membership = sparse.csr_array((np.ones(nodes), (np.arange(nodes), group)))
+    matrix = sparse.csr_array(quotient.matrix[representatives] @ membership)
+    return Quotient(matrix, membership.T @ quotient.shares, quotient.removed | {self_weight})
 
 
 def without_repeated_eigenvalues(W: sparse.csr_array) -> FloatArray | None:

@@ -23,14 +23,14 @@ def describe_rounds_to_consensus(rounds: int, *, exact: bool, random: bool = Fal
 def format_spectral_gap(gap: float, period: int | None) -> str:
     """Format a spectral gap, which is per round if a period has several."""
     if period == 1 or gap == 1:
-        return f"{gap:.4g}"
-    return f"{gap:.4g} per round"
+        return format_number(gap)
+    return f"{format_number(gap)} per round"
 
 
 def describe_spectral_gap(name: str, gap: float, period: int | None) -> str:
     """State a spectral gap, and what it means if it is not positive."""
     sentence = f"{name} has a spectral gap of {format_spectral_gap(gap, period)}"
-    if gap > 0:
+    if gap > 0 or isinstance(gap, Inexact):
         return sentence
     return f"{sentence}: its nodes may never agree"
 

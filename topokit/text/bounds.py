@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from decimal import ROUND_CEILING, ROUND_FLOOR, ROUND_HALF_EVEN, Context
 from math import inf
-from typing import ClassVar
+from typing import ClassVar, Self
 
 # Differences beyond this many further digits are rounding errors, which should not turn 0.5 into 0.4999.
 GUARD_DIGITS = 4
+SHOWN_DIGITS = 4  # significant digits of a number in a table
 
 
 class Inexact(float):
@@ -24,7 +25,7 @@ class Inexact(float):
     rounding: ClassVar[str]
 
     def __str__(self) -> str:
-        digits = 4
+        digits = SHOWN_DIGITS
         if 1e4 <= abs(self) < 1e6:  # 23781 is shorter than 2.379e+04
             digits = len(str(int(abs(self))))
         return f"{self.qualifier} {_format_rounded(self, digits, self.rounding)}"
@@ -45,10 +46,37 @@ class AtMost(Inexact):
 
 
 class About(Inexact):
-    """A number that has been rounded to the digits that are known."""
+    """An estimate, which is shown with the digits that its `error` cannot change.
+
+    Examples
+    --------
+    >>> [str(About(value, 0.0003)) for value in (0.6666, 0.4999, 0.00151)]
+    ['about 0.67', 'about 0.500', '0.00151 ± 0.0003']
+    """
 
     qualifier = "about"
     rounding = ROUND_HALF_EVEN
+    error: float
+
+    def __new__(cls, value: float, error: float = 0.0) -> Self:
+        """Create the estimate."""
+        estimate = super().__new__(cls, value)
+        estimate.error = error
+        return estimate
+
+    @property
+    def known_digits(self) -> int:
+        """The most significant digits, up to `SHOWN_DIGITS`, to which all possible values round alike."""
+        low, high = possible_range(self)
+        return max((k for k in range(1, SHOWN_DIGITS + 1) if f"{low:.{k}g}" == f"{high:.{k}g}"), default=0)
+
+    def __str__(self) -> str:
+        if not self.error:
+            return super().__str__()
+        if not self.known_digits:
+            return f"{self:.3g} ± {format_upper_bound(self.error, 1)}"
+        with_zeros = f"{self:#.{self.known_digits}g}"
+        return f"{self.qualifier} {with_zeros.removesuffix('.').replace('.e', 'e')}"
 
 
 def possible_range(value: float) -> tuple[float, float]:
@@ -57,6 +85,8 @@ def possible_range(value: float) -> tuple[float, float]:
         return value, inf
     if isinstance(value, AtMost):
         return -inf, value
+    if isinstance(value, About):
+        return value - value.error, value + value.error
     return value, value
 
 
@@ -72,10 +102,13 @@ def qualified_mean(values: Sequence[float]) -> float:
     kinds = {type(value) for value in values if isinstance(value, Inexact)}
     if not kinds:
         return mean
+    error = sum(value.error for value in values if isinstance(value, About)) / len(values)
     bounds = kinds - {About}
-    if len(bounds) == 1:
-        return bounds.pop()(mean)
-    return About(mean)
+    if bounds == {AtLeast}:
+        return AtLeast(mean - error)
+    if bounds == {AtMost}:
+        return AtMost(mean + error)
+    return About(mean, error)
 
 
 def format_lower_bound(value: float, digits: int) -> str:

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import topokit
 from topokit.errors import CheckError, InputError
+from topokit.text.answers import format_number
+from topokit.text.bounds import Inexact, possible_range
 from topokit_cli.options.formats import Format
 from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import (
@@ -401,14 +403,18 @@ def _unmet_requirements(
     report: topokit.Report, required: list[RequiredProperty], min_gap: float | None, max_contraction: float | None
 ) -> list[str]:
     """Describe each requirement that is not met, with the value found."""
+    from topokit.analysis.fields import shown_gap
+
     reasons = []
     for wanted in dict.fromkeys(required):
         reason = _why_property_fails(report, wanted)
         if reason is not None:
             reasons.append(reason)
-    gap = report.gap_per_round
-    if min_gap is not None and (gap is None or gap < min_gap):
-        value_text = "not known" if gap is None else f"{gap:.4g}"
+    gap = shown_gap(report)
+    if min_gap is not None and (gap is None or possible_range(gap)[0] < min_gap):
+        value_text = "not known" if gap is None else format_number(gap)
+        if isinstance(gap, Inexact):
+            value_text = f"only known to be {value_text}"
         reasons.append(f"the gap per round is {value_text}, but at least {min_gap:g} is required")
     contraction = report.contraction if report.period else None
     if max_contraction is not None and (contraction is None or contraction > max_contraction):

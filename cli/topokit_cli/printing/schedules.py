@@ -25,7 +25,7 @@ def spectral_gap_or_none(schedule: Schedule | None) -> float | None:
     from topokit.analysis.metrics import Metrics
 
     metrics = Metrics(schedule.rule)
-    gap = metrics.gap_per_round
+    gap = metrics.shown_gap
     if gap is not None:
         out.notes(schedule.name, metrics.notes)  # for example, that only a bound was computed
     return gap
