@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
-from math import ceil, log
+from collections.abc import Iterable, Mapping
+from math import ceil
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, Unpack
 
 from topokit.analysis.figures import Column
@@ -20,6 +20,7 @@ from topokit.pictures.figures import (
     add_legend,
     font_size,
     given_or_new_axes,
+    keep_tick_labels_apart,
     schedules_by_label,
     topology_styles,
     use_log_scale_if_wide_range,
@@ -29,6 +30,7 @@ from topokit.pictures.spectra import draw_spectra, spectra_height, spectra_of
 from topokit.pictures.style import figure_style, new_figure
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
+from topokit.text.bounds import AtLeast, AtMost
 from topokit.text.tables import add_weightings_to_labels, is_number
 
 if TYPE_CHECKING:
@@ -52,7 +54,7 @@ SweepValues: TypeAlias = dict[SweepLine, dict[Any, list[float]]]
 @checks_argument_types
 def plot_comparison(
     schedules: Schedules,
-    nodes: int | None = None,
+    nodes: int | Iterable[int] | None = None,
     *,
     weights: Weights = None,
     seed: int = 0,
@@ -66,8 +68,8 @@ def plot_comparison(
     ----------
     schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
         What to plot, as in `plot_consensus`.
-    nodes : int, optional
-        Number of nodes. Required for the name of a topology.
+    nodes : int or sequence of int, optional
+        Number of nodes, or several, each of which gives one schedule. Required for the name of a topology.
     weights : str or function, or a sequence of them, optional
         Rules for the weights of topologies and graphs. Each rule gives one schedule.
     seed : int, default 0
@@ -115,6 +117,7 @@ def plot_comparison(
         # A legend below the curves may have made the figure taller.
         grid.set_height_ratios([figure.get_figheight() - rows_height, rows_height])
         draw_spectra(figure.add_subfigure(grid[1]).add_subplot(), spectra)
+        keep_tick_labels_apart(figure.axes)
         return figure
 
 
@@ -204,7 +207,7 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
                 curve = draw_mean_with_band(axes, sizes, [values[n] for n in sizes], band, **styles[line])
                 curves.setdefault(styles[line]["label"], curve)
             _format_sweep_axes(axes, lines, x_column)
-            axes.set_ylabel(column.latex)
+            axes.set_ylabel(_sweep_axis_label(comparison, column))
         add_legend(panels[0], curves, ax is None, title)
     return panels[0].figure if ax is None else ax
 
@@ -273,18 +276,13 @@ def _format_sweep_axes(axes: Any, lines: SweepValues, x_column: Column) -> None:
         return
     axes.set_xlabel("nodes $n$")
     sizes = sorted({n for values in lines.values() for n in values})
-    ticks = _node_count_ticks(sizes, axes.bbox.width / axes.figure.dpi)
     axes.set_xscale("log", base=2)
-    axes.set_xticks(ticks, map(str, ticks))
+    axes.set_xticks(sizes, map(str, sizes))
     axes.set_xticks([], minor=True)
 
 
-def _node_count_ticks(sizes: list[int], inches: float) -> list[int]:
-    """Return the sizes to label on a logarithmic axis: the first, the last, and at most three per inch."""
-    first, last = sizes[0], sizes[-1]
-    min_log_gap = log(last / first) / (3 * inches)
-    ticks = [first]
-    for size in sizes[1:]:
-        if size == last or min(log(size / ticks[-1]), log(last / size)) >= min_log_gap:
-            ticks.append(size)
-    return ticks
+def _sweep_axis_label(comparison: Comparison, column: Column) -> str:
+    """Return the heading of a column, and say if some of its values are bounds."""
+    cells = (row.shown(column) for row in comparison.compared)
+    qualifiers = {cell.qualifier for cell in cells if isinstance(cell, AtLeast | AtMost)}
+    return ", ".join([column.latex, *sorted(qualifiers)])

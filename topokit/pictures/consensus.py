@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate, cycle, islice, takewhile
 from math import ceil
 from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
@@ -74,7 +74,7 @@ EXPECTED_WITH_FAILURES_CURVE = PredictedCurve(
 @checks_argument_types
 def plot_consensus(
     schedules: Schedules,
-    nodes: int | None = None,
+    nodes: int | Iterable[int] | None = None,
     *,
     weights: Weights = None,
     rounds: int | range | None = None,
@@ -90,8 +90,8 @@ def plot_consensus(
     schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
         Each is anything that `topokit.as_schedule` accepts. A list of matrices is one period, with a warning; to
         compare matrices, give them labels. If the weightings differ, the figure names them, unless you pass labels.
-    nodes : int, optional
-        Number of nodes. Required for names of topologies.
+    nodes : int or sequence of int, optional
+        Number of nodes, or several, each of which gives one schedule. Required for names of topologies.
     weights : str or function, or a sequence of them, optional
         Rules for the weights of topologies and graphs. Each rule gives one schedule.
     rounds : int or range, optional

@@ -111,14 +111,14 @@ def reports_of(named: Mapping[str, Schedule]) -> Mapping[str, Report]:
 
 def schedules_by_label(
     schedules: Schedules,
-    nodes: int | None = None,
+    nodes: int | Iterable[int] | None = None,
     weights: Weights = None,
     keywords: Keywords | None = None,
     *,
     uses_rates: bool = True,
     seed: int = 0,
 ) -> Mapping[str, Schedule]:
-    """Return a mapping from label to schedule, with one schedule for each item and each rule for weights.
+    """Return a mapping from label to schedule, with one schedule for each item, size and rule for weights.
 
     If the weightings differ, the labels name them, except for labels that the user chose.
     """
@@ -130,11 +130,19 @@ def schedules_by_label(
     if not (items and rules):
         raise InputError("there is nothing to plot: no schedule was given")
     sources = reconcile_sources([Source.read(item, inputs, rules[0]) for _, item in items])
-    designed = [source.design(nodes, None, with_seed(rule, seed)) for source, rule in product(sources, rules)]
+    sizes = _as_size_list(nodes)
+    designed = []
+    labelled_items = []
+    for (label, item), source in zip(items, sources, strict=True):
+        own_sizes = sizes if source.nodes is None else [None]  # graphs and schedules have their size
+        for size, rule in product(own_sizes, rules):
+            designed.append(source.design(size, None, with_seed(rule, seed)))
+            needs_size = label is not None and len(own_sizes) > 1
+            labelled_items.append((f"{label} ({size} nodes)" if needs_size else label, item))
     made = [schedule for (schedule,) in apply_failures_for_plot(designed, seed, uses_rates=uses_rates)]
     names = []
     details = []
-    for ((label, item), _), schedule in zip(product(items, rules), made, strict=True):
+    for (label, item), schedule in zip(labelled_items, made, strict=True):
         names.append(schedule.name if label is None else str(label))
         if len(rules) == 1 and (isinstance(item, str) or is_name(item)):
             details.append(name_of(item))
@@ -147,6 +155,17 @@ def schedules_by_label(
     if has_own_labels:
         return named
     return with_weightings_in_labels(named)
+
+
+def _as_size_list(nodes: int | Iterable[int] | None) -> Sequence[int | None]:
+    if not isinstance(nodes, Iterable):
+        return [nodes]
+    sizes = list(nodes)
+    if not sizes or not all(isinstance(size, int | np.integer) for size in sizes):
+        raise InputError(
+            f"nodes must be one or several integers, got {sizes!r:.60}; pass several schedules as a list, as in [a, b]"
+        )
+    return list(dict.fromkeys(sizes))
 
 
 def with_weightings_in_labels(named: Mapping[str, Schedule]) -> dict[str, Schedule]:
@@ -253,11 +272,12 @@ def check_drawable_node_count(label: str, nodes: int, what: str) -> None:
 
 @contextmanager
 def given_or_new_axes(ax: Any, width: float, height: float, panels: int = 1, columns: int = 1) -> Iterator[list[Axes]]:
-    """Yield the caller's axes unchanged or, if `ax` is None, the panels of a new figure in topokit's style."""
+    """Yield the caller's axes in their style or, if `ax` is None, the panels of a new figure in topokit's style."""
     if ax is not None:
         if np.size(ax) != panels:
             raise InputError(f"ax must hold one Axes for each panel: expected {panels}, got {np.size(ax)}")
         yield list(np.ravel(ax))
+        keep_tick_labels_apart(np.ravel(ax))
         return
     with figure_style(8 if width < NARROW_FIGURE_INCHES else 10):
         figure = new_figure(width, height)
@@ -266,6 +286,17 @@ def given_or_new_axes(ax: Any, width: float, height: float, panels: int = 1, col
         for axes in made:
             axes.tick_params(labelsize=font_size(axes))  # ticks are created later, outside this style context
         yield made
+        keep_tick_labels_apart(made)
+
+
+def keep_tick_labels_apart(panels: Iterable[Axes]) -> None:
+    """Omit ticks of the horizontal axes whose labels would collide, at whichever size the figure is drawn."""
+    from topokit.pictures.ticks import SpacedLocator
+
+    for axes in panels:
+        locator = axes.xaxis.get_major_locator()
+        if not isinstance(locator, SpacedLocator):  # shared axes have one locator
+            axes.xaxis.set_major_locator(SpacedLocator(locator))
 
 
 def font_size(axes: Axes) -> float:

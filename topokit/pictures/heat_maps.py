@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from math import ceil
 from typing import Any, Unpack
 
@@ -35,7 +35,7 @@ TINY_WEIGHT_COLOUR = "#E3E9EE"  # the colour of tiny weights, which must differ 
 @checks_argument_types
 def plot_weights(
     schedules: Schedules,
-    nodes: int | None = None,
+    nodes: int | Iterable[int] | None = None,
     *,
     weights: Weights = None,
     rounds: Sequence[int] | None = None,
@@ -49,8 +49,8 @@ def plot_weights(
     ----------
     schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
         What to plot, as in `plot_consensus`: at most twelve schedules of at most 2,000 nodes.
-    nodes : int, optional
-        Number of nodes. Required for the name of a topology.
+    nodes : int or sequence of int, optional
+        Number of nodes, or several, each of which gives one schedule. Required for the name of a topology.
     weights : str or function, or a sequence of them, optional
         Rules for the weights of topologies and graphs. Each rule gives one schedule.
     rounds : range or list of int, optional

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Unpack
 
@@ -74,7 +74,7 @@ def _subtract_edges(pairs: IntArray, others: IntArray) -> IntArray:
 @checks_argument_types
 def plot_graph(
     schedules: Schedules,
-    nodes: int | None = None,
+    nodes: int | Iterable[int] | None = None,
     *,
     weights: Weights = None,
     rounds: Sequence[int] | None = None,
@@ -89,8 +89,8 @@ def plot_graph(
     ----------
     schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
         What to plot, as in `plot_consensus`: at most twelve schedules of at most 2,000 nodes.
-    nodes : int, optional
-        Number of nodes. Required for the name of a topology.
+    nodes : int or sequence of int, optional
+        Number of nodes, or several, each of which gives one schedule. Required for the name of a topology.
     weights : str or function, or a sequence of them, optional
         Rules for the weights of topologies and graphs. Each rule gives one schedule.
     rounds : range or list of int, optional

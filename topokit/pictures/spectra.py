@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
-from topokit.analysis.fields import context_of
+from topokit.analysis.fields import context_of, shown_gap
 from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT
 from topokit.analysis.report import Report
 from topokit.convergence.expectation import expected_eigenvalues
@@ -35,6 +35,7 @@ from topokit.pictures.style import FAINT_COLOUR, MUTED_COLOUR
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.spectral.products import spectrum_per_round
+from topokit.text.answers import format_number
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -78,7 +79,7 @@ Spectra = Mapping[str, SpectrumRow]
 @checks_argument_types
 def plot_spectra(
     schedules: Schedules,
-    nodes: int | None = None,
+    nodes: int | Iterable[int] | None = None,
     *,
     weights: Weights = None,
     width: float = 7.2,
@@ -91,8 +92,8 @@ def plot_spectra(
     ----------
     schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
         What to plot, as in `plot_consensus`: at most twelve schedules of at most 2,000 nodes.
-    nodes : int, optional
-        Number of nodes. Required for the name of a topology.
+    nodes : int or sequence of int, optional
+        Number of nodes, or several, each of which gives one schedule. Required for the name of a topology.
     weights : str or function, or a sequence of them, optional
         Rules for the weights of topologies and graphs. Each rule gives one schedule.
     width : float, default 7.2
@@ -252,10 +253,10 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
                 plane = _add_complex_plane(axes, y, height, remark_size)
                 _draw_unit_circle(plane, row.spectrum.values, row.report.gap_per_round, row.colour)
             shown.append(row.spectrum)
-        if (gap := row.report.gap_per_round) is not None:
+        if (gap := shown_gap(row.report)) is not None:
             _mark_gap(axes, y, row, gap)
-            sign = "≥ " if context_of(row.report).is_lower_bound else ""
-            _add_gap_legend(axes, y, row.colour, f"{sign}{gap:.4g}", size)
+            text = format_number(gap).replace("at least", "≥").replace("about", "≈")
+            _add_gap_legend(axes, y, row.colour, text, size)
     x_limit = 1.03 * max([1.0, *(np.abs(each.values).max(initial=0.0) for each in shown)])
     periodic = any(each.period > 1 for each in shown)
     heading = "spectral gap"

@@ -140,6 +140,8 @@ def _suggest_argument(value: object, parameters: Collection[str], argument: str 
         and argument != next(iter(parameters))
         and isinstance(value, SCHEDULE_LIKE_TYPES | Iterable)
     ):
+        if "Iterable[int]" in annotation:
+            return "; pass several schedules as a list, as in [a, b]"
         return "; for several, use topokit.compare or a plot, and pass several schedules as a list, as in [a, b]"
     return ""
 
