@@ -9,10 +9,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeAlias
 import topokit
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import NodeLoss
-from topokit.analysis.pairwise import (
-    qualified,
-)
-from topokit.analysis.rates import RoundReport
+from topokit.analysis.pairwise import qualified
+from topokit.analysis.rates import RoundReport, qualify_gap
 from topokit.analysis.structure import Degree
 from topokit.analysis.timeline import Timeline
 from topokit.convergence import ERROR_REDUCTION_FACTOR
@@ -50,6 +48,7 @@ class ReportContext(NamedTuple):
     rounds_per_step: int = 1
     is_lower_bound: bool = False
     unknown: Mapping[str, str] = {}
+    gap_error: float = 0.0
 
 
 @with_lazy_fields
@@ -158,6 +157,10 @@ class ReportFields:
         return mark_like_rounds(self, self.messages_to_shrink)
 
     @property
+    def _gap_cell(self) -> float | None:
+        return shown_gap(self)
+
+    @property
     def _eigenvalues_text(self) -> str | None:
         if self.eigenvalues is None:
             return None
@@ -187,7 +190,14 @@ def mark_like_rounds(report: ReportFields, cost: float | None) -> float | None:
 def context_of(report: ReportFields) -> ReportContext:
     """Return the context of a report. For a lazy report, it covers the metrics that have been read."""
     source = report._source
-    return ReportContext(source.memory, source.rounds_per_step, source.is_lower_bound, source.unknown)
+    return ReportContext(source.memory, source.rounds_per_step, source.is_lower_bound, source.unknown, source.gap_error)
+
+
+def shown_gap(report: ReportFields) -> float | None:
+    """Return the gap per round with its qualifier; see `qualify_gap`."""
+    gap = report.gap_per_round  # computing it completes the context
+    context = context_of(report)
+    return qualify_gap(gap, context.is_lower_bound, context.gap_error)
 
 
 def notes_so_far(report: ReportFields) -> tuple[str, ...]:

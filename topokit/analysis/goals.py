@@ -7,9 +7,7 @@ from statistics import fmean
 from typing import get_args
 
 from topokit.analysis.fields import Goal, ReportFields, context_of, mark_like_rounds
-from topokit.analysis.pairwise import (
-    shown_steps,
-)
+from topokit.analysis.pairwise import shown_steps
 from topokit.errors import InputError, join_with_and
 from topokit.skew.decay_factors import append_distance_settings
 from topokit.skew.steady import DISTANCE_TIE_FACTOR, distance_cell

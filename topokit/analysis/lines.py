@@ -11,14 +11,10 @@ from dataclasses import replace
 from decimal import Decimal
 from typing import TYPE_CHECKING, Protocol
 
-from topokit.analysis.fields import ReportFields, context_of, costs_per_step, mark_like_rounds
+from topokit.analysis.fields import ReportFields, context_of, costs_per_step, mark_like_rounds, shown_gap
 from topokit.analysis.figures import FIGURES, Column, report_line
 from topokit.analysis.node_loss import NodeLoss
-from topokit.analysis.pairwise import (
-    qualified,
-    shown_gap,
-    shown_steps,
-)
+from topokit.analysis.pairwise import qualified, shown_gap_per_step, shown_steps
 from topokit.analysis.rates import MAX_LISTED_ROUNDS, has_long_run_rate
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.stability import MIXED_MOMENTUM_EIGENVALUE_THRESHOLD
@@ -171,7 +167,9 @@ def _describe_trace(report: ReportFields) -> str | None:
     return _sentence_or_none(report.trace)
 
 
-@report_line("spectral gap", Column("gap_per_round", "gap/round", "gap", title="spectral gap per round"))
+@report_line(
+    "spectral gap", Column("gap_per_round", "gap/round", "gap", title="spectral gap per round", marked="_gap_cell")
+)
 def _describe_gap(report: ReportFields) -> str | None:
     """How fast the nodes agree, from 0 (never) to 1 (exactly, after one or more rounds).
 
@@ -181,22 +179,23 @@ def _describe_gap(report: ReportFields) -> str | None:
     at least. Pairwise schedules also have the mean rate per step, until the error is 1000 times smaller.
     """
     if report.pairwise is not None:
-        text = f"{format_number(shown_gap(report.pairwise))} per step in the long run"
+        text = f"{format_number(shown_gap_per_step(report.pairwise))} per step in the long run"
         if report.gap_per_round is not None:
             text += f", {report.gap_per_round:.4g} in the worst round"
         return f"{text}, in expectation"
-    gap = report.gap_per_round
+    gap = shown_gap(report)
     if gap is None:
         return None
+    if isinstance(gap, Inexact):
+        return f"{gap} per round"
     if report.period is None:
         return f"{gap:.4g} per round, in expectation"
     if report.slem is not None and report.beta is not None:
         return f"{gap:.4g} (SLEM {factor(report.slem)}, beta {factor(report.beta)})"
-    is_from_eigenvalue = report.beta is not None and not context_of(report).is_lower_bound
-    if has_long_run_rate(report) or is_from_eigenvalue:
+    if has_long_run_rate(report) or report.beta is not None:
         return f"{gap:.4g} per round, in the long run"
     gap_of_one_period = 1 - (report.contraction_per_round or 0)
-    if gap > gap_of_one_period + GAP_TOLERANCE and not context_of(report).is_lower_bound:
+    if gap > gap_of_one_period + GAP_TOLERANCE:
         return f"{gap:.4g} per round, on average until the error is {ERROR_REDUCTION_FACTOR} times smaller"
     return f"{gap:.4g} per round"
 

@@ -39,7 +39,7 @@ def shown_steps(agreement: PairwiseAgreement) -> float:
     return qualified(ceil(round(agreement.steps, 9)), agreement)
 
 
-def shown_gap(agreement: PairwiseAgreement) -> float:
+def shown_gap_per_step(agreement: PairwiseAgreement) -> float:
     """Return the spectral gap per step."""
     return qualified(agreement.gap_per_step, agreement, AtLeast)
 
@@ -50,7 +50,7 @@ def cell_in_steps(key: str, value: Any, report: Any) -> Any:
     if rate is None:
         return value
     if key == "gap_per_round":
-        return report.pairwise and shown_gap(report.pairwise)
+        return report.pairwise and shown_gap_per_step(report.pairwise)
     if key in ("worst_case_rounds", "rounds_to_agree"):
         return report.pairwise and shown_steps(report.pairwise)
     if value is None:

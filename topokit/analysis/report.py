@@ -21,16 +21,13 @@ from topokit.analysis.fields import (
     costs_per_step,
     mark_like_rounds,
     notes_so_far,
+    shown_gap,
 )
 from topokit.analysis.figures import ReportLine, metric_columns, with_distance_heading
 from topokit.analysis.goals import AMPLIFICATION_REASON
 from topokit.analysis.lines import FIGURES, describe_steady_distance
 from topokit.analysis.metrics import Metrics
-from topokit.analysis.pairwise import (
-    heading_in_steps,
-    shown_gap,
-    shown_steps,
-)
+from topokit.analysis.pairwise import heading_in_steps, shown_gap_per_step, shown_steps
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
 from topokit.compat import warn_deprecated
@@ -400,8 +397,9 @@ def _speed_sentence(report: Report) -> str:
         rounds = mark_like_rounds(report, report.rounds_to_agree)
         if rounds is not None:
             return f"{report.name} {describe_rounds_to_consensus(rounds, exact=False, random=True)}."
-    if report.gap_per_round is not None:
-        return f"{describe_spectral_gap(report.name, report.gap_per_round, report.period)}."
+    gap = shown_gap(report)
+    if gap is not None:
+        return f"{describe_spectral_gap(report.name, gap, report.period)}."
     return f"{report.name}: {_explain_missing_gap(report)}."
 
 
@@ -421,13 +419,14 @@ def main_lines(report: Report) -> list[tuple[str, str]]:
     """Return the spectral gap and the few other lines of a report that explain its `answer`, as (label, text)."""
     lines = _format_lines(report, SHORT_REPORT_LINES)
     ordered = [(label, text) for label, text in lines if label in LABELS_BEFORE_GAP]
+    gap = shown_gap(report)
     scale = "0 never mixes, 1 is best"
     if report.pairwise is not None:
-        ordered.append(("spectral gap", f"{format_number(shown_gap(report.pairwise))} per step ({scale})"))
-    elif report.gap_per_round is not None:
+        ordered.append(("spectral gap", f"{format_number(shown_gap_per_step(report.pairwise))} per step ({scale})"))
+    elif gap is not None:
         if report.gap_per_round == 1 and report.period:
             scale = "as for every schedule that averages exactly"
-        ordered.append(("spectral gap", f"{format_spectral_gap(report.gap_per_round, report.period)} ({scale})"))
+        ordered.append(("spectral gap", f"{format_spectral_gap(gap, report.period)} ({scale})"))
     if report.slem is not None and report.beta is not None:
         slem = format_factor(report.slem)
         beta = format_factor(report.beta)

@@ -11,10 +11,7 @@ from typing import Any
 
 from topokit.analysis.fields import Goal, context_of
 from topokit.analysis.figures import Cell, Column, metric_columns
-from topokit.analysis.pairwise import (
-    cell_in_steps,
-    heading_in_steps,
-)
+from topokit.analysis.pairwise import cell_in_steps, heading_in_steps
 from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
@@ -84,7 +81,7 @@ SHORT_HEADINGS = {
     "exact_averaging": "exact",
     "conditions": "failures",
 }
-# What a table may add to a heading: that the gap is a bound, or the memory and the rounds of the steady distance.
+# What a table or a plot may add to a heading: that the gap is a bound, or the settings of the steady distance.
 HEADING_SUFFIX = re.compile(r", at least$| \((memory [^(),]+|(memory [^(),]+, )?\d+ rounds)\)$")
 
 

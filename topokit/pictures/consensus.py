@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate, cycle, islice, takewhile
 from math import ceil
 from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
-from topokit.analysis.pairwise import (
-    with_acid_variants,
-)
+from topokit.analysis.pairwise import with_acid_variants
 from topokit.analysis.report import Report
 from topokit.analysis.timeline import Timeline
 from topokit.convergence.consensus import is_push_sum, push_sum_error, push_sum_initial_state, simulate_consensus
@@ -82,7 +80,7 @@ STEP_AXIS_LABEL = "step (pairs on Poisson clocks)"
 @checks_argument_types
 def plot_consensus(
     schedules: Schedules,
-    nodes: int | None = None,
+    nodes: int | Iterable[int] | None = None,
     *,
     weights: Weights = None,
     rounds: int | range | None = None,
@@ -99,8 +97,8 @@ def plot_consensus(
     schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
         Each is anything that `topokit.as_schedule` accepts. A list of matrices is one period, with a warning; to
         compare matrices, give them labels. If the weightings differ, the figure names them, unless you pass labels.
-    nodes : int, optional
-        Number of nodes. Required for names of topologies.
+    nodes : int or sequence of int, optional
+        Number of nodes, or several, each of which gives one schedule. Required for names of topologies.
     weights : str or function, or a sequence of them, optional
         Rules for the weights of topologies and graphs. Each rule gives one schedule.
     rounds : int or range, optional

@@ -85,6 +85,7 @@ def test_a_slow_graph_has_a_close_bound_and_a_huge_one_that_of_one_round(monkeyp
 
 
 @with_and_without_acid
+@pytest.mark.integration
 def test_simulated_runs_have_the_exact_mean_square(acid):
     rules = [uneven_pairs(nx.path_graph(6), acid, seed) for seed in range(200)]
     runs = np.array([simulate_errors_by_step(rule, 6, seed=rule.seed) for rule in rules])
