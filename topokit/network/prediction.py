@@ -29,6 +29,10 @@ class HasRoundCounts(Protocol):
         """The number of rounds that reduce the consensus error 1000-fold for the worst initial values."""
 
     @property
+    def rounds_to_agree(self) -> int | None:
+        """The same number, which holds in expectation if the rounds are random."""
+
+    @property
     def simulated_rounds(self) -> int | None:
         """The number of rounds that reduce the consensus error 1000-fold for random initial values."""
 
@@ -164,11 +168,10 @@ def predict(
 def _consensus_time(schedule: Schedule, seconds: float, factor: float, report: HasRoundCounts | None) -> ConsensusTime:
     if report is not None and factor == 1000:
         worst, simulated = report.worst_case_rounds, report.simulated_rounds
+        if schedule.kind == "pairwise":
+            worst = report.rounds_to_agree
     else:
         worst, simulated = _count_rounds_to_consensus(schedule, factor)
-    if isinstance(schedule.rule, Pairwise):
-        with suppress(ConvergenceError):
-            worst = pairwise_agreement(schedule.rule, factor).rounds
     worst_seconds = None if worst is None else worst * seconds
     simulated_seconds = None if simulated is None else simulated * seconds
     return ConsensusTime(factor, seconds, worst, worst_seconds, simulated, simulated_seconds)
@@ -183,6 +186,9 @@ def _count_rounds_to_consensus(schedule: Schedule, factor: float) -> tuple[int |
     if isinstance(rule, Cyclic):
         with suppress(InputError, ConvergenceError):
             worst = worst_case_rounds_for_any_sums(rule.rounds, factor, rule.copies)
+    if isinstance(rule, Pairwise):
+        with suppress(InputError, ConvergenceError):
+            worst = pairwise_agreement(rule, factor).rounds
     with suppress(InputError, ConvergenceError):
         simulated = simulated_rounds(rule, factor)
     return worst, simulated

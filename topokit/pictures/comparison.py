@@ -196,6 +196,8 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
         for values in lines.values():
             seed_counts.extend(map(len, values.values()))
     title = band_legend_title(band, seed_counts)
+    if comparison.has_pairs:
+        title = "\n".join(filter(None, [title, "pairs on Poisson clocks"]))
     curves: dict[str, Any] = {}
     rows = ceil(len(values_by_column) / max(1, width // PANEL_INCHES))
     columns = ceil(len(values_by_column) / rows)
@@ -286,7 +288,4 @@ def _sweep_axis_label(comparison: Comparison, column: Column) -> str:
     """Return the heading of a column, and say if some of its values are bounds."""
     cells = (row.shown(column) for row in comparison.compared)
     qualifiers = {cell.qualifier for cell in cells if isinstance(cell, AtLeast | AtMost)}
-    label = ", ".join([comparison.heading(column, latex=True), *sorted(qualifiers)])
-    if comparison.has_pairs:
-        label += "\n(pairs on Poisson clocks)"
-    return label
+    return ", ".join([comparison.heading(column, latex=True), *sorted(qualifiers)])

@@ -73,6 +73,8 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
         )
         add_legend(axes, handles, ax is None)
         CAPTIONS[axes] = "A lower steady distance predicts a lower loss of the nodes' own models."
+        if isinstance(result, Comparison) and result.has_pairs:
+            CAPTIONS[axes] += " Pairs average on Poisson clocks."
     return axes.figure if ax is None else ax
 
 

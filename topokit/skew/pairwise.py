@@ -12,7 +12,7 @@ import numpy as np
 import scipy
 
 from topokit.convergence.pairwise.clocks import AcidPairs
-from topokit.convergence.pairwise.moments import AcidMoment, expand_squared_error
+from topokit.convergence.pairwise.moments import AcidMoment, check_node_count, expand_squared_error
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import weighted_laplacian
 from topokit.kinds import Pairwise
@@ -23,7 +23,7 @@ from topokit.skew.disagreement import bias_gram_matrix
 TOLERANCE = 1e-5  # relative
 LARGE_GRAPH_TOLERANCE = 5e-3  # for the change in the last iterations; the distance is far more accurate
 LARGE_GRAPH_NODES = 400
-MIN_STEP_FACTOR = 1e-30  # keeps the factors of very high rates from all becoming 0
+MIN_STEP_FACTOR = 1e-8  # a step that leaves less of the squared error counts as exact averaging
 MAX_ACID_WORK = 2 * 256**2  # squared nodes times the averagings per step of the busiest node; it takes seconds
 MAX_ACID_ITERATIONS = 200
 
@@ -50,16 +50,20 @@ def _laplacian_of_rates(rule: Pairwise) -> scipy.sparse.csr_array:
 
 def _plain_forms(rule: Pairwise, decay: float) -> tuple[FloatArray, FloatArray]:
     """Return Q and Q K."""
+    check_node_count(rule.nodes)
+    values, vectors = np.linalg.eigh(_laplacian_of_rates(rule).toarray())
+    mean_factors = np.exp(-values / 2)  # of E[P]; they also bound the factors of the squared error
+    if mean_factors[1] < MIN_STEP_FACTOR:
+        return np.zeros_like(vectors), np.zeros_like(vectors)
 
     def sum_over_steps(changes: FloatArray) -> FloatArray:
-        step_factors = np.exp(rule.averagings_per_step * changes).clip(min=MIN_STEP_FACTOR)
+        step_factors = np.exp(rule.averagings_per_step * changes)
         return np.asarray(step_factors / (1 - decay**2 * step_factors))
 
     tolerance = LARGE_GRAPH_TOLERANCE if rule.nodes > LARGE_GRAPH_NODES else TOLERANCE
     expansion = expand_squared_error(rule, sum_over_steps, tolerance)
     Q = expansion.form(sum_over_steps(expansion.eigenvalues))
-    values, vectors = np.linalg.eigh(_laplacian_of_rates(rule).toarray())
-    return Q, Q @ (vectors / (1 - decay * np.exp(-values / 2))) @ vectors.T
+    return Q, Q @ (vectors / (1 - decay * mean_factors)) @ vectors.T
 
 
 def _acid_forms(rule: AcidPairs, decay: float) -> tuple[FloatArray, FloatArray]:

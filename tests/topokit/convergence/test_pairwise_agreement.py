@@ -93,6 +93,12 @@ def test_simulated_runs_have_the_exact_mean_square(acid):
     assert squares.mean() == pytest.approx(ExactPairs(rules[0], acid).mean_square(6), rel=0.1)
 
 
+def test_high_rates_do_not_hide_a_slow_edge():
+    rule = Pairwise(5, [(0, 1), (1, 2), (2, 3), (3, 4)], [3000, 1, 3000, 3000], 0)
+    assert steady_distance(rule) == pytest.approx(ExactPairs(rule, acid=False).distance(0.9), rel=1e-4)
+    assert steady_distance(design("pairwise", 6, rate=1000)) == 0
+
+
 def test_what_cannot_be_computed_is_refused():
     with pytest.raises(ConvergenceError, match="too slowly"):
         pairwise_agreement(Pairwise(3, [(0, 1), (1, 2)], [1, 1e-30], 0))

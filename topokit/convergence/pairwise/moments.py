@@ -98,14 +98,19 @@ class Expansion(NamedTuple):
         return np.tensordot(self.parts @ factors, self.basis, axes=1)
 
 
+def check_node_count(n: int) -> None:
+    """Raise `ConvergenceError` if the forms would be too large."""
+    if n > MAX_NODES:
+        raise ConvergenceError(f"the second moment of pairs is computed only up to {MAX_NODES} nodes, got {n}")
+
+
 def expand_squared_error(rule: Pairwise, factors_of: Callable[[FloatArray], FloatArray], tolerance: float) -> Expansion:
     """Extend an `Expansion` until its form for the `factors_of` its eigenvalues is within a relative tolerance.
 
     Its size grows only with the square root of the steps that matter. Raise `ConvergenceError` if it gets too large.
     """
     n = rule.nodes
-    if n > MAX_NODES:
-        raise ConvergenceError(f"the second moment of pairs is computed only up to {MAX_NODES} nodes, got {n}")
+    check_node_count(n)
     moment = PlainMoment(rule)
     basis = np.empty((min(MAX_BASIS_SIZE, MAX_BASIS_ENTRIES // n**2), n, n))
     remainder = np.eye(n) - 1 / n
