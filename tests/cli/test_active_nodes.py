@@ -218,3 +218,22 @@ def test_the_plot_has_a_panel_of_measurements_after_a_search(run, tmp_path, opti
 def test_the_full_report_says_if_constants_of_the_bound_are_unknown(run, options, is_guess):
     report = run(*f"active-nodes ring -n 6 -T 10 {options}".split()).stdout
     assert ("unknown constants are set to 1" in report) == is_guess
+
+
+@pytest.mark.integration
+def test_the_cheapest_equal_topology_is_named_with_its_command(screen):
+    head = screen("active-nodes", "-n", 100, "-T", 1000).stdout.partition("\n\n")[0]
+    text = " ".join(head.replace("\\\n", " ").split())
+    assert "It sends 448 per step" in text
+    assert "sends only 128 messages" in text
+    assert screen(*shlex.split(text.partition("topokit ")[2])).status == 0
+    (team,) = Schedule.load("schedule.json").rule.teams
+    assert {team.active + W.out_degree.sum() for W in team.rounds} == {128}
+
+
+@pytest.mark.integration
+def test_the_search_also_tries_the_recommended_number(run):
+    recommended = optimal_active_nodes(14, "ring", iterations=5).recommended
+    assert recommended not in (1, 2, 4, 8, 14)
+    (trial,) = json.loads(run("active-nodes", "ring", "-n", 14, "-T", 5, "--search", "--json").stdout)
+    assert [each["active"] for each in trial["candidates"]] == sorted([1, 2, 4, 8, 14, recommended])

@@ -33,6 +33,7 @@ from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.origin import Origin
 from topokit.schedule.recipe import hash_of_inputs, with_recipe, without_defaults
+from topokit.system.garbage import garbage_collector_paused
 from topokit.system.search import make_value_reporter
 from topokit.system.sizes import TRACE_NODE_ROUNDS_LIMIT
 from topokit.text.files import read_bytes
@@ -245,13 +246,15 @@ def apply_weights(
         else:
             optimum = rule.optimise(graph, **(options or {}))
             matrix = optimum.matrix
-            provenance["optimality"] = optimum.provenance()
     except GraphError as error:
         raise GraphError(by_name(str(error), provenance.get("labels"))) from None
     if optimum is not None and (note := describe_if_slower_than_balanced(graph, optimum, rule.name)):
         warn_user(note)
         provenance["notes"] = [*provenance.get("notes", ()), note]
-    schedule = make_cyclic_schedule([matrix], rule, provenance)
+    with garbage_collector_paused():  # a certificate has a list for each edge
+        if optimum is not None:
+            provenance["optimality"] = optimum.provenance()
+        schedule = make_cyclic_schedule([matrix], rule, provenance)
     if schedule.claims.symmetric and (schedule.claims.period_contraction or 0) > 1 + 1e-9:
         if rule.is_own:
             advice = "use smaller weights on the edges"
@@ -262,7 +265,8 @@ def apply_weights(
             f"{schedule.claims.period_contraction:.4g}; {advice}"
         )
     if rule.optimise is not None:
-        return with_recipe_of_weights(schedule, graph, options)
+        with garbage_collector_paused():
+            return with_recipe_of_weights(schedule, graph, options)
     return schedule
 
 

@@ -13,8 +13,9 @@ from topokit.schedule import Schedule
 from topokit.schedule.recipe import (
     hash_of_inputs,
     is_part_of_topokit,
-    links_of_graph,
+    link_matrix,
     recipe_of,
+    sorted_links,
     with_recipe,
     without_defaults,
 )
@@ -26,8 +27,8 @@ COMPUTED_TOPOLOGIES = ("matcha", "chebyshev", "d-equistatic", "u-equistatic")
 def with_recipe_of_weights(schedule: Schedule, graph: GraphLike, options: Mapping[str, Any] | None) -> Schedule:
     """Record the graph and the options from which a schedule's optimal weights were computed."""
     inputs = hash_of_inputs(graph, {"weights": schedule.origin.weights}, without_defaults(options or {}, {}))
-    unused = links_of_graph(graph) - links_of_graph(schedule.round(0).to_csr().T)
-    return with_recipe(schedule, inputs, unused=sorted(map(list, unused)))
+    unused = sorted_links(link_matrix(graph) > link_matrix(schedule.round(0).to_csr().T))
+    return with_recipe(schedule, inputs, unused=list(map(list, unused)))
 
 
 def recipe_provenance_of_teams(kind: Teleport, teams: Sequence[Schedule]) -> Mapping[str, Any]:

@@ -42,11 +42,11 @@ class SpacedLocator(Locator):
         if _have_room(labels):
             return values
         if isinstance(self.base, FixedLocator):
-            return [label.value for label in _with_both_ends(labels)]
+            return np.array([label.value for label in _with_both_ends(labels)])
         stride = 2  # evenly spaced ticks stay so
         while not _have_room(labels[::stride]):
             stride += 1
-        return [label.value for label in labels[::stride]]
+        return np.array([label.value for label in labels[::stride]])
 
     def _measure_visible_labels(self, values: Any) -> list[_Label]:
         """Return the labels from left to right. Rotated ones are names, none of which may be omitted."""

@@ -197,7 +197,10 @@ def _add_object(builder: GraphBuilder, what: Matrices | RateMatrix | Table | Gra
 
 
 def _read_table(builder: GraphBuilder, data: bytes) -> None:
-    _add_table(builder, read_table_with_comment_header(decode_text(data)))
+    table = read_table_with_comment_header(decode_text(data))
+    if builder.options.header is None:
+        raise_if_diagnosed(diagnose_neighbour_rows(table.rows))
+    _add_table(builder, table)
 
 
 def _read_adjlist(builder: GraphBuilder, data: bytes) -> None:
@@ -224,8 +227,6 @@ def _add_table(builder: GraphBuilder, table: Table) -> None:
             builder.add_matrices(matrix_files.matrices_from_table(table))
             return
         raise_if_diagnosed(diagnose_totals_row(table.rows))  # its label would become a node
-        if builder.options.header is None and table.header_rows is None:  # Python's tuples are edges
-            raise_if_diagnosed(diagnose_neighbour_rows(table.rows))
         builder.notes += table.notes
         if table.rows:
             _add_edge_table(builder, build_edge_table(table, builder.options, builder.notes), table.separator)

@@ -21,6 +21,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import InputError, count, join_with_and
+from topokit.readers.neighbour_rows import diagnose_neighbour_rows
 from topokit.readers.table_extras import (
     diagnose_input_errors,
     diagnose_matrix_totals,
@@ -101,6 +102,7 @@ def read_matrices(data: bytes, suffix: str) -> Matrices:
             len(lines) * len(re.findall(r"[^\s,;|]+", lines[-1]))
         )  # before millions of cells are split
         table = read_table_or_nested_list(text)
+        raise_if_diagnosed(diagnose_neighbour_rows(table.rows))  # those of a hub would pass for column numbers
         with diagnose_input_errors(table.rows):
             matrices = matrices_from_table(table)
         names = [_unescape_node_name(name) for name in matrices.names or ()]

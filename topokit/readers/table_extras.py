@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 
 from topokit.errors import InputError
-from topokit.readers.neighbour_rows import diagnose_neighbour_rows
 from topokit.text.files import MISSING_VALUE_WORDS, NAME_WITH_COMMAS_PATTERN, Row, read_number
 
 TOTAL_LABEL_PATTERN = re.compile(
@@ -169,7 +168,6 @@ def diagnose_input_errors(rows: Sequence[Row], *finders: Callable[[Sequence[Row]
         yield
     except InputError:
         for find_cause in finders or (
-            diagnose_neighbour_rows,
             diagnose_units_row,
             diagnose_totals_row,
             diagnose_neighbour_lists,

@@ -26,6 +26,7 @@ from topokit.spectral import DENSE_LIMIT
 from topokit.system.sizes import ROUND_SEARCH_SIZE_LIMIT
 from topokit.topologies.matcha import fastest_matcha_rounds
 from topokit.version import __version__
+from topokit.weights.optimal.time_limit import ignoring_lack_of_time
 
 # The names of candidates.
 ALL_LINKS = "all-links"
@@ -137,7 +138,10 @@ def all_links_candidates(judge: Judge) -> Iterator[Candidate]:
         options = {}
         if WEIGHTS[rule].optimise is not None:
             options["time_limit"] = judge.share_of_time_left(SOLVER_TIME_SHARE)
-        yield judge.try_build(ALL_LINKS, {"weights": rule}, partial(design_graph, graph, rule, weight_options=options))
+        build = partial(design_graph, graph, rule, weight_options=options)
+        with ignoring_lack_of_time():
+            candidate = judge.try_build(ALL_LINKS, {"weights": rule}, build)
+        yield candidate
 
 
 def graph_topology_candidates(judge: Judge) -> Iterator[Candidate]:

@@ -267,12 +267,19 @@ def canonical_text(content: ContentGetter) -> Iterator[str]:
         yield f"{text}["
         for low in range(0, W.nonzeros, HASH_CHUNK_ENTRIES):
             separator = "," if low else ""
-            yield (
-                separator
-                + _to_compact_json(ROUND_FIELD_SERIALIZERS[name](W, slice(low, low + HASH_CHUNK_ENTRIES)))[1:-1]
-            )
+            yield separator + _format_entries(W, name, slice(low, low + HASH_CHUNK_ENTRIES))
         yield "]"
     yield end
+
+
+def _format_entries(W: MixingMatrix, name: str, part: slice) -> str:
+    """Return a part of one of a round's arrays as JSON, without the brackets."""
+    if name != "weight" or W.is_exact:
+        return _to_compact_json(ROUND_FIELD_SERIALIZERS[name](W, part))[1:-1]
+    # Formatting a float is slow, and large rounds repeat theirs. The bits tell 0.0 from -0.0.
+    bits, index = np.unique(W.weight[part].view(np.int64), return_inverse=True)
+    texts = _to_compact_json(bits.view(np.float64).tolist())[1:-1].split(",")
+    return ",".join([texts[k] for k in index.tolist()])
 
 
 def _to_compact_json(value: Any) -> str:

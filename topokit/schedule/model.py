@@ -443,7 +443,10 @@ class Schedule:
         """
         if not entries:
             return self
-        return replace(self, provenance={**self.provenance, **entries})
+        recorded = replace(self, provenance={**self.provenance, **entries})
+        if "content_hash" in vars(self):  # it depends only on the rounds, and is slow to compute for large ones
+            vars(recorded)["content_hash"] = self.content_hash
+        return recorded
 
     @property
     def notes(self) -> tuple[str, ...]:

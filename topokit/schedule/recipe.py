@@ -10,7 +10,7 @@ import hashlib
 import inspect
 import json
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, KeysView, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from functools import wraps
 from numbers import Integral, Real
@@ -192,13 +192,25 @@ def _object_as_json(value: Any) -> Any:
     raise _OpaqueInputError
 
 
-def links_of_graph(graph: Any) -> set[tuple[int, int]]:
+def links_of_graph(graph: Any) -> KeysView[tuple[int, int]]:
     """Return the source and the target of each link of a networkx graph or an adjacency matrix, in both directions."""
+    return dict.fromkeys(sorted_links(link_matrix(graph))).keys()  # unlike a set, these are quick to sort
+
+
+def sorted_links(links: sparse.csr_array) -> list[tuple[int, int]]:
+    """Return the source and the target of each entry of a `link_matrix`, in ascending order."""
+    source, target = links.sorted_indices().nonzero()
+    return list(zip(source.tolist(), target.tolist(), strict=True))
+
+
+def link_matrix(graph: Any) -> sparse.csr_array:
+    """Return the boolean matrix of `links_of_graph`."""
     if isinstance(graph, nx.Graph):
         is_numbered = set(graph) == set(range(len(graph)))
         graph = nx.to_scipy_sparse_array(graph, sorted(graph) if is_numbered else None, weight=None)
     source, target = graph.nonzero()
-    return {(u, v) for u, v in zip(source.tolist(), target.tolist(), strict=True) if u != v}
+    is_link = source != target
+    return sparse.csr_array((is_link[is_link], (source[is_link], target[is_link])), shape=graph.shape)
 
 
 def _require_built_in_weights(weights: Any) -> None:

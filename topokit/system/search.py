@@ -19,6 +19,7 @@ ValueCallback: TypeAlias = Callable[[float, float], None]
 T = TypeVar("T")
 
 STOP_REASON_SUFFIXES = {"time": "; stopped at the time limit", "interrupt": "; interrupted"}
+NEGLIGIBLE_SECONDS = 0.1  # such short work is done whatever the time limit, so small problems always get a result
 
 
 class Progress(Protocol):
@@ -65,7 +66,11 @@ def deadline_of(time_limit: float | None) -> float:
 
 @dataclass(eq=False)
 class Search(Generic[T]):
-    """A running search. It keeps the solution with the lowest cost; `cost` is None until the first solution."""
+    """A running search. It keeps the solution with the lowest cost; `cost` is None until the first solution.
+
+    No step begins after `deadline`. The last step, and the work on its result, should end by `final_deadline`, which is
+    at twice the time limit.
+    """
 
     deadline: float = math.inf
     tell: Tell | None = None
@@ -75,6 +80,7 @@ class Search(Generic[T]):
 
     def __post_init__(self) -> None:
         self.begin = time.monotonic()
+        self.final_deadline = self.deadline + (self.deadline - self.begin)
         self.cost: Any = None
         self.stopped: Stopped = "end"
 
@@ -94,6 +100,15 @@ class Search(Generic[T]):
     def timed_out(self) -> bool:
         """Whether the deadline has passed."""
         return time.monotonic() > self.deadline
+
+    def has_time_for(self, seconds: float) -> bool:
+        """Return whether work that cannot be interrupted would end by the final deadline."""
+        return seconds <= NEGLIGIBLE_SECONDS or time.monotonic() + seconds <= self.final_deadline
+
+    def reserve(self, seconds: float) -> None:
+        """Stop early enough to have these seconds left before the final deadline."""
+        if seconds > NEGLIGIBLE_SECONDS:
+            self.deadline = min(self.deadline, self.final_deadline - seconds)
 
     def offer(self, solution: T, cost: Any) -> bool:
         """Keep a solution if it is the best so far, and return whether it was kept. Costs may be tuples."""

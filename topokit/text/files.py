@@ -234,11 +234,13 @@ def _mixes_tabs_and_spaces(lines: list[str]) -> bool:
     if not body or not (has_row_names or len(body) % width == 0):
         return False
     rows = [[cell.split() for cell in line.split("\t") if cell.strip()] for line in body]
-    if all(len(row) == width for row in rows):  # only the header may have spaces
-        names = [line.split()[0] for line in reversed(body)]
-        header = lines[-len(body) - 1] if len(lines) > len(body) else ""
-        return header.split()[-len(names) :] == names and header.count("\t") < len(names) - 1
-    return not all(map(_may_have_names_with_spaces, rows))
+    do_tabs_split_rows = all(len(row) == width for row in rows)
+    names = [line.split()[0] for line in reversed(body)]
+    header = lines[-len(body) - 1] if len(lines) > len(body) else ""
+    if header.split()[-len(names) :] == names:  # so no name has a space
+        headings = [cell.strip() for cell in header.split("\t")]
+        return not do_tabs_split_rows or headings[-len(names) :] != names
+    return not do_tabs_split_rows and not all(map(_may_have_names_with_spaces, rows))
 
 
 def _is_row_of_numbers(words: list[str], width: int) -> bool:

@@ -6,6 +6,7 @@ is not connected or not simple raises `GraphError`.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
@@ -17,7 +18,7 @@ from topokit.errors import ConvergenceError, GraphError, InputError, describe_ch
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import MixingMatrix
 from topokit.registry import Optimised, weighting
-from topokit.system.search import make_value_reporter
+from topokit.system.search import deadline_of, make_value_reporter
 from topokit.text.answers import CONSENSUS_GOAL_TEXT
 from topokit.weights import optimal
 from topokit.weights.directed import balanced_weights
@@ -97,10 +98,13 @@ def _optimise_with_cvxpy(graph: GraphLike, method: str = "sdp", **options: Any) 
 
 def _optimise_preferring_nonnegative(graph: GraphLike, time_limit: float | None = None, **options: Any) -> Optimised:
     """Solve both problems, each in half of the time, and prefer the nonnegative weights if they are nearly as fast."""
+    deadline = deadline_of(time_limit)
     time_per_solver = None if time_limit is None else time_limit / 2
     solver_options = {**options, "time_limit": time_per_solver}
     unconstrained = _optimise_weights("fdla", graph, **solver_options)
     if unconstrained.stopped == "interrupt" or unconstrained.slem < 1e-12:
+        return unconstrained
+    if unconstrained.lower == 0 and time.monotonic() > deadline:  # even weights without a solver took all the time
         return unconstrained
     try:
         nonnegative = _optimise_weights("fmmc", graph, **solver_options)

@@ -12,6 +12,8 @@ from topokit import InputError, Report, design
 from topokit.analysis.report import main_lines
 from topokit.spectral import not_normal, spectrum
 
+from support.cases.directed_graphs import with_jordan_block
+
 TRIANGLE = nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)])
 
 
@@ -80,7 +82,7 @@ def test_reported_eigenvalues_have_the_traces_of_the_powers(weights):
         assert np.sum(np.array(report.eigenvalues) ** k) == pytest.approx(trace)
 
 
-@pytest.mark.parametrize("nodes", [4, 8, 16])
+@pytest.mark.parametrize("nodes", [4, 8, 16, 64])
 def test_small_defective_matrices_are_resolved_exactly(nodes):
     assert topokit.slem(lazy_de_bruijn(nodes)) == pytest.approx(0.5, abs=1e-13)
 
@@ -97,7 +99,7 @@ def test_small_repeated_eigenvalues_do_not_hide_the_slem():
 
 
 def test_a_sensitive_slem_is_declined_and_the_other_rate_is_named():
-    W = lazy_de_bruijn(64)
+    W = with_jordan_block(19, nodes=64)
     report = topokit.analyze(W)
     rounds = report.worst_case_rounds
     rate = np.linalg.norm(np.linalg.matrix_power(W - 1 / 64, rounds), 2) ** (1 / rounds)
@@ -105,14 +107,14 @@ def test_a_sensitive_slem_is_declined_and_the_other_rate_is_named():
     assert "mean rate of the first rounds" in report.notes[0]
     assert report.notes[0] in topokit.compare([W], columns=["gap"]).left_out[0]
     with pytest.warns(RuntimeWarning, match="mean rate of the first rounds"):
-        assert topokit.spectral_gap(W) < 0.5
+        assert topokit.spectral_gap(W) < 2 / 3
     with pytest.raises(InputError, match="rounding errors may move"):
         topokit.slem(W)
 
 
 def test_a_slem_with_few_digits_still_gives_the_gap():
-    report = topokit.analyze(np.kron(lazy_de_bruijn(4), np.full((5, 5), 0.2)))
-    assert (report.slem, report.spectral_gap) == (None, pytest.approx(0.5, abs=1e-6))
+    report = topokit.analyze(with_jordan_block(3))
+    assert (report.slem, report.spectral_gap) == (None, pytest.approx(2 / 3, abs=2e-5))
     assert "four digits" in report.notes[0]
 
 
@@ -128,7 +130,7 @@ def test_the_iterative_solver_agrees_with_the_oracle(weights, monkeypatch):
     for seed in range(4):
         W = design(random_graph(150, seed), weights=weights).round(0)
         assert topokit.slem(W) == pytest.approx(slem_by_squaring(W), abs=1e-9)
-    assert not not_normal.estimate_slem(lazy_de_bruijn(128)).determines_gap
+    assert not not_normal.estimate_slem(with_jordan_block(7, nodes=128)).determines_gap
 
 
 @pytest.mark.slow

@@ -12,11 +12,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.optimize import linprog
 
+from topokit import design
 from topokit.convergence.perron import perron_vector
-from topokit.errors import ConvergenceError, GraphError, InputError
+from topokit.errors import ConvergenceError, GraphError, InputError, InputWarning
 from topokit.matrix import MixingMatrix
 from topokit.registry import WEIGHTS
 from topokit.weights import balanced_weights, max_degree_plus_one_weights, push_sum_weights
+
+from support.cases.directed_graphs import kautz
 
 
 def all_digraphs(nodes):
@@ -231,3 +234,15 @@ def test_push_sum_divisors_converge_to_the_scaled_perron_vector():
         values = A @ values
     np.testing.assert_allclose(values[:, 1], 4000 * pi, rtol=1e-9)
     np.testing.assert_allclose(values[:, 0] / values[:, 1], 3999 / 2, rtol=1e-9)
+
+
+@pytest.mark.parametrize("weights", ["fdla", "fmmc", "auto"])
+def test_optimal_weights_that_need_more_rounds_warn_with_both_numbers(weights):
+    def rounds(schedule):
+        error = np.asarray(schedule) - 1 / 24
+        return next(t for t in range(99) if np.linalg.norm(np.linalg.matrix_power(error, t), 2) <= 1e-3)
+
+    with pytest.warns(InputWarning, match="need 32 rounds .* balanced weights only 12") as caught:
+        schedule = design(kautz(24), weights=weights)
+    assert (rounds(schedule), rounds(design(kautz(24)))) == (32, 12)
+    assert schedule.notes == tuple(str(warning.message) for warning in caught)

@@ -208,7 +208,7 @@ def test_auto_starts_with_the_method_that_suits_the_graph(monkeypatch):
 def test_the_first_order_method_takes_over_if_admm_stalls(monkeypatch):
     first = next(methods.admm_iterates(weight_problem(DENSE, "fdla")))
     monkeypatch.setattr(methods, "MAX_INTERIOR_POINT_EDGES", 0)
-    monkeypatch.setattr(methods, "admm_iterates", lambda _: [first])
+    monkeypatch.setattr(methods, "admm_iterates", lambda *_: [first])
     messages = []
     found = optimal_weights(DENSE, width=0.05, progress=messages.append)
     assert messages[0].text.startswith("admm")

@@ -20,6 +20,7 @@ from topokit.learned.sequences.learned_sequence import BestSequenceTracker, Lear
 from topokit.learned.sequences.period_fit import matrices_from_edges, refine_to_exact_weights
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.weights.optimal.period import period_weights
+from topokit.weights.optimal.time_limit import ignoring_lack_of_time
 
 DEFAULT_ANNEALING_STEPS = 1000  # default number of annealing moves per chain
 MAX_ANNEALED_WEIGHTS = 160  # periods with more weights are not annealed if an exact sequence is known
@@ -159,7 +160,8 @@ class SequenceSearch:
         """Record the rounds with locally optimal weights, or unchanged if the optimisation fails or time is up."""
         optimal = None
         if self.has_free_weights and not self.best_sequence.timed_out:
-            with suppress(ConvergenceError, GraphError):  # also if there are too few rounds to connect the nodes
+            # It also fails if there are too few rounds to connect the nodes.
+            with suppress(ConvergenceError, GraphError), ignoring_lack_of_time():
                 optimal = period_weights(rounds, nonnegative=self.nonnegative, time_limit=self.best_sequence.time_left)
         self._offer_rounds(rounds if optimal is None else optimal.rounds)
         if optimal is not None and optimal.stopped == "interrupt":

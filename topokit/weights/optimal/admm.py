@@ -13,6 +13,7 @@ the first steps also penalise the Frobenius norm of W - J, and the later ones fi
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
@@ -41,7 +42,7 @@ ANDERSON_REGULARISATION = 1e-8
 MAX_CHANGE_GROWTH = 2.0  # an extrapolation is rejected if the change grows more; after a plain step, it never grows
 
 
-def admm_iterates(problem: WeightProblem) -> Iterator[SolverIterate]:
+def admm_iterates(problem: WeightProblem, deadline: float = np.inf) -> Iterator[SolverIterate]:
     """Yield iterates that converge to the optimal symmetric weights. Each holds the best weights and bound so far."""
     splitting = _Splitting(problem)
     step = splitting.evaluate(splitting.start)
@@ -69,6 +70,8 @@ def admm_iterates(problem: WeightProblem) -> Iterator[SolverIterate]:
                 following = splitting.evaluate(step.state + step.change)
             acceleration.record(step, following)
             step = following
+            if time.monotonic() > deadline:
+                break
 
 
 class _Step(NamedTuple):

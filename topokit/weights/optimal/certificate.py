@@ -21,7 +21,7 @@ from __future__ import annotations
 import base64
 from bisect import bisect_left
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -36,6 +36,9 @@ MIN_FLOAT32_ARRAY_SIZE = 2_000_000  # arrays with at least this many entries are
 # smaller weights count as 0, because solvers leave tiny weights on edges that the optimum does not use
 MIN_USED_WEIGHT = 1e-6
 MAX_BLOCK_TERMS = 16_000  # terms of a bound that are computed at a time, so that they stay in the cache
+MIN_TERMS_FOR_PRODUCT = 1_000_000  # fewer terms take milliseconds edge by edge
+PRODUCT_SPEEDUP = 100  # a term of a matrix product is this much faster
+MAX_ROUNDING_OF_PRODUCT = 5e-10  # below the tolerance with which the bounds in files are checked
 MAX_TRUNCATION_LOSS = 0.05  # fraction of the duality gap that truncating a certificate may cost
 NEGLIGIBLE_GAP_FRACTION = 1e-8  # fraction of the spectral gap that truncation may always cost
 
@@ -106,14 +109,7 @@ class Certificate:
         if not 0 < norm < np.inf:
             return 0.0
         left = left / norm
-        edge_gains = np.empty(len(self.problem.edges))
-        term_sizes = np.empty(len(self.problem.edges))
-        block_size = max(1, MAX_BLOCK_TERMS // left.shape[1])
-        for first in range(0, edge_gains.size, block_size):
-            part = slice(first, first + block_size)
-            terms = self._terms_of_edge_gains(left, right, part)
-            edge_gains[part] = terms.sum(axis=1)
-            term_sizes[part] = np.abs(terms).sum(axis=1)
+        edge_gains, term_sizes = self._gains_by_product(left, right, slem) or self._gains_by_edge(left, right)
         # Summed row by row, an entry passes through n + r additions instead of n r, which matters for tiny gaps.
         nodes, rank = left.shape
         trace = float(np.vecdot(left, right).sum() - left.sum(axis=0) @ right.sum(axis=0) / nodes)
@@ -122,6 +118,34 @@ class Certificate:
         sizes = float(max_weights @ term_sizes)
         rounding = EPS * (nodes + rank + ROUNDING_ALLOWANCE_ULPS + (rank + ROUNDING_ALLOWANCE_ULPS) * sizes)
         return dual_bound(self.problem, trace - rounding, edge_gains, self.prices, slem)
+
+    def _gains_by_edge(self, left: FloatArray, right: FloatArray) -> tuple[FloatArray, FloatArray]:
+        """Return y_e for each edge e, and the sum of the sizes of its terms."""
+        edge_gains = np.empty(len(self.problem.edges))
+        term_sizes = np.empty(len(self.problem.edges))
+        block_size = max(1, MAX_BLOCK_TERMS // left.shape[1])
+        for first in range(0, edge_gains.size, block_size):
+            part = slice(first, first + block_size)
+            terms = self._terms_of_edge_gains(left, right, part)
+            edge_gains[part] = terms.sum(axis=1)
+            term_sizes[part] = np.abs(terms).sum(axis=1)
+        return edge_gains, term_sizes
+
+    def _gains_by_product(
+        self, left: FloatArray, right: FloatArray, slem: float
+    ) -> tuple[FloatArray, FloatArray] | None:
+        """Like `_gains_by_edge`, from the entries of Y. Return None unless that is much faster, and accurate enough."""
+        problem = self.problem
+        nodes, rank = left.shape
+        edges = len(problem.edges)
+        if problem.directed or edges * rank < MIN_TERMS_FOR_PRODUCT or edges * min(rank, PRODUCT_SPEEDUP) < nodes**2:
+            return None
+        # By the Cauchy-Schwarz inequality, this covers the terms of the four entries that make up y_e.
+        term_sizes = problem.ends_sum(np.linalg.norm(left, axis=1)) * problem.ends_sum(np.linalg.norm(right, axis=1))
+        rounding = EPS * (rank + ROUNDING_ALLOWANCE_ULPS) * (slem + 1 / nodes) * term_sizes.sum()
+        if rounding > min(MAX_ROUNDING_OF_PRODUCT, NEGLIGIBLE_GAP_FRACTION * abs(1 - slem)):
+            return None
+        return problem.edge_gains(left @ right.T), term_sizes
 
     def _terms_of_edge_gains(self, left: FloatArray, right: FloatArray, part: slice) -> FloatArray:
         """Return a row that sums to y_e for each edge e in `part`, given the scaled factors of Y."""
@@ -132,6 +156,11 @@ class Certificate:
         if self.potentials is None:
             return terms
         return np.column_stack((terms, self.potentials[u], -self.potentials[v]))
+
+    def as_stored(self) -> Certificate:
+        """Return the certificate in the precision of `to_dict`."""
+        left, right, prices = map(_round_as_stored, (self.left, self.right, self.prices))
+        return replace(self, left=left, right=right, prices=prices)
 
     def to_dict(self) -> dict[str, Any]:
         """Return JSON values that `from_dict` can read back. Large certificates are stored in single precision.
@@ -194,8 +223,16 @@ class Certificate:
             raise ScheduleError(f"the certificate is malformed: {error}") from None
 
 
+def _stored_dtype(values: FloatArray) -> str:
+    return "<f8" if values.size < MIN_FLOAT32_ARRAY_SIZE else "<f4"
+
+
+def _round_as_stored(values: FloatArray) -> FloatArray:
+    return np.ascontiguousarray(values, dtype=_stored_dtype(values)).astype(np.float64)
+
+
 def _encode_array(values: FloatArray) -> dict[str, Any]:
-    dtype = "<f8" if values.size < MIN_FLOAT32_ARRAY_SIZE else "<f4"
+    dtype = _stored_dtype(values)
     text = base64.b64encode(np.ascontiguousarray(values, dtype=dtype).tobytes()).decode("ascii")
     columns = values.shape[1] if values.ndim == 2 else 1
     return {"type": dtype, "columns": columns, "base64": text}

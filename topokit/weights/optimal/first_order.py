@@ -23,7 +23,7 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from math import acosh, ceil, inf, log
+from math import acosh, ceil, log
 
 import numpy as np
 import scipy  # loads its subpackages on first use, which shortens the start of a command
@@ -32,23 +32,34 @@ from scipy import sparse
 from topokit.errors import ConvergenceError
 from topokit.matrix import FloatArray
 from topokit.spectral import spectrum
+from topokit.system.search import Search
 from topokit.weights.optimal.certificate import Certificate, SolverIterate, dual_bound, relative_duality_gap
 from topokit.weights.optimal.interior_point import strictly_feasible_weights
 from topokit.weights.optimal.one_weight import FEASIBILITY_TOLERANCE, best_closed_form_weights
 from topokit.weights.optimal.problem import WeightProblem
+from topokit.weights.optimal.time_limit import first_order_seconds, require_time
 
 SPARE_RITZ_VECTORS = 12  # extra vectors in a block; more of them allow filters of lower degree
 STEPS_PER_MULTIPLIER_UPDATE = 5  # quasi-Newton steps between two changes of the multipliers
 NUM_ALTERNATING_PROJECTIONS = 3  # alternating projections that make weights feasible if self-loops are forbidden
+# What may follow the deadline: the SLEM of the last weights and of the result; a pass on a block of twice the size,
+# and the certificate of that block.
+RESERVED_MEASUREMENTS = 3
+RESERVED_PASSES = 8
 MAX_STALLED_UPDATES = 150  # stop after this many multiplier updates that hardly reduce the duality gap
 
 
-def first_order_iterates(problem: WeightProblem, deadline: float = inf) -> Iterator[SolverIterate]:
+def first_order_iterates(
+    problem: WeightProblem, search: Search[SolverIterate] | None = None
+) -> Iterator[SolverIterate]:
     """Yield iterates that converge to the optimal symmetric weights. Each holds the best weights and bounds so far.
 
-    After the `deadline`, a time of `time.monotonic`, eigenpairs are only approximated. The bounds still hold.
+    After the deadline of the `search`, eigenpairs are only approximated. The bounds still hold.
     """
-    solver = _AugmentedLagrangianSolver(problem, deadline)
+    search = search or Search()
+    simple = best_closed_form_weights(problem, search)
+    require_time(search, "first-order", first_order_seconds(problem, simple.seconds if simple else 0.0))
+    solver = _AugmentedLagrangianSolver(problem, search)
     steps = 0
     while True:
         yield SolverIterate(solver.weights, solver.upper, min(solver.lower, solver.upper), solver.best_certificate)
@@ -64,11 +75,11 @@ def first_order_iterates(problem: WeightProblem, deadline: float = inf) -> Itera
 class FeasibilityProjector:
     """Feasible initial weights, and a map from any weights to nearby feasible ones."""
 
-    def __init__(self, problem: WeightProblem) -> None:
+    def __init__(self, problem: WeightProblem, search: Search[SolverIterate] | None = None) -> None:
         self.problem = problem
         self.start = np.zeros(len(problem.edges))
         self.fixed = np.zeros(len(problem.edges), dtype=np.bool_)  # edges whose weight the constraints force to a bound
-        simple = best_closed_form_weights(problem)
+        simple = best_closed_form_weights(problem, search)
         if simple is not None:  # saves a linear program, which takes seconds on thousands of nodes
             self.start = simple.weights
         elif problem.self_weights == "zero":
@@ -99,14 +110,15 @@ class FeasibilityProjector:
 class _AugmentedLagrangianSolver:
     """The state of the method: the current point, and the best weights and bounds so far."""
 
-    def __init__(self, problem: WeightProblem, deadline: float) -> None:
+    def __init__(self, problem: WeightProblem, search: Search[SolverIterate]) -> None:
         self.problem = problem
-        self.make_feasible = FeasibilityProjector(problem)
+        self.search = search
+        self.make_feasible = FeasibilityProjector(problem, search)
         self.weights = self.make_feasible.start
         self.upper = np.inf
         self.lower = 0.0
         self.width = np.inf
-        self.lagrangian = _AugmentedLagrangian(problem, deadline)
+        self.lagrangian = _AugmentedLagrangian(problem, search)
         self.best_certificate = partial(self.lagrangian.centre.certificate, problem)
         self.history: deque[tuple[FloatArray, FloatArray]] = deque(maxlen=20)  # steps, and changes of the gradient
         self.stalled_updates = 0
@@ -116,11 +128,13 @@ class _AugmentedLagrangianSolver:
 
     def measure_slem_and_keep_best(self, weights: FloatArray) -> float:
         """Return an upper bound on the SLEM of the weights, and store them if they are the best so far."""
+        begin = time.monotonic()
         try:
             tolerance = min(max(1e-2 * relative_duality_gap(self.upper, self.lower), 1e-9), 1e-4)
             slem = spectrum(self.problem.sparse_matrix(weights), tolerance=tolerance).bounds.upper
         except ConvergenceError:
             slem = 1 + 2 * float(self.problem.node_sums(np.abs(weights)).max())
+        self.search.reserve(RESERVED_MEASUREMENTS * (time.monotonic() - begin))
         if slem < self.upper:
             self.weights = weights
             self.upper = slem
@@ -168,6 +182,8 @@ class _AugmentedLagrangianSolver:
                         self.history.append((step, change))
                     self.point = new
                     return True
+                if self.search.timed_out:
+                    return False
                 length *= 0.4
             self.history.clear()
         return False
@@ -207,6 +223,8 @@ class _AugmentedLagrangianSolver:
         lagrangian.centre = point
         lagrangian.accuracy = min(max(1e-2 * self.width, 1e-8), 1e-4)
         self.update_penalty_ratio()
+        if self.search.timed_out:
+            return
         self.point = self.evaluate_and_update_bound(point.weights)
         new_width = relative_duality_gap(self.upper, self.lower)
         if new_width >= 0.999 * self.width:
@@ -242,11 +260,11 @@ class _LagrangianEvaluation:
 class _AugmentedLagrangian:
     """The augmented Lagrangian as a function of the weights. `centre` holds the current multipliers."""
 
-    def __init__(self, problem: WeightProblem, deadline: float) -> None:
+    def __init__(self, problem: WeightProblem, search: Search[SolverIterate]) -> None:
         edge_zeros = np.zeros(len(problem.edges))
         no_columns = np.zeros((problem.nodes, 0))
         self.problem = problem
-        self.deadline = deadline
+        self.search = search
         self.centre = _LagrangianEvaluation(
             weights=edge_zeros,
             value=0.0,
@@ -328,6 +346,7 @@ class _AugmentedLagrangian:
         for tracker, A in zip(self._trackers, operators, strict=True):
             tracker.rayleigh_ritz(A)
         for k in range(12):  # maximum number of filter passes per evaluation
+            begin = time.monotonic()
             # Ritz values underestimate the level, so every eigenvalue that matters exceeds this threshold.
             level = self._soft_threshold_level()
             needs_another_pass = [
@@ -337,7 +356,8 @@ class _AugmentedLagrangian:
             if not any(needs_another_pass):
                 break
             # A block doubles in each pass until it spans a repeated eigenvalue, which takes minutes on a large star.
-            if time.monotonic() > self.deadline:
+            self.search.reserve(RESERVED_PASSES * (time.monotonic() - begin))
+            if self.search.timed_out:
                 break
 
     def _soft_threshold_level(self) -> float:

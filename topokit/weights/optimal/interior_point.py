@@ -163,18 +163,33 @@ def _solve_lp_without_self_weights(
     return solve(cost, b_eq=np.ones(problem.nodes), bounds=np.column_stack((low, high)), **linprog_options)
 
 
-def _directed_iterates(problem: WeightProblem) -> Iterator[SolverIterate]:
-    n, m = problem.nodes, len(problem.edges)
-    u, v = problem.edges.T
-    limits = _linear_constraints(problem, np.zeros(m, dtype=np.bool_))
-    if n > MAX_DIRECTED_NODES or m > MAX_DIRECTED_EDGES or problem.self_weights == "zero" or not limits.high.all():
+def check_directed_problem(problem: WeightProblem) -> None:
+    """Raise `GraphError` for a directed problem that the method cannot solve."""
+    is_too_large = problem.nodes > MAX_DIRECTED_NODES or len(problem.edges) > MAX_DIRECTED_EDGES
+    has_zero_bound = problem.upper is not None and not problem.upper.all()
+    if problem.directed and (is_too_large or has_zero_bound or problem.self_weights == "zero"):
         raise GraphError(
             "optimal weights of a directed graph that is not circulant need self-loops, bounds above 0, and at most "
             f"{MAX_DIRECTED_NODES} nodes and {MAX_DIRECTED_EDGES} edges; 'balanced' weights work on any strongly "
             "connected graph"
         )
-    start = balanced_weights(sparse.csr_array((np.ones(m), (u, v)), shape=(n, n))).to_dense()[v, u]
-    start *= min(1.0, 0.9 * (limits.high / start).min())
+
+
+def initial_directed_weights(problem: WeightProblem) -> FloatArray:
+    """Return balanced weights, scaled to lie below their bounds."""
+    u, v = problem.edges.T
+    graph = sparse.csr_array((np.ones(u.size), (u, v)), shape=(problem.nodes, problem.nodes))
+    weights: FloatArray = balanced_weights(graph).to_dense()[v, u]
+    if problem.upper is not None:
+        weights *= min(1.0, 0.9 * (problem.upper / weights).min())
+    return weights
+
+
+def _directed_iterates(problem: WeightProblem) -> Iterator[SolverIterate]:
+    n, m = problem.nodes, len(problem.edges)
+    u, v = problem.edges.T
+    limits = _linear_constraints(problem, np.zeros(m, dtype=np.bool_))
+    start = initial_directed_weights(problem)
     eye = np.eye(n)
     incidence = eye[u] - eye[v]
     program = SpectralNormProgram(eye - 1 / n, eye[v], incidence, np.arange(m), limits, linalg.null_space(incidence.T))

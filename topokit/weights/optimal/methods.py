@@ -12,10 +12,19 @@ from topokit.weights.optimal.admm import STEPS_PER_ITERATE, admm_iterates
 from topokit.weights.optimal.certificate import DEFAULT_CERTIFICATE_WIDTH, SolverIterate
 from topokit.weights.optimal.characters import find_cayley_group_shape, optimise_cayley_weights
 from topokit.weights.optimal.first_order import first_order_iterates
-from topokit.weights.optimal.interior_point import interior_point_iterates
+from topokit.weights.optimal.interior_point import check_directed_problem, interior_point_iterates
 from topokit.weights.optimal.one_weight import FEASIBILITY_TOLERANCE, best_constant_weight
 from topokit.weights.optimal.problem import WeightProblem
 from topokit.weights.optimal.sdp import sdp_iterates
+from topokit.weights.optimal.time_limit import (
+    SolverSeconds,
+    admm_seconds,
+    certificate_seconds,
+    eigendecomposition_seconds,
+    interior_point_seconds,
+    newton_step_seconds,
+    require_time,
+)
 
 METHODS = ("auto", "closed-form", "characters", "interior-point", "first-order", "admm", "sdp")
 # `auto` tries the closed form only up to this many nodes, because it needs all eigenvectors
@@ -55,7 +64,7 @@ def solver_iterates(
     """Run a solver, and yield its name and its iterate after each iteration.
 
     "auto" chooses the solver that should reach the certificate `width` first.
-    Raises `InputError` if `method` is not applicable to the problem.
+    Raises `InputError` if `method` is not applicable to the problem, and `NoTimeError` if no step fits.
     """
     if method == "auto":
         return _iterates_of_best_method(problem, search, width)
@@ -68,15 +77,19 @@ def solver_iterates(
             )
         return iter([(method, optimise_cayley_weights(problem, shape, search.deadline))])
     if method == "interior-point":
+        check_directed_problem(problem)
+        require_time(search, method, interior_point_seconds(problem))
         return ((method, iterate) for iterate in interior_point_iterates(problem))
     if problem.directed:
         raise GraphError(f"{method} needs an undirected graph; the default solver of --weights fdla and fmmc does not")
     if method == "first-order":
-        return ((method, iterate) for iterate in first_order_iterates(problem, search.deadline))
+        return ((method, iterate) for iterate in first_order_iterates(problem, search))
     if method == "admm":
-        return ((method, iterate) for iterate in admm_iterates(problem))
+        require_time(search, method, admm_seconds(problem))
+        return ((method, iterate) for iterate in admm_iterates(problem, search.deadline))
     if method == "sdp":
         return ((method, iterate) for iterate in sdp_iterates(problem, search))
+    require_time(search, method, _closed_form_seconds(problem))
     closed_form = _closed_form_if_optimal(problem)
     if closed_form is None:
         raise InputError(
@@ -92,6 +105,8 @@ def solve_by_symmetry(problem: WeightProblem, search: Search[SolverIterate]) -> 
         return next(solver_iterates(problem, "characters", search))
     if problem.directed or problem.nodes > MAX_CLOSED_FORM_NODES:
         return None
+    if not search.has_time_for(sum(_closed_form_seconds(problem))):
+        return None
     closed_form = _closed_form_if_optimal(problem)
     return None if closed_form is None else ("closed-form", closed_form)
 
@@ -105,12 +120,21 @@ def _iterates_of_best_method(problem: WeightProblem, search: Search[SolverIterat
     is_affordable = _is_interior_point_affordable(problem, search.time_left)
     if is_affordable and len(problem.edges) <= MAX_EDGES_TO_PREFER_INTERIOR_POINT:
         return solver_iterates(problem, "interior-point", search)
+    if not is_affordable and not search.has_time_for(sum(admm_seconds(problem))):
+        return solver_iterates(problem, "first-order", search)
     alternative = _estimate_alternative(problem, width)
     if not is_affordable:
         return _end_with_first_order(problem, alternative.method, search)
     if _estimate_interior_point(problem, width).seconds <= alternative.seconds:
         return solver_iterates(problem, "interior-point", search)
     return _try_before_interior_point(problem, alternative, search, width)
+
+
+def _closed_form_seconds(problem: WeightProblem) -> SolverSeconds:
+    unit = eigendecomposition_seconds(problem.nodes)
+    if problem.nodes <= MAX_CLOSED_FORM_NODES:  # the certificate is then stored as it is
+        return SolverSeconds(setup=0.0, step=unit, finish=unit)
+    return SolverSeconds(setup=0.0, step=unit, finish=certificate_seconds(problem))
 
 
 def _closed_form_if_optimal(problem: WeightProblem) -> SolverIterate | None:
@@ -130,12 +154,11 @@ def _is_interior_point_affordable(problem: WeightProblem, seconds: float | None)
 
 def _estimate_interior_point(problem: WeightProblem, width: float) -> _CostEstimate:
     n = problem.nodes / 1000
-    m = len(problem.edges) / 1000
     iterations = 6 - log10(width)
     iterations *= 1 + 0.5 * min(n, 1) ** 2  # on large graphs, the steps are shorter
     if problem.nonnegative or problem.upper is not None:
         iterations *= 1.6
-    return _CostEstimate("interior-point", iterations, 0.2 * n**2 + 0.35 * n**3 + 0.025 * m**2 + 0.007 * m**3)
+    return _CostEstimate("interior-point", iterations, newton_step_seconds(problem))
 
 
 def _estimate_alternative(problem: WeightProblem, width: float) -> _CostEstimate:
@@ -146,7 +169,7 @@ def _estimate_alternative(problem: WeightProblem, width: float) -> _CostEstimate
     density = 2 * len(problem.edges) / problem.nodes**2
     is_dense = density >= MIN_ADMM_DENSITY and problem.nodes <= MAX_ADMM_NODES
     if is_dense and 1 - problem.dense_slem(problem.metropolis_weights()) >= MIN_ADMM_GAP:
-        step_seconds = 0.0004 + 0.16 * n**2 + 0.13 * n**3
+        step_seconds = 0.0004 + eigendecomposition_seconds(problem.nodes)
         return _CostEstimate("admm", 4 + 0.08 * digits**2 / density, STEPS_PER_ITERATE * step_seconds)
     degrees = problem.degrees()
     spread = degrees.std() / degrees.mean()
@@ -160,7 +183,7 @@ def _end_with_first_order(problem: WeightProblem, method: str, search: Search[So
     for _, best in solver_iterates(problem, method, search):
         yield method, best
     if method == "admm":
-        for iterate in first_order_iterates(problem, search.deadline):
+        for iterate in first_order_iterates(problem, search):
             yield "first-order", iterate.best_of_both(best)
 
 
@@ -180,6 +203,7 @@ def _try_before_interior_point(
         widths.append(best.width)
         if iteration >= min_iterations and _extrapolate_iterations(widths, width) > MAX_REMAINING_SHARE * break_even:
             break
+    require_time(search, "interior-point", interior_point_seconds(problem))
     for iterate in interior_point_iterates(problem):
         yield "interior-point", iterate.best_of_both(best)
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -25,14 +26,17 @@ from topokit.network.cost import RoundCost, message_seconds, resource_busy_secon
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
 from topokit.schedule.arguments import checks_argument_types
+from topokit.spectral import DENSE_LIMIT, beta
 from topokit.system.search import STOP_REASON_SUFFIXES, Search, Stopped, ValueCallback, deadline_of
 from topokit.text.bounds import format_lower_bound
 from topokit.weights.optimal.certificate import MIN_USED_WEIGHT, Certificate
 from topokit.weights.optimal.interior_point import interior_point_iterates
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
+from topokit.weights.optimal.time_limit import NoTimeError, interior_point_seconds, require_time
 
 TARGET_CERTIFICATE_WIDTH = 1e-5  # certificate width at which the solver stops for each set of edges
 ROUND_TIME_SHRINK_FACTOR = 0.9  # each level multiplies the limit on the seconds per round by this factor
+SECONDS_PER_EDGE = 4e-4  # for predicting the time of a round on one edge
 ROUNDING_SLACK_FACTOR = 1 + 1e-9
 
 
@@ -163,13 +167,22 @@ def network_weights(
     _require_graph_matches_network(problem, network)
     edge_search = _EdgeSubsetSearch(problem, network, size, factor, search)
     with search.running(problem.nodes):
-        edge_search.run()
+        try:
+            require_time(search, "interior-point", interior_point_seconds(problem))
+            edge_search.run()
+        except NoTimeError as error:
+            error.stop_and_warn(search)
+            edge_search.record_metropolis_weights()
     best = search.best
     optimal = edge_search.solutions[0]  # the first solution may use all edges, and so has the smallest SLEM
-    metropolis_slem = problem.dense_slem(problem.metropolis_weights())
+    metropolis_slem = edge_search.metropolis_slem
     # No subset of the edges has a smaller optimal SLEM than all edges together. A round takes at least as long as the
     # slowest edge of a minimum spanning tree.
-    single_edge_seconds = np.array([edge_search.round_cost([edge]).seconds for edge in range(len(problem.edges))])
+    single_edge_seconds = np.zeros(len(problem.edges))
+    for edge in range(len(problem.edges)):
+        if not search.has_time_for(SECONDS_PER_EDGE * (len(problem.edges) - edge)):  # the zeros give a weaker bound
+            break
+        single_edge_seconds[edge] = edge_search.round_cost([edge]).seconds
     ends = tuple(problem.edges.T.astype(np.int32))  # SciPy 1.14 refuses wider indices
     tree = minimum_spanning_tree(sparse.csr_array((single_edge_seconds + 1e-300, ends), (problem.nodes,) * 2))
     return NetworkWeights(
@@ -181,7 +194,8 @@ def network_weights(
         rounds=rounds_to_reduce_error(best.slem, factor),
         seconds=best.cost,
         lower=min(
-            best.cost, float(tree.data.max()) * rounds_to_reduce_error(optimal.lower, factor) / ROUNDING_SLACK_FACTOR
+            best.cost,
+            float(tree.data.max() - 1e-300) * rounds_to_reduce_error(optimal.lower, factor) / ROUNDING_SLACK_FACTOR,
         ),
         optimal_seconds=optimal.cost,
         metropolis_seconds=edge_search.round_cost(edge_search.all_edges).seconds
@@ -258,6 +272,26 @@ class _EdgeSubsetSearch:
             other.run()
             self.optimise_subset(other.search.best.mask)
 
+    @cached_property
+    def metropolis_slem(self) -> float:
+        """The SLEM of Metropolis-Hastings weights on all edges."""
+        weights = self.problem.metropolis_weights()
+        if self.problem.nodes > DENSE_LIMIT:
+            return beta(self.problem.matrix(weights))
+        return self.problem.dense_slem(weights)
+
+    def record_metropolis_weights(self) -> None:
+        """Record the solution that needs no solver."""
+        weights = self.problem.metropolis_weights()
+        round_seconds = self.round_cost(self.all_edges).seconds
+        seconds = round_seconds * rounds_to_reduce_error(self.metropolis_slem, self.factor)
+        no_gain = np.zeros(weights.size)
+        solution = _EdgeSubsetSolution(
+            self.all_edges, weights, self.metropolis_slem, 0.0, no_gain, round_seconds, seconds
+        )
+        self.solutions.append(solution)
+        self.search.offer(solution, seconds)
+
     def messages_on_edges(self, chosen: BoolArray | list[int]) -> MessageList:
         """Return the messages along the chosen edges, one in each direction."""
         u, v = self.problem.edges[chosen].T
@@ -277,7 +311,8 @@ class _EdgeSubsetSearch:
     def tighten_limit_and_prune(self, solution: _EdgeSubsetSolution) -> _EdgeSubsetSolution | None:
         """Lower `max_round_seconds`, remove low-weight edges until a round meets it, and optimise the weights again.
 
-        Return None if the limit cannot be met with a connected graph, or if rounds already take no time.
+        Return None if the limit cannot be met with a connected graph, if rounds already take no time, or at the
+        deadline.
         """
         self.max_round_seconds = ROUND_TIME_SHRINK_FACTOR * min(self.max_round_seconds, solution.round_seconds)
         edges = self.problem.edges
@@ -287,6 +322,8 @@ class _EdgeSubsetSearch:
             return None
         lightest_first = np.flatnonzero(mask)[np.argsort(np.abs(solution.weights[mask]), kind="stable")]
         for edge in lightest_first:
+            if self.search.timed_out:
+                break
             reduced_mask = mask.copy()
             reduced_mask[edge] = False
             degree = np.bincount(edges[mask].ravel())
@@ -309,6 +346,8 @@ class _EdgeSubsetSearch:
         mask = solution.mask.copy()
         promising_edges = np.flatnonzero(~mask & (solution.gain > 1e-9))
         for edge in promising_edges[np.argsort(-solution.gain[promising_edges], kind="stable")]:
+            if self.search.timed_out:
+                break
             mask[edge] = True
             if self.seconds_over_limit(mask):
                 mask[edge] = False

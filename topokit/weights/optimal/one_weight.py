@@ -2,25 +2,36 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.matrix import FloatArray
 from topokit.spectral import laplacian_extremes, slem
+from topokit.system.search import Search
 from topokit.weights.optimal.certificate import Certificate, SolverIterate
 from topokit.weights.optimal.problem import WeightProblem
 
 EIGENVALUE_TOLERANCE = 1e-9  # eigenvalues within this relative distance count as equal
 FEASIBILITY_TOLERANCE = 1e-12  # tolerance on constraint violations
+MAX_UNTIMED_NODES = 400  # a SLEM then takes milliseconds, and a longer time only shows a busy machine
+TIME_MARGIN = 1.5  # another SLEM may take this many times as long as the slowest so far
 
 
 class WeightsWithSlem(NamedTuple):
-    """Edge weights and the SLEM of their mixing matrix."""
+    """Edge weights and the SLEM of their mixing matrix, which took `seconds` to compute."""
 
     weights: FloatArray
     slem: float
+    seconds: float
+
+
+# A search needs the closed-form weights for its start, and again to compare them with its result.
+_CLOSED_FORM_CACHE: WeakKeyDictionary[Search[Any], WeightsWithSlem | None] = WeakKeyDictionary()
 
 
 def best_constant_weight(problem: WeightProblem) -> SolverIterate:
@@ -76,19 +87,49 @@ def _scale_to_trace(vectors: FloatArray, trace: float) -> FloatArray:
     return np.asarray(vectors * np.sqrt(trace / max(1, vectors.shape[1])))
 
 
-def best_closed_form_weights(problem: WeightProblem) -> WeightsWithSlem | None:
+def best_closed_form_weights(problem: WeightProblem, search: Search[Any] | None = None) -> WeightsWithSlem | None:
     """Return the best feasible closed-form weights and their SLEM, or None if no closed-form weights are feasible.
 
     The candidates are the constants 2/(mu_2 + mu_n) and 1/(largest degree), and Metropolis-Hastings weights, all
-    clipped to the bounds.
+    clipped to the bounds. After the first, only those are compared for which the problem's `search` has time.
     """
-    mu_2, mu_n = laplacian_extremes(adjacency_of_edges(problem.nodes, problem.edges))
+    search = search or Search()
+    if search not in _CLOSED_FORM_CACHE:
+        _CLOSED_FORM_CACHE[search] = _compare_closed_forms(problem, search)
+    return _CLOSED_FORM_CACHE[search]
+
+
+def _compare_closed_forms(problem: WeightProblem, search: Search[Any]) -> WeightsWithSlem | None:
+    def best_constant() -> float:
+        mu_2, mu_n = laplacian_extremes(adjacency_of_edges(problem.nodes, problem.edges))
+        return 2 / (mu_2 + mu_n)
+
     degree = problem.degrees()
     larger_degree = degree[problem.edges].max(axis=1)
     max_weight = np.inf if problem.upper is None else problem.upper
-    candidates = []
-    for weights in (2 / (mu_2 + mu_n), 1 / degree.max(), 1 / larger_degree, problem.metropolis_weights()):
-        clipped = np.minimum(np.resize(weights, larger_degree.size), max_weight)
-        if problem.excess(clipped) <= FEASIBILITY_TOLERANCE:
-            candidates.append(WeightsWithSlem(clipped, slem(problem.matrix(clipped))))
-    return min(candidates, key=lambda candidate: candidate.slem, default=None)
+    # The most useful rules come first. Of equally good ones, the lowest key wins.
+    rules: dict[int, Callable[[], Any]] = {
+        3: problem.metropolis_weights,
+        0: best_constant,
+        2: lambda: 1 / larger_degree,
+        1: lambda: 1 / degree.max(),
+    }
+    candidates: dict[int, WeightsWithSlem] = {}
+    for key, rule in rules.items():
+        seconds = max((candidate.seconds for candidate in candidates.values()), default=0.0)
+        if rule is best_constant:  # the Laplacian's eigenvalues take as long again
+            seconds *= 2
+        if not search.has_time_for(TIME_MARGIN * seconds):
+            continue
+        weights = np.minimum(np.full(larger_degree.size, rule()), max_weight)
+        if problem.excess(weights) <= FEASIBILITY_TOLERANCE:
+            equal = (candidate for candidate in candidates.values() if np.array_equal(candidate.weights, weights))
+            candidates[key] = next(equal, None) or _measure(problem, weights)
+    return min((candidates[key] for key in sorted(candidates)), key=lambda candidate: candidate.slem, default=None)
+
+
+def _measure(problem: WeightProblem, weights: FloatArray) -> WeightsWithSlem:
+    begin = time.monotonic()
+    modulus = slem(problem.matrix(weights))
+    seconds = time.monotonic() - begin if problem.nodes > MAX_UNTIMED_NODES else 0.0
+    return WeightsWithSlem(weights, modulus, seconds)

@@ -34,6 +34,7 @@ from topokit.system.threads import limit_blas_threads
 from topokit.weights.optimal.affine import SpectralNormProgram, group_sum_matrix
 from topokit.weights.optimal.central_path import LinearConstraints, follow_central_path
 from topokit.weights.optimal.problem import WeightProblem, describe_weights
+from topokit.weights.optimal.time_limit import NoTimeError, norm_program_seconds, require_time
 
 RoundLike: TypeAlias = "MixingMatrix | GraphLike | IntArray"
 
@@ -167,7 +168,11 @@ def period_weights(
     optimiser = _PeriodOptimiser(matrices, nonnegative, tolerance, search)
     with search.running(n):
         for weights in optimiser.starting_points(starts, np.random.default_rng(seed)):
-            optimiser.run_local_search(weights)
+            try:
+                optimiser.run_local_search(weights)
+            except NoTimeError as error:
+                error.stop_and_warn(search)
+                break
             if search.timed_out or search.cost <= EXACT_AVERAGING_TOLERANCE / n:
                 break
     best_rounds = matrices  # unchanged rounds keep their exact fractions
@@ -175,7 +180,7 @@ def period_weights(
         best_rounds = tuple(graph.matrix(search.best[group]) for graph, group in optimiser.rounds)
     with limit_blas_threads(n):
         norm = period_norm(best_rounds)
-        norm_before = period_norm(matrices)
+        norm_before = norm if best_rounds is matrices else period_norm(matrices)
         lower = optimiser.reachability_lower_bound()
     exact = norm <= EXACT_AVERAGING_TOLERANCE / n
     bounds = tuple(min(norm, max(bound, lower)) for bound in optimiser.bounds)
@@ -351,6 +356,9 @@ class _PeriodOptimiser:
     def run_local_search(self, weights: FloatArray) -> None:
         """Run a local search from `weights`, until no single round can be changed to lower the norm."""
         self._accept_weights(weights, self._period_norm(weights))
+        if not self.steps and self.norm > self.negligible_norm:
+            edges = sum(len(graph.edges) for graph, _ in self.rounds)
+            require_time(self.search, "interior-point", norm_program_seconds(self.nodes, edges, weights.size))
         while self._should_continue:
             self._improve_all_rounds_jointly()
             self._snap_weights_to_bounds()

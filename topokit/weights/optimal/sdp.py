@@ -25,6 +25,7 @@ from topokit.system.sizes import SDP_EDGES_LIMIT, SDP_NODES_LIMIT, WITHOUT_CVXPY
 from topokit.weights.optimal.certificate import Certificate, SolverIterate, truncate_certificate
 from topokit.weights.optimal.cliques import CliqueTree, build_clique_tree, sparse_averaging_form
 from topokit.weights.optimal.problem import WeightProblem
+from topokit.weights.optimal.time_limit import clarabel_seconds, require_time, scs_seconds
 
 SCS_ITERATIONS_PER_RUN = 250  # the certificate is computed after each run of this many iterations
 MAX_SCS_RUNS = 20
@@ -55,11 +56,14 @@ def sdp_iterates(problem: WeightProblem, search: Search[SolverIterate]) -> Itera
     """Yield the best weights and bound so far, from the solvers that suit the graph."""
     SDP_NODES_LIMIT.check(problem.nodes)
     SDP_EDGES_LIMIT.check(len(problem.edges))
+    _import_cvxpy()
+    require_time(search, "sdp", clarabel_seconds(problem, solver_work=0))  # no graph takes less
     cliques = build_clique_tree(problem)
     obstacle = _why_clarabel_cannot_run(cliques)
     clarabel_cost_in_runs = np.inf if obstacle else cliques.solver_work / (CLARABEL_WORK_PER_SCS_RUN * problem.nodes**2)
     best: SolverIterate | None = None
     if obstacle or _should_try_scs(problem, clarabel_cost_in_runs):
+        require_time(search, "sdp", scs_seconds(problem))
         widths = []
         for iterate in _scs_iterates(_build_dense_program(problem), search):
             best = iterate.best_of_both(best)
@@ -76,6 +80,7 @@ def sdp_iterates(problem: WeightProblem, search: Search[SolverIterate]) -> Itera
         raise ConvergenceError(
             f"cvxpy's solver SCS did not reach the optimum on this graph, and {obstacle}; {WITHOUT_CVXPY_ADVICE}"
         )
+    require_time(search, "sdp", clarabel_seconds(problem, cliques.solver_work))
     program = _build_sparse_program(problem, cliques)
     for refine in (False, True):  # iterative refinement doubles the time, and is seldom needed
         with _capture_ctrl_c() as interrupted:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -24,11 +26,17 @@ from topokit.weights.optimal.certificate import (
     relative_duality_gap,
     truncate_certificate,
 )
-from topokit.weights.optimal.interior_point import interior_point_iterates, project_onto_circulations
+from topokit.weights.optimal.interior_point import (
+    initial_directed_weights,
+    interior_point_iterates,
+    project_onto_circulations,
+    strictly_feasible_weights,
+)
 from topokit.weights.optimal.methods import METHODS, solve_by_symmetry, solver_iterates
 from topokit.weights.optimal.one_weight import best_closed_form_weights
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
 from topokit.weights.optimal.steady import lower_steady_distance
+from topokit.weights.optimal.time_limit import NoTimeError, storing_seconds
 
 MIN_SPECTRAL_GAP = 1e-10  # a SLEM or a lower bound this close to 1 counts as 1
 MIN_GAP_IF_UNCONVERGED = 1e-5  # the same for a lower bound, if no converging weights were found
@@ -43,6 +51,8 @@ MAX_PRUNING_STEPS = 3
 STEADY_SLACK_SHARE = 0.5
 PRUNING_SLACK_SHARE = 0.99
 MAX_DIRECTLY_MEASURED_NODES = 300
+MAX_SCALING_STEPS = 1000
+SCALING_TOLERANCE = 1e-14  # such a self weight counts as a rounding error
 
 Stop = Literal["width", "end", "time", "interrupt"]
 
@@ -147,7 +157,10 @@ def optimal_weights(
         Tolerance: stop when the relative duality gap (SLEM - bound)/(1 - SLEM) is at most this. Slack below it may be
         used to lower the steady distance, and to drop tiny nonnegative weights.
     time_limit : float, optional
-        Stop after this many seconds, at the end of an iteration, with the best weights so far. Ctrl-C does the same.
+        Stop after this many seconds with the best weights so far, as Ctrl-C does. The last step and the certificate may
+        take as long again. If not even one step fits, a warning says so, and closed-form weights are returned without a
+        lower bound. Their SLEM is computed whatever the limit. Steps are predicted for one 2 GHz core, so a slower or
+        busy machine can take longer.
     method : {"auto", "closed-form", "characters", "interior-point", "first-order", "admm", "sdp"}
         The solver. By default, the first that applies: "characters" (a linear program) for circulant graphs, tori and
         hypercubes; "closed-form" if all edges are equivalent by symmetry; "interior-point" for directed graphs.
@@ -189,12 +202,12 @@ def optimal_weights(
     if not isinstance(problem, WeightProblem):
         problem = weight_problem(problem, objective, upper=upper, self_loops=self_loops)
     if problem.nodes == 1:
-        certificate = Certificate.symmetric(problem, np.zeros((1, 0)), np.zeros((1, 0)), np.zeros(1))
-        return OptimalWeights(problem, np.zeros(0), 0.0, 0.0, certificate, "closed-form")
+        return OptimalWeights(problem, np.zeros(0), 0.0, 0.0, _empty_certificate(problem), "closed-form")
+    search.final_deadline -= storing_seconds(problem)
     result: SolverIterate | None = None  # within the width, and with its measured SLEM
     with search.running(problem.nodes):
         pruning_steps = 0
-        for iterations, (solver_name, iterate) in enumerate(solver_iterates(problem, method, search, width)):
+        for iterations, (solver_name, iterate) in enumerate(_iterates_in_time(problem, method, search, width)):
             search.offer(iterate, iterate.upper - iterate.lower)
             if progress is not None:
                 progress(_describe_progress(f"{solver_name} {iterations}", problem, iterate, search.seconds))
@@ -203,7 +216,9 @@ def optimal_weights(
                 if _is_within_width(stored, width):
                     max_slem = _allowed_slem(stored, width, STEADY_SLACK_SHARE)
                     steady_weights = lower_steady_distance(problem, stored, max_slem)
-                    result = _prune_tiny_weights(problem, replace(stored, weights=steady_weights), width, solver_name)
+                    result = _prune_tiny_weights(
+                        problem, replace(stored, weights=steady_weights), width, solver_name, search
+                    )
                     if pruning_steps == MAX_PRUNING_STEPS or not _can_prune_more(problem, result.weights, solver_name):
                         search.stopped = "bound"
                         break
@@ -215,7 +230,7 @@ def optimal_weights(
         stopped = "width"
     with limit_blas_threads(problem.nodes):
         if result is None:
-            result = _finish_early(problem, search.best, width, solver_name)
+            result = _finish_early(problem, search, width, solver_name)
         weights = result.weights
         slem = result.upper
         certificate = result.certificate()
@@ -242,6 +257,49 @@ def fdla_for_named_schedule(graph: GraphLike) -> MixingMatrix:
     return problem.matrix(iterate.weights)
 
 
+def _iterates_in_time(
+    problem: WeightProblem, method: str, search: Search[SolverIterate], width: float
+) -> Iterator[tuple[str, SolverIterate]]:
+    """Like `solver_iterates`, but if there is no time for the first step, warn and yield weights that need none."""
+    try:
+        yield from solver_iterates(problem, method, search, width)
+    except NoTimeError as error:
+        if search.cost is not None:  # another method has run before
+            search.stopped = "time"
+            return
+        error.stop_and_warn(search)
+        yield "closed-form", _weights_without_solver(problem, search)
+
+
+def _weights_without_solver(problem: WeightProblem, search: Search[SolverIterate]) -> SolverIterate:
+    certificate = _empty_certificate(problem)
+    if problem.directed:
+        weights = initial_directed_weights(problem)
+    elif simple := best_closed_form_weights(problem, search):
+        return SolverIterate(simple.weights, simple.slem, 0.0, lambda: certificate)
+    else:
+        weights = _weights_without_self_loops(problem)
+    return SolverIterate(weights, _measure_slem(problem, weights), 0.0, lambda: certificate)
+
+
+def _weights_without_self_loops(problem: WeightProblem) -> FloatArray:
+    """Scale equal weights until they sum to 1 at each node (Sinkhorn). If that fails, solve a linear program."""
+    weights = np.ones(len(problem.edges))
+    u, v = problem.edges.T
+    for _ in range(MAX_SCALING_STEPS):
+        sums = problem.node_sums(weights)
+        weights /= np.sqrt(sums[u] * sums[v])
+        if problem.excess(weights) <= SCALING_TOLERANCE:
+            return weights
+    return strictly_feasible_weights(problem)[0]
+
+
+def _empty_certificate(problem: WeightProblem) -> Certificate:
+    """Return the certificate of the lower bound 0."""
+    no_columns = np.zeros((problem.nodes, 0))
+    return Certificate.symmetric(problem, no_columns, no_columns, np.zeros(problem.nodes))
+
+
 def _is_within_width(iterate: SolverIterate, max_width: float) -> bool:
     return iterate.width <= max_width or iterate.upper <= iterate.lower
 
@@ -251,7 +309,7 @@ def _with_round_tripped_certificate(iterate: SolverIterate) -> SolverIterate:
     certificate = iterate.certificate()
     if certificate.left.size > MAX_UNCOMPACTED_ENTRIES and not certificate.problem.directed:
         certificate = truncate_certificate(certificate, iterate.upper)
-    stored = Certificate.from_dict(certificate.problem.nodes, certificate.to_dict())
+    stored = certificate.as_stored()
     return replace(iterate, lower=min(iterate.lower, stored.bound(iterate.upper)), certificate=lambda: stored)
 
 
@@ -268,28 +326,37 @@ def _allowed_slem(iterate: SolverIterate, width: float, share: float) -> float:
     return iterate.upper + share * slack
 
 
-def _finish_early(problem: WeightProblem, best: SolverIterate, width: float, solver_name: str) -> SolverIterate:
+def _finish_early(
+    problem: WeightProblem, search: Search[SolverIterate], width: float, solver_name: str
+) -> SolverIterate:
     """Return the result of a solver that has missed the `width`, with closed-form weights if those are better."""
-    result = _prune_tiny_weights(problem, _with_round_tripped_certificate(best), width, solver_name)
-    simple = None if problem.directed else best_closed_form_weights(problem)
+    best = _with_round_tripped_certificate(search.best)
+    if solver_name == "closed-form" and search.stopped == "time":  # these weights are measured already
+        return best
+    result = _prune_tiny_weights(problem, best, width, solver_name, search)
+    simple = None if problem.directed else best_closed_form_weights(problem, search)
     if simple is not None and simple.slem < result.upper:
         return replace(result, weights=simple.weights, upper=simple.slem)
     return result
 
 
-def _prune_tiny_weights(problem: WeightProblem, best: SolverIterate, width: float, solver_name: str) -> SolverIterate:
+def _prune_tiny_weights(
+    problem: WeightProblem, best: SolverIterate, width: float, solver_name: str, search: Search[SolverIterate]
+) -> SolverIterate:
     """Set tiny weights to 0, which saves their messages, as far as the certificate stays within `width`.
 
     The result's `upper` is its independently computed SLEM.
     """
+    begin = time.monotonic()
     slem = _measure_slem(problem, best.weights)
+    slem_seconds = time.monotonic() - begin
     measured = SolverIterate(best.weights, slem, best.lower, best.certificate)
     if not problem.nonnegative or problem.self_weights == "zero":
         return measured
     max_slem = max(_allowed_slem(measured, width, PRUNING_SLACK_SHARE), slem + MAX_PRUNING_GAP_LOSS * (1 - slem))
     for threshold in PRUNING_THRESHOLDS:
         pruned = np.where(best.weights < threshold, 0.0, best.weights)
-        if np.array_equal(pruned, best.weights):
+        if np.array_equal(pruned, best.weights) or not search.has_time_for(slem_seconds):
             break
         if problem.directed and solver_name == "interior-point":
             pruned = project_onto_circulations(problem, pruned)

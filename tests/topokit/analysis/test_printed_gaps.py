@@ -1,0 +1,118 @@
+"""A printed gap is right in all its digits, or it is marked as a bound that holds."""
+
+import pickle
+from decimal import Decimal
+
+import networkx as nx
+import numpy as np
+import pytest
+
+import topokit
+from topokit import Report, design
+from topokit.analysis.fields import shown_gap
+from topokit.analysis.report import key_metrics_as_text, main_lines
+from topokit.text.answers import describe_best, format_number
+from topokit.text.bounds import About, AtLeast, AtMost
+
+from support.cases.directed_graphs import circulant, kautz, line_graphs, shift_graph, with_jordan_block
+
+
+def printed_gap(graph, weights=None):
+    return format_number(shown_gap(Report.of(design(graph, weights=weights).rule)))
+
+
+def assert_holds(text, gap):
+    words = text.split()
+    if "±" in words:
+        assert abs(float(words[0]) - gap) <= float(words[2])
+    elif text.startswith("at least"):
+        assert float(words[-1]) <= gap
+    else:
+        digits = words[-1] if words[0] == "about" else f"{float(text):#.4g}"
+        assert abs(float(digits) - gap) <= 0.500001 * 10.0 ** Decimal(digits).as_tuple().exponent
+
+
+def gap_of_shift_graph(nodes, degree, sign):
+    """The adjacency matrix A maps each Fourier mode to a multiple of another, so the cycles give its eigenvalues."""
+    offsets = np.arange(degree) + (sign == -1)
+    eigenvalues = []
+    for first in range(1, nodes):
+        mode, factor = first, 1
+        for length in range(1, nodes):
+            factor *= np.exp(2j * np.pi * sign * mode * offsets / nodes).sum()
+            mode = sign * degree * mode % nodes
+            if mode == first:
+                eigenvalues += list(factor ** (1 / length) * np.exp(2j * np.pi * np.arange(length) / length))
+            if mode <= first:
+                break
+    if len(eigenvalues) < nodes - 1:
+        eigenvalues.append(0)
+    return 1 - np.abs(1 + np.array(eigenvalues)).max() / (degree + 1)  # W = (I + A) / (degree + 1)
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+@pytest.mark.parametrize("degree", [2, 3, 4])
+@pytest.mark.parametrize(
+    "sizes", [(27, 36, 48, 64), pytest.param(range(6, 501), marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
+)
+def test_generalized_kautz_and_de_bruijn_graphs(sizes, degree, sign):
+    for nodes in sizes:
+        text = printed_gap(shift_graph(nodes, degree, sign))
+        assert text[0].isdigit()
+        assert_holds(text, gap_of_shift_graph(nodes, degree, sign))
+
+
+@pytest.mark.parametrize("nodes", [48, pytest.param(1536, marks=pytest.mark.integration)])
+def test_kautz_graphs_have_the_gap_two_thirds(nodes):
+    assert topokit.spectral_gap(kautz(nodes)) == pytest.approx(2 / 3, abs=1e-12)
+
+
+@pytest.mark.parametrize("max_nodes", [60, pytest.param(500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("nodes", "hops"), [(4, (1, 2)), (5, (1, 2, 3)), (7, (1, 2, 4)), (4, (1, 2, 3))])
+def test_line_graphs_add_only_the_eigenvalue_zero(nodes, hops, max_nodes):
+    eigenvalues = np.exp(2j * np.pi * np.outer(range(1, nodes), hops) / nodes).sum(axis=1)
+    gap = 1 - np.abs(1 + eigenvalues).max(initial=1) / (len(hops) + 1)
+    for graph in line_graphs(circulant(nodes, hops), max_nodes):
+        assert_holds(printed_gap(graph), gap)
+
+
+@pytest.mark.parametrize("length", [2, 3, 4, 5, 6, 8, 12, 19])
+def test_jordan_blocks_of_any_length(length):
+    report = Report.of(topokit.as_schedule(with_jordan_block(length)).rule)
+    assert_holds(format_number(shown_gap(report)), 2 / 3)
+
+
+@pytest.mark.parametrize(("length", "words"), [(5, "about 0."), (19, "at least 0.")])
+def test_every_sentence_and_table_has_the_qualifier(length, words):
+    W = with_jordan_block(length)
+    report = pickle.loads(pickle.dumps(topokit.analyze(W)))
+    table = topokit.compare({"mine": W}, columns=["gap"])
+    texts = [dict(lines)["spectral gap"] for lines in (report.lines(), main_lines(report))]
+    texts += [key_metrics_as_text(report)["spectral gap per round"], table.answer]
+    texts += [str(table), table.to_latex(), table._repr_html_()]
+    assert all(words in text for text in texts), texts
+    assert words not in table.to_csv()
+    assert "not normal" in table.left_out[0]
+    with pytest.warns(RuntimeWarning, match="not normal"):
+        assert topokit.spectral_gap(W) == table.rows[0]["gap_per_round"]
+
+
+def test_no_winner_depends_on_a_bound():
+    W = with_jordan_block(19)
+    between = 0.34 * np.eye(20) + 0.66 / 20
+    assert "it is not known which: 0.66 against at least" in topokit.compare({"a": between, "b": W}).answer
+    assert topokit.compare({"a": nx.cycle_graph(20), "b": W}).answer.startswith("b has the largest spectral gap: at")
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "superlative", "is_known"),
+    [
+        (AtLeast(0.6), AtLeast(0.5), "largest", False),
+        (0.6, About(0.59, 0.02), "largest", False),
+        (0.6, About(0.59, 0.002), "largest", True),
+        (AtMost(5), 6, "lowest", True),
+        (5, AtMost(6), "lowest", False),
+    ],
+)
+def test_the_order_of_inexact_numbers(one, other, superlative, is_known):
+    assert describe_best({"a": one, "b": other}, "value", superlative).startswith("a has") == is_known
