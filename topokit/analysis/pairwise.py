@@ -31,7 +31,7 @@ def qualified(value: float, agreement: PairwiseAgreement, bound: type[Inexact] =
         return value
     if agreement.method == "bound":
         return bound(value)
-    return About(f"{value:.3g}")
+    return About(float(f"{value:.3g}"))
 
 
 def shown_steps(agreement: PairwiseAgreement) -> float:

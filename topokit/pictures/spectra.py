@@ -216,7 +216,7 @@ def _tick_positions(row: SpectrumRow) -> np.ndarray[Any, Any]:
     if isinstance(row.spectrum, str):
         return np.empty(0)
     if row.report.averagings_per_step:
-        return row.spectrum.values**row.report.averagings_per_step
+        return np.asarray(row.spectrum.values**row.report.averagings_per_step)
     return np.abs(row.spectrum.values) if row.spectrum.has_circle else row.spectrum.values
 
 

@@ -54,6 +54,11 @@ def test_only_bounds_are_marked(monkeypatch):
     assert "needs at most" in str(analyze("ou-equidyn", 6, goal="agreement"))
 
 
+def test_a_close_bound_shows_three_digits(monkeypatch):
+    monkeypatch.setattr(moments, "MAX_NODES", 0)
+    assert str(compare("pairwise", 64, columns=["steps"])).endswith("about 2870")
+
+
 def test_acid_adds_a_row_for_each_pairwise_schedule():
     table = compare(["ring", "pairwise"], 16, acid=True, columns=["steps"])
     assert [row[:2] for row in table.table()[1]] == [
