@@ -47,7 +47,7 @@ class RankingResult(Result):
     def print_report(self) -> None:
         """Print the whole ranking."""
         self._note_ranking_assumptions()
-        out.table(*self.ranking.table(), keys=2)
+        out.table(*self.ranking.printed_table(), keys=2)
         out.text(self.ranking.sentence())
         print_exact_mean_reference(self.ranking)
 
@@ -116,7 +116,7 @@ def print_exact_mean_reference(ranking: Recommendation) -> None:
 
 
 def _print_full_ranking(ranking: Recommendation) -> None:
-    headings, cells = ranking.table()
+    headings, cells = ranking.printed_table()
     if ranking.candidates[0].failures is None:
         gaps: list[Any] = ["spectral gap", *map(_candidate_spectral_gap, ranking.candidates)]
         for line, gap in zip([headings, *cells], gaps, strict=True):
