@@ -210,6 +210,7 @@ class Report(ReportFields):
             ``expectation_confidence``. Complex ``eigenvalues`` are lists of two numbers, real and imaginary part.
             Infinity is None. ``memory`` is that of the steady distance, unless it is the default.
             Several rounds per step add ``rounds_per_step``, ``messages_per_step`` per node, and ``seconds_per_step``.
+            For a pairwise schedule, they follow from its rates, so its rounds need not be a whole number.
 
         Notes
         -----
