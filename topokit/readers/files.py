@@ -39,6 +39,7 @@ from topokit.readers.edge_tables import (
 )
 from topokit.readers.graph_builder import ID_ATTRIBUTES, GraphBuilder, NamedEdge
 from topokit.readers.matrix_files import Matrices, matrix_from_named_rows
+from topokit.readers.neighbour_rows import diagnose_neighbour_rows
 from topokit.readers.objects import is_table_or_edge_data, to_table_or_graph
 from topokit.readers.pajek import PajekParser
 from topokit.readers.rate_matrices import RateMatrix, is_rate_matrix_header, read_rate_matrix
@@ -196,7 +197,10 @@ def _add_object(builder: GraphBuilder, what: Matrices | RateMatrix | Table | Gra
 
 
 def _read_table(builder: GraphBuilder, data: bytes) -> None:
-    _add_table(builder, read_table_with_comment_header(decode_text(data)))
+    table = read_table_with_comment_header(decode_text(data))
+    if builder.options.header is None:
+        raise_if_diagnosed(diagnose_neighbour_rows(table.rows))
+    _add_table(builder, table)
 
 
 def _read_adjlist(builder: GraphBuilder, data: bytes) -> None:

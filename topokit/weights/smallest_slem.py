@@ -6,18 +6,22 @@ is not connected or not simple raises `GraphError`.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from math import log
 from typing import TYPE_CHECKING, Any, Literal
 
+from topokit.convergence.averaging import worst_case_rounds
 from topokit.errors import ConvergenceError, GraphError, InputError, describe_choices
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import MixingMatrix
 from topokit.registry import Optimised, weighting
-from topokit.system.search import make_value_reporter
+from topokit.system.search import deadline_of, make_value_reporter
+from topokit.text.answers import CONSENSUS_GOAL_TEXT
 from topokit.weights import optimal
+from topokit.weights.directed import balanced_weights
 
 if TYPE_CHECKING:
     from topokit.weights.optimal import NetworkWeights, OptimalWeights
@@ -50,6 +54,29 @@ def refuse_unknown_options(options: Mapping[str, Any], known: Collection[str], w
             )
 
 
+def describe_if_slower_than_balanced(graph: GraphLike, optimum: Optimised, name: str) -> str | None:
+    """Return a warning if a directed graph needs more rounds with its optimal weights than with the default ones."""
+    # The other methods give normal matrices, whose rounds follow from the norm that was minimised.
+    if not isinstance(optimum, optimal.OptimalWeights) or optimum.method != "interior-point":
+        return None
+    problem = optimum.problem
+    if not problem.directed:
+        return None
+    balanced = balanced_weights(graph)
+    senders, receivers = problem.edges.T
+    if problem.excess(balanced.to_dense()[receivers, senders]) > 1e-9:  # the user's bounds rule them out
+        return None
+    rounds = worst_case_rounds([optimum.matrix])
+    balanced_rounds = worst_case_rounds([balanced])
+    if rounds is None or balanced_rounds is None or rounds <= balanced_rounds:
+        return None
+    return (
+        f"{name} weights need {rounds} rounds to {CONSENSUS_GOAL_TEXT}, but balanced weights only {balanced_rounds}: "
+        f"on a directed graph, {name} minimizes the worst error after one round (beta); for fewer rounds, pass "
+        '--weights balanced (in Python, weights="balanced")'
+    )
+
+
 def _optimise_weights(
     objective: Literal["fdla", "fmmc"], graph: GraphLike, **options: Any
 ) -> OptimalWeights | NetworkWeights:
@@ -71,10 +98,13 @@ def _optimise_with_cvxpy(graph: GraphLike, method: str = "sdp", **options: Any) 
 
 def _optimise_preferring_nonnegative(graph: GraphLike, time_limit: float | None = None, **options: Any) -> Optimised:
     """Solve both problems, each in half of the time, and prefer the nonnegative weights if they are nearly as fast."""
+    deadline = deadline_of(time_limit)
     time_per_solver = None if time_limit is None else time_limit / 2
     solver_options = {**options, "time_limit": time_per_solver}
     unconstrained = _optimise_weights("fdla", graph, **solver_options)
     if unconstrained.stopped == "interrupt" or unconstrained.slem < 1e-12:
+        return unconstrained
+    if unconstrained.lower == 0 and time.monotonic() > deadline:  # even weights without a solver took all the time
         return unconstrained
     try:
         nonnegative = _optimise_weights("fmmc", graph, **solver_options)
