@@ -13,16 +13,15 @@ from topokit_trainer.runner.search import search_active
 from topokit_trainer.runner.sweeps.planning import MethodSweep, SweepRun
 
 SETTINGS = Path(__file__).parents[2] / "docs" / "examples" / "papers" / "fashion-mnist"
-CURVES = ("step", "round", "bytes_sent_per_node", "node_accuracy_mean", "consensus_distance")
+CURVES = ("step", "round", "bytes_sent_per_node", "node_accuracy_mean", "consensus_distance", "predicted_seconds")
 FINAL = ("accuracy", "validation_loss", "messages_per_node", "silent_per_node")
 
 
 def methods(paper: str, **overrides) -> list[MethodSweep]:
     """Return the methods in a paper's settings file."""
     settings = read_settings(SETTINGS / f"{paper}.toml")
-    return merge_method_settings(
-        {name: value for name, value in settings.items() if name not in COMMAND_OPTIONS}, overrides
-    )
+    of_runs = {name: value for name, value in settings.items() if name not in COMMAND_OPTIONS or name == "step_time"}
+    return merge_method_settings(of_runs, overrides)
 
 
 def changed(method: MethodSweep, **settings) -> MethodSweep:
@@ -47,6 +46,11 @@ def planned(single: MethodSweep) -> SweepRun:
 def searches(method: MethodSweep) -> bool:
     """Return whether the method searches for TELEPORTATION's number of active nodes."""
     return method.values.get("search_active") == [True]
+
+
+def has_longer_run(method: MethodSweep) -> bool:
+    """Return whether a method is repeated with twice the steps. Those that simulate seconds are not."""
+    return method.values.keys().isdisjoint({"clock", "step_time"})
 
 
 class PaperResults:
@@ -92,7 +96,9 @@ class PaperResults:
     def missing(self, method: MethodSweep) -> Iterator[MethodSweep]:
         """Yield each missing run. Compute each run before asking for the next one."""
         yield from (single for single in self.trials(method) if self.find(single) is None)
-        yield from (single for single in [*self.seeds(method), self.longer(method)] if self.find(single) is None)
+        yield from (single for single in self.seeds(method) if self.find(single) is None)
+        if has_longer_run(method) and self.find(self.longer(method)) is None:
+            yield self.longer(method)
 
     def chosen(self, method: MethodSweep) -> list[dict]:
         """Return the stored runs of all seeds, with the best settings."""
@@ -102,7 +108,7 @@ class PaperResults:
 def _train(run: SweepRun) -> dict:
     rows = train(run.schedule, run.config).metrics[1:]  # without the untrained model
     return {
-        "curves": {key: [_rounded(row[key]) for row in rows] for key in CURVES},
+        "curves": {key: [_rounded(row[key]) for row in rows] for key in CURVES if key in rows[-1]},
         "final": {key: _rounded(rows[-1][key]) for key in FINAL if key in rows[-1]},
     }
 

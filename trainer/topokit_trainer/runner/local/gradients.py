@@ -236,7 +236,7 @@ class VmapGradients:
             inputs, targets = clone_tensors((inputs, targets))
         leaves, gradient_views = self._parameter_and_gradient_views()
         if rows is not None:
-            leaves = [x.detach()[rows].requires_grad_() for x in leaves]
+            leaves = [_select_rows(x.detach(), rows).requires_grad_() for x in leaves]
         if isinstance(inputs, ModelArguments):
             inputs = inputs.values  # vmap maps over dictionaries, but not over `ModelArguments`
         with torch.enable_grad():
@@ -266,6 +266,12 @@ class VmapGradients:
             compute_losses = self._losses
         losses: Tensor = compute_losses(inputs, targets, *leaves)
         return losses
+
+
+def _select_rows(values: Tensor, rows: Tensor | slice) -> Tensor:
+    if isinstance(rows, slice):
+        return values[rows]
+    return values.index_select(0, rows)  # it copies whole rows, and is several times faster than indexing
 
 
 class CompiledGradients(VmapGradients):
