@@ -77,6 +77,11 @@ def import_path_of(definition: Any) -> str:
     path = f"{definition.__module__}:{definition.__name__}"
     if getattr(sys.modules.get(definition.__module__), definition.__name__, None) is definition:
         return path
+    return register_object(definition, path)
+
+
+def register_object(definition: Any, path: str) -> str:
+    """Return `path` with a number, under which `import_object` finds any object in this process."""
     # One function may create several classes of the same name.
     number = 1
     while _UNIMPORTABLE_OBJECTS.setdefault(f"{path}#{number}", definition) is not definition:

@@ -1,17 +1,23 @@
 """List the compressors and parse their text form, without loading PyTorch.
 
 A compressor is written ``name``, ``name:number`` or ``name:number,number``. Two can be joined by a plus, as in
-``top-k:0.01+sign``: the first selects the entries to send, and the second encodes their values.
+``top-k:0.01+sign``: the first selects the entries to send, and the second encodes their values. A user's function is
+written ``package.module:function``.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import astuple, dataclass
+from functools import partial
+from inspect import isfunction
 from math import isfinite
+from typing import Any
 
 from topokit.errors import InputError
+from topokit.system.own_code import import_path_of, register_object
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,10 +137,42 @@ COMPRESSOR_ARGUMENTS: Mapping[str, tuple[NumberSpec, ...]] = {
 COMPRESSOR_OF_DTYPE = {"bfloat16": "bf16", "float16": "fp16", "int8": "int:8", "int4": "int:4"}
 SELECTING_COMPRESSORS = ("top-k", "rand-k", "low-rank")  # compressors that can be followed by an encoding of the values
 RESTRICTED_ENCODINGS = {"low-rank": ("bf16", "fp16")}  # compressors that only support some encodings
+FUNCTION_PATH_PATTERN = re.compile(r"(?P<module>[\w.-]+):(?P<name>(?!\d)[\w<>]+)(?P<number>#\d+)?")
+
+
+def as_compressor_text(compressor: Any) -> Any:
+    """Return the path of a function or another callable, and any other value unchanged."""
+    if not callable(compressor):
+        return compressor
+    if isfunction(compressor) and compressor.__module__ not in COMPRESSORS:
+        return import_path_of(compressor)
+    named = compressor.func if isinstance(compressor, partial) else compressor
+    name = getattr(named, "__name__", type(named).__name__)
+    return register_object(compressor, f"{getattr(named, '__module__', 'builtins')}:{name}")
+
+
+def name_of_function(compressor: object) -> str | None:
+    """Return the name of the user's function that a compressor's text refers to, or None if it refers to none.
+
+    Examples
+    --------
+    >>> [name_of_function(text) for text in ("mine:signs", "sign", "int:four", "topk:1")]
+    ['signs', None, None, None]
+    """
+    match = FUNCTION_PATH_PATTERN.fullmatch(str(compressor))
+    if match is None or (match["module"] in COMPRESSORS and not match["number"]):
+        return None
+    return match["name"]
 
 
 def parse_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ...]:
-    """Parse a compressor."""
+    """Parse a built-in compressor."""
+    if name := name_of_function(as_compressor_text(text)):
+        raise InputError(
+            f"{option} is the function {name}, but functions work only in choco-sgd, sparq-sgd and squarm-sgd, and in "
+            "the compressed gossip of GossipMixer, without outer steps, trees or a split batch; use a built-in "
+            "compressor, such as 'int:4'"
+        )
     equivalent = COMPRESSOR_OF_DTYPE.get(str(text).removeprefix("torch."))
     if equivalent:
         raise InputError(f"{option} {text!r} is the name of a dtype; the compressor is written {equivalent!r}")

@@ -29,6 +29,17 @@
 - The checks use a global optimizer hook and two threads, which end with the last mixer. Frozen layers, outer steps,
   compressors and `gossip` install a hook even with ``TOPOKIT_CHECKS=0``. Copies and pickles of the model have none.
 
+**A function as the compressor**, in the mixer and in ``topokit train``
+
+- It gets a copy of one tensor's change, in the parameter's shape, dtype and device. With FSDP that is a shard, with
+  ``--compress-by model`` one vector, and complex numbers are pairs. It must keep no state between calls.
+- A parameter ``generator`` gets a ``torch.Generator`` on that device, with a seed for the node, round and tensor. The
+  global generators are seeded likewise, if the function draws from them in the check before the first step.
+- Each tensor's bits are rounded up to bytes, as with built-in compressors. A mixer counts only the real traffic.
+- The check calls it on random tensors. So does the tuning of the consensus step size, in float32 on the CPU, where it
+  first tries small matrices in place of large tensors. ``--consensus-step theory`` does not work.
+- Results with NaN or Inf are replaced by zeros. On a GPU, finding them waits for the device.
+
 **Limits with other PyTorch features**
 
 - SAM and MADGRAD can undo the rounds, and ``ZeroRedundancyOptimizer`` communicates in every step. The mixer warns of

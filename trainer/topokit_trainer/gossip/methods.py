@@ -7,6 +7,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from topokit.schedule import Schedule
+from topokit_trainer.common.averaging.compressed import compressor_for_rows
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.asynchronous import AsynchronousGroup
 from topokit_trainer.gossip.drift import CorrectedGroup, SecondMoments
@@ -38,6 +39,8 @@ def create_group(
         moments = SecondMoments(optimizers, replica)
 
     if schedule is None:
+        if settings.compressor is not None and settings.outer is None:  # it also checks a user's function
+            compressor_for_rows(settings.compressor, replica.rows, warns=True)
         return FixedGroup(world, None, replica)
     if schedule.kind == "pairwise":
         return AsynchronousGroup(world, schedule, replica, broadcast=options["broadcast"])

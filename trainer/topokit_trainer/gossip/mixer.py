@@ -80,11 +80,12 @@ class GossipMixer(Mixer[FixedGroup]):
         Round the parameters for the messages of plain gossip, which then computes x + (W - I) Q(x). This preserves the
         mean of the models, but ranks agree only to within about one quantization step. It works on directed schedules,
         and with `start` and `finish`. The averaged model stays exact.
-    compressor : str, optional
+    compressor : str or callable, optional
         How to compress messages, as in ``topokit train --compressor``: for example ``"top-k:0.01"``, ``"sign"`` or
         ``"qsgd:16"``. Compressed gossip needs `mix` and a symmetric schedule, except that ``"bf16"`` with outer steps
         works on every schedule. Methods that compute the exact mean accept any compressor: a schedule of trees, and the
-        outer steps diloco, isoloco, gossip-isoloco and average.
+        outer steps diloco, isoloco, gossip-isoloco and average. Compressed gossip without outer steps also accepts a
+        function of a tensor that returns what the receiver gets, and its bits; see `topokit_trainer.gossip`.
     consensus_step : float, optional
         The consensus step size of compressed rounds (CHOCO-SGD's gamma). By default, it is tuned in a short trial.
     trigger : str, optional
@@ -185,7 +186,7 @@ class GossipMixer(Mixer[FixedGroup]):
         outer: OuterStep | str | None = None,
         broadcast: bool = True,
         message_dtype: str | torch.dtype | None = None,
-        compressor: str | None = None,
+        compressor: str | Callable[..., Any] | None = None,
         consensus_step: float | None = None,
         trigger: str | None = None,
         acid: bool = False,

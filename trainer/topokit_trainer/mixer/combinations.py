@@ -185,6 +185,7 @@ def _way_on_ranks(settings: Settings, *, along_trees: bool, has_mesh: bool) -> W
         )
     if settings.outer is None:
         if along_trees:
+            OuterStep("average").check_compressor(settings.compressor)
             return "trees"
         return "round" if settings.compressor is None else "compressed round"
     way = settings.outer.way_of_averaging(settings.compressor, along_trees=along_trees)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from math import inf
 from numbers import Real
@@ -13,7 +13,13 @@ from topokit.kinds.steps import check_rounds_per_step
 from topokit.network import strategies
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
-from topokit_trainer.common.specs import parse_compressor, parse_dense_compressor, parse_sparsity
+from topokit_trainer.common.specs import (
+    as_compressor_text,
+    name_of_function,
+    parse_compressor,
+    parse_dense_compressor,
+    parse_sparsity,
+)
 from topokit_trainer.common.triggers import Trigger, parse_trigger
 from topokit_trainer.mixer.agreement import plain
 
@@ -79,7 +85,7 @@ class Settings:
         if self.outer is not None:
             self.outer.check_pace(self.every)
             self.outer.check_compressor(self.compressor)
-        elif self.compressor is not None:
+        elif self.compressor is not None and not name_of_function(self.compressor):
             parse_dense_compressor(self.compressor, "compressor")
         if self.split_batch and self.outer is not None and (self.outer.is_sparse or self.outer.overlap):
             # A sparse mean takes an entry in full from its only sender, and overlap needs frequent steps on all nodes.
@@ -93,7 +99,7 @@ class Settings:
         cls,
         every: int | None,
         outer: OuterStep | str | None,
-        compressor: str | None,
+        compressor: str | Callable[..., Any] | None,
         split_batch: bool = False,
         *,
         trigger: str | None = None,
@@ -119,7 +125,7 @@ class Settings:
         every = positive("every", every, "steps")
         rounds = check_rounds_per_step(rounds_per_step)
         of_gossip = (parsed, bool(acid), dtype, momentum_mixing, scale_weights, correct_drift)
-        return cls(every, step, compressor, bool(split_batch), adapts, *of_gossip, rounds)
+        return cls(every, step, as_compressor_text(compressor), bool(split_batch), adapts, *of_gossip, rounds)
 
     @property
     def needs_state(self) -> bool:
@@ -155,6 +161,8 @@ class Settings:
             return str(parse_sparsity(self.compressor))
         if self.compressor is None:
             return None
+        if name := name_of_function(self.compressor):  # its module's name depends on how the script was started
+            return f"function {name}"
         stages = []
         for stage in parse_compressor(self.compressor, "compressor"):
             numbers = ",".join(f"{number:g}" for number in stage.numbers)

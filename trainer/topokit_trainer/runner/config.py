@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
 
 from topokit.errors import InputError, join_with_and
+from topokit_trainer.common.specs import as_compressor_text, name_of_function
 from topokit_trainer.runner import config_groups as groups
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.given_partition import as_partition
@@ -84,6 +85,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         loss: NameOrCode = NameOrCode()
         partition: NameOrSplit = NameOrSplit()
         algorithm: NameOrCode = NameOrCode()
+        compressor: NameOrCode = NameOrCode()
 
     # This is no setting. As an argument, it lets `dataclasses.replace` pass on `has_default_batch`.
     _default_batch: InitVar[bool] = True
@@ -109,6 +111,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
             vars(self)["consensus_step"] = repr(float(self.consensus_step))
         vars(self)["partition"] = as_partition(self.partition)
+        for name in ("compressor", "outer_compressor"):
+            vars(self)[name] = as_compressor_text(getattr(self, name))
         for f in fields(self):
             with shorten_value_in_errors(vars(self)[f.name]):
                 vars(self)[f.name] = validate_setting(
@@ -243,7 +247,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             message = (
                 f"{option_flag(f.name)} only applies to {join_with_and(algorithms)}; {self.algorithm} would ignore it"
             )
-            if f.name == "compressor" and "outer_compressor" in read:
+            if f.name == "compressor" and "outer_compressor" in read and not name_of_function(self.compressor):
                 message += "; use --outer-compressor instead"
             raise InputError(message)
 

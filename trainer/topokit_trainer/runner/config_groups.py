@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Literal
 
 from topokit.errors import InputError
-from topokit_trainer.common.specs import parse_compressor
+from topokit_trainer.common.specs import name_of_function, parse_compressor
 from topokit_trainer.common.triggers import parse_trigger
 from topokit_trainer.runner.catalog import ALGORITHMS, DATASETS, MODELS, OPTIMIZERS
 from topokit_trainer.runner.option_values import (
@@ -260,10 +260,10 @@ class AlgorithmSettings:
 class CompressionSettings:
     """The compression of messages."""
 
-    compressor: str = option(
+    compressor: NameOrCode = option(
         "top-k:0.1+sign",
-        "compressor for the messages; see `topokit list compressors`",
-        read=parse_compressor,
+        "compressor for the messages: one of `topokit list compressors`, or package.module:function",
+        read=lambda text: name_of_function(text) or parse_compressor(text),
         group="Compression",
     )
     message_dtype: Literal["auto", "int8", "bfloat16"] = option(

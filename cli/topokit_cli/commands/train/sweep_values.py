@@ -16,7 +16,7 @@ from topokit_trainer.runner.settings import option_flag
 SEPARATOR_PATTERNS = {
     "algorithm": r",(?![^,]*=)",  # "own:Class,beta=0.9" is one value
     "problem": r",(?![\w\s-]*=|\s*[-+.\d])",  # so is "quadratic:sigma=3,zeta=3"; its parser explains "sigma=0,1"
-    "compressor": r",(?=\s*[a-z])",  # "qsgd:7,64" is one value
+    "compressor": r",(?=\s*[A-Za-z_])",  # "qsgd:7,64" is one value
     "outer_compressor": r",(?=\s*[a-z])",
     "trigger": r",(?=\s*[a-z])",
     "outer_step": ";",  # "0.7,0.9" is one value

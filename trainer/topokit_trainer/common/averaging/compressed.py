@@ -12,6 +12,7 @@ gamma is computed from a convergence proof, or tuned in short trial runs of goss
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cache
 from math import inf
 from typing import Any
@@ -29,12 +30,15 @@ from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.replicas import MeasureSquaredNorms, Replicas, squared_norms
 from topokit_trainer.common.compression import Codec, CompressorFactory, make_compressor
 from topokit_trainer.common.compression.codec import Piece, SeedKey
+from topokit_trainer.common.compression.function import CompressorFunction
 from topokit_trainer.common.compression.low_rank import shape_as_matrix
+from topokit_trainer.common.messages import logger
 from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.mixing.finite import finite_rows, replace_nonfinite_rows
 from topokit_trainer.common.parameters.rows import ParameterRows
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator
+from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.common.transport.exchange import Exchange
 
 CANDIDATE_STEP_SIZES = tuple(float(f"{step:.3g}") for step in np.logspace(-3, 0, 19))
@@ -46,8 +50,18 @@ SIGNIFICANT_OMEGA_RATIO = 0.7
 MAX_FULL_SIZE_SAMPLES = 32  # the maximum number of full-size random vectors on which the contraction is measured
 TRIAL_TENSOR_COUNT = 3  # the number of the model's tensors that a trial uses
 TRIAL_VALUE_COUNT = 1 << 16  # the approximate number of values in a trial, over all nodes
+MAX_UNSHRUNK_VALUES = 1 << 21  # the most values in the trial of a function that accepts only the model's own shapes
 CONVERGED_DISTANCE_RATIO = 1e-5  # below this fraction of the initial consensus error, only rounding noise is left
 DIVERGED_DISTANCE_RATIO = 10.0  # a trial stops if the consensus error grows by this factor
+
+
+def compressor_for_rows(text: str, rows: ParameterRows, *, warns: bool) -> CompressorFactory:
+    """Return the factory of a mixer's compressor. A user's function is first checked on the shapes of `rows`."""
+    if not name_of_function(text):
+        return make_compressor(text, "compressor")
+    function = CompressorFunction(text, "compressor")
+    function.check([(slot.place.shape, slot.place.dtype) for slot in rows.slots], rows.stacks[0].device, warns=warns)
+    return function
 
 
 class CompressedRounds:
@@ -79,15 +93,19 @@ class CompressedRounds:
         triggered: bool = False,
     ) -> None:
         require_fixed_symmetric_graphs(schedule, "compressed gossip")
-        self._make_compressor = make_compressor(compressor, "compressor")
         self._plans = ChannelPlans(schedule, engine.world)
         self._engine = engine
         self._stores_float32 = wide
         self._triggered = triggered
-        self.restart(rows)
+        is_first = engine.world.rank == 0
+        with engine.world.raising_on_all_ranks():  # a user's function may fail on one rank only
+            self._make_compressor = compressor_for_rows(compressor, rows, warns=is_first)
+            self.restart(rows)
+            if consensus_step is None and is_first:
+                consensus_step = tuned_step(schedule, self._replicas.codec, self._make_compressor, 0)
         self._in_sync = in_sync
-        if consensus_step is None and engine.world.rank == 0:
-            consensus_step = tuned_step(schedule, self._replicas.codec, self._make_compressor, 0)
+        if is_first and (name := name_of_function(compressor)):
+            logger.info(f"ranks send the results of the compressor {name} as full tensors, so it saves no traffic")
         self.gamma = float(engine.world.value_of_rank_0(consensus_step))
 
     def change_schedule(self, schedule: Schedule) -> None:
@@ -100,7 +118,10 @@ class CompressedRounds:
             start = [stack[0].to(accumulation_dtype(stack.dtype)) for stack in rows.gather()]
         else:
             start = [stack[0] for stack in rows.gather()]
-        pieces = [Piece(slot.stack, slot.columns, slot.place.shape, start[slot.stack].dtype) for slot in rows.slots]
+        pieces = []
+        for slot in rows.slots:
+            strides = None if slot.place.is_contiguous() else slot.place.stride()
+            pieces.append(Piece(slot.stack, slot.columns, slot.place.shape, start[slot.stack].dtype, strides))
         self._replicas = Replicas(
             self._plans, Codec(pieces, self._make_compressor, seed=0), self._engine, start, self._triggered
         )
@@ -181,7 +202,7 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
     threads = torch.get_num_threads()
     try:
         torch.set_num_threads(1)  # the trial vectors are short, so several threads would mostly wait for one another
-        trial = _StepSizeTrial(schedule, codec, make, seed)
+        trial = _create_trial(schedule, codec, make, seed)
         remaining_distance = cache(trial.remaining_distance)
         coarse_best = CANDIDATE_STEP_SIZES.index(
             min(CANDIDATE_STEP_SIZES[::COARSE_SEARCH_STRIDE], key=remaining_distance)
@@ -194,22 +215,42 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
         torch.set_num_threads(threads)
 
 
+def _create_trial(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: int) -> _StepSizeTrial:
+    """Return a trial on scaled-down tensors, or on the model's own shapes if a user's function accepts no others."""
+    all_shapes = sorted((segment.compressor.shape for segment in codec.segments), key=torch.Size.numel)
+    shapes = all_shapes[-TRIAL_TENSOR_COUNT:]
+    try:
+        return _StepSizeTrial(schedule, shapes, make, seed, shrinks=True)
+    except Exception as error:
+        if not isinstance(make, CompressorFunction):
+            raise
+        failure = error
+    if schedule.nodes * sum(map(torch.Size.numel, shapes)) <= MAX_UNSHRUNK_VALUES:
+        with suppress(Exception):
+            return _StepSizeTrial(schedule, shapes, make, seed, shrinks=False)
+    raise InputError(
+        f"the consensus step size is tuned on small float32 tensors on the CPU, for which {make.name} fails "
+        f"({type(failure).__name__}: {failure}); let it accept these, or pass a number as the consensus step"
+    ) from failure
+
+
 class _StepSizeTrial:
     """Tries step sizes on the same random vectors; the best step size is then multiplied by `scale`."""
 
-    def __init__(self, schedule: Schedule, codec: Codec, make: CompressorFactory, seed: int) -> None:
+    def __init__(
+        self, schedule: Schedule, shapes: Sequence[torch.Size], make: CompressorFactory, seed: int, *, shrinks: bool
+    ) -> None:
         self.plans = ChannelPlans(schedule, World(), cached_random_rounds=TRIAL_ROUNDS_RANGE[1])
         self.engine = RoundEngine(schedule, Exchange(World()))
-        shapes = sorted((segment.compressor.shape for segment in codec.segments), key=torch.Size.numel)[
-            -TRIAL_TENSOR_COUNT:
-        ]
-        pieces = _shrink_shapes(shapes, max(TRIAL_VALUE_COUNT // self.plans.rows, 64 * TRIAL_TENSOR_COUNT))
+        pieces = full_size_pieces = _shrink_shapes(shapes, sum(map(torch.Size.numel, shapes)))
+        if shrinks:
+            pieces = _shrink_shapes(shapes, max(TRIAL_VALUE_COUNT // self.plans.rows, 64 * TRIAL_TENSOR_COUNT))
         self.codec = Codec(pieces, make, seed)
         generator = keyed_generator(seed, "consensus step")
         numbers = generator.standard_normal((schedule.nodes, pieces[-1].columns.stop), dtype=np.float32)
         self.start = torch.from_numpy(numbers)
         omegas = _measure_contractions(self.codec, self.start)
-        full_size_codec = Codec(_shrink_shapes(shapes, sum(map(torch.Size.numel, shapes))), make, seed)
+        full_size_codec = Codec(full_size_pieces, make, seed)
         columns = full_size_codec.segments[-1].columns.stop
         sample_count = max(1, min(MAX_FULL_SIZE_SAMPLES, TRIAL_VALUE_COUNT // columns))
         samples = generator.standard_normal((sample_count, columns), dtype=np.float32)
@@ -275,6 +316,8 @@ def _shrink_shapes(shapes: Sequence[torch.Size], budget: int) -> list[Piece]:
         budget -= elements
         factor = (elements / shape.numel()) ** (1 / max(len(shape), 1))
         small_shape = torch.Size(max(round(side * factor), min(side, 4)) for side in shape)
+        if small_shape == shape:
+            small_shape = full_shape
         pieces.append(Piece(0, slice(start, start + small_shape.numel()), small_shape, torch.float32))
         start += small_shape.numel()
     return pieces

@@ -138,7 +138,8 @@ class Replicas:
 
     def _count_traffic(self, plan: ChannelRound, is_sent: np.ndarray) -> None:
         counts = self.engine.counts
-        sizes = np.where(is_sent, self.codec.size, 0)
+        sizes = np.zeros(is_sent.size, dtype=np.int64)
+        sizes[is_sent] = self.codec.counted_sizes
         if self.triggered:
             sizes += 1  # the flag
         counts.bytes += int(plan.fan_out @ sizes)

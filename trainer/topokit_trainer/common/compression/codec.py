@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -28,6 +29,7 @@ class Piece(NamedTuple):
     columns: slice
     shape: torch.Size
     dtype: torch.dtype
+    strides: tuple[int, ...] | None = None  # unless the tensor is contiguous
 
 
 class Segment(NamedTuple):
@@ -51,6 +53,8 @@ class Codec:
         The number of bytes in a compressed row.
     contraction : float
         The smallest `Compressor.contraction` of all pieces.
+    counted_sizes : ndarray
+        The bytes that count as traffic, for each row of the last `encode`: `size`, or what a user's function declares.
     """
 
     def __init__(self, pieces: Sequence[Piece], make: CompressorFactory, seed: int) -> None:
@@ -58,23 +62,26 @@ class Codec:
         self.seed = seed
         self.segments: list[Segment] = []
         self.size = 0
-        for stack, columns, shape, dtype in pieces:
+        self.counted_sizes = np.zeros(0, dtype=np.int64)
+        for stack, columns, shape, dtype, strides in pieces:
             if not shape.numel():
                 continue
             compressor = make(shape, dtype)
+            compressor.strides = strides
             packed = slice(self.size, self.size + compressor.size)
             self.segments.append(Segment(stack, columns, packed, compressor))
             self.size += compressor.size
         self.contraction = min((segment.compressor.contraction for segment in self.segments), default=1.0)
         self._batchable_groups = group_by(range(len(self.segments)), self._batch_key)
 
-    def _batch_key(self, number: int) -> tuple[int, torch.Size]:
+    def _batch_key(self, number: int) -> Hashable:
         segment = self.segments[number]
-        return segment.stack, segment.compressor.shape
+        return segment.stack, segment.compressor.shape, segment.compressor.strides
 
     @torch.no_grad()
     def encode(self, values: Sequence[Tensor], keys: Sequence[SeedKey]) -> Tensor:
         """Compress rows of all stacks. Each row's key seeds its random draws, so pass new keys in every call."""
+        self.counted_sizes = np.full(len(keys), self.size)
         if not keys or not self.segments:
             return values[0].new_empty((len(keys), self.size), dtype=torch.uint8)
         parts: dict[int, Tensor] = {}
@@ -82,6 +89,9 @@ class Codec:
             first = segments[0]
             ranges = [segment.columns for segment in segments]
             packed = first.compressor.encode(stack_column_ranges(values[first.stack], ranges), draws)
+            if first.compressor.declared_sizes is not None:
+                declared = np.reshape(first.compressor.declared_sizes, (len(segments), len(keys)))
+                self.counted_sizes += (declared - first.compressor.size).sum(axis=0)
             starts = [segment.packed.start for segment in segments]
             parts.update(zip(starts, packed.tensor_split(len(segments)), strict=True))
         return cat_or_single([parts[segment.packed.start] for segment in self.segments], dim=1).contiguous()

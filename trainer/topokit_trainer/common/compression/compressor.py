@@ -29,6 +29,10 @@ class Compressor(ABC):
         Whether the draws decide which entries are sent.
     needs_matrices : bool
         Whether the compressor must be applied to whole parameter tensors, in their own shapes.
+    strides : tuple of int or None
+        The tensor's strides within a row, unless it is contiguous.
+    declared_sizes : list of int or None
+        For a user's function, the bytes that it has declared for each row of the last `encode`.
     """
 
     size: int
@@ -36,6 +40,8 @@ class Compressor(ABC):
     random: bool = False
     draws_places: bool = False
     needs_matrices: bool = False
+    strides: tuple[int, ...] | None = None
+    declared_sizes: list[int] | None = None
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype) -> None:
         self.shape = torch.Size(shape)

@@ -34,6 +34,9 @@ from topokit_trainer.common.averaging.compressed import theoretical_consensus_st
 from topokit_trainer.common.averaging.replicas import Replicas
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.codec import Piece, one_piece_per_stack
+from topokit_trainer.common.compression.compressor import CompressorFactory
+from topokit_trainer.common.compression.function import CompressorFunction
+from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.common.triggers import parse_trigger
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
 from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
@@ -43,6 +46,10 @@ from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import parse_consensus_step
 
 DISPLAY_NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuARM-SGD"}
+DECLARED_BITS_NOTE = (
+    "tables and plots count the bits that your compressor declares; ranks send full tensors, which "
+    "bytes_on_the_wire counts"
+)
 
 
 def split_for_compression(stacks: NodeStacks, by: str) -> list[Piece]:
@@ -50,6 +57,16 @@ def split_for_compression(stacks: NodeStacks, by: str) -> list[Piece]:
     if by == "model":
         return one_piece_per_stack(stacks.stacks)
     return stacks.layout().pieces([stack.dtype for stack in stacks.stacks])
+
+
+def compressor_for_nodes(text: str, nodes: Nodes, by: str) -> CompressorFactory:
+    """Return the factory of a run's compressor. A user's function is first checked on the model's shapes."""
+    if not name_of_function(text):
+        return make_compressor(text)
+    function = CompressorFunction(text, "--compressor")
+    kinds = [(piece.shape, piece.dtype) for piece in split_for_compression(nodes.stacks, by)]
+    function.check(kinds, nodes.world.device, warns=nodes.world.process == 0)
+    return function
 
 
 class CompressedGossip(Configured):
@@ -75,7 +92,14 @@ class CompressedGossip(Configured):
                 "squarm-sgd needs Nesterov momentum: --momentum (0.9 is usual) or, from Python, an SGD with momentum "
                 "and nesterov=True; the algorithm 'sparq-sgd' accepts any optimizer"
             )
-        if self.config.compress_by == "model" and make_compressor(self.compressor)((1,), torch.float32).needs_matrices:
+        is_one_vector = self.config.compress_by == "model"
+        if name_of_function(self.compressor):
+            if self.config.consensus_step == "theory":
+                raise InputError(
+                    "--consensus-step theory needs a proven contraction, which a function as the compressor does not "
+                    "have; use 'tuned' or a number"
+                )
+        elif is_one_vector and make_compressor(self.compressor)((1,), torch.float32).needs_matrices:
             raise InputError("--compressor low-rank works on the matrices of a model: it needs --compress-by tensor")
         if self.config.consensus_step == "theory" and schedule.period != 1:
             raise InputError(
@@ -88,7 +112,7 @@ class CompressedGossip(Configured):
         self.nodes = nodes
         schedule = nodes.schedule
         config = self.config
-        compressor_factory = make_compressor(self.compressor)
+        compressor_factory = compressor_for_nodes(self.compressor, nodes, config.compress_by)
         plans = ChannelPlans(schedule, nodes.world)
         codec = Codec(split_for_compression(nodes.stacks, config.compress_by), compressor_factory, config.seed)
         self.replicas = Replicas(plans, codec, nodes, nodes.stacks.start(), self.trigger.name != "none")
@@ -107,6 +131,11 @@ class CompressedGossip(Configured):
         )
 
     def notes(self) -> list[str]:
+        """Return notes on what is counted, and on the consensus step size."""
+        notes = [DECLARED_BITS_NOTE] if name_of_function(self.compressor) else []
+        return notes + self._notes_on_step_size()
+
+    def _notes_on_step_size(self) -> list[str]:
         """Return a note with the consensus step size, if it was not given as a number."""
         how = self.config.consensus_step
         if how not in ("tuned", "theory") or not self.gamma:

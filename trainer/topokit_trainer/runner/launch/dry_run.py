@@ -8,7 +8,9 @@ from typing import Any
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.runner.algorithms import make_algorithm
+from topokit_trainer.runner.algorithms.compressed import compressor_for_nodes
 from topokit_trainer.runner.assembly import AVERAGED_LOCAL_LAYERS_NOTE, Overrides, assemble
 from topokit_trainer.runner.checks import resolve_auto_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
@@ -34,6 +36,8 @@ def check_run(
     with code.ignoring_own_changes(), warnings.catch_warnings(action="ignore"):  # the run itself will warn
         assembly = assemble(schedule, config, World(), Overrides(**parts), make_algorithm(config), engine="loop")
         assembly.close()
+        if name_of_function(config.compressor):
+            compressor_for_nodes(config.compressor, assembly.nodes, config.compress_by)
     out = folder_to_resume(config)
     if out is None:
         return

@@ -17,6 +17,7 @@ from topokit.errors import InputError, join_with_and
 from topokit.text.files import read_bytes
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.seeding import import_with_fixed_seed
+from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_partition import is_given_partition
 from topokit_trainer.runner.local.losses import cross_entropy
@@ -281,6 +282,8 @@ def _import_configured_objects(config: TrainConfig) -> dict[str, Any]:
         if ":" in path and "=" not in path and not path.startswith("text:"):
             with suppress(InputError):  # the script may pass its own model or data in place of this setting
                 objects[name] = import_with_fixed_seed(path, f"--{name}")
+    if name_of_function(config.compressor):
+        objects["compressor"] = import_with_fixed_seed(config.compressor, "--compressor")
     return objects
 
 

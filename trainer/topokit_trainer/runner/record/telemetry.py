@@ -68,7 +68,8 @@ class RunResult:
       its predicted value for random differences, ``||W - J||_F / sqrt(n - 1)``, and ``contraction_bound`` that in the
       worst case, ``||W - J||_2``.
     - ``model_bytes``: the size of the trained parameters.
-    - ``bytes_on_the_wire``: the bytes actually sent between ranks, without TCP headers.
+    - ``bytes_on_the_wire``: the bytes actually sent between ranks, without TCP headers. For your own compressor, these
+      are full tensors, whereas the other counts use the bits that it declares.
     - ``bytes_packed_per_node``: the size of a node's compressed messages, counted once however many peers receive them.
     - ``messages_per_node``, ``silent_per_node``: the number of compressed messages that were sent, and that the event
       trigger skipped.

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from functools import partial
 from numbers import Number
 from pathlib import Path
 from typing import Any
 
 from topokit.errors import count
+from topokit_trainer.common.specs import COMPRESSORS
 from topokit_trainer.runner.schedules import Labelled
 
 # The spellings of the papers. Other algorithms, optimizers, models, datasets and weightings keep their names.
@@ -93,6 +95,8 @@ def _option_in_name(name: str, value: Any) -> str:
         return _weighting_name(value)
     if name == "algorithm":
         return _format_value(value)
+    if name == "compressor":
+        value = _compressor_name(value)
     if name == "nodes":
         return f"n={value}"
     if isinstance(value, bool):
@@ -108,6 +112,8 @@ def _option_in_label(name: str, value: Any) -> str:
         return str(value) if has_own_label(value) else name_in_words(_schedule_name(value))
     if name == "weights":
         value = _weighting_name(value)
+    if name == "compressor":
+        value = _compressor_name(value)
     if name == "rounds_per_step":
         return f"{count(value, 'round')} per step"
     if name == "node_weights":
@@ -133,6 +139,16 @@ def _weighting_name(weights: Any) -> str:
     if weights is not None:
         weights = name_of_weighting(weights)
     return _format_value(weights)
+
+
+def _compressor_name(compressor: Any) -> str:
+    """Tell a user's function from the built-in compressor of its name, and partial functions from each other."""
+    if not isinstance(compressor, partial):
+        name = _format_value(compressor)
+        return f"own-{name}" if name in COMPRESSORS and name != compressor else name
+    arguments = [_format_value(value) for value in compressor.args]
+    arguments += [f"{key}={_format_value(value)}" for key, value in compressor.keywords.items()]
+    return f"{_format_value(compressor.func)}:{','.join(arguments)}"
 
 
 def _schedule_name(source: Any) -> str:
