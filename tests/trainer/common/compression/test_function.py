@@ -173,7 +173,7 @@ def test_a_sweep_compares_functions_with_names(tmp_path):
     for _ in range(2):
         compressors = ["sign", own.signs, *(partial(own.largest, fraction=fraction) for fraction in (0.1, 0.5))]
         _, rows = sweep("ring", compressor=compressors, out=tmp_path, **settings).table(["lr"])
-        assert {name.split()[-1] for name, _ in rows} == {
+        assert {name.partition("=")[2] for name, _ in rows} == {
             "sign",
             "signs",
             "largest:fraction=0.1",
