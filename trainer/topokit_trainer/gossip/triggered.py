@@ -6,7 +6,7 @@ The local steps and the momentum are those of the user's optimizer.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -87,7 +87,7 @@ class TriggeredGroup(GossipGroup):
             self._warn_of_silence(self._silent_rounds, rounds)
         return is_finite
 
-    def _whole_model_squared_norms(self, differences: Sequence[Tensor]) -> Tensor:
+    def _whole_model_squared_norms(self, differences: Iterable[Tensor]) -> Tensor:
         """Return the squared norms for the whole model, so that the ranks with its shards all decide alike."""
         own = squared_norms(differences).tolist()
         whole = [sum_over_shards(self._parameters, self.world.device, number) for number in own]

@@ -143,8 +143,8 @@ class CompressedRounds:
         for stack, own in zip(stacks, self._replicas.own, strict=True):
             stack.copy_(replace_nonfinite_rows(stack, is_finite, own[:1]))
         replicas, gamma = self.replicas_and_step_size()
-        for stack, change in zip(stacks, replicas.exchange(stacks, round_number, limit, measure), strict=True):
-            stack.add_(change.mul_(gamma))
+        for block, change in replicas.exchange(stacks, round_number, limit, measure):
+            block.add_(change.mul_(gamma))
         return is_finite
 
     def replicas_and_step_size(self) -> tuple[Replicas, float]:
@@ -271,7 +271,8 @@ class _StepSizeTrial:
         initial_distance = _consensus_distance(self.start)
         last_fraction = inf
         for t in range(1, self.rounds + 1):
-            x.add_(replicas.exchange([x], t - 1)[0], alpha=gamma)
+            for block, change in replicas.exchange([x], t - 1):
+                block.add_(change, alpha=gamma)
             if t % (self.rounds // 6) == 0:
                 fraction = _consensus_distance(x) / initial_distance
                 if not fraction < DIVERGED_DISTANCE_RATIO:  # also true for NaN

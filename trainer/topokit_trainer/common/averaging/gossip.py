@@ -82,7 +82,7 @@ class CompressedGossipRound(Averaging):
         part = replicas.view_of_block(block.shape, block.number)
         finish = part.start(block.values, block.turn, partial(start_sending_rows, transport))
         yield
-        for x, change in zip(block.values, finish(), strict=True):
+        for x, change in finish():
             x.add_(change.mul_(consensus_step))
 
 

@@ -6,7 +6,7 @@ decoded message to the estimate. The part that compression drops remains in the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from typing import TypeAlias
 
@@ -18,15 +18,18 @@ from topokit_trainer.common.averaging.channels import ChannelPlans, ChannelRound
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression.codec import Codec, SeedKey
-from topokit_trainer.common.mixing.consensus import row_norms
+from topokit_trainer.common.mixing.consensus import BLOCK_VALUES, cached_blocks, row_norms
 from topokit_trainer.common.mixing.rounds import Route
 from topokit_trainer.common.parameters.layout import Fragment
 
 StartSendingRows: TypeAlias = Callable[[Route, Sequence[Tensor]], Callable[[], list[Tensor | None]]]
-MeasureSquaredNorms: TypeAlias = Callable[[Sequence[Tensor]], Tensor]  # the signature of `squared_norms`
+MeasureSquaredNorms: TypeAlias = Callable[[Iterable[Tensor]], Tensor]  # the signature of `squared_norms`
+BlockChanges: TypeAlias = Iterator[tuple[Tensor, Tensor]]  # views of the values, each with its change
+
+GPU_BLOCKS = 4  # on a GPU, differences and changes are computed for a quarter of the model at a time
 
 
-def squared_norms(stacks: Sequence[Tensor]) -> Tensor:
+def squared_norms(stacks: Iterable[Tensor]) -> Tensor:
     """Return the squared norm of each row over all stacks, in float64."""
     return row_norms(stacks).double().square().sum(0)
 
@@ -83,8 +86,8 @@ class Replicas:
         round_number: int,
         limit: float = 0.0,
         measure: MeasureSquaredNorms = squared_norms,
-    ) -> list[Tensor]:
-        """Update the public estimates hat x, and return sum_j w_ij (hat x_j - hat x_i) in the shapes of `values`.
+    ) -> BlockChanges:
+        """Update the public estimates hat x, and return blocks of `values` with their sum_j w_ij (hat x_j - hat x_i).
 
         With `triggered`, a channel sends nothing unless the squared distance between its node's values and its estimate
         exceeds `limit`. `measure` computes those squared distances from the differences.
@@ -103,38 +106,43 @@ class Replicas:
         start_rows: StartSendingRows,
         limit: float = 0.0,
         measure: MeasureSquaredNorms = squared_norms,
-    ) -> Callable[[], list[Tensor]]:
+    ) -> Callable[[], BlockChanges]:
         """Start an `exchange` without waiting, and return a function that completes it. `start_rows` sends the rows."""
         plan = self.plans(round_number)
-        differences = [_difference_from_estimate(plan, x, own) for x, own in zip(values, self.own, strict=True)]
+        senders = [_take_rows(x, plan.owners) for x in values]
+        estimates = [_take_rows(own, plan.rows) for own in self.own]
         is_sent = np.ones(plan.rows.size, dtype=bool)
         if self.triggered:
             # A NaN also triggers a message. Skipping the message would hide that the run has diverged.
-            is_sent = (~(measure(differences) <= limit)).cpu().numpy()
-            if not is_sent.all():
-                chosen = _index_tensor(np.flatnonzero(is_sent), differences[0])
-                differences = [d[chosen] for d in differences]
+            is_sent = (~(measure(_differences(senders, estimates)) <= limit)).cpu().numpy()
+            senders = [_take_rows(x, np.flatnonzero(is_sent)) for x in senders]
+            estimates = [_take_rows(own, np.flatnonzero(is_sent)) for own in estimates]
         keys: list[SeedKey] = [
             (*self.plans.node_and_channel_of(row), round_number) for row in plan.rows[is_sent].tolist()
         ]
-        packed = self.codec.encode(differences, keys)
+        packed = self.codec.encode(senders, keys, minus=estimates)
+        del senders, estimates  # they may be copies
         route, remote_rows = self._route_of_sent_rows(plan, is_sent, packed.device)
         wait = start_rows(route, [packed])
         self.codec.add_(self.own, _indices_unless_all(plan.rows[is_sent], self.plans.rows, packed), packed, keys)
         self._count_traffic(plan, is_sent)
 
         @torch.no_grad()
-        def finish() -> list[Tensor]:
+        def finish() -> BlockChanges:
             (received,) = wait()
             if received is not None:
                 keys: list[SeedKey] = [(*self.plans.arriving[place], round_number) for place in remote_rows.tolist()]
                 self.codec.add_(
                     self.remote, _indices_unless_all(remote_rows, len(self.plans.arriving), received), received, keys
                 )
-            replicas = zip(values, self.own, self.remote, strict=True)
-            return [_gossip_change(plan, own, remote, len(x)) for x, own, remote in replicas]
+            return self._changes(plan, values)
 
         return finish
+
+    def _changes(self, plan: ChannelRound, values: Sequence[Tensor]) -> BlockChanges:
+        for stacks in zip(values, self.own, self.remote, strict=True):
+            for x, own, remote in cached_blocks(*stacks, on_gpu=GPU_BLOCKS):
+                yield x, _gossip_change(plan, own, remote, len(x))
 
     def _count_traffic(self, plan: ChannelRound, is_sent: np.ndarray) -> None:
         counts = self.engine.counts
@@ -164,22 +172,26 @@ class Replicas:
         return plan.route.without_unsent_rows(index_in_message, arrives), plan.remote_rows[arrives]
 
 
-def _difference_from_estimate(plan: ChannelRound, x: Tensor, own: Tensor) -> Tensor:
-    """Return, for each open channel, its node's values minus its public estimate."""
-    if plan.rows.size == len(own) == len(x):
-        return x - own
-    return x[_index_tensor(plan.owners, x)] - own[_index_tensor(plan.rows, x)]
+def _take_rows(x: Tensor, rows: np.ndarray) -> Tensor:
+    """Return ``x[rows]``, without a copy if the rows are consecutive."""
+    numbers = rows.tolist()
+    first = numbers[0] if numbers else 0
+    if numbers != list(range(first, first + rows.size)):
+        return x[_index_tensor(rows, x)]
+    return x if rows.size == x.shape[0] else x[first : first + rows.size]
+
+
+def _differences(values: Sequence[Tensor], estimates: Sequence[Tensor]) -> Iterator[Tensor]:
+    """Yield the differences in blocks. These do not depend on the number of rows, so neither do their norms."""
+    for x, estimate in zip(values, estimates, strict=True):
+        width = BLOCK_VALUES if x.is_cpu else max(BLOCK_VALUES, x.shape[1] // GPU_BLOCKS + 1)
+        yield from map(torch.sub, x.split(width, dim=1), estimate.split(width, dim=1))
 
 
 def _gossip_change(plan: ChannelRound, own: Tensor, remote: Tensor, nodes: int) -> Tensor:
     """Return sum_j w_ij (hat x_j - hat x_i) for each local node, given the own and the remote public estimates."""
-    senders = own
-    if plan.rows.size != len(own):
-        senders = own[_index_tensor(plan.rows, own)]
-    others = remote
-    if plan.remote_rows.size != len(remote):
-        others = remote[_index_tensor(plan.remote_rows, own)]
-    change = plan.operator.correction(senders, others if plan.remote_rows.size else None)
+    others = _take_rows(remote, plan.remote_rows) if plan.remote_rows.size else None
+    change = plan.operator.correction(_take_rows(own, plan.rows), others)
     if np.array_equal(plan.owners, np.arange(nodes)):  # each node sends on exactly one channel in this round
         return change
     return change.new_zeros((nodes, change.shape[1])).index_add_(0, _index_tensor(plan.owners, own), change)

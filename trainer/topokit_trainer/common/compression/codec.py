@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.common.batches import (
+    MAX_CPU_BATCH_VALUES,
     batches_of,
     cat_or_single,
     group_by,
@@ -63,6 +64,7 @@ class Codec:
         self.segments: list[Segment] = []
         self.size = 0
         self.counted_sizes = np.zeros(0, dtype=np.int64)
+        self._workspace = torch.empty(0)
         for stack, columns, shape, dtype, strides in pieces:
             if not shape.numel():
                 continue
@@ -79,22 +81,42 @@ class Codec:
         return segment.stack, segment.compressor.shape, segment.compressor.strides
 
     @torch.no_grad()
-    def encode(self, values: Sequence[Tensor], keys: Sequence[SeedKey]) -> Tensor:
-        """Compress rows of all stacks. Each row's key seeds its random draws, so pass new keys in every call."""
+    def encode(
+        self, values: Sequence[Tensor], keys: Sequence[SeedKey], minus: Sequence[Tensor] | None = None
+    ) -> Tensor:
+        """Compress rows of all stacks. Each row's key seeds its random draws, so pass new keys in every call.
+
+        With `minus`, compress the differences from those stacks, which are computed one batch at a time.
+        """
         self.counted_sizes = np.full(len(keys), self.size)
         if not keys or not self.segments:
             return values[0].new_empty((len(keys), self.size), dtype=torch.uint8)
+        if minus is not None and sum(map(Tensor.numel, values)) <= MAX_CPU_BATCH_VALUES:  # this saves calls
+            return Codec.encode(self, [x - other for x, other in zip(values, minus, strict=True)], keys)
         parts: dict[int, Tensor] = {}
         for segments, draws in self._segment_batches(values, keys):
             first = segments[0]
             ranges = [segment.columns for segment in segments]
-            packed = first.compressor.encode(stack_column_ranges(values[first.stack], ranges), draws)
+            batch = stack_column_ranges(values[first.stack], ranges)
+            if minus is not None:
+                batch = self._subtract(batch, stack_column_ranges(minus[first.stack], ranges))
+            packed = first.compressor.encode(batch, draws)
             if first.compressor.declared_sizes is not None:
                 declared = np.reshape(first.compressor.declared_sizes, (len(segments), len(keys)))
                 self.counted_sizes += (declared - first.compressor.size).sum(axis=0)
             starts = [segment.packed.start for segment in segments]
             parts.update(zip(starts, packed.tensor_split(len(segments)), strict=True))
         return cat_or_single([parts[segment.packed.start] for segment in self.segments], dim=1).contiguous()
+
+    def _subtract(self, x: Tensor, other: Tensor) -> Tensor:
+        """Return the difference, which is valid until the next call."""
+        if len(x) > 1 or not x.is_cpu or x.dtype != other.dtype:
+            return x - other
+        # New memory for a large tensor would take longer than compressing it. A GPU's allocator reuses memory itself.
+        if self._workspace.nbytes < x.nbytes:
+            with torch.inference_mode(False):
+                self._workspace = x.new_empty(x.nbytes, dtype=torch.uint8)
+        return torch.sub(x, other, out=self._workspace[: x.nbytes].view(x.dtype).view(x.shape))
 
     def decode(self, packed: Tensor, keys: Sequence[SeedKey], like: Sequence[Tensor]) -> list[Tensor]:
         """Decompress rows into new stacks with the widths and dtypes of `like`."""

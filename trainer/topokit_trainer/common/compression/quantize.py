@@ -25,10 +25,12 @@ from topokit_trainer.common.compression.bits import (
     view_bytes_as,
 )
 from topokit_trainer.common.compression.compressor import Compressor, on_cpu
+from topokit_trainer.common.mixing.consensus import CACHED_VALUES
 from topokit_trainer.common.mixing.operators import cpu_kernels
 
 MAX_FLOAT32_NORM_VALUES = 1 << 14  # the norms of groups with more values than this are computed in float64
 KERNEL_THRESHOLD_COLUMNS = 1 << 11  # compiled kernels are worth loading for rows longer than this
+SUM_CHUNK_COLUMNS = 1 << 14  # PyTorch sums this many values in one thread
 # The constants of SplitMix64, as signed integers: its increment, and the shift and factor of each mixing step.
 SPLITMIX_INCREMENT = 0x9E3779B97F4A7C15 - (1 << 64)
 SPLITMIX_STEPS = ((30, 0xBF58476D1CE4E5B9 - (1 << 64)), (27, 0x94D049BB133111EB - (1 << 64)))
@@ -262,13 +264,41 @@ class SignCompressor(Compressor):
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the mean absolute value, and a bit for each sign."""
-        # Sum fixed chunks, each in one thread, so that the result does not depend on the number of rows or threads.
-        chunk_columns = (1 << 14) if on_cpu(x) else self.columns
-        parts = x.abs().split(chunk_columns, dim=1)
-        total = torch.stack([part.sum(dim=1, dtype=self._compute_dtype) for part in parts], dim=1).sum(
-            dim=1, keepdim=True
-        )
-        return torch.cat([bytes_of(total / self.columns), pack_signs(x)], dim=1)
+        if not on_cpu(x) or self.columns <= SUM_CHUNK_COLUMNS:
+            total = x.abs().sum(dim=1, keepdim=True, dtype=self._compute_dtype)
+            return torch.cat([bytes_of(total / self.columns), pack_signs(x)], dim=1)
+        sums = []
+        signs = []
+        for block in x.split(CACHED_VALUES, dim=1):
+            sums += self._sums_of_chunks(block.abs())
+            signs.append(pack_signs(block))
+        total = torch.cat(sums, dim=1).sum(dim=1, keepdim=True)
+        return torch.cat([bytes_of(total / self.columns), *signs], dim=1)
+
+    def _sums_of_chunks(self, x: Tensor) -> list[Tensor]:
+        """Sum fixed chunks, so that the result does not depend on the number of rows or threads."""
+        chunks, rest = divmod(x.shape[1], SUM_CHUNK_COLUMNS)
+        whole = x[:, : chunks * SUM_CHUNK_COLUMNS].unflatten(1, (chunks, SUM_CHUNK_COLUMNS))
+        sums = [whole.sum(dim=2, dtype=self._compute_dtype)]
+        if rest:
+            sums.append(x[:, -rest:].sum(dim=1, keepdim=True, dtype=self._compute_dtype))
+        return sums
+
+    def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
+        """Decompress and add to `target`. On a CPU, long rows are decoded in blocks that stay in the cache."""
+        if not on_cpu(target) or self.columns <= CACHED_VALUES:
+            super().add_(target, rows, packed, draws)
+            return
+        means = view_bytes_as(packed[:, : self._header_bytes], self._compute_dtype).to(self.dtype)
+        all_bytes = torch.arange(256, dtype=torch.uint8, device="cpu").unsqueeze(1)
+        signs_of_byte = signs_from_bits(unpack_bits(all_bytes, 8))
+        target_rows = range(len(packed)) if rows is None else rows.tolist()
+        for row, mean, message in zip(target_rows, means, packed[:, self._header_bytes :].numpy(), strict=True):
+            values_of_byte = (signs_of_byte * mean).view(torch.uint8).numpy()  # as bytes, since NumPy has no bfloat16
+            for first in range(0, self.columns, CACHED_VALUES):
+                block = target[row, first : first + CACHED_VALUES]
+                values = values_of_byte.take(message[first // 8 : (first + CACHED_VALUES) // 8], axis=0)
+                block.add_(torch.from_numpy(values.ravel()).view(self.dtype)[: len(block)])
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the row's mean absolute value multiplied by the sign of each entry."""

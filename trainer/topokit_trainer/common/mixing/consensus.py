@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from math import ceil
 
 import torch
 from torch import Tensor
@@ -12,6 +13,28 @@ from topokit_trainer.common.ranks.world import World
 # The number of columns processed at a time; a GPU has no room for several float64 copies of a model.
 BLOCK_VALUES = 1 << 21
 COLUMN_ALIGNMENT = 256  # columns; in blocks of a multiple of this, CPU kernels round as they do in a whole stack
+CACHED_VALUES = 1 << 18  # for each thread; a few blocks of this size stay in a CPU's cache between operations
+
+
+def cached_blocks(*tensors: Tensor, on_gpu: int = 1) -> list[tuple[Tensor, ...]]:
+    """Split tensors alike along their last dimension, so that several operations on a block read memory only once.
+
+    On a GPU, each block costs launches, so there are at most `on_gpu`. Pass more than 1 to shrink temporary tensors.
+
+    Examples
+    --------
+    >>> x = torch.empty(CACHED_VALUES * torch.get_num_threads() + 5)
+    >>> [len(block) for block in cached_blocks(x, x)[-1]]
+    [5, 5]
+    """
+    first = tensors[0]
+    values = first.numel()
+    if values <= CACHED_VALUES:
+        return [tensors]
+    block_values = CACHED_VALUES * torch.get_num_threads() if first.is_cpu else values / on_gpu
+    rows = values // first.shape[-1]
+    width = COLUMN_ALIGNMENT * ceil(block_values / rows / COLUMN_ALIGNMENT)
+    return list(zip(*(tensor.split(width, dim=-1) for tensor in tensors), strict=True))
 
 
 def column_slices(columns: int) -> Iterator[slice]:
@@ -44,7 +67,7 @@ def accumulation_dtype(dtype: torch.dtype) -> torch.dtype:
     return torch.promote_types(dtype, torch.float32)
 
 
-def row_norms(stacks: Sequence[Tensor]) -> Tensor:
+def row_norms(stacks: Iterable[Tensor]) -> Tensor:
     """Return the norm of each row of each stack, shape (stacks, rows)."""
     return torch.stack([_norms_of_rows(stack) for stack in stacks])
 

@@ -157,8 +157,7 @@ class CompressedGossip(Configured):
     def _mix_compressed(self, nodes: Nodes, round_number: int, limit: float) -> None:
         with nodes.measured():
             replicas, _ = self.replicas_and_step_size()
-            changes = replicas.exchange(nodes.parameters, round_number, limit)
-            for x, change in zip(nodes.parameters, changes, strict=True):
+            for x, change in replicas.exchange(nodes.parameters, round_number, limit):
                 x.add_(change, alpha=self.gamma)
 
     def replicas_and_step_size(self) -> tuple[Replicas, float]:
