@@ -121,7 +121,7 @@ class TeleportGroup(GossipGroup):
             self._handover.install(arrival, self.rounds + 1, in_loop=not self._is_shadowing)
         if not plan.tokens.size:
             return
-        self._mix_into(stacks, plan, [plan.mixing_operands(*pair) for pair in zip(rows, received, strict=True)])
+        self._mix_into(stacks, plan, received)
         self._replica.write_back()  # after the hand-over, because the optimizer's state may have the master weights
         if self.replaced:
             self._handover.clear()
@@ -130,10 +130,12 @@ class TeleportGroup(GossipGroup):
                 if parameter.grad is not None:  # it belongs to a model that was just overwritten
                     parameter.grad.zero_()
 
-    def _mix_into(self, stacks: list[Tensor], plan: TokenMovePlan, operands: list[tuple[Tensor, Tensor]]) -> None:
+    def _mix_into(self, stacks: list[Tensor], plan: TokenMovePlan, received: list[Tensor | None]) -> None:
         """Write this rank's next model into `stacks`. Models that are not finite are left out, as in gossip."""
+        for stack, rows in zip(stacks, received, strict=True):
+            plan.place_token_(stack, rows)
         # Wait for a GPU here, because in the next round this rank has another model, or none.
-        is_finite = torch.cat([own[:, :1] for own, _ in operands]).isfinite().all().cpu()
+        is_finite = torch.cat([stack[:, :1] for stack in stacks]).isfinite().all().cpu()
         if self._active_count > 1:
             # the rank that took the step
             self._finite_guard.rank = int(self._active_ranks_after(self.rounds)[plan.tokens[0]])
@@ -141,9 +143,8 @@ class TeleportGroup(GossipGroup):
         elif not is_finite:
             warn(NO_REPLACEMENT_WARNING)
         mixing = RoundPlan(plan.operator, plan.parameter_route, messages=0)
-        for stack, (own, values) in zip(stacks, operands, strict=True):
-            self._finite_guard.mix_(mixing, own, values, own)
-            stack.copy_(own)
+        for stack, rows in zip(stacks, received, strict=True):
+            self._finite_guard.mix_(mixing, stack, rows, stack)
         self.replaced = self._finite_guard.replaced
 
     def _hand_over_state(self, route: Route) -> ReceivedState | None:

@@ -171,15 +171,12 @@ class Teleportation(LocalUpdates):
             for peer in plan.parameter_route.receives:
                 world.wait_for(f"round {t}, {peer} to {world.rank}")
         parameters = nodes.parameters
-        mixed = []
         received = nodes.exchange.start([(plan.parameter_route, parameters), (plan.state_route, carried)]).wait()
-        for x, arrived in zip(parameters, received, strict=False):
-            mixed.append(plan.operator.mix_(*plan.mixing_operands(x, arrived)))
         arrivals = zip(carried, received[len(parameters) :], strict=True)
-        moved = [plan.moved_state(x, rows) for x, rows in arrivals]
+        moved = [plan.move_state_(x, rows) for x, rows in arrivals]
         self._hold_tokens(nodes, plan.tokens)
-        for stack, rows in zip(nodes.parameters, mixed, strict=True):
-            stack.copy_(rows)
+        for target, rows, arrived in zip(nodes.parameters, parameters, received, strict=False):
+            plan.mix_into_(target, rows, arrived)
         optimizer.take_rows(moved)
         for buffer, rows in zip(nodes.stacks.buffers.values(), moved[len(optimizer.rows) :], strict=True):
             buffer[: len(rows)].copy_(rows)
