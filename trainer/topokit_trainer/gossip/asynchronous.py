@@ -30,7 +30,7 @@ from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.node_state import NodeState
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
 from topokit_trainer.common.messages import logger, warn
-from topokit_trainer.common.mixing.consensus import accumulation_dtype, consensus_distance, sampled_columns
+from topokit_trainer.common.mixing.consensus import consensus_distance, sampled_columns
 from topokit_trainer.common.mixing.finite import NonFiniteGuard, finite_rows
 from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.ranks.peers import Peers
@@ -80,7 +80,6 @@ class AsynchronousGroup(FixedGroup):
         rates = {world.process_of(node): rate for node, rate in neighbour_rates(rule, world.rank).items()}
         self._rate = sum(rates.values())
         self._state = self._new_state(replica.stacks())
-        self._model_snapshot = self._state.snapshot()  # the parameters that the model had after the last round
         # the saved `_offsets_from_model`, until the model is loaded too
         self._saved_offsets: dict[str, list[Tensor]] | None = None
 
@@ -118,7 +117,7 @@ class AsynchronousGroup(FixedGroup):
         return super().bytes_sent + self._bytes_of_averagings()
 
     def _bytes_of_averagings(self) -> int:
-        return self.averagings * sum(stack.nbytes for stack in self._model_snapshot)
+        return self.averagings * sum(stack.nbytes for stack in self._state.inbox)
 
     # Steps
 
@@ -151,8 +150,7 @@ class AsynchronousGroup(FixedGroup):
                 self._restart_from(loaded)
         elif follows_meeting:
             self._peers.publish(continued_after=self._meetings.count)
-        self._add_step_to_state()
-        self._copy_state_to_model()
+        self._merge_model_and_state()
         self._gossip.count_step()
         self._resume_averaging()
         self._meetings.publish_steps(self._own_steps)
@@ -168,29 +166,22 @@ class AsynchronousGroup(FixedGroup):
         """Sample the parameters, to check whether the next step leaves all ranks equal."""
         self._equal_steps.before_step()
 
-    def _add_step_to_state(self) -> None:
-        """Add the model's change since the last round to the state, unless the model is not finite."""
+    def _merge_model_and_state(self) -> None:
+        """Add the model's change since the last round to the state, if it is finite, and give the model the result."""
         stacks = self._replica.stacks()
         # This waits for a GPU. Otherwise the averagings, and thus the neighbours, would wait for its queued work.
         is_finite = finite_rows(stacks).cpu()
         self._finite_guard.record_check(is_finite, self.rounds)
         self.replaced = self._finite_guard.replaced
         if self.replaced:
-            return
-        changes = [
-            now.to(accumulation_dtype(now.dtype)) - shown
-            for now, shown in zip(stacks, self._model_snapshot, strict=True)
-        ]
-
-        def add(x: list[Tensor]) -> None:
-            for values, change in zip(x, changes, strict=True):
-                values.add_(change)
-
-        self._state.step(add)
+            self._copy_state_to_model()
+        else:
+            self._state.add_step(stacks)
+            self._replica.write_back()
 
     def _copy_state_to_model(self) -> None:
-        self._model_snapshot = self._state.snapshot()
-        self._write_to_model(self._model_snapshot)
+        self._state.start_step(self._replica.rows.stacks)
+        self._replica.write_back()
 
     @torch.no_grad()
     def _write_to_model(self, values: Sequence[Tensor]) -> None:
@@ -314,8 +305,7 @@ class AsynchronousGroup(FixedGroup):
         if loaded is not None:
             self._gossip.pause()
         self._restart_from(loaded)
-        self._add_step_to_state()
-        self._copy_state_to_model()
+        self._merge_model_and_state()
         while True:
             with self.coordinator.naming_lost_rank():
                 for _ in self._meetings.wait_for_all():
@@ -337,7 +327,7 @@ class AsynchronousGroup(FixedGroup):
                     pass
 
     def _measure_consensus_distance(self, sample: int | None) -> float:
-        stacks = self._model_snapshot
+        stacks = self._state.step_start
         if sample is not None:
             stacks = sampled_columns(stacks, sample, seed=self._meetings.count)
         with self.coordinator.naming_lost_rank():
@@ -357,7 +347,7 @@ class AsynchronousGroup(FixedGroup):
                 yield
         finally:
             self._holds_mean = False
-            self._write_to_model(self._model_snapshot)
+            self._write_to_model(self._state.step_start)
 
     # Checkpoints
 
@@ -365,7 +355,7 @@ class AsynchronousGroup(FixedGroup):
         """Return x and x~ as differences from the model, so that a checkpoint fits whichever weights are loaded."""
         copies = dict(zip(("x", "tilde"), self._state.clone_both_copies(), strict=True))
         return {
-            name: [(values - shown).cpu() for values, shown in zip(copy, self._model_snapshot, strict=False)]
+            name: [(values - shown).cpu() for values, shown in zip(copy, self._state.step_start, strict=False)]
             for name, copy in copies.items()
         }
 
@@ -373,9 +363,8 @@ class AsynchronousGroup(FixedGroup):
         """Set the state to weights that were loaded, plus the offsets of a checkpoint. The threads must be paused."""
         if loaded is None:
             return
-        self._model_snapshot = loaded
+        self._state.restart(loaded)
         if self._saved_offsets is None:
-            self._state.overwrite_copies(loaded, [])
             return
         x, tilde = (
             [
@@ -398,13 +387,13 @@ class AsynchronousGroup(FixedGroup):
         rates = neighbour_rates(schedule.rule, self.world.rank)
         self._rate = sum(rates.values())
         self._gossip.pause()
-        self._state = self._new_state(self._model_snapshot)
+        self._state = self._new_state(self._state.step_start)
         self._gossip.state = self._state
         self._gossip.rates = {self.world.process_of(node): rate for node, rate in rates.items()}
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
         saved = {"option acid": state["acid"], "number of values": [x.numel() for x in state["offsets"]["x"]]}
-        own = {"option acid": self._settings.acid, "number of values": [x.numel() for x in self._model_snapshot]}
+        own = {"option acid": self._settings.acid, "number of values": [x.numel() for x in self._state.step_start]}
         check_resumed(saved, own)
         if self._overwritten is not None:
             self._overwritten.require_not_lost(self._replica, state)

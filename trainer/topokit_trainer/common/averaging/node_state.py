@@ -17,7 +17,9 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.common.averaging.acid import AcidDynamics, AcidState
-from topokit_trainer.common.mixing.consensus import accumulation_dtype
+from topokit_trainer.common.mixing.consensus import accumulation_dtype, cached_blocks
+
+GPU_BLOCKS = 2  # on a GPU, temporary differences have the size of half a model
 
 
 class NodeState:
@@ -25,10 +27,19 @@ class NodeState:
 
     Half-precision parameters are kept in float32, so that rounding loses neither steps nor averagings.
 
+    Two earlier values of x may still be needed: the one from which the model's step has started, and the one that is
+    being sent. Neither is copied. Instead, a change writes the new x into a buffer that is not needed. Two buffers
+    suffice, because a step ends the need for the first value, and an averaging the need for the second.
+
     Parameters
     ----------
     interval : float
         The time for which x and x~ mix after each averaging, in gradients.
+
+    Attributes
+    ----------
+    inbox : list of Tensor
+        Buffers on the CPU for a partner's values.
     """
 
     def __init__(self, start: Sequence[Tensor], dynamics: AcidDynamics, interval: float) -> None:
@@ -37,6 +48,10 @@ class NodeState:
         x = [values.detach().to(accumulation_dtype(values.dtype), copy=True) for values in start]
         lead = [torch.zeros_like(values) for values in x] if dynamics.accelerated else []
         self._pair = AcidState(dynamics, x, lead, np.ones(1))
+        self._buffers = [x, [torch.empty_like(values) for values in x]]
+        self._step_start: Sequence[Tensor] = x
+        self._being_sent: Sequence[Tensor] | None = None
+        self.inbox = [torch.empty(values.shape, dtype=values.dtype, device="cpu") for values in start]
         self._lock = Lock()
         self.device = x[0].device
         self._last_use_event: torch.cuda.Event | None = None
@@ -57,8 +72,28 @@ class NodeState:
             if self._last_use_event is not None:
                 self._last_use_event.record(torch.cuda.current_stream(self.device))
 
+    def _buffer_other_than(self, *needed: Sequence[Tensor] | None) -> Sequence[Tensor]:
+        """Return where to write the next x: if possible, in place. The lock must be held."""
+        for buffer in (self._pair.x, *self._buffers):
+            if not any(buffer is other for other in needed):
+                return buffer
+        return [torch.empty_like(values) for values in self._pair.x]  # x is replaced during a step and an exchange
+
+    def _in_model_dtypes(self, x: Sequence[Tensor]) -> list[Tensor]:
+        return [values.to(dtype) for values, dtype in zip(x, self._dtypes, strict=True)]
+
+    @property
+    def step_start(self) -> list[Tensor]:
+        """The values that `add_step` or `start_step` last gave the model. They are valid until the next such call."""
+        return self._in_model_dtypes(self._step_start)
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether x has changed since the model last got it."""
+        return self._pair.x is not self._step_start
+
     def snapshot(self) -> list[Tensor]:
-        """Return a copy of x in the model's dtypes, for sending to a partner or for computing a gradient."""
+        """Return a copy of x in the model's dtypes."""
         with self._lock_pair() as pair:
             return [values.to(dtype, copy=True) for values, dtype in zip(pair.x, self._dtypes, strict=True)]
 
@@ -75,24 +110,77 @@ class NodeState:
                 return [values.clone() for values in pair.x]
             return [x.add(lead, alpha=float(pair.scale[0]) / 2) for x, lead in zip(pair.x, pair.lead, strict=True)]
 
+    @contextmanager
+    def sending(self) -> Iterator[list[Tensor]]:
+        """Yield x in the model's dtypes, for one exchange at a time. The values stay unchanged until `average`."""
+        with self._lock_pair() as pair:
+            self._being_sent = pair.x
+            sent = self._in_model_dtypes(pair.x)
+        try:
+            yield sent
+        finally:
+            self._being_sent = None
+
     def average(self, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
         """Apply this node's half of an averaging, given the values that it sent and received."""
         with self._lock_pair() as pair:
-            pair.average([mine - theirs for mine, theirs in zip(sent, received, strict=True)])
-            pair.mix(self.interval)
+            result = self._buffer_other_than(self._step_start)
+            scale = float(pair.scale[0])
+            leads = [pair.lead] if pair.lead else []
+            for tensors in zip(sent, received, pair.x, result, *leads, strict=True):
+                for mine, theirs, x, new_x, *lead in cached_blocks(*tensors, on_gpu=GPU_BLOCKS):
+                    difference = mine - theirs  # first, since `new_x` may be `mine`
+                    pair.scale[0] = scale  # all blocks start from the same scale, and end at the same
+                    block = AcidState(pair.dynamics, [new_x.copy_(x)], lead, pair.scale)
+                    block.average([difference])
+                    block.mix(self.interval)
+                    del difference  # so that the next block reuses its memory
+            pair.x = result
+
+    @torch.no_grad()
+    def start_step(self, model: Sequence[Tensor]) -> None:
+        """Copy x into the model, and make it the `step_start`."""
+        with self._lock_pair() as pair:
+            for weights, values in zip(model, pair.x, strict=True):
+                weights.copy_(values)
+            self._step_start = pair.x
+
+    @torch.no_grad()
+    def add_step(self, model: Sequence[Tensor]) -> None:
+        """Add the model's change since `step_start` to x and x~, and start the next step in the same pass."""
+        with self._lock_pair() as pair:
+            result = self._buffer_other_than(self._being_sent)
+            for tensors in zip(model, self._step_start, pair.x, result, strict=True):
+                for weights, start, x, new_x in cached_blocks(*tensors, on_gpu=GPU_BLOCKS):
+                    # A model in half precision has started from the rounded values.
+                    torch.add(x, weights.to(x.dtype) - start.to(weights.dtype), out=new_x)
+                    weights.copy_(new_x)
+            self._step_start = pair.x = result
 
     @torch.no_grad()
     def step(self, apply: Callable[[list[Tensor]], None]) -> None:
-        """Take a gradient step: ``apply`` changes x in place, and x~ moves by the same amount."""
+        """Take a gradient step without a model: ``apply`` changes x in place, and x~ moves by the same amount."""
         with self._lock_pair() as pair:
+            self._replace_x(pair.x)
             apply(list(pair.x))
 
     @torch.no_grad()
     def overwrite_copies(self, x: Sequence[Tensor], tilde: Sequence[Tensor]) -> None:
         """Replace x and x~. If `tilde` is empty, x~ is set to x."""
         with self._lock_pair() as pair:
-            for mine, values in zip(pair.x, x, strict=True):
-                mine.copy_(values)
+            self._replace_x(x)
             pair.scale[0] = 1.0
             for lead, start, values in zip(pair.lead, x, tilde or x, strict=False):
                 lead.copy_(values - start)
+
+    @torch.no_grad()
+    def restart(self, start: Sequence[Tensor]) -> None:
+        """Set x, x~ and `step_start` to the same values. No averaging may be in progress."""
+        self.overwrite_copies(start, [])
+        self._step_start = self._pair.x
+
+    def _replace_x(self, x: Sequence[Tensor]) -> None:
+        result = self._buffer_other_than(self._step_start, self._being_sent)
+        for new_x, values in zip(result, x, strict=True):
+            new_x.copy_(values)
+        self._pair.x = result

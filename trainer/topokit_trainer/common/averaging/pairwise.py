@@ -160,9 +160,8 @@ class PairwiseGossip:
                 self._condition.notify_all()
 
     def _average_with_peer(self, link: PeerLink, rank: int, *, asked: bool) -> None:
-        sent = self.state.snapshot()
-        received = link.exchange(sent)
-        self.state.average(sent, received)
+        with self.state.sending() as sent:
+            self.state.average(sent, link.exchange(sent, self.state.inbox))
         with self._condition:
             self.averagings += 1
             self._policy.record_averaging(rank, asked=asked)

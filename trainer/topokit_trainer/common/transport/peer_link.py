@@ -47,15 +47,15 @@ class PeerLink:
         for values in tensors:
             self._send_all_bytes(as_bytes(values.detach().cpu().contiguous()).numpy())
 
-    def receive(self, like: Sequence[Tensor]) -> list[Tensor]:
-        """Receive tensors with the shapes, dtypes and devices of ``like``."""
-        received = [torch.empty(values.shape, dtype=values.dtype) for values in like]
+    def receive(self, like: Sequence[Tensor], inbox: Sequence[Tensor] = ()) -> list[Tensor]:
+        """Receive tensors with the shapes, dtypes and devices of ``like``. `inbox` has buffers on the CPU to reuse."""
+        received = inbox or [torch.empty(values.shape, dtype=values.dtype) for values in like]
         for values in received:
             if self._reader.readinto(as_bytes(values).numpy().data) < values.nbytes:
                 raise ConnectionError("the other rank has closed the connection")
         return [values.to(other.device) for values, other in zip(received, like, strict=True)]
 
-    def exchange(self, tensors: Sequence[Tensor]) -> list[Tensor]:
+    def exchange(self, tensors: Sequence[Tensor], inbox: Sequence[Tensor] = ()) -> list[Tensor]:
         """Send tensors and simultaneously receive the other end's, which have the same shapes.
 
         Each end then sends an acknowledgement. So either both ends succeed or both fail, unless the connection breaks
@@ -65,7 +65,7 @@ class PeerLink:
         on_cpu = [values.detach().cpu() for values in tensors]
         with ThreadPoolExecutor(1) as pool:
             sending = pool.submit(self.send, on_cpu)
-            received = self.receive(tensors)
+            received = self.receive(tensors, inbox)
             sending.result()
         self.send_json({})
         self.receive_json()

@@ -40,8 +40,7 @@ class Learner:
         else:
             self.momentum = []
         self.count = 0  # the number of gradients that this node has computed, including before restarts
-        self._start_weights: list[Tensor] = []  # the shared parameters before the first of the current local steps
-        self._local_steps_taken = 0  # the number of local steps since `_start_weights`
+        self._local_steps_taken = 0  # the number of local steps since the state's `step_start`
         # Learning-rate schedules follow the whole run, not the steps of one node.
         self._schedulers = self.nodes.optimizer.schedulers
         self.nodes.optimizer.schedulers = []
@@ -56,17 +55,15 @@ class Learner:
 
     def take_local_step(self) -> None:
         """Take one local step. After every `local_steps` steps, apply their total change to the shared state."""
-        if not self._start_weights:
-            self._start_weights = self.state.snapshot()
-            self._load_fast_weights(self._start_weights)
+        if self._local_steps_taken == 0 and self.state.has_changed:
+            self.state.start_step(self._fast_weights)
         self.nodes.compute_gradients(self.count)
         self.nodes.apply_gradients()
         synchronized_time()  # otherwise queued GPU work would delay averagings on the updated state
         self.count += 1
         self._local_steps_taken += 1
         if self._local_steps_taken == self.local_steps:
-            self.state.step(self._add_local_progress)
-            self._start_weights = []
+            self._add_local_progress()
             self._local_steps_taken = 0
 
     @torch.no_grad()
@@ -74,15 +71,15 @@ class Learner:
         for fast, values in zip(self._fast_weights, x, strict=True):
             fast.copy_(values)
 
-    def _add_local_progress(self, x: list[Tensor]) -> None:
-        """Add the change of the local steps to the shared parameters x, which averagings may have changed meanwhile."""
-        after = self._fast_weights
+    def _add_local_progress(self) -> None:
+        """Add the change of the local steps to the shared parameters, and continue from the result."""
+        fast_weights = self._fast_weights
         if self.outer_step is not None:
-            for index, (began, momentum) in enumerate(zip(self._start_weights, self.momentum, strict=True)):
-                after[index], new_momentum = self.outer_step.message(began, after[index], momentum)
+            for began, fast, momentum in zip(self.state.step_start, fast_weights, self.momentum, strict=True):
+                moved, new_momentum = self.outer_step.message(began, fast, momentum)
+                fast.copy_(moved)
                 momentum.copy_(new_momentum)
-        for values, began, moved in zip(x, self._start_weights, after, strict=True):
-            values.add_(moved - began)
+        self.state.add_step(fast_weights)
 
     def advance_schedulers(self, steps: int) -> None:
         """Advance the learning-rate schedulers to the point where the average node has taken `steps` steps."""
@@ -97,7 +94,7 @@ class Learner:
         The learning rate is kept.
         """
         self.nodes.optimizer.forget()
-        self._start_weights = []
+        self.state.start_step(self._fast_weights)
         self._local_steps_taken = 0
         for momentum in self.momentum:
             momentum.zero_()
@@ -129,7 +126,8 @@ class Learner:
         }
         del saved["parameters"]  # the entry "x" already holds the parameters
         if self.outer_step is not None:
-            tensors = {"momentum": self.momentum, "began": self._start_weights, "fast": fast}
+            began = self.state.step_start if self._local_steps_taken else []
+            tensors = {"momentum": self.momentum, "began": began, "fast": fast}
             outer = {name: [values.cpu() for values in given] for name, given in tensors.items()}
             saved["outer"] = outer | {"taken": self._local_steps_taken}
         self._load_fast_weights(fast)
@@ -147,13 +145,12 @@ class Learner:
             scheduler.load_state_dict(state)
         self._scheduler_steps = snapshot["scheduled"]
         self.count = snapshot["count"]
-        self.state.overwrite_copies(snapshot["x"], snapshot["tilde"])
         if self.outer_step is not None:
             saved = snapshot["outer"]
             self._local_steps_taken = saved["taken"]
-            self._start_weights = [
-                values.to(fast.device) for values, fast in zip(saved["began"], self._fast_weights, strict=False)
-            ]
+            if saved["began"]:
+                self.state.restart(saved["began"])
             self._load_fast_weights(saved["fast"])
             for own, values in zip(self.momentum, saved["momentum"], strict=True):
                 own.copy_(values)
+        self.state.overwrite_copies(snapshot["x"], snapshot["tilde"])
