@@ -92,7 +92,8 @@ class Codec:
         if not keys or not self.segments:
             return values[0].new_empty((len(keys), self.size), dtype=torch.uint8)
         if minus is not None and sum(map(Tensor.numel, values)) <= MAX_CPU_BATCH_VALUES:  # this saves calls
-            return Codec.encode(self, [x - other for x, other in zip(values, minus, strict=True)], keys)
+            values = [x - other for x, other in zip(values, minus, strict=True)]
+            minus = None
         parts: dict[int, Tensor] = {}
         for segments, draws in self._segment_batches(values, keys):
             first = segments[0]
