@@ -20,6 +20,7 @@ MIN_RELATIVE_PRECISION = 4e-6
 TEMPORARY_STEP_LENGTH = 0.1  # a small weight gets the rounding error of a temporary step of this length
 VALUES_PER_SUM = 1024  # values per sum; in a longer block, a change of one row of an embedding would look like rounding
 VALUES_PER_CPU_COPY = 1024 * VALUES_PER_SUM  # values that are copied to the CPU at a time
+VALUES_PER_CPU_PIECE = 64 * VALUES_PER_SUM  # and that are summarized at a time if they are there already
 
 
 def equal_up_to_rounding(before: Tensor | Sequence[float], now: Tensor | Sequence[float]) -> bool:
@@ -60,14 +61,16 @@ class BlockSums(NamedTuple):
         """Summarize a tensor, or this rank's shard of it, on the CPU."""
         values = real_values(tensor).reshape(-1)
         factors = torch.arange(VALUES_PER_SUM, dtype=torch.float32, device="cpu").cos()  # so that the order counts
-        sums = []
-        norms = []
-        for piece in values.split(VALUES_PER_CPU_COPY):
-            finite = piece.cpu().float().nan_to_num(0, 0, 0)
-            blocks = functional.pad(finite, (0, -len(piece) % VALUES_PER_SUM)).view(-1, VALUES_PER_SUM)
-            sums.append((blocks * factors).sum(1))
-            norms.append(torch.linalg.vector_norm(blocks, dim=1))
-        return cls(torch.cat(sums), torch.cat(norms))
+        # Small results that were allocated between large temporary tensors would keep those from being released.
+        sums, norms = factors.new_empty((2, -(-len(values) // VALUES_PER_SUM)))
+        length = VALUES_PER_CPU_PIECE if values.is_cpu else VALUES_PER_CPU_COPY
+        for first in range(0, len(values), length):
+            finite = values[first : first + length].cpu().float().nan_to_num(0, 0, 0)
+            blocks = functional.pad(finite, (0, -len(finite) % VALUES_PER_SUM)).view(-1, VALUES_PER_SUM)
+            places = slice(first // VALUES_PER_SUM, (first + length) // VALUES_PER_SUM)
+            sums[places] = (blocks * factors).sum(1)
+            norms[places] = torch.linalg.vector_norm(blocks, dim=1)
+        return cls(sums, norms)
 
     def match(self, tensor: Tensor) -> bool:
         """Return whether `tensor` differs from the summarized one only by the rounding of its dtype."""
