@@ -17,9 +17,8 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.common.averaging.acid import AcidDynamics, AcidState
-from topokit_trainer.common.mixing.consensus import accumulation_dtype, cached_blocks
-
-GPU_BLOCKS = 2  # on a GPU, temporary differences have the size of half a model
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
+from topokit_trainer.common.mixing.differences import add_difference, preload_difference_kernel
 
 
 class NodeState:
@@ -52,6 +51,8 @@ class NodeState:
         self._step_start: Sequence[Tensor] = x
         self._being_sent: Sequence[Tensor] | None = None
         self.inbox = [torch.empty(values.shape, dtype=values.dtype, device="cpu") for values in start]
+        for values in x:
+            preload_difference_kernel(values)
         self._lock = Lock()
         self.device = x[0].device
         self._last_use_event: torch.cuda.Event | None = None
@@ -121,21 +122,20 @@ class NodeState:
         finally:
             self._being_sent = None
 
+    @torch.no_grad()
     def average(self, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
         """Apply this node's half of an averaging, given the values that it sent and received."""
         with self._lock_pair() as pair:
             result = self._buffer_other_than(self._step_start)
-            scale = float(pair.scale[0])
-            leads = [pair.lead] if pair.lead else []
-            for tensors in zip(sent, received, pair.x, result, *leads, strict=True):
-                for mine, theirs, x, new_x, *lead in cached_blocks(*tensors, on_gpu=GPU_BLOCKS):
-                    difference = mine - theirs  # first, since `new_x` may be `mine`
-                    pair.scale[0] = scale  # all blocks start from the same scale, and end at the same
-                    block = AcidState(pair.dynamics, [new_x.copy_(x)], lead, pair.scale)
-                    block.average([difference])
-                    block.mix(self.interval)
-                    del difference  # so that the next block reuses its memory
+            alpha = pair.dynamics.alpha
+            lead_alpha = (pair.dynamics.alpha_tilde - alpha) / float(pair.scale[0])
+            # The leads come first, because `result` may be `sent`.
+            for lead, mine, theirs in zip(pair.lead, sent, received, strict=False):
+                add_difference(lead, lead_alpha, theirs, mine, out=lead)
+            for x, mine, theirs, new_x in zip(pair.x, sent, received, result, strict=True):
+                add_difference(x, alpha, theirs, mine, out=new_x)
             pair.x = result
+            pair.mix(self.interval)
 
     @torch.no_grad()
     def start_step(self, model: Sequence[Tensor]) -> None:
@@ -150,11 +150,8 @@ class NodeState:
         """Add the model's change since `step_start` to x and x~, and start the next step in the same pass."""
         with self._lock_pair() as pair:
             result = self._buffer_other_than(self._being_sent)
-            for tensors in zip(model, self._step_start, pair.x, result, strict=True):
-                for weights, start, x, new_x in cached_blocks(*tensors, on_gpu=GPU_BLOCKS):
-                    # A model in half precision has started from the rounded values.
-                    torch.add(x, weights.to(x.dtype) - start.to(weights.dtype), out=new_x)
-                    weights.copy_(new_x)
+            for x, weights, start, new_x in zip(pair.x, model, self._step_start, result, strict=True):
+                add_difference(x, 1.0, weights, start, out=new_x, copy=weights)
             self._step_start = pair.x = result
 
     @torch.no_grad()

@@ -34,6 +34,7 @@ SCRATCH_BYTES = 1 << 18
 # stores would delay unrelated loads.
 ROW_PADDING = 16
 CACHE_LINE_BYTES = 64
+DIFFERENCE_BLOCK = 256  # values; in such short blocks, the reads and the writes of `add_difference` overlap
 # Another thread is worth waking if it has at least this many values to read.
 MIN_VALUES_PER_THREAD = 1 << 17
 # Each thread takes one range of columns at a time, so a delayed thread simply does less of the work. Delays occur
@@ -200,6 +201,34 @@ def copy_finite(to: ValueArray, values: ValueArray) -> bool:
     kind = f"uint{8 * values.itemsize}"  # viewed as integers, magnitudes keep their order, and NaN is above infinity
     infinity = np.array(np.inf, values.dtype).view(kind)[()]
     return bool(_compile_copy_kernel(kind)(to.view(kind), values.view(kind), infinity))
+
+
+def _add_difference(alpha: Any, x: Any, plus: Any, minus: Any, out: Any, copy: Any) -> None:
+    # LLVM uses no vector instructions if a loop's output is one of its inputs, so results pass through a buffer.
+    results = np.empty(DIFFERENCE_BLOCK, np.float32)
+    for start in range(ZERO, np.uint64(x.size), np.uint64(DIFFERENCE_BLOCK)):
+        count = min(np.uint64(DIFFERENCE_BLOCK), np.uint64(x.size) - start)
+        for q in range(count):
+            results[q] = x[start + q] + alpha * (plus[start + q] - minus[start + q])
+        _copy_range(out, start, results, ZERO, count)
+        if copy.size:
+            _copy_range(copy, start, results, ZERO, count)
+
+
+@lru_cache
+def compile_difference_kernel() -> Callable[..., None]:
+    """Compile the kernel of `add_difference`, or load it from numba's cache."""
+    rows = ", ".join(["float32[::1]"] * 5)
+    return compile_kernel(_add_difference, f"void(float32, {rows})", "add_difference")
+
+
+def add_difference(
+    alpha: float, x: ValueArray, plus: ValueArray, minus: ValueArray, out: ValueArray, copy: ValueArray | None = None
+) -> None:
+    """Write ``x + alpha * (plus - minus)`` into `out` and `copy`, in float32 and in a single pass over memory."""
+    assert x.size == plus.size == minus.size == out.size  # the kernel does not check bounds
+    assert copy is None or copy.size == x.size
+    compile_difference_kernel()(np.float32(alpha), x, plus, minus, out, x[:0] if copy is None else copy)
 
 
 def compile_kernel(function: Callable[..., Any], signature: str, name: str) -> Callable[..., Any]:
