@@ -5,6 +5,9 @@ float32 models. Shared memory is not used, as between hosts. ``--model lora`` ta
 
 With ``--launches``, prints the kernel launches and synchronizations of a round of three nodes on emulated CUDA devices.
 That takes about ten minutes for GPT-2's shapes, and needs a C++ compiler.
+
+With ``--rounds``, prints the CPU time and the peak memory of a round of asynchronous gossip, A²CiD², TELEPORTATION and
+compressed gossip, in the mixer and in ``train``, beside loops by hand; see `round_costs`. That takes half an hour.
 """
 
 import argparse
@@ -20,6 +23,8 @@ import torch.distributed as dist
 from torch import nn
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
+
+import round_costs
 
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.gossip import GossipMixer
@@ -138,9 +143,14 @@ def main():
     parser.add_argument("--model", choices=["gpt2", "lora"], default="gpt2")
     parser.add_argument("--layers", type=int, default=12, help="of gpt2")
     parser.add_argument("--launches", action="store_true", help="count launches instead of seconds")
+    parser.add_argument("--rounds", nargs="*", choices=round_costs.METHODS, help="measure these rounds, or all")
+    parser.add_argument("--values", type=int, nargs="+", default=round_costs.SIZES, help="parameters, with --rounds")
+    parser.add_argument("--turns", type=int, default=3, help="with --rounds, the medians are over so many")
     options = parser.parse_args()
     make_model = adapter if options.model == "lora" else partial(model_of, options.layers)
-    if options.launches:
+    if options.rounds is not None:
+        round_costs.print_table(options.rounds or round_costs.METHODS, options.values, options.turns)
+    elif options.launches:
         print_launches(options.cases or COUNTED, make_model)
     else:
         print_times(options.cases or CASES, make_model)

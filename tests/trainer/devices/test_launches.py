@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.devices.gossip_counts import of_a_round
+from support.devices.gossip_counts import of_a_method, of_a_round
 from support.devices.gpus import needs_emulator
 from support.devices.triton_kernels import needs_triton
 from support.mixer.launches import adapter, count_split_step, growth_on_ranks, growth_with_shards, most_of_a_round
@@ -27,6 +27,24 @@ def test_more_tensors_need_no_more_launches(ranks, cases):
         for case, (launches, synchronizations) in zip(cases, growths, strict=True):
             assert launches <= 5, case
             assert synchronizations == 0, case
+
+
+@needs_triton
+@pytest.mark.parametrize(
+    ("schedule", "options", "most"),
+    [
+        ("pairwise:graph=complete", {"acid": True}, (28, 3, 5.6)),
+        ("teleportation:active=2", {}, (36, 3, 3.1)),
+        ("ring", {"compressor": "sign", "consensus_step": 0.3}, (160, 0, 3.9)),
+        pytest.param("pairwise:graph=complete", {}, (24, 3, 4.6), marks=pytest.mark.slow),
+        pytest.param(
+            "ring", {"compressor": "top-k:0.1+sign", "consensus_step": 0.3}, (420, 0, 4.4), marks=pytest.mark.slow
+        ),
+    ],
+)
+def test_the_launches_waits_and_copies_of_a_round(schedule, options, most):
+    for counts in run_ranks(of_a_method, 2, schedule, options, 1 << 22, gpus=2):
+        assert all(count <= limit for count, limit in zip(counts, most, strict=True)), counts
 
 
 @pytest.mark.slow

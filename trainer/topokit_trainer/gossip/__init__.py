@@ -17,9 +17,12 @@
 - On given links, sums of models block, and follow a tree of those links. So do the exact outer means. The only models
   that leave the links are those of a Lightning checkpoint that ranks without the file fetch from rank 0.
 - On a CPU, the mixer keeps one copy of the parameters for each peer of a round, or three copies if ranks on the same
-  host use shared memory. Asynchronous gossip keeps two copies, or three with ``acid``, and up to five more temporarily.
-  Early receives add up to 64 MiB if round trips take at least 10 ms, and rounds less than six of them (1.5 if the
-  peers change).
+  host use shared memory. Early receives add up to 64 MiB if round trips take at least 10 ms, and rounds less than six
+  of them (1.5 if the peers change).
+- TELEPORTATION keeps one copy for each model that a rank receives in a round, and needs one of the optimizer's state
+  temporarily. Compressed gossip keeps its own and each peer's public estimate, and works on one tensor at a time.
+- Asynchronous gossip keeps three copies, or four with ``acid``. All but the partner's values have at least float32.
+  A GPU keeps those values on the CPU, and needs 1.5 more copies temporarily. Saving and ``averaged()`` need more.
 - On a GPU, the mixer keeps one copy of the trained parameters, plus one for each peer of a round. ``start()`` and
   ``averaged()`` each need another copy temporarily (``make bench NAME=gpu OPTIONS="--device emulated"``).
 - To recover from an exception, all ranks must leave their loops, and load a state or create a mixer.
