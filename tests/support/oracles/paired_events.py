@@ -39,6 +39,9 @@ class PoissonPolicy:
     def record_averaging(self, neighbour, asked):
         self.credit -= 1
 
+    def back_off(self):
+        return 0.0
+
 
 def events_of(schedule, duration, speeds=None, spread=0.1, policy=PairingPolicy):
     """Return (node, None) for each step, and (node, partner) for each averaging, which takes no time.
@@ -73,18 +76,19 @@ def _spend_credit(node, policies):
     while own.wants_to_ask:
         partner = own.choose_partner([other for other in own.rates if policies[other].accepts(node)])
         if partner is None:
+            own.back_off()
             return
         own.record_averaging(partner, asked=True)
         policies[partner].record_averaging(node, asked=False)
         yield node, partner
 
 
-def achieved_shares(schedule, events):
-    """Return each edge's averagings per step of the fastest node, divided by its rate."""
+def averagings_by_edge(schedule, events):
+    """Return each edge's averagings and its rate times the steps of the fastest node."""
     steps = Counter(node for node, partner in events if partner is None)
     averagings = Counter(map(frozenset, events))
     counts = [averagings[frozenset(edge)] for edge in schedule.rule.edges.tolist()]
-    return counts / np.array(schedule.rule.rates, dtype=float) / max(steps.values())
+    return np.array(counts), np.array(schedule.rule.rates, dtype=float) * max(steps.values())
 
 
 def steady_losses(nodes, events, dynamics, interval):
