@@ -91,8 +91,12 @@ def on_a_simulated_clock(schedule, acid, start, events):
     threads._policy.ad_psgd = True  # accept every request
     threads.resume()
     state.interval = before = 0.0
+
+    def let_time_pass(elapsed):
+        state.step(lambda _: state._pair.mix(elapsed))
+
     for time, node, other in events:
-        state._pair.mix(time - before)
+        let_time_pass(time - before)
         before = time
         if isinstance(other, int):
             dist.barrier()
@@ -108,7 +112,7 @@ def on_a_simulated_clock(schedule, acid, start, events):
             nn.functional.cross_entropy(model(other[0]), other[1]).backward()
             optimizer.step()
             mixer.mix()
-    state._pair.mix(np.ceil(before) - before)
+    let_time_pass(np.ceil(before) - before)
     mixer.mix()
     return values(model)
 
