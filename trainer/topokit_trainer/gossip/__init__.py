@@ -41,6 +41,7 @@
 - Each tensor's bits are rounded up to bytes, as with built-in compressors. A mixer counts only the real traffic.
 - The check calls it on random tensors. So does the tuning of the consensus step size, in float32 on the CPU, where it
   first tries small matrices in place of large tensors. ``--consensus-step theory`` does not work.
+- The built-in ``sign`` counts 0 as positive, unlike ``x.sign()``. ``torch.where(x < 0, -1, 1)`` repeats it.
 - Results with NaN or Inf are replaced by zeros. On a GPU, finding them waits for the device.
 
 **Limits with other PyTorch features**
