@@ -24,8 +24,12 @@ class WholeModelCodec(Codec):
         super().__init__(vectors, make, seed)
 
     @torch.no_grad()
-    def encode(self, values: Sequence[Tensor], keys: Sequence[SeedKey]) -> Tensor:
-        """Compress rows of all stacks."""
+    def encode(
+        self, values: Sequence[Tensor], keys: Sequence[SeedKey], minus: Sequence[Tensor] | None = None
+    ) -> Tensor:
+        """Compress rows of all stacks, or their differences from `minus`."""
+        if minus is not None:
+            values = [x - other for x, other in zip(values, minus, strict=True)]
         return super().encode([torch.cat(views, dim=1) for views in self._views_by_vector(values)], keys)
 
     @torch.no_grad()
