@@ -250,7 +250,7 @@ class RateMetrics(StructureMetrics):
         if has_long_run_rate(self):
             estimate = self._slem_estimate
             if estimate is not None:
-                return estimate.value if estimate.determines_gap else None
+                return estimate.value if estimate.approximates_gap else None
             return self._compute_or_note(PUSH_SUM_RATE_SUBJECT, asymptotic_rate, self._matrices)
         contraction = self._period_contraction
         if contraction is None:

@@ -28,7 +28,7 @@ PERTURBATION_FACTOR = 1000  # the errors that test an eigenvalue are this many t
 MAX_EIGENVALUE_ERROR = 1e-9  # an eigenvalue or a SLEM with a larger estimated error is not reported
 MAX_RELATIVE_GAP_ERROR = 2e-4  # a gap is printed with four digits
 # Relative to the gap. Larger errors come from long Jordan blocks, which the larger perturbation moves little further.
-MAX_TRUSTED_GAP_ERROR = 0.03
+MAX_TRUSTED_GAP_ERROR = 0.02
 NEGLIGIBLE_GAP_ERROR = 1e-12
 VANISHED_ERROR = 1e-14  # a consensus error that has shrunk by this factor may consist of rounding errors
 MIN_ERROR_BEFORE_VANISHING = 1e-5  # if it was smaller one round earlier, it has only decayed
@@ -148,11 +148,12 @@ def _estimate_densely(matrix: FloatArray, known_radius: float = 0.0) -> SlemEsti
     perturbed = np.linalg.eigvals(matrix.T + noise)
     radius = float(np.abs(values).max(initial=known_radius))
     error = abs(radius - float(np.abs(perturbed).max(initial=known_radius)))
-    if not SlemEstimate(radius, error).determines_gap:
-        # In a Jordan block of k rows, an eigenvalue moves by the k-th root of the noise. So it takes much more noise to
-        # move it as far again as rounding already has.
-        moved_further = np.linalg.eigvals(matrix + PERTURBATION_FACTOR * noise)
-        error = max(error, abs(radius - float(np.abs(moved_further).max(initial=known_radius))))
+    if not SlemEstimate(radius, error).is_accurate:
+        # In a Jordan block of k rows, an eigenvalue moves by the k-th root of the noise. So the two radii can be close
+        # by chance, and it takes much more noise to move the radius as far again as rounding already has.
+        with_more_noise = np.linalg.eigvals(matrix + PERTURBATION_FACTOR * noise)
+        shift = abs(radius - float(np.abs(with_more_noise).max(initial=known_radius)))
+        error = max(error, shift)
     distances = np.abs(values[:, None] - perturbed)
     if max(distances.min(axis=0).max(), distances.min(axis=1).max()) > MAX_EIGENVALUE_ERROR:
         return SlemEstimate(radius, error)
