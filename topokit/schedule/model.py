@@ -444,7 +444,7 @@ class Schedule:
         if not entries:
             return self
         recorded = replace(self, provenance={**self.provenance, **entries})
-        if "content_hash" in vars(self):  # it depends only on the rounds, and is slow to compute for large ones
+        if "content_hash" in vars(self):  # it takes long for large schedules, and does not depend on the provenance
             vars(recorded)["content_hash"] = self.content_hash
         return recorded
 
