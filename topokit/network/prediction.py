@@ -7,9 +7,10 @@ from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
 from topokit.convergence.consensus import simulated_rounds
+from topokit.convergence.pairwise.agreement import pairwise_agreement
 from topokit.convergence.push_sum import worst_case_rounds_for_any_sums
 from topokit.errors import ConvergenceError, InputError
-from topokit.kinds import Cyclic
+from topokit.kinds import Cyclic, Pairwise
 from topokit.network.allreduce import best_allreduce_seconds_or_none
 from topokit.network.cost import BytesPerNode, RoundCost, bytes_per_node, round_seconds
 from topokit.network.model import Network
@@ -28,6 +29,10 @@ class HasRoundCounts(Protocol):
         """The number of rounds that reduce the consensus error 1000-fold for the worst initial values."""
 
     @property
+    def rounds_to_agree(self) -> int | None:
+        """The same number, which holds in expectation if the rounds are random."""
+
+    @property
     def simulated_rounds(self) -> int | None:
         """The number of rounds that reduce the consensus error 1000-fold for random initial values."""
 
@@ -39,7 +44,8 @@ class ConsensusTime:
     Attributes
     ----------
     worst_rounds, worst_seconds : int, float, or None
-        For the worst initial values; None if there is no guarantee, as with random rounds.
+        For the worst initial values; None if there is no guarantee, as with random rounds. For pairwise
+        schedules, they hold in expectation.
     simulated_rounds, simulated_seconds : int, float, or None
         For random initial values; None if the error does not shrink enough.
     """
@@ -162,6 +168,8 @@ def predict(
 def _consensus_time(schedule: Schedule, seconds: float, factor: float, report: HasRoundCounts | None) -> ConsensusTime:
     if report is not None and factor == 1000:
         worst, simulated = report.worst_case_rounds, report.simulated_rounds
+        if schedule.kind == "pairwise":
+            worst = report.rounds_to_agree
     else:
         worst, simulated = _count_rounds_to_consensus(schedule, factor)
     worst_seconds = None if worst is None else worst * seconds
@@ -178,6 +186,9 @@ def _count_rounds_to_consensus(schedule: Schedule, factor: float) -> tuple[int |
     if isinstance(rule, Cyclic):
         with suppress(InputError, ConvergenceError):
             worst = worst_case_rounds_for_any_sums(rule.rounds, factor, rule.copies)
+    if isinstance(rule, Pairwise):
+        with suppress(InputError, ConvergenceError):
+            worst = pairwise_agreement(rule, factor).rounds
     with suppress(InputError, ConvergenceError):
         simulated = simulated_rounds(rule, factor)
     return worst, simulated

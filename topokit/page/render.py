@@ -15,7 +15,6 @@ from string import Template
 from typing import TYPE_CHECKING, Any
 
 from topokit.analysis.comparison import names_with_incomparable_transients
-from topokit.analysis.fields import shown_gap
 from topokit.analysis.figures import FIGURES
 from topokit.analysis.goals import best_for_goal_sentence
 from topokit.analysis.report import (
@@ -144,16 +143,17 @@ def _best_schedule_sentence(names: Sequence[str], entries: Sequence[PageEntry]) 
     comparable = {name: report for name, report in reports.items() if report.kind != "teleport"}
     if (goal := entries[0].report.goal) is not None:
         return best_for_goal_sentence(goal, {name: [report] for name, report in comparable.items()})
-    gaps = finite_means({name: [shown_gap(report)] for name, report in comparable.items()})
+    gaps = finite_means({name: [THEORY_COLUMNS["gap_per_round"].shown(report)] for name, report in comparable.items()})
     if not gaps:
         return ""
     return f"{describe_best(gaps, 'spectral gap', 'largest')}."
 
 
 def _overview_section(entries: Mapping[str, PageEntry]) -> str:
-    figures = {name: key_metrics_as_text(entry.report) for name, entry in entries.items()}
+    in_steps = any(entry.report.averagings_per_step for entry in entries.values())
+    figures = {name: key_metrics_as_text(entry.report, in_steps=in_steps) for name, entry in entries.items()}
     for name in names_with_incomparable_transients((name, entry.report) for name, entry in entries.items()):
-        figures[name] = key_metrics_as_text(entries[name].report.having(transient=None))
+        figures[name] = key_metrics_as_text(entries[name].report.having(transient=None), in_steps=in_steps)
     weightings = {name: entry.schedule.origin.weights for name, entry in entries.items()}
     if weightings_differ(weightings.values()):
         figures = {name: {"weights": weightings[name] or NO_VALUE, **each} for name, each in figures.items()}

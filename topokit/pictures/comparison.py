@@ -31,7 +31,7 @@ from topokit.pictures.style import figure_style, new_figure
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.text.bounds import AtLeast, AtMost
-from topokit.text.tables import add_weightings_to_labels, is_number
+from topokit.text.tables import Mean, add_weightings_to_labels, is_number
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -196,6 +196,8 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
         for values in lines.values():
             seed_counts.extend(map(len, values.values()))
     title = band_legend_title(band, seed_counts)
+    if comparison.has_pairs:
+        title = "\n".join(filter(None, [title, "pairs on Poisson clocks"]))
     curves: dict[str, Any] = {}
     rows = ceil(len(values_by_column) / max(1, width // PANEL_INCHES))
     columns = ceil(len(values_by_column) / rows)
@@ -242,9 +244,10 @@ def _values_by_column(
         for each in comparison.columns
         if each not in (*SWEEP_COLUMNS, *FAILURE_COLUMNS) and each.key != "rounds_margin"
     ]
-    for row, line in zip(comparison.rows, line_of_row, strict=True):
+    for row, compared, line in zip(comparison.rows, comparison.compared, line_of_row, strict=True):
         for column in metrics:
-            value = row[column.key]
+            cell = compared.shown(column)
+            value = cell.value if isinstance(cell, Mean) else cell
             if row[x_column.key] is not None and is_number(value):
                 values_of_line = values_by_column.setdefault(column, {}).setdefault(line, {})
                 values_of_line.setdefault(row[x_column.key], []).append(value)
@@ -285,4 +288,4 @@ def _sweep_axis_label(comparison: Comparison, column: Column) -> str:
     """Return the heading of a column, and say if some of its values are bounds."""
     cells = (row.shown(column) for row in comparison.compared)
     qualifiers = {cell.qualifier for cell in cells if isinstance(cell, AtLeast | AtMost)}
-    return ", ".join([column.latex, *sorted(qualifiers)])
+    return ", ".join([comparison.heading(column, latex=True), *sorted(qualifiers)])
