@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from math import ceil
+from math import ceil, log
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, Unpack
 
 from topokit.analysis.figures import Column
@@ -279,9 +279,21 @@ def _format_sweep_axes(axes: Any, lines: SweepValues, x_column: Column) -> None:
         return
     axes.set_xlabel("nodes $n$")
     sizes = sorted({n for values in lines.values() for n in values})
+    ticks = _node_count_ticks(sizes, axes.bbox.width / axes.figure.dpi)
     axes.set_xscale("log", base=2)
-    axes.set_xticks(sizes, map(str, sizes))
+    axes.set_xticks(ticks, map(str, ticks))
     axes.set_xticks([], minor=True)
+
+
+def _node_count_ticks(sizes: list[int], inches: float) -> list[int]:
+    """Return the sizes to label on a logarithmic axis: the first, the last, and at most three per inch."""
+    first, last = sizes[0], sizes[-1]
+    min_log_gap = log(last / first) / (3 * inches)
+    ticks = [first]
+    for size in sizes[1:]:
+        if size == last or min(log(size / ticks[-1]), log(last / size)) >= min_log_gap:
+            ticks.append(size)
+    return ticks
 
 
 def _sweep_axis_label(comparison: Comparison, column: Column) -> str:

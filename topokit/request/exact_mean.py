@@ -297,7 +297,7 @@ def _shorter_candidates(judge: ExactMeanJudge, max_rounds: int) -> Iterator[Cand
 def _known_sequences(judge: ExactMeanJudge, max_rounds: int) -> Iterator[tuple[str, Sequence[MixingMatrix] | None]]:
     """Yield the names of known exact sequences, and their rounds if the graph has their links."""
     nodes = judge.request.nodes
-    links = sparse.csr_array(judge.adjacency.T, dtype=np.int64)
+    links = sparse.csr_array(judge.adjacency.T)
     yield HOPS_NAME, find_hops(links, judge.max_peers, symmetric=judge.needs_symmetry)
     yield MATRIX_POWERS_NAME, find_matrix_powers(links, judge.max_peers, max_rounds)
     mean_degree = links.nnz / nodes

@@ -71,7 +71,8 @@ def _merge_twins_once(quotient: Quotient, self_weight: float) -> Quotient:
         return quotient
     membership = sparse.csr_array((np.ones(nodes), (np.arange(nodes), group)))
     matrix = sparse.csr_array(quotient.matrix[representatives] @ membership)
-    return Quotient(matrix, membership.T @ quotient.shares, quotient.removed | {self_weight})
+    shares = np.asarray(membership.T @ quotient.shares, dtype=np.float64)
+    return Quotient(matrix, shares, quotient.removed | {self_weight})
 
 
 def without_repeated_eigenvalues(W: sparse.csr_array) -> FloatArray | None:

@@ -135,6 +135,7 @@ def test_the_iterative_solver_agrees_with_the_oracle(weights, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.filterwarnings("ignore:.*but balanced weights only")
 def test_200_directed_graphs_agree_with_the_oracle():
     errors = []
     declined = Counter()

@@ -122,7 +122,8 @@ def test_an_ill_conditioned_rate_is_reported_as_unknown(dense, monkeypatch):
 
 def test_an_unknown_gap_is_explained_everywhere():
     assert topokit.spectral_gap(skewed(3)) == pytest.approx(2 / 3, abs=1e-6)
-    W = skewed(20)
+    assert topokit.spectral_gap(skewed(20)) == pytest.approx(2 / 3, abs=1e-12)
+    W = skewed(60)  # too long a chain of twins to merge
     assert "rounding errors" in topokit.analyze(W).notes[-1]
     assert "rounding errors" in topokit.compare([W], columns=["gap"]).left_out[-1]
     for function in (topokit.spectral_gap, topokit.slem, topokit.plot_spectra):

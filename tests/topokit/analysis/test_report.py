@@ -23,6 +23,7 @@ from topokit.page import PageEntry, render_page
 from topokit.schedule import Schedule
 from topokit.system.lazy_fields import lazy_field, with_lazy_fields
 
+from support.cases.directed_graphs import with_jordan_block
 from support.commands.quick_commands import leave_unpainted
 
 CLOSED_FORMS = {
@@ -266,7 +267,7 @@ def test_every_metric_is_a_lazy_field():
 
 
 def with_sensitive_slem():
-    return Schedule.cyclic([(np.eye(32) + design("de-bruijn", 32).round(0).to_dense()) / 2])
+    return Schedule.cyclic([with_jordan_block(19)])
 
 
 def test_reading_a_metric_changes_neither_the_notes_nor_the_attributes():

@@ -108,7 +108,7 @@ def find_matrix_powers(links: sparse.csr_array, peers: int, max_rounds: int) -> 
 def _regular_subgraphs(links: sparse.csr_array, peers: int) -> Iterator[sparse.csr_array]:
     """Yield the graph with the self-loops that make it regular, and the de Bruijn and Kautz graphs that it contains."""
     nodes = links.shape[0]
-    degrees = links.sum(axis=1)
+    degrees = np.diff(links.indptr)
     if degrees.max() <= peers and np.array_equal(degrees, links.sum(axis=0)):
         loops = sparse.diags_array(degrees.max() - degrees, dtype=np.int64)
         yield sparse.csr_array(links + loops, dtype=np.int64)
