@@ -233,7 +233,7 @@ def test_the_cheapest_equal_topology_is_named_with_its_command(screen):
 
 @pytest.mark.integration
 def test_the_search_also_tries_the_recommended_number(run):
-    recommended = optimal_active_nodes(14, "ring", iterations=5).recommended
+    recommended = optimal_active_nodes(14, "ring", iterations=20).recommended
     assert recommended not in (1, 2, 4, 8, 14)
-    (trial,) = json.loads(run("active-nodes", "ring", "-n", 14, "-T", 5, "--search", "--json").stdout)
+    (trial,) = json.loads(run("active-nodes", "ring", "-n", 14, "-T", 20, "--search", "--json").stdout)
     assert [each["active"] for each in trial["candidates"]] == sorted([1, 2, 4, 8, 14, recommended])

@@ -199,6 +199,8 @@ def _spectrum_or_reason(schedule: Schedule, report: Report) -> SpectrumOfPeriod 
             return f"has no known gap: {why}; plot its consensus instead"
         with suppress(ConvergenceError):  # the row then shows only the gap, and says so
             values = reliable_eigenvalues(rounds)
+        if report.slem:  # it is more accurate than these values, which must not reach into the gap
+            values = values / np.maximum(np.abs(values) / report.slem, 1)
     has_circle = values.size > 0 and not (is_known or report.symmetric)
     if np.abs(values.imag).max(initial=0.0) < EQUALITY_TOLERANCE:
         values = values.real

@@ -113,9 +113,9 @@ def test_a_sensitive_slem_is_declined_and_the_other_rate_is_named():
 
 
 def test_a_slem_with_few_digits_still_gives_the_gap():
-    report = topokit.analyze(with_jordan_block(3))
-    assert (report.slem, report.spectral_gap) == (None, pytest.approx(2 / 3, abs=2e-5))
-    assert "rounding errors may move" in report.notes[0]
+    report = topokit.analyze(np.kron(lazy_de_bruijn(4), np.full((5, 5), 0.2)))
+    assert (report.slem, report.spectral_gap) == (None, pytest.approx(0.5, abs=1e-6))
+    assert "four digits" in report.notes[0]
 
 
 def test_a_disconnected_matrix_has_the_gap_zero():

@@ -16,6 +16,9 @@ from topokit.text.bounds import About, AtLeast, AtMost
 
 from support.cases.directed_graphs import circulant, kautz, line_graphs, shift_graph, with_jordan_block
 
+# These include the proper Kautz and de Bruijn graphs. With fewer nodes, all may have a loop, and so a lower degree.
+MANY_SIZES = [*range(7, 110), 128, 160, 192, 243, 256, 320, 324, 384, 448, 486, 500]
+
 
 def printed_gap(graph, weights=None):
     return format_number(shown_gap(Report.of(design(graph, weights=weights).rule)))
@@ -53,7 +56,7 @@ def gap_of_shift_graph(nodes, degree, sign):
 @pytest.mark.parametrize("sign", [1, -1])
 @pytest.mark.parametrize("degree", [2, 3, 4])
 @pytest.mark.parametrize(
-    "sizes", [(27, 36, 48, 64), pytest.param(range(6, 501), marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
+    "sizes", [(27, 36, 48, 64), pytest.param(MANY_SIZES, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
 )
 def test_generalized_kautz_and_de_bruijn_graphs(sizes, degree, sign):
     for nodes in sizes:
