@@ -10,7 +10,7 @@ import hashlib
 import inspect
 import json
 import os
-from collections.abc import Callable, KeysView, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
 from functools import wraps
 from numbers import Integral, Real
@@ -253,16 +253,16 @@ def _object_as_json(value: Any) -> Any:
 
 
 def _graph_as_json(graph: GraphLike) -> list[Any]:
-    links = links_of_graph(graph)
-    content = [Links(graph).nodes, sorted(links)]
-    if isinstance(graph, nx.DiGraph) and all((v, u) in links for u, v in links):
+    links = link_matrix(graph)
+    content = [Links(graph).nodes, sorted_links(links)]
+    if isinstance(graph, nx.DiGraph) and not (links != links.T).nnz:
         content.append("directed")  # such a graph gets other designs than the undirected one with the same links
     return content
 
 
-def links_of_graph(graph: Any) -> KeysView[tuple[int, int]]:
+def links_of_graph(graph: Any) -> set[tuple[int, int]]:
     """Return the source and the target of each link of a networkx graph or an adjacency matrix, in both directions."""
-    return dict.fromkeys(sorted_links(link_matrix(graph))).keys()  # unlike a set, these are quick to sort
+    return set(sorted_links(link_matrix(graph)))
 
 
 def sorted_links(links: sparse.csr_array) -> list[tuple[int, int]]:

@@ -113,8 +113,8 @@ def test_a_sensitive_slem_is_declined_and_the_other_rate_is_named():
 
 
 def test_a_slem_with_few_digits_still_gives_the_gap():
-    report = topokit.analyze(with_jordan_block(3))
-    assert (report.slem, report.spectral_gap) == (None, pytest.approx(2 / 3, abs=2e-5))
+    report = topokit.analyze(np.kron(lazy_de_bruijn(4), np.full((5, 5), 0.2)))
+    assert (report.slem, report.spectral_gap) == (None, pytest.approx(0.5, abs=1e-6))
     assert "four digits" in report.notes[0]
 
 
@@ -135,6 +135,7 @@ def test_the_iterative_solver_agrees_with_the_oracle(weights, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.filterwarnings("ignore:.*but balanced weights only")
 def test_200_directed_graphs_agree_with_the_oracle():
     errors = []
     declined = Counter()
