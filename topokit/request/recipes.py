@@ -9,6 +9,7 @@ from typing import Any
 
 from topokit.building.find_topology import nested_topology_families
 from topokit.network.quantities import parse_seconds, parse_size
+from topokit.registry import TOPOLOGIES
 from topokit.request.model import Request
 from topokit.request.ranking import Recommendation
 from topokit.schedule import Schedule
@@ -29,6 +30,9 @@ def with_recipes_of_candidates(ranking: Recommendation, request: Request) -> Rec
     is_fitted = any(fact is not None for fact in (request.links, request.network, request.label_counts))
     candidates = []
     for candidate in ranking.candidates:
+        if candidate.name in TOPOLOGIES and not is_part_of_topokit(TOPOLOGIES[candidate.name]):
+            candidates.append(candidate)  # the user may edit its code, which the request does not hold
+            continue
         hashes = [hash_of_inputs(inputs, candidate.label)]
         if candidate is ranking.best:
             hashes.insert(0, inputs)

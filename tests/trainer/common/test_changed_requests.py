@@ -2,7 +2,9 @@
 
 import inspect
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
+import networkx as nx
 import numpy as np
 import pandas as pd
 import pytest
@@ -11,7 +13,7 @@ from torch.distributed import HashStore
 from topokit import Schedule, learned, recommend
 from topokit.building.recipes import COMPUTED_TOPOLOGIES
 from topokit.errors import InputError
-from topokit.registry import TOPOLOGIES
+from topokit.registry import TOPOLOGIES, topology
 from topokit.request import Request
 from topokit.schedule.recipe import hash_of_inputs, recipe_of, without_recipe
 from topokit.weights.optimal import optimal_weights
@@ -165,6 +167,16 @@ def test_no_candidate_of_a_ranking_stands_for_another(options):
     schedules = [each.schedule for each in recommend(goal="training", **options).candidates if each.schedule]
     inputs = [each for recipe in filter(None, map(recipe_of, schedules)) for each in recipe.inputs]
     assert len(set(inputs)) == len(inputs) > 2
+
+
+@pytest.mark.parametrize("options", [{}, ON_NETWORK | {"trees": False}])
+def test_a_ranking_does_not_hide_an_edit_of_a_registered_topology(options):
+    def winner_with(graph):
+        with patch.dict(TOPOLOGIES, clear=True), patch("topokit.request.families.MAX_NODES_FOR_SEQUENCE_SEARCH", 0):
+            topology("mine", "static", summary="", source="")(lambda nodes: graph(nodes))
+            return next(each.schedule for each in recommend(6, **options).candidates if each.name == "mine")
+
+    assert not is_same_design(winner_with(nx.wheel_graph), winner_with(nx.complete_graph))
 
 
 @pytest.mark.parametrize("form", ["file", "frame"])
