@@ -252,6 +252,15 @@ def test_a_new_row_shares_only_the_recorded_result_of_the_very_same_schedule(des
     assert [runs.methods[name][0].schedule for name in rows] == [shared, result(asked), second_result]
 
 
+def test_a_new_row_with_equal_rounds_but_another_request_keeps_them(tmp_path):
+    ring = design("ring", 4)
+    winner = with_recipe(ring, "a ranking")
+    earlier_winner = with_recipe(design("path", 4), "a ranking")
+    sweep({"best": earlier_winner}, out=tmp_path, **TASK)
+    runs = sweep({"best": winner, "ring": ring}, out=tmp_path, **TASK)
+    assert [runs.methods[name][0].schedule for name in ("best", "ring")] == [earlier_winner, ring]
+
+
 def test_a_race_finds_its_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("race").mkdir()

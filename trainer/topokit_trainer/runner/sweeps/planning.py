@@ -429,16 +429,19 @@ def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list
         elif stored_by_row[row]:
             results[run] = seed_draws.schedule_of_row(run.schedule, stored_by_row[row], run.config)
 
-    shared_results: dict[Schedule, Schedule] = {}  # by the schedule that was passed
-    for run, kept in results.items():
-        if kept != run.schedule and is_same_design(seed_draws.with_draws_of(run.schedule, kept), run.schedule):
-            shared_results.setdefault(run.schedule, kept)
+    def result_for_new_row(asked: Schedule) -> Schedule:
+        for other, kept in results.items():
+            if other.schedule != asked or kept == asked:
+                continue
+            if is_same_design(seed_draws.with_draws_of(asked, kept), asked):  # equal rounds may answer another request
+                return kept
+        return asked
 
     schedules = {}
     notes: dict[str, None] = {}
     first_draws: dict[str, str] = {}  # what the runs of a row have in common, if today's result differs from theirs
     for run, row in rows.items():
-        kept = results.get(run) or shared_results.get(run.schedule, run.schedule)
+        kept = results.get(run) or result_for_new_row(run.schedule)
         schedules[run] = seed_draws.with_draws_of(run.schedule, kept)
         if schedules[run] != run.schedule:
             first_draws.setdefault(row, seed_draws.hash_of_seed_0_draw(kept))
