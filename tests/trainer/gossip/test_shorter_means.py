@@ -9,14 +9,15 @@ import pytest
 from torch import nn
 
 from topokit import Schedule, recommend, with_failures
-from topokit.errors import InputWarning
+from topokit.errors import InputError, InputWarning
 from topokit.schedule.shortened import padded_to_step
 from topokit_trainer import sweep, train
 from topokit_trainer.gossip import GossipMixer
 
+from support.cases.other_results import group_on
 from support.gossip import whole_steps
 from support.gossip.workers import run_all
-from support.released.older import as_older_release
+from support.released.older import as_older_release, older_state
 
 pytestmark = pytest.mark.integration
 
@@ -91,6 +92,15 @@ def test_a_new_sweep_on_the_tree_gets_another_row_for_the_shorter_mean(tmp_path)
     for schedule in (tree, mean):
         sweep([schedule], rounds_per_step=TREE_ROUNDS, steps=2, out=tmp_path, **PROBLEM)
     assert {Schedule.load(file) for file in tmp_path.glob("*/schedule.json")} == {tree, mean}
+
+
+def test_a_state_of_0_12_with_the_tree_of_another_graph_is_refused():
+    mean, _ = mean_and_tree("factor-means")
+    _, other_tree = mean_and_tree("euclid")
+    state = older_state(group_on(other_tree).state_dict())
+    del state["schedule file"]
+    with pytest.raises(InputError, match="was saved with the schedule"):
+        group_on(mean).load_state_dict(state)
 
 
 def test_idle_rounds_keep_the_draws_of_the_failures():

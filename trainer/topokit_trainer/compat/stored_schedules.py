@@ -123,7 +123,7 @@ def guess_schedule_of_state(
     """
     if saved is not None and RECIPE_KEY in saved.provenance:
         return None
-    if _state_has_longer_mean(state, own):
+    if _state_has_longer_mean(state, own, predates_0_13):
         return _schedule_after_longer_mean(state, own)
     if saved is not None and _may_answer_same_request(saved, own):
         return in_place_of(own, saved)
@@ -135,12 +135,14 @@ def guess_schedule_of_state(
     return None
 
 
-def _state_has_longer_mean(state: Mapping[str, Any], own: Schedule) -> bool:
+def _state_has_longer_mean(state: Mapping[str, Any], own: Schedule, predates_0_13: bool) -> bool:
     longer_hash = replaced_hash(own)
     if longer_hash is None or own.period is None:
         return False
     if longer_hash == state.get("schedule"):
         return True
+    if predates_0_13:  # on the same links, its mean would have had that hash
+        return False
     return state.get("name") in [f"{name}-{own.nodes}" for name in MEANS_SHORTENED_BY_0_13]
 
 
