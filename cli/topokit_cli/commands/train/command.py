@@ -309,7 +309,7 @@ def train(
         refuse("--search-active", "it only supports --plot, --latex and a network in a sweep, such as one over seeds")
     network = timing.network(runs[0].schedule.nodes, edges.header, runs[0].schedule.names.removed)
     if timing.step_time:
-        runs = _with_timing(runs, timing, network)
+        runs = _with_timing(runs, timing, network, launch.processes)
     add_seconds = partial(timing.add_predicted_seconds, network=network)
     if race:
         _run_race(runs, launch, curves, form, add_seconds)
@@ -364,7 +364,9 @@ def _command_line_settings(
     return given
 
 
-def _with_timing(runs: Sequence[SweepRun], timing: TimingOptions, network: Network | None) -> list[SweepRun]:
+def _with_timing(
+    runs: Sequence[SweepRun], timing: TimingOptions, network: Network | None, processes: int
+) -> list[SweepRun]:
     """Give the step time and the network to the runs that need them. Refuse a run whose seconds cannot be predicted."""
     from topokit_trainer.runner.record.predicted import require_predictable_seconds
 
@@ -372,8 +374,9 @@ def _with_timing(runs: Sequence[SweepRun], timing: TimingOptions, network: Netwo
     timed_runs = []
     for run in runs:
         config = run.config
+        has_simulated_speeds = processes == 1 and config.speeds != TrainConfig.speeds
         # Other runs do not store them, so that their run.toml works with any network.
-        if run.schedule.kind == "pairwise" or config.speeds != TrainConfig.speeds:
+        if run.schedule.kind == "pairwise" or has_simulated_speeds:
             config = replace(config, step_time=timing.step_time, links=links, model_size=timing.model_size)
         require_predictable_seconds(run.name, config, run.schedule, network)
         timed_runs.append(replace(run, config=config))

@@ -15,6 +15,7 @@ from topokit_trainer import Problem, TrainConfig, Trainer, sweep, train
 from topokit_trainer.common.averaging.acid import acid_dynamics_of, mixing_interval
 from topokit_trainer.runner.algorithms.pairwise import timeline
 from topokit_trainer.runner.algorithms.pairwise.timeline import AveragingStart, GradientEnd
+from topokit_trainer.runner.launch.command import main as run_rank
 from topokit_trainer.runner.launch.launcher import check_launch
 
 from support.cases.problems import blobs, linear, settings
@@ -198,3 +199,30 @@ def test_the_command_compares_all_algorithms_on_one_clock(tmp_path, monkeypatch,
         assert printed(f"train runs/{rows[k]['run']}/run.toml --out again{k}")["seconds_to_target"] == seconds[k]
     assert main(["compare-runs", "runs", "--step-time", "100ms"]) != 0
     assert "depend on --step-time 100ms and the network" in capsys.readouterr().err
+
+
+@pytest.mark.integration
+@pytest.mark.dist
+def test_the_settings_file_of_slowed_ranks_works_with_another_network(tmp_path):
+    run = ["ring", "-n", "2", "--processes", "2", "--speeds", "1,1:0.5", "--steps", "2", "--out", str(tmp_path)]
+    assert main(["train", *run, "--step-time", "1s", "--bandwidth", "1Gbit/s"]) == 0
+    assert main(["train", str(tmp_path / "run.toml"), "--step-time", "1s", "--bandwidth", "1Mbit/s"]) == 0
+
+
+@pytest.mark.parametrize(
+    ("lines", "rest"),
+    [
+        ('step-time = "1s"\nmodel-size = "1MB"', "--bandwidth=1Gbit/s"),
+        ('links = "links.csv"\nmodel-size = "1MB"', "--step-time=1s"),
+    ],
+)
+def test_a_settings_file_may_leave_a_part_of_the_timing_to_the_command(lines, rest, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    TIMING["links"].save("links.csv")
+    (tmp_path / "a.toml").write_text(f'schedule = "ring"\nnodes = {NODES}\nproblem = "quadratic"\nsteps = 2\n{lines}')
+    assert main(["train", "a.toml", rest]) == 0
+    assert run_rank(["a.toml"]) == 0
+
+
+def test_a_note_says_that_eta_is_halved():
+    assert made(config_of(acid=True)).algorithm.notes()[-1] == "like real ranks, the nodes use half of that eta"

@@ -103,6 +103,13 @@ class TimedGossip(AsyncGossip):
             note += ", and messages take no time"
         return note
 
+    def notes(self) -> list[str]:
+        """Add how A²CiD² departs from the paper's constants; see `mixing_interval`."""
+        lines = super().notes()
+        if self.dynamics.accelerated:
+            lines.append("like real ranks, the nodes use half of that eta")
+        return lines
+
     def figures(self) -> dict[str, float]:
         """Add the simulated seconds."""
         return super().figures() | {SIMULATED_SECONDS: self.timeline.now}

@@ -122,6 +122,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             # Parse again without defaults, so that only the options that were typed override the file.
             parser.set_defaults(**dict.fromkeys(SETTING_TYPES))
             typed = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
+            _drop_incomplete_timing(settings, typed)
             options = with_label_counts(override_settings(settings, typed))
             parsed = argparse.Namespace(**(dict.fromkeys(SCHEDULE_OPTIONS) | options))
             config = config_from_arguments(parsed)
@@ -137,6 +138,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
             _print_to_stderr(f"interrupted: {how_to_resume(config)}")
         return INTERRUPTED
     return 0
+
+
+def _drop_incomplete_timing(settings: dict[str, Any], typed: dict[str, Any]) -> None:
+    """Drop a file's settings that only have an effect with further options of `topokit train`, such as --bandwidth."""
+    if "step_time" not in settings | typed:
+        settings.pop("links", None)
+    if "links" not in settings | typed:
+        settings.pop("model_size", None)
 
 
 def _schedule_from_options(source: str, parsed: argparse.Namespace, config: TrainConfig) -> str | Schedule:
