@@ -66,6 +66,11 @@ def test_signs_of_a_long_row(dtype):
     assert (target[1] == 1).all()
 
 
+def test_small_models_of_many_nodes_are_not_split(monkeypatch):
+    monkeypatch.setattr(consensus, "CACHED_VALUES", 1 << 18)
+    assert len(consensus.cached_blocks(torch.empty(1024, 7850))) == 1
+
+
 def test_tokens_mix_in_place_wherever_they_move():
     matrix = design("star", 3).round(0)
     tokens = randn(3)

@@ -14,6 +14,7 @@ from topokit_trainer.common.ranks.world import World
 BLOCK_VALUES = 1 << 21
 COLUMN_ALIGNMENT = 256  # columns; in blocks of a multiple of this, CPU kernels round as they do in a whole stack
 CACHED_VALUES = 1 << 18  # for each thread; a few blocks of this size stay in a CPU's cache between operations
+MAX_CACHED_ROWS = 16  # more rows make a block no narrower, because a CPU reads short parts of many rows slowly
 
 
 def cached_blocks(*tensors: Tensor, on_gpu: int = 1) -> list[tuple[Tensor, ...]]:
@@ -31,9 +32,12 @@ def cached_blocks(*tensors: Tensor, on_gpu: int = 1) -> list[tuple[Tensor, ...]]
     values = first.numel()
     if values <= CACHED_VALUES:
         return [tensors]
-    block_values = CACHED_VALUES * torch.get_num_threads() if first.is_cpu else values / on_gpu
-    rows = values // first.shape[-1]
-    width = COLUMN_ALIGNMENT * ceil(block_values / rows / COLUMN_ALIGNMENT)
+    if first.is_cpu:
+        rows = values // first.shape[-1]
+        columns = CACHED_VALUES * torch.get_num_threads() / min(rows, MAX_CACHED_ROWS)
+    else:
+        columns = first.shape[-1] / on_gpu
+    width = COLUMN_ALIGNMENT * ceil(columns / COLUMN_ALIGNMENT)
     return list(zip(*(tensor.split(width, dim=-1) for tensor in tensors), strict=True))
 
 
