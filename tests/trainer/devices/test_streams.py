@@ -99,6 +99,23 @@ def test_the_threads_of_pairwise_gossip_take_turns():
     assert state.snapshot()[0].tolist() == [[2, 2, 2]]
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("steps", [0, 1, 2])
+def test_steps_during_an_exchange_reuse_the_buffers_in_turn(dtype, steps):
+    model = torch.zeros(1, 3, device="cuda", dtype=dtype)
+    state = NodeState([model], AcidDynamics(), 1.0)
+    gossip = torch.cuda.Stream()
+    for _ in range(3):
+        with torch.cuda.stream(gossip), state.sending() as sent:
+            partner = sent[0] + 8
+            with torch.cuda.stream(torch.cuda.default_stream()):
+                for _ in range(steps):
+                    state.add_step([model.add_(1)])
+            state.average(sent, [partner])
+    state.start_step([model])
+    assert model.tolist() == [[3 * (4 + steps)] * 3]
+
+
 def test_the_check_for_nan_is_read_once_it_has_arrived():
     finite = NonFiniteGuard(0)
     with torch.cuda.stream(torch.cuda.Stream()):
