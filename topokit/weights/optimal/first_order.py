@@ -57,8 +57,10 @@ def first_order_iterates(
     After the deadline of the `search`, eigenpairs are only approximated. The bounds still hold.
     """
     search = search or Search()
+    require_time(search, "first-order", first_order_seconds(problem, slem_seconds=0.0))  # even one SLEM may take long
     simple = best_closed_form_weights(problem, search)
-    require_time(search, "first-order", first_order_seconds(problem, simple.seconds if simple else 0.0))
+    if simple is not None:
+        require_time(search, "first-order", first_order_seconds(problem, simple.seconds))
     solver = _AugmentedLagrangianSolver(problem, search)
     steps = 0
     while True:
