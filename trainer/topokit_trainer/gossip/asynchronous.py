@@ -4,7 +4,8 @@ Background threads average a private copy of the parameters (`NodeState`) with t
 the model. `mix` adds the optimizer's step to that copy, and writes the copy to the model, without waiting for a peer.
 
 The threads are paused until the first step, so that no neighbour averages with weights that are about to be replaced
-by a checkpoint. They also pause from each meeting of all ranks until the next step.
+by a checkpoint. They also pause from each meeting of all ranks until the next step. A rank that evaluates the
+averaged model resumes earlier: as soon as another rank trains on without having loaded weights.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ from topokit.errors import InputError, join_with_and
 from topokit.kinds import Pairwise
 from topokit.schedule import Schedule
 from topokit_trainer.common import torch_private
-from topokit_trainer.common.averaging.acid import acid_dynamics_of
+from topokit_trainer.common.averaging.acid import acid_dynamics_of, mixing_interval
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.node_state import NodeState
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
 from topokit_trainer.common.messages import logger, warn
-from topokit_trainer.common.mixing.consensus import accumulation_dtype, consensus_distance, sampled_columns
+from topokit_trainer.common.mixing.consensus import consensus_distance, sampled_columns
 from topokit_trainer.common.mixing.finite import NonFiniteGuard, finite_rows
 from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.ranks.peers import Peers
@@ -78,9 +79,7 @@ class AsynchronousGroup(FixedGroup):
         assert isinstance(rule, Pairwise)
         rates = {world.process_of(node): rate for node, rate in neighbour_rates(rule, world.rank).items()}
         self._rate = sum(rates.values())
-        self._averaging_rng = keyed_generator(rule.seed, "averagings", world.rank)
-        self._state = NodeState(replica.stacks(), acid_dynamics_of(schedule, self._settings.acid), 1 / self._rate)
-        self._model_snapshot = self._state.snapshot()  # the parameters that the model had after the last round
+        self._state = self._new_state(replica.stacks())
         # the saved `_offsets_from_model`, until the model is loaded too
         self._saved_offsets: dict[str, list[Tensor]] | None = None
 
@@ -104,6 +103,9 @@ class AsynchronousGroup(FixedGroup):
         self._holds_mean = False
         self._reported: set[object] = set()
 
+    def _new_state(self, start: Sequence[Tensor]) -> NodeState:
+        return NodeState(start, acid_dynamics_of(self.schedule, self._settings.acid), mixing_interval(self._rate))
+
     @property
     def averagings(self) -> int:
         """The pairwise averagings of this rank since the mixer was created."""
@@ -115,7 +117,7 @@ class AsynchronousGroup(FixedGroup):
         return super().bytes_sent + self._bytes_of_averagings()
 
     def _bytes_of_averagings(self) -> int:
-        return self.averagings * sum(stack.nbytes for stack in self._model_snapshot)
+        return self.averagings * sum(stack.nbytes for stack in self._state.inbox)
 
     # Steps
 
@@ -139,13 +141,18 @@ class AsynchronousGroup(FixedGroup):
         """Hand the step to the background threads, and give the model the result of their averagings so far."""
         self.rounds += 1
         loaded = self._loaded.take()
+        follows_meeting = self._own_steps - 1 == self._steps_when_met
         if loaded is not None:
             self._warn_of_undone_load()
-        if self._gossip.is_paused:  # otherwise a load counts as a step, because a script may take its steps that way
-            self._restart_from(loaded)
-        self._add_step_to_state()
-        self._copy_state_to_model()
-        self._allow_averagings(steps=1)
+            # Otherwise a load counts as a step, because a script may take its steps that way.
+            if follows_meeting or self._gossip.is_paused:
+                self._gossip.pause()
+                self._restart_from(loaded)
+        elif follows_meeting:
+            self._peers.publish(continued_after=self._meetings.count)
+        self._merge_model_and_state()
+        self._gossip.count_step()
+        self._resume_averaging()
         self._meetings.publish_steps(self._own_steps)
         self.exchanged = self._bytes_of_averagings()
         self._log_missing_neighbours()
@@ -159,29 +166,22 @@ class AsynchronousGroup(FixedGroup):
         """Sample the parameters, to check whether the next step leaves all ranks equal."""
         self._equal_steps.before_step()
 
-    def _add_step_to_state(self) -> None:
-        """Add the model's change since the last round to the state, unless the model is not finite."""
+    def _merge_model_and_state(self) -> None:
+        """Add the model's change since the last round to the state, if it is finite, and give the model the result."""
         stacks = self._replica.stacks()
         # This waits for a GPU. Otherwise the averagings, and thus the neighbours, would wait for its queued work.
         is_finite = finite_rows(stacks).cpu()
         self._finite_guard.record_check(is_finite, self.rounds)
         self.replaced = self._finite_guard.replaced
         if self.replaced:
-            return
-        changes = [
-            now.to(accumulation_dtype(now.dtype)) - shown
-            for now, shown in zip(stacks, self._model_snapshot, strict=True)
-        ]
-
-        def add(x: list[Tensor]) -> None:
-            for values, change in zip(x, changes, strict=True):
-                values.add_(change)
-
-        self._state.step(add)
+            self._copy_state_to_model()
+        else:
+            self._state.add_step(stacks)
+            self._replica.write_back()
 
     def _copy_state_to_model(self) -> None:
-        self._model_snapshot = self._state.snapshot()
-        self._write_to_model(self._model_snapshot)
+        self._state.start_step(self._replica.rows.stacks)
+        self._replica.write_back()
 
     @torch.no_grad()
     def _write_to_model(self, values: Sequence[Tensor]) -> None:
@@ -189,11 +189,9 @@ class AsynchronousGroup(FixedGroup):
             stack.copy_(given)
         self._replica.write_back()
 
-    def _allow_averagings(self, steps: int) -> None:
-        """Allow the averagings that the schedule has in the time of some steps."""
+    def _resume_averaging(self) -> None:
         if self._gossip.error is not None:
             raise self._gossip.error
-        self._gossip.add_credit(float(self._averaging_rng.poisson(steps * self._rate)))
         self._gossip.resume()
 
     # Messages for the user
@@ -245,7 +243,7 @@ class AsynchronousGroup(FixedGroup):
         if expected >= MIN_EXPECTED_AVERAGINGS and self.averagings < expected / 2 and self._is_first_report("rate"):
             logger.info(
                 f"rank {rank} has {self.averagings / self._own_steps:.2g} averagings per step, against a target of "
-                f"{self._rate:.2g}: its steps are short, or its network or its neighbours are slow"
+                f"{self._rate:.2g}: its steps are short, or its network is slow"
             )
 
     def _warn_of_uncopied_buffers(self) -> None:
@@ -277,6 +275,7 @@ class AsynchronousGroup(FixedGroup):
         """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
         self._meet_all_ranks(Request(Purpose.AVERAGE))
         with self._mean_of_all():
+            self._gossip.resume_on_status(continued_after=self._meetings.count)
             yield
 
     def shadow_others(self) -> None:
@@ -287,9 +286,9 @@ class AsynchronousGroup(FixedGroup):
         try:
             self._meet_all_ranks(Request(Purpose.JOIN))
         except (MissingRankError, PeerLostError):
-            for steps in self._meetings.wait_for_living_ranks("join"):
+            for _ in self._meetings.wait_for_living_ranks("join"):
                 note_progress()
-                self._allow_averagings(steps)
+                self._resume_averaging()
             self._gossip.pause()
             self._copy_state_to_model()
             self._steps_when_met = self._own_steps
@@ -306,15 +305,14 @@ class AsynchronousGroup(FixedGroup):
         if loaded is not None:
             self._gossip.pause()
         self._restart_from(loaded)
-        self._add_step_to_state()
-        self._copy_state_to_model()
+        self._merge_model_and_state()
         while True:
             with self.coordinator.naming_lost_rank():
-                for steps in self._meetings.wait_for_all():
+                for _ in self._meetings.wait_for_all():
                     if joins:
                         note_progress()
                     if loaded is None or starts_from_load:
-                        self._allow_averagings(steps)
+                        self._resume_averaging()
                 self._gossip.pause()
                 # after this collective call, no averaging is in progress
                 first = self._meetings.choose_request(request)
@@ -329,7 +327,7 @@ class AsynchronousGroup(FixedGroup):
                     pass
 
     def _measure_consensus_distance(self, sample: int | None) -> float:
-        stacks = self._model_snapshot
+        stacks = self._state.step_start
         if sample is not None:
             stacks = sampled_columns(stacks, sample, seed=self._meetings.count)
         with self.coordinator.naming_lost_rank():
@@ -349,7 +347,7 @@ class AsynchronousGroup(FixedGroup):
                 yield
         finally:
             self._holds_mean = False
-            self._write_to_model(self._model_snapshot)
+            self._write_to_model(self._state.step_start)
 
     # Checkpoints
 
@@ -357,7 +355,7 @@ class AsynchronousGroup(FixedGroup):
         """Return x and x~ as differences from the model, so that a checkpoint fits whichever weights are loaded."""
         copies = dict(zip(("x", "tilde"), self._state.clone_both_copies(), strict=True))
         return {
-            name: [(values - shown).cpu() for values, shown in zip(copy, self._model_snapshot, strict=False)]
+            name: [(values - shown).cpu() for values, shown in zip(copy, self._state.step_start, strict=False)]
             for name, copy in copies.items()
         }
 
@@ -365,9 +363,8 @@ class AsynchronousGroup(FixedGroup):
         """Set the state to weights that were loaded, plus the offsets of a checkpoint. The threads must be paused."""
         if loaded is None:
             return
-        self._model_snapshot = loaded
+        self._state.restart(loaded)
         if self._saved_offsets is None:
-            self._state.overwrite_copies(loaded, [])
             return
         x, tilde = (
             [
@@ -390,13 +387,13 @@ class AsynchronousGroup(FixedGroup):
         rates = neighbour_rates(schedule.rule, self.world.rank)
         self._rate = sum(rates.values())
         self._gossip.pause()
-        self._state = NodeState(self._model_snapshot, acid_dynamics_of(schedule, self._settings.acid), 1 / self._rate)
+        self._state = self._new_state(self._state.step_start)
         self._gossip.state = self._state
         self._gossip.rates = {self.world.process_of(node): rate for node, rate in rates.items()}
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
         saved = {"option acid": state["acid"], "number of values": [x.numel() for x in state["offsets"]["x"]]}
-        own = {"option acid": self._settings.acid, "number of values": [x.numel() for x in self._model_snapshot]}
+        own = {"option acid": self._settings.acid, "number of values": [x.numel() for x in self._state.step_start]}
         check_resumed(saved, own)
         if self._overwritten is not None:
             self._overwritten.require_not_lost(self._replica, state)

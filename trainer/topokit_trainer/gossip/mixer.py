@@ -80,11 +80,12 @@ class GossipMixer(Mixer[FixedGroup]):
         Round the parameters for the messages of plain gossip, which then computes x + (W - I) Q(x). This preserves the
         mean of the models, but ranks agree only to within about one quantization step. It works on directed schedules,
         and with `start` and `finish`. The averaged model stays exact.
-    compressor : str, optional
+    compressor : str or callable, optional
         How to compress messages, as in ``topokit train --compressor``: for example ``"top-k:0.01"``, ``"sign"`` or
         ``"qsgd:16"``. Compressed gossip needs `mix` and a symmetric schedule, except that ``"bf16"`` with outer steps
         works on every schedule. Methods that compute the exact mean accept any compressor: a schedule of trees, and the
-        outer steps diloco, isoloco, gossip-isoloco and average.
+        outer steps diloco, isoloco, gossip-isoloco and average. Compressed gossip without outer steps also accepts a
+        function of a tensor that returns what the receiver gets, and its bits; see `topokit_trainer.gossip`.
     consensus_step : float, optional
         The consensus step size of compressed rounds (CHOCO-SGD's gamma). By default, it is tuned in a short trial.
     trigger : str, optional
@@ -95,6 +96,7 @@ class GossipMixer(Mixer[FixedGroup]):
     acid : bool
         Accelerate a pairwise schedule with A²CiD². On such a schedule, as on ``"pairwise:graph=ring,rate=1"``, ranks
         average in the background, and `mix` waits for no peer. Only the calls that all ranks make together wait.
+        The rate counts per step of the fastest rank, so a rank that is slow or evaluates keeps averaging.
     optimizer : Optimizer or list of Optimizer, optional
         The optimizers that train the model. TELEPORTATION hands their ``state``, and the numbers in their parameter
         groups, to the next `active` ranks. A trigger uses the learning rate of the first group in the last step.
@@ -185,7 +187,7 @@ class GossipMixer(Mixer[FixedGroup]):
         outer: OuterStep | str | None = None,
         broadcast: bool = True,
         message_dtype: str | torch.dtype | None = None,
-        compressor: str | None = None,
+        compressor: str | Callable[..., Any] | None = None,
         consensus_step: float | None = None,
         trigger: str | None = None,
         acid: bool = False,
@@ -502,6 +504,7 @@ class GossipMixer(Mixer[FixedGroup]):
 
         If a solver or a search now gives another result for the same graph and options, the mixer continues with the
         saved schedule. A state of topokit 0.12 or earlier does not hold it, so the mixer warns and keeps its own.
+        If the request has changed, `topokit_trainer.gossip.schedule_from_state` returns the schedule that continues.
 
         Raises
         ------

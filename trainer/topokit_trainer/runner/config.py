@@ -15,10 +15,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
 
 from topokit.errors import InputError, join_with_and
+from topokit_trainer.common.specs import as_compressor_text, name_of_function
 from topokit_trainer.runner import config_groups as groups
 from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.given_network import as_links
 from topokit_trainer.runner.given_partition import as_partition
-from topokit_trainer.runner.option_values import parse_outer_step
+from topokit_trainer.runner.option_values import canonical_model_size, canonical_step_time, parse_outer_step
 from topokit_trainer.runner.problem_specs import check_problem_settings
 from topokit_trainer.runner.settings import (
     DEFAULT_LR,
@@ -37,6 +39,7 @@ ASYNCHRONOUS = tuple(name for name, facts in ALGORITHMS.items() if "clock" in fa
 DILOCO_ALGORITHMS = tuple(name for name, facts in ALGORITHMS.items() if "outer_step" in facts.options)
 NESTEROV_ALGORITHMS = tuple(name for name, facts in ALGORITHMS.items() if facts.nesterov)
 SLOWMO_DEFAULTS = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
+TIMING_SETTINGS = ("step_time", "links", "model_size")  # they change the results only on the timed clock
 MAX_ALGORITHMS_IN_HELP = 5  # an option's help text names the algorithms that use it, if there are at most this many
 
 
@@ -55,8 +58,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     With ``node_weights="samples"``, each gradient is multiplied by n times its node's share of the training samples:
 
-    - Weight decay, the averaged model, the designs of `for_data` and a model's reported losses are not weighted. A
-      problem's loss and optimum are those of all samples.
+    - Weight decay, the averaged model's parameters, the designs of `for_data` and a model's reported losses are not
+      weighted. The averaged model's BatchNorm statistics are. A problem's loss and optimum are those of all samples.
     - `clip` applies before the factor, unless the algorithm averages gradients (``allreduce``, ``gradient-tracking``
       and ``push-pull``). These accept the same optimizers as without the factor, but ``allreduce`` does not use DDP.
     - Other algorithms need SGD. Adam and AdamW also work with `correct_drift`, and in TELEPORTATION if their state
@@ -84,6 +87,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         loss: NameOrCode = NameOrCode()
         partition: NameOrSplit = NameOrSplit()
         algorithm: NameOrCode = NameOrCode()
+        compressor: NameOrCode = NameOrCode()
 
     # This is no setting. As an argument, it lets `dataclasses.replace` pass on `has_default_batch`.
     _default_batch: InitVar[bool] = True
@@ -108,7 +112,14 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         was_default = _default_batch or self.has_default_batch or isinstance(self.batch_size, AutomaticSize)
         if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
             vars(self)["consensus_step"] = repr(float(self.consensus_step))
+        if self.step_time is not None:
+            vars(self)["step_time"] = canonical_step_time(self.step_time)
+        if self.model_size is not None:
+            vars(self)["model_size"] = canonical_model_size(self.model_size)
+        vars(self)["links"] = as_links(self.links)
         vars(self)["partition"] = as_partition(self.partition)
+        for name in ("compressor", "outer_compressor"):
+            vars(self)[name] = as_compressor_text(getattr(self, name))
         for f in fields(self):
             with shorten_value_in_errors(vars(self)[f.name]):
                 vars(self)[f.name] = validate_setting(
@@ -121,6 +132,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             check_problem_settings(changed_settings(self))
         self._check_data()
         self._check_optimizer()
+        self._check_timing()
         if self.target_loss is not None and self.average_only:
             raise InputError("--target-loss needs the losses of the nodes' own models; omit --average-only")
         if self.warmup > self.steps:
@@ -153,6 +165,30 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         command line, or as one of a sweep's several sizes.
         """
         return bool(vars(self).get("_default_batch"))
+
+    @property
+    def has_timed_clock(self) -> bool:
+        """Whether the algorithm is asynchronous, and real ranks are simulated for it."""
+        if self.algorithm not in ASYNCHRONOUS:
+            return False
+        return self.clock == "timed" or (self.clock == "auto" and self.step_time is not None)
+
+    def _check_timing(self) -> None:
+        if self.links is not None and self.step_time is None:
+            raise InputError("--links needs --step-time, the compute time of a step")
+        if self.model_size is not None and self.links is None:
+            raise InputError("--model-size needs a network: pass --links too")
+        if self.step_time is not None and self.clock in ("simulated", "real"):
+            raise InputError(
+                f"seconds cannot be predicted with --clock {self.clock}; pass --clock timed, or omit --step-time"
+            )
+        if self.has_timed_clock and self.algorithm == "async-diloco":
+            raise InputError(
+                "async-diloco has no timed clock, so its seconds cannot be predicted; use --clock simulated or real, "
+                "without --step-time"
+            )
+        if self.has_timed_clock and self.step_seconds == 0:
+            raise InputError("--step-time must be above 0 for an asynchronous algorithm")
 
     def _refuse_conflicts(self, option: str, own_conflicts: dict[str, bool]) -> None:
         """Refuse what conflicts with an option that needs gossip among all nodes in each step.
@@ -243,7 +279,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             message = (
                 f"{option_flag(f.name)} only applies to {join_with_and(algorithms)}; {self.algorithm} would ignore it"
             )
-            if f.name == "compressor" and "outer_compressor" in read:
+            if f.name == "compressor" and "outer_compressor" in read and not name_of_function(self.compressor):
                 message += "; use --outer-compressor instead"
             raise InputError(message)
 
@@ -272,7 +308,10 @@ class TrainConfig(  # dataclasses take the fields of the last base first
     def trajectory(self) -> dict[str, Any]:
         """Return the settings that determine the training results. A run can only resume if they are unchanged."""
         values = self.to_dict() | self._canonical_values()
-        return {f.name: values[f.name] for f in fields(self) if not f.metadata["changeable"]}
+        names = [f.name for f in fields(self) if not f.metadata["changeable"]]
+        if self.has_timed_clock:
+            names += TIMING_SETTINGS
+        return {name: values[name] for name in names}
 
 
 def _value_type(hint: Any) -> Any:

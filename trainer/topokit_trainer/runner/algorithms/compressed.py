@@ -32,8 +32,13 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.channels import ChannelPlans, require_fixed_symmetric_graphs
 from topokit_trainer.common.averaging.compressed import theoretical_consensus_step, tuned_step
 from topokit_trainer.common.averaging.replicas import Replicas
+from topokit_trainer.common.batches import group_by
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.codec import Piece, one_piece_per_stack
+from topokit_trainer.common.compression.compressor import CompressorFactory
+from topokit_trainer.common.compression.function import CompressorFunction
+from topokit_trainer.common.compression.whole_model import WholeModelCodec
+from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.common.triggers import parse_trigger
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
 from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
@@ -41,8 +46,17 @@ from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimi
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import parse_consensus_step
+from topokit_trainer.runner.stored_run import rules_of_run
 
 DISPLAY_NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuARM-SGD"}
+DECLARED_BITS_NOTE = (
+    "tables and plots count the bits that your compressor declares; ranks send full tensors, which "
+    "bytes_on_the_wire counts"
+)
+SEPARATE_GROUPS_NOTE = (
+    "the stored run or sweep compresses each of the optimizer's groups separately; to compress the whole model as one "
+    "vector, pass --overwrite"
+)
 
 
 def split_for_compression(stacks: NodeStacks, by: str) -> list[Piece]:
@@ -50,6 +64,20 @@ def split_for_compression(stacks: NodeStacks, by: str) -> list[Piece]:
     if by == "model":
         return one_piece_per_stack(stacks.stacks)
     return stacks.layout().pieces([stack.dtype for stack in stacks.stacks])
+
+
+def compressor_for_nodes(text: str, nodes: Nodes, by: str) -> CompressorFactory:
+    """Return the factory of a run's compressor. A user's function is first checked on the model's shapes."""
+    if not name_of_function(text):
+        return make_compressor(text)
+    function = CompressorFunction(text, "--compressor")
+    if by == "model":  # one vector for each dtype
+        by_dtype = group_by(nodes.parameters, lambda stack: stack.dtype)
+        kinds = [(torch.Size([sum(stack.shape[1] for stack in stacks)]), stacks[0].dtype) for stacks in by_dtype]
+    else:
+        kinds = [(piece.shape, piece.dtype) for piece in split_for_compression(nodes.stacks, by)]
+    function.check(kinds, nodes.world.device, warns=nodes.world.process == 0)
+    return function
 
 
 class CompressedGossip(Configured):
@@ -64,6 +92,7 @@ class CompressedGossip(Configured):
         self.trigger = parse_trigger(config.trigger)
         self.resumed = self.is_synchronized = False
         self.gamma = 0.0
+        self._codec_notes: list[str] = []
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject asymmetric schedules and incompatible settings."""
@@ -75,7 +104,14 @@ class CompressedGossip(Configured):
                 "squarm-sgd needs Nesterov momentum: --momentum (0.9 is usual) or, from Python, an SGD with momentum "
                 "and nesterov=True; the algorithm 'sparq-sgd' accepts any optimizer"
             )
-        if self.config.compress_by == "model" and make_compressor(self.compressor)((1,), torch.float32).needs_matrices:
+        is_one_vector = self.config.compress_by == "model"
+        if name_of_function(self.compressor):
+            if self.config.consensus_step == "theory":
+                raise InputError(
+                    "--consensus-step theory needs a proven contraction, which a function as the compressor does not "
+                    "have; use 'tuned' or a number"
+                )
+        elif is_one_vector and make_compressor(self.compressor)((1,), torch.float32).needs_matrices:
             raise InputError("--compressor low-rank works on the matrices of a model: it needs --compress-by tensor")
         if self.config.consensus_step == "theory" and schedule.period != 1:
             raise InputError(
@@ -88,9 +124,9 @@ class CompressedGossip(Configured):
         self.nodes = nodes
         schedule = nodes.schedule
         config = self.config
-        compressor_factory = make_compressor(self.compressor)
+        compressor_factory = compressor_for_nodes(self.compressor, nodes, config.compress_by)
         plans = ChannelPlans(schedule, nodes.world)
-        codec = Codec(split_for_compression(nodes.stacks, config.compress_by), compressor_factory, config.seed)
+        codec = self._make_codec(nodes, compressor_factory, step)
         self.replicas = Replicas(plans, codec, nodes, nodes.stacks.start(), self.trigger.name != "none")
         local_nodes = len(plans.local)
         nodes.keep("hat", self.replicas.own, [slice(row, None, local_nodes) for row in range(local_nodes)])
@@ -106,7 +142,27 @@ class CompressedGossip(Configured):
             "consensus step", [torch.full((local_nodes, 1), self.gamma, dtype=torch.float64)]
         )
 
+    def _make_codec(self, nodes: Nodes, make: CompressorFactory, step: int) -> Codec:
+        config = self.config
+        stacks = nodes.stacks
+        position = {name: k for k, (name, _) in enumerate(stacks.template.named_parameters())}
+        slots = sorted(stacks.slots, key=lambda slot: position[slot.name])
+        has_groups = len(set(stacks.group_of)) > 1
+        if config.compress_by == "model" and (has_groups or slots != stacks.slots):
+            is_new = step == 0 and not rules_of_run(config.out, config.overwrite).compresses_each_group
+            if nodes.constants.setdefault("joins_groups", is_new):
+                pieces = [Piece(s.stack, s.columns, s.shape, stacks.stacks[s.stack].dtype) for s in slots]
+                return WholeModelCodec(pieces, make, config.seed)
+            if has_groups:
+                self._codec_notes = [SEPARATE_GROUPS_NOTE]
+        return Codec(split_for_compression(stacks, config.compress_by), make, config.seed)
+
     def notes(self) -> list[str]:
+        """Return notes on what is counted and compressed together, and on the consensus step size."""
+        notes = [DECLARED_BITS_NOTE] if name_of_function(self.compressor) else []
+        return notes + self._codec_notes + self._notes_on_step_size()
+
+    def _notes_on_step_size(self) -> list[str]:
         """Return a note with the consensus step size, if it was not given as a number."""
         how = self.config.consensus_step
         if how not in ("tuned", "theory") or not self.gamma:
@@ -128,8 +184,7 @@ class CompressedGossip(Configured):
     def _mix_compressed(self, nodes: Nodes, round_number: int, limit: float) -> None:
         with nodes.measured():
             replicas, _ = self.replicas_and_step_size()
-            changes = replicas.exchange(nodes.parameters, round_number, limit)
-            for x, change in zip(nodes.parameters, changes, strict=True):
+            for x, change in replicas.exchange(nodes.parameters, round_number, limit):
                 x.add_(change, alpha=self.gamma)
 
     def replicas_and_step_size(self) -> tuple[Replicas, float]:

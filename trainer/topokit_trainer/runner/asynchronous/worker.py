@@ -1,11 +1,11 @@
 """Asynchronous training on a real clock, with one node per rank. The run survives the loss of any rank.
 
-The main thread runs the gradient loop, and never waits for another rank. Other threads average (`PairwiseGossip`) and
+The main thread runs the gradient loop, and waits for no neighbour. Other threads average (`PairwiseGossip`) and
 exchange heartbeats (`Peers`). The run ends when all ranks together have computed the requested number of gradients.
 Fast ranks compute more gradients, and the surviving ranks make up for a lost rank.
 
-Every rank writes snapshots at regular steps (`Snapshots`). The lowest living rank evaluates them and writes the run's
-outputs (`Recorder`). If that rank is lost, the next lowest rank takes over.
+Every rank writes snapshots at regular steps (`Snapshots`). The ranks take turns to evaluate them (`Evaluations`) and
+to write the run's outputs (`Recorder`). The lowest living rank reports. If it is lost, the next lowest rank takes over.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Any, cast
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.assignment import Claim, assign_nodes_to_ranks, exchange_schedule
+from topokit_trainer.common.averaging.acid import mixing_interval
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.peers import Peers
@@ -29,6 +30,7 @@ from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb_initial_parameters
+from topokit_trainer.runner.asynchronous.evaluations import Evaluations, is_leader, living_ranks
 from topokit_trainer.runner.asynchronous.learner import Learner
 from topokit_trainer.runner.asynchronous.recorder import Recorder
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
@@ -47,11 +49,9 @@ from topokit_trainer.runner.record.telemetry import (
     RunResult,
     advice_after_interruption,
     evaluation_callbacks,
-    format_evaluation_line,
 )
 
 POLL_SECONDS = 0.2  # seconds between checks on the other ranks while idle
-SNAPSHOT_TIMEOUT = 10.0  # seconds to wait for a slow rank's snapshot, before its older snapshot is used
 RENUMBERED_RANKS_NOTE = "each rank plays its own node; the log and the files of this run call the rank of node k rank k"
 
 
@@ -64,12 +64,15 @@ def uses_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool
     if name not in ASYNCHRONOUS:
         return False
     if config.clock == "auto":
-        return ranks > 1 and not config.problem
+        is_timed = config.step_time is not None and ranks < schedule.nodes
+        return ranks > 1 and not config.problem and not is_timed
     return config.clock == "real"
 
 
 def check_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> Path:
     """Raise `InputError` if the run cannot use a real clock. Return the run's folder."""
+    if config.step_time is not None:
+        raise InputError("with one process per node, the clock is real; omit --step-time, or pass --clock timed")
     if config.target_loss is not None:
         raise InputError("--target-loss needs all nodes at the same step; pass --clock simulated")
     if ranks != schedule.nodes:
@@ -135,8 +138,9 @@ class AsyncWorker:
             warn_of_unloadable_model(assembly.evaluator.average)
         rule = algorithm.clocks.kind
         self.is_ad_psgd = algorithm.partners
-        self.neighbours = neighbour_rates(rule, self.rank)
-        self.learner = Learner(assembly, algorithm, algorithm.local_steps / sum(self.neighbours.values()))
+        rates = neighbour_rates(rule, self.rank)
+        self.neighbours = {rank: rate / algorithm.local_steps for rank, rate in rates.items()}  # per gradient
+        self.learner = Learner(assembly, algorithm, mixing_interval(sum(self.neighbours.values())))
         self.engine = f"{assembly.nodes.engine.name} ({assembly.reason})"
         self.on_step = given.on_step if world.rank == 0 else None
         # The target number of averagings per gradient, for an average node.
@@ -181,6 +185,7 @@ class AsyncWorker:
             closing(self.peers),
             catch_stop_signals(signal.SIGINT, signal.SIGTERM) as self.stop,
         ):
+            self.evaluations = Evaluations(self.recorder, self.peers, timeout, self.report, self.observers)
             self._join_peers(resumed)
             try:
                 self._train()
@@ -195,20 +200,10 @@ class AsyncWorker:
         """Announce this rank to the others, and start averaging."""
         config = self.config
         count = self.learner.count
-        self.evaluated = self.recorder.last_evaluated_step()
-        self._waiting_since = time.monotonic()
         self.peers.publish(count=count, step=self.step, phase="training")
         key = self.rank, count, self.peers.incarnation
         partners = keyed_generator(config.seed, "partners", *key)
-        credits = keyed_generator(config.seed, "averagings", *key)
         self.gossip = PairwiseGossip(self.peers, self.learner.state, self.neighbours, partners, self.is_ad_psgd)
-        # Each gradient earns a Poisson number of credits, whose mean is the sum of the edge rates. In AD-PSGD it earns
-        # exactly one, because each gradient comes with one averaging.
-        rate = sum(self.neighbours.values()) / self.learner.local_steps
-        if self.is_ad_psgd:
-            self.credit = lambda: 1.0
-        else:
-            self.credit = lambda: float(credits.poisson(rate))
         if self.peers.incarnation:
             # A restarted rank's parameters may be stale, so replace them before averaging.
             self._fetch_neighbour_model()
@@ -236,9 +231,12 @@ class AsyncWorker:
             if self.gossip.error is not None:
                 raise self.gossip.error
             self._save_if_due()
-            self._evaluate_if_due()
+            self.evaluations.poll()
+            if self.evaluations.should_pause():
+                self.peers.wait(lambda: not self.evaluations.should_pause(), POLL_SECONDS)
+                continue
             self.learner.take_local_step()
-            self.gossip.add_credit(self.credit())
+            self.gossip.count_step()
             self.peers.publish(count=self.learner.count)
             done = min(self._known_gradients // self.schedule.nodes, self.config.steps)
             self.learner.advance_schedulers(done)
@@ -261,7 +259,7 @@ class AsyncWorker:
         if self._any_rank_in_phase("done"):
             return True
         now = time.monotonic()
-        if len(self._living_ranks()) == self.world.size or now - self._summary_checked_at < self.config.lost_after:
+        if len(living_ranks(self.peers)) == self.world.size or now - self._summary_checked_at < self.config.lost_after:
             return False
         self._summary_checked_at = now
         return self.recorder.finished
@@ -274,20 +272,21 @@ class AsyncWorker:
             if self.stop.is_set():
                 self._save_and_interrupt()
             self._log_peer_events()
-            self._evaluate_if_due()
-            if self._is_leader() and self.evaluated >= self.config.steps:
-                self.recorder.finish(self._living_ranks(), self.engine, self.counts)
-                self._report_if_few_averagings()
+            self.evaluations.poll()
+            if is_leader(self.peers) and self.evaluations.is_complete:
+                self._write_results()
                 self.peers.publish(phase="done")
                 return True
             self.peers.wait(lambda: self.stop.is_set() or self._any_rank_in_phase("done"), POLL_SECONDS)
         return False
 
-    def _living_ranks(self) -> list[int]:
-        return sorted((*self.peers.living(), self.rank))
-
-    def _is_leader(self) -> bool:
-        return self._living_ranks()[0] == self.rank
+    def _write_results(self) -> None:
+        """Save the averaged model and the summary, and say what may make them worse than expected."""
+        ranks = self.evaluations.ranks_with_snapshot(self.config.steps)
+        left_out = self.recorder.finish(ranks, self.engine, self.counts)
+        for rank in left_out:
+            self.report(f"note: the saved model and the last metrics leave out rank {rank}")
+        self._report_if_few_averagings()
 
     def _any_rank_in_phase(self, phase: str) -> bool:
         """Return whether any rank has reported this phase, such as "trained" or "done"."""
@@ -295,7 +294,7 @@ class AsyncWorker:
 
     def _log_event(self, kind: str, rank: int, **details: int) -> None:
         sentence = self.recorder.log(self.rank, kind, rank, **details)
-        if self._is_leader():
+        if is_leader(self.peers):
             self.report(sentence)
 
     def _log_peer_events(self) -> None:
@@ -345,42 +344,6 @@ class AsyncWorker:
             "averagings": averagings,
             "bytes": averagings * self.learner.nodes.stacks.bytes_per_node,
         }
-
-    def _evaluate_if_due(self) -> None:
-        """Run the next evaluation, if its snapshots exist and this rank is the lowest living rank."""
-        every = self.config.eval_every
-        steps = self.config.steps
-        heard = max(self.peers.status_of(rank).get("evaluated", -1) for rank in range(self.world.size))
-        if heard > self.evaluated:
-            self.evaluated = heard
-            self._waiting_since = time.monotonic()
-        step = 0
-        if self.evaluated >= 0:
-            next_multiple = self.evaluated - self.evaluated % every + every
-            step = min(next_multiple, steps)
-        if step > self.step:
-            self._waiting_since = time.monotonic()
-        elif self.evaluated < steps and self._is_leader() and self._is_ready_to_evaluate(step):
-            row = self.recorder.evaluate(step, self._living_ranks())
-            self.evaluated = step
-            self._waiting_since = time.monotonic()
-            self.peers.publish(evaluated=step)
-            if row is not None:
-                self.report(format_evaluation_line(row))
-                for observe in self.observers:
-                    observe(dict(row))
-
-    def _is_ready_to_evaluate(self, step: int) -> bool:
-        """Return whether all living ranks have written their snapshots of a step, or the wait has timed out."""
-        living = self._living_ranks()
-        size = self.world.size
-        waited = time.monotonic() - self._waiting_since
-        # If this rank reaches fewer than half of the ranks, it may be cut off from a majority that is still evaluating.
-        if 2 * len(living) < size or (2 * len(living) == size and living[0] > 0):
-            return waited > 2 * self.config.lost_after
-        if waited > SNAPSHOT_TIMEOUT:
-            return True
-        return all(self.peers.status_of(rank).get("step", -1) >= step for rank in living)
 
     def _fetch_neighbour_model(self) -> None:
         """After this rank was restarted or considered lost, copy a neighbour's parameters and reset the optimizer."""

@@ -16,6 +16,7 @@ from topokit.text.tables import to_csv
 from topokit_trainer.compat.stored_runs import RULES_FILE, Rules, version_entries
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_file import write_run_settings
+from topokit_trainer.runner.given_network import save_links
 from topokit_trainer.runner.given_partition import save_partition
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.stored_run import (
@@ -68,12 +69,14 @@ class RunResult:
       its predicted value for random differences, ``||W - J||_F / sqrt(n - 1)``, and ``contraction_bound`` that in the
       worst case, ``||W - J||_2``.
     - ``model_bytes``: the size of the trained parameters.
-    - ``bytes_on_the_wire``: the bytes actually sent between ranks, without TCP headers.
+    - ``bytes_on_the_wire``: the bytes actually sent between ranks, without TCP headers. For your own compressor, these
+      are full tensors, whereas the other counts use the bits that it declares.
     - ``bytes_packed_per_node``: the size of a node's compressed messages, counted once however many peers receive them.
     - ``messages_per_node``, ``silent_per_node``: the number of compressed messages that were sent, and that the event
       trigger skipped.
     - ``averagings_per_gradient``, ``gradients_per_second``: the rates of communication and computation in asynchronous
       runs.
+    - ``simulated_seconds``: the time on the timed clock.
     - ``best``, ``teams``: with ``--search-active``, the best number of active nodes, and each number's metrics.
     - ``living``: the number of live nodes, in runs that may lose ranks.
     """
@@ -150,6 +153,7 @@ class RunFolder:
         write_json(self.path / SETTINGS_FILE, settings)
         schedule.save(self.path / SCHEDULE_FILE)
         save_partition(config.partition, self.path)
+        save_links(config.links, self.path)
         write_run_settings(self.path / RUN_FILE, config, self.path / SCHEDULE_FILE, ranks)
         if step < config.steps:
             (self.path / SUMMARY_FILE).unlink(missing_ok=True)  # the run is being extended or replaced
