@@ -113,7 +113,8 @@ def test_an_interrupted_run_resumes(stored, release, name, tmp_path):
     expected = read(folder / f"{name}.json")
     for key in ("round", "loss", "train_loss", "consensus_distance", "bytes_sent_per_node"):
         # Equal nodes move apart by their amplified rounding errors; see `mixer_tolerance`.
-        is_amplified = key == "consensus_distance" and runs.is_isotropic(name)
+        has_equal_nodes = key == "consensus_distance" and expected[key] == 0
+        is_amplified = has_equal_nodes and runs.is_isotropic(name) and release in releases_from("53790fec")
         tolerance = CLOSE | {"abs": 1e-4} if is_amplified else CLOSE
         assert metrics[-1][key] == pytest.approx(expected[key], **tolerance), key
 
