@@ -108,7 +108,7 @@ def seed(): return 40
 def test_a(size, seed): assert size == 0
 @pytest.mark.usefixtures("size")
 def test_ab(): assert not CASES
-def test_c(): assert floor(0.5)
+def test_c(): assert floor(0.5), pytestmark
 """
 
 
@@ -143,8 +143,11 @@ def test_only_edited_and_removed_tests_run_again(tmp_path):
     (release / "test_removed.py").write_text("from math import lost\ndef test(): lost()")
     (release / "test_edited.py").write_text(RELEASED_FILE)  # all of whose tests fail
     (checkout / "test_edited.py").write_text(RELEASED_FILE.replace("not CASES", "CASES"))
+    classes = "class TestA:\n  def test(self): assert self.size\nclass TestB(TestA): size = "
+    (release / "test_derived.py").write_text(classes + "0")
+    (checkout / "test_derived.py").write_text(classes + "1")
     failed, output = run_tests(checkout, restore_changed_tests(release, checkout, ["*.py"]))
-    assert failed == {"test_edited.py::test_ab", "test_removed.py"}, output
+    assert failed == {"test_edited.py::test_ab", "test_removed.py", "test_derived.py::TestB::test"}, output
 
 
 def test_only_the_expected_tests_of_the_last_release_fail(tmp_path):

@@ -52,6 +52,10 @@ def with_dependencies(indices, statements):
     return reached
 
 
+def is_applied_by_pytest(statement):
+    return statement.name == "pytestmark" or "autouse" in statement.words
+
+
 def code_by_test(source):
     """Return the statements of each test function or class."""
     statements = []
@@ -60,7 +64,7 @@ def code_by_test(source):
         statements.append(Statement(code, defined_name(node), set(re.findall(r"\w+", code))))
     tests = {each.name: index for index, each in enumerate(statements) if re.match("test|Test", each.name or "")}
     mentioned = with_dependencies(tests.values(), statements)
-    shared = [index for index, each in enumerate(statements) if index not in mentioned or "autouse" in each.words]
+    shared = [index for index, each in enumerate(statements) if index not in mentioned or is_applied_by_pytest(each)]
     return {
         name: [statements[used].code for used in sorted(with_dependencies([index, *shared], statements))]
         for name, index in tests.items()
@@ -76,4 +80,6 @@ def with_only_changed_tests(old_source, new_source):
     unchanged = [name for name, code in old_tests.items() if new_tests.get(name) == code]
     if len(unchanged) == len(old_tests):
         return None
-    return old_source + "".join(f"\n{name}.__test__ = False" for name in unchanged)
+    # A changed class is marked too, because it could inherit the mark of an unchanged one.
+    marked = [name for name in old_tests if name in unchanged or name.startswith("Test")]
+    return old_source + "".join(f"\n{name}.__test__ = {name not in unchanged}" for name in marked)
