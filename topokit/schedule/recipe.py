@@ -255,7 +255,7 @@ def _object_as_json(value: Any) -> Any:
 def _graph_as_json(graph: GraphLike) -> list[Any]:
     links = link_matrix(graph)
     content = [Links(graph).nodes, sorted_links(links)]
-    if isinstance(graph, nx.DiGraph) and not (links != links.T).nnz:
+    if isinstance(graph, nx.DiGraph) and sorted_links(links) == sorted_links(links.T.tocsr()):
         content.append("directed")  # such a graph gets other designs than the undirected one with the same links
     return content
 

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Literal
 from topokit.errors import InputError
 from topokit_cli.options.shared import HEADER, header_for_table, option, refuse
 from topokit_cli.printing.output import out
-from topokit_trainer.runner.option_values import parse_model_size, parse_step_time
 
 if TYPE_CHECKING:
     from topokit.network import Network
@@ -213,6 +212,8 @@ class TimingOptions:
 
     def check(self, against: str | None) -> None:
         """Reject incomplete options, and values that cannot be read."""
+        from topokit_trainer.runner.option_values import parse_model_size, parse_step_time
+
         network = self.bandwidth or self.links
         details = self.latency or self.model_size or self.tcp_window or self.waiting != "mixer"
         if (network or details) and not (self.step_time and network):

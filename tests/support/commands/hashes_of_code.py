@@ -62,7 +62,7 @@ def load(source=SOURCE):
     sys.modules["numpy"] = SimpleNamespace(memmap=absent, ndarray=absent)
     sys.modules["torch"] = SimpleNamespace(Tensor=absent, device=absent, nn=SimpleNamespace(Parameter=absent))
     sys.modules["topokit.schedule"] = SimpleNamespace(Schedule=absent)
-    sys.modules["topokit.schedule.recipe"] = SimpleNamespace(hash_of_inputs=None, recipe_of=None)
+    sys.modules["topokit.schedule.recipe"] = SimpleNamespace(hash_of_inputs=None, is_hashed_by_request=None)
     sys.modules["topokit_trainer.runner.config"] = SimpleNamespace(TrainConfig=absent)
     spec = spec_from_file_location("object_hashes", source)
     module = sys.modules[spec.name] = module_from_spec(spec)

@@ -21,6 +21,7 @@ def is_same_design(stored: Schedule, schedule: Schedule) -> bool:
 
     Examples
     --------
+    >>> import numpy as np
     >>> from topokit import design, design_matrix
     >>> W = np.array([[0.7, 0.3], [0.3, 0.7]])
     >>> is_same_design(design_matrix(W), design_matrix(W + 1e-13 * np.array([[1, -1], [-1, 1]])))

@@ -110,7 +110,7 @@ class PredictionResult(Result):
 
     def _print_cheapest(self) -> None:
         cheapest = self.cheapest
-        if cheapest is None:
+        if cheapest is None or cheapest.recommended is None:
             return
         out.text(
             f"With {cheapest.recommended} active, {cheapest.inner} is predicted to train as well, and sends only "

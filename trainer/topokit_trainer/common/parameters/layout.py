@@ -152,7 +152,7 @@ class Layout:
         firsts = np.array([part.start for part in columns])[stacks]
         lasts = np.array([part.stop for part in columns])[stacks]
         overlaps = np.maximum(starts, firsts) < np.minimum(stops, lasts)
-        return Layout([self.entries[k].relative_to(int(firsts[k])) for k in np.flatnonzero(overlaps)])
+        return Layout([self.entries[k].relative_to(int(firsts[k])) for k in np.flatnonzero(overlaps).tolist()])
 
     @cached_property
     def _locations(self) -> IntArray:
