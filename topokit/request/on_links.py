@@ -39,6 +39,7 @@ SIGNED_WEIGHT_RULES = ("laplacian", "fdla")  # these may have negative weights, 
 MAX_MATCHA_NODES = 500  # its solver has no time limit, and takes 20 s for 1,000 nodes
 MAX_EXACT_MATCHA_NODES = 50  # above this, maximum matchings for the baseline would take longer than the search
 SOLVER_TIME_SHARE = 0.4  # of the time that is left, for each optimal weighting
+MIN_DEFAULT_SOLVER_SECONDS = 3.0  # with less, a large graph may get Metropolis-Hastings weights instead
 ROUND_SEARCH_TIME_SHARE = 0.75  # of the time that is left, for each search for rounds
 # The share of its own weight in the plain mean that a node gives to its peers instead.
 SELF_WEIGHT_SHARES_TO_GIVE_AWAY = (0, 0.3, 0.6, 0.8)
@@ -137,11 +138,19 @@ def all_links_candidates(judge: Judge) -> Iterator[Candidate]:
     for rule in rules:
         options = {}
         if WEIGHTS[rule].optimise is not None:
-            options["time_limit"] = judge.share_of_time_left(SOLVER_TIME_SHARE)
+            options["time_limit"] = _solver_seconds(judge)
         build = partial(design_graph, graph, rule, weight_options=options)
         with ignoring_lack_of_time():
             candidate = judge.try_build(ALL_LINKS, {"weights": rule}, build)
         yield candidate
+
+
+def _solver_seconds(judge: Judge) -> float:
+    """Return the time limit for optimal weights. Only a limit that the user set can leave them no time."""
+    seconds = judge.share_of_time_left(SOLVER_TIME_SHARE)
+    if judge.request.time_limit is None:
+        return max(seconds, MIN_DEFAULT_SOLVER_SECONDS)
+    return seconds
 
 
 def graph_topology_candidates(judge: Judge) -> Iterator[Candidate]:

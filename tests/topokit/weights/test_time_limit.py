@@ -7,7 +7,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit import Schedule, design
+from topokit import Schedule, design, recommend
 from topokit.errors import InputWarning
 from topokit.network import Network
 from topokit.system.search import Search
@@ -94,3 +94,13 @@ def test_twice_the_limit_suffices(name, nodes, method):
         return time.process_time() - begin
 
     assert seconds(weights="fdla", weight_options={"time_limit": 2, "method": method}) <= 4 + seconds()
+
+
+def test_a_ranking_that_has_used_up_its_default_time_still_optimises_weights(monkeypatch):
+    monkeypatch.setattr("topokit.system.search.NEGLIGIBLE_SECONDS", 0)
+    monkeypatch.setattr("topokit.request.judge.DEFAULT_SEARCH_SECONDS", 1e-9)
+    monkeypatch.setattr("topokit.request.judge.MIN_SEARCH_SECONDS", 1e-9)
+    monkeypatch.setattr("topokit.request.on_links.MIN_DEFAULT_SOLVER_SECONDS", 1000)  # however busy the machine is
+    ranking = recommend(nx.star_graph(4), goal="agreement")
+    rounds = {candidate.parameters.get("weights"): candidate.rounds for candidate in ranking.candidates}
+    assert (rounds["fdla"], rounds["metropolis-hastings"]) == (18, 31)  # the SLEMs are 2/3 and 4/5
