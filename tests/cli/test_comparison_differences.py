@@ -301,6 +301,6 @@ def test_other_notes_do_not_warn():
 
 @pytest.mark.integration
 def test_a_row_that_is_left_out_of_a_figure_warns():
-    table = topokit.compare(["ring", "pairwise"], 4, goal="training")
-    with pytest.warns(InputWarning, match="no steady distance: pairwise"):
+    table = topokit.compare(["ring", "ceca-2p"], 4, goal="training")
+    with pytest.warns(InputWarning, match="no steady distance: ceca"):
         plot_steady_distance(table)

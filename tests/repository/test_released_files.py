@@ -22,6 +22,7 @@ from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_por
 from support.elastic.sites import FOREVER
 from support.processes.ranks import in_turn, run_ranks
 from support.released import runs, trainers
+from support.released.commits import LAST_RELEASE
 from support.released.reloaded import flatten_and_convert
 from support.released.resumed import resume_mixer
 from support.released.runs import ELASTIC, FOURTH, MIXERS, RELEASES, RUNS, SCHEDULES, THIRD, cases_of
@@ -54,6 +55,10 @@ def stored(tmp_path_factory):
 
 def read(path):
     return json.loads(path.read_text())
+
+
+def test_the_files_of_the_last_release_are_stored():
+    assert RELEASES[-1] == LAST_RELEASE, "see the release steps in CONTRIBUTING.md"
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -107,7 +112,11 @@ def test_an_interrupted_run_resumes(stored, release, name, tmp_path):
     assert [row["step"] for row in metrics] == list(range(0, runs.STEPS + 1, 6))
     expected = read(folder / f"{name}.json")
     for key in ("round", "loss", "train_loss", "consensus_distance", "bytes_sent_per_node"):
-        assert metrics[-1][key] == pytest.approx(expected[key], **CLOSE), key
+        # Equal nodes move apart by their amplified rounding errors; see `mixer_tolerance`.
+        has_equal_nodes = key == "consensus_distance" and expected[key] == 0
+        is_amplified = has_equal_nodes and runs.is_isotropic(name) and release in releases_from("53790fec")
+        tolerance = CLOSE | {"abs": 1e-4} if is_amplified else CLOSE
+        assert metrics[-1][key] == pytest.approx(expected[key], **tolerance), key
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -20,7 +20,7 @@ Koloskova et al., "A Unified Theory of Decentralized SGD with Changing Topology 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import ceil, inf, pi
 from typing import Any
 
@@ -37,6 +37,7 @@ from topokit.system.integers import converts_numpy_arguments
 from topokit.system.sizes import ACTIVE_NODE_CHOICE_LIMIT
 from topokit.topologies.active_noise import (
     CANDIDATE_COUNTS,
+    NOISE_TOLERANCE,
     Prediction,
     candidate_counts,
     fewest_with_low_noise,
@@ -91,8 +92,9 @@ class ActiveNodes:
 
     Attributes
     ----------
-    recommended : int
-        The fewest active nodes that are predicted to train about as well as the best number.
+    recommended : int or None
+        The fewest active nodes that are predicted to train about as well as the best number. None in a result that
+        topokit 0.12 or earlier has pickled, which has no `predictions` either.
     predictions : tuple of Prediction
         For each number that the recommendation compared: ``active``, the ``noise`` that stays in a model, and the
         ``messages`` of a step.
@@ -139,23 +141,28 @@ class ActiveNodes:
     candidate: int
     weights: str | None = None
     refusal: str | None = None
-    recommended: int = 1
-    predictions: tuple[Prediction, ...] = field(default=(Prediction(1, noise=1.0, messages=1.0),), repr=False)
+    recommended: int | None = None
+    predictions: tuple[Prediction, ...] = field(default=(), repr=False)
+
+    def _known_predictions(self) -> tuple[Prediction, ...]:
+        if not self.predictions:
+            raise InputError("this result has only the bound, and no recommendation; call optimal_active_nodes again")
+        return self.predictions
 
     @property
     def prediction(self) -> Prediction:
         """The noise and the messages of the recommended number."""
-        return next(prediction for prediction in self.predictions if prediction.active == self.recommended)
+        return next(prediction for prediction in self._known_predictions() if prediction.active == self.recommended)
 
     @property
     def lowest_noise(self) -> float:
         """The lowest predicted noise of any compared number."""
-        return min(prediction.noise for prediction in self.predictions)
+        return min(prediction.noise for prediction in self._known_predictions())
 
     @property
     def gradients_saved(self) -> float:
         """The share of the gradients that the recommendation saves, compared with all nodes active."""
-        return 1 - self.recommended / self.nodes
+        return 1 - self.prediction.active / self.nodes
 
     @property
     def messages_saved(self) -> float:
@@ -163,7 +170,7 @@ class ActiveNodes:
 
         If n is not among the `predictions`, its messages per node are taken from the largest number that is.
         """
-        largest = self.predictions[-1]
+        largest = self._known_predictions()[-1]
         return 1 - self.prediction.messages / largest.messages * largest.active / self.nodes
 
     def lines(self) -> list[tuple[str, str]]:
@@ -179,10 +186,10 @@ class ActiveNodes:
         search: try 1, 2, 4, 8 in one run, then 25; the best of these is 8
         """
         bound = f"a bound of {self.bound:.4g} after {self.iterations} iterations (unit constants)"
-        lines = [
-            ("recommended", f"{self.recommended} of {self.nodes} nodes active on {self.inner}"),
-            ("active nodes", f"{self.active} of {self.nodes} on {self.inner}, with {bound}"),
-        ]
+        lines = []
+        if self.recommended is not None:
+            lines.append(("recommended", f"{self.recommended} of {self.nodes} nodes active on {self.inner}"))
+        lines.append(("active nodes", f"{self.active} of {self.nodes} on {self.inner}, with {bound}"))
         if self.growth is not None:
             growth = f"the best k grows like {self.growth} and the bound falls like {self.rate}"
             lines.append(("growth", f"{growth}, while k < {self.nodes}"))
@@ -231,6 +238,21 @@ def recommended_inner_result(results: Sequence[ActiveNodes]) -> ActiveNodes:
     return min(
         _without_complete_graph(results), key=lambda result: (round(result.lowest_noise, 9), result.prediction.messages)
     )
+
+
+def cheapest_equal_result(results: Sequence[ActiveNodes]) -> ActiveNodes | None:
+    """Return the topology and number with the fewest messages whose noise is within the tolerance of the lowest.
+
+    Return None unless they save messages over those of `recommended_inner_result`.
+    """
+    chosen = recommended_inner_result(results)
+    cheapest = chosen
+    for result in _without_complete_graph(results):
+        for prediction in result.predictions:
+            is_equal = prediction.noise <= chosen.lowest_noise + NOISE_TOLERANCE
+            if result is not chosen and is_equal and prediction.messages < cheapest.prediction.messages:
+                cheapest = replace(result, recommended=prediction.active)
+    return None if cheapest is chosen else cheapest
 
 
 def _without_complete_graph(results: Sequence[ActiveNodes]) -> Sequence[ActiveNodes]:

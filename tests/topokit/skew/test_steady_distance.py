@@ -214,7 +214,6 @@ def test_the_ranking_for_training_measures_with_the_failures(failures):
 def test_schedules_without_a_distance():
     for what, message in (
         (design("ceca-2p", 4), "one model per node"),
-        (design("pairwise", 4), "synchronous"),
         (design("star", 4, weights="push-sum"), "push-sum"),
         (Cyclic([np.array([[2.0, -1], [-1, 2]])]), "amplify"),
         (np.eye(2), "as_schedule"),

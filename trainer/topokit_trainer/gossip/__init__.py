@@ -17,9 +17,12 @@
 - On given links, sums of models block, and follow a tree of those links. So do the exact outer means. The only models
   that leave the links are those of a Lightning checkpoint that ranks without the file fetch from rank 0.
 - On a CPU, the mixer keeps one copy of the parameters for each peer of a round, or three copies if ranks on the same
-  host use shared memory. Asynchronous gossip keeps two copies, or three with ``acid``, and up to five more temporarily.
-  Early receives add up to 64 MiB if round trips take at least 10 ms, and rounds less than six of them (1.5 if the
-  peers change).
+  host use shared memory. Early receives add up to 64 MiB if round trips take at least 10 ms, and rounds less than six
+  of them (1.5 if the peers change).
+- TELEPORTATION keeps one copy for each model that a rank receives in a round, and needs one of the optimizer's state
+  temporarily. Compressed gossip keeps its own and each peer's public estimate, and works on one tensor at a time.
+- Asynchronous gossip keeps three copies, or four with ``acid``. All but the partner's values have at least float32.
+  A GPU keeps those values on the CPU, and needs 1.5 more copies temporarily. Saving and ``averaged()`` need more.
 - On a GPU, the mixer keeps one copy of the trained parameters, plus one for each peer of a round. ``start()`` and
   ``averaged()`` each need another copy temporarily (``make bench NAME=gpu OPTIONS="--device emulated"``).
 - To recover from an exception, all ranks must leave their loops, and load a state or create a mixer.
@@ -28,6 +31,18 @@
   one with the largest weight. If a constant begins to change, the mixer notices within 256 steps or two rounds.
 - The checks use a global optimizer hook and two threads, which end with the last mixer. Frozen layers, outer steps,
   compressors and `gossip` install a hook even with ``TOPOKIT_CHECKS=0``. Copies and pickles of the model have none.
+
+**A function as the compressor**, in the mixer and in ``topokit train``
+
+- It gets a copy of one tensor's change, in the parameter's shape, dtype and device. With FSDP that is a shard, with
+  ``--compress-by model`` one vector, and complex numbers are pairs. It must keep no state between calls.
+- A parameter ``generator`` gets a ``torch.Generator`` on that device, with a seed for the node, round and tensor. The
+  global generators are seeded likewise, if the function draws from them in the check before the first step.
+- Each tensor's bits are rounded up to bytes, as with built-in compressors. A mixer counts only the real traffic.
+- The check calls it on random tensors. So does the tuning of the consensus step size, in float32 on the CPU, where it
+  first tries small matrices in place of large tensors. ``--consensus-step theory`` does not work.
+- The built-in ``sign`` counts 0 as positive, unlike ``x.sign()``. ``torch.where(x < 0, -1, 1)`` repeats it.
+- Results with NaN or Inf are replaced by zeros. On a GPU, finding them waits for the device.
 
 **Limits with other PyTorch features**
 
@@ -87,7 +102,7 @@
 `drift`                                        the drift correction
 `optimizer_state`                              the optimizers' buffers and learning rates
 `scaling`                                      scaling unstable weights in overlapped or corrected rounds
-`state_format`                                 the keys of a saved state
+`state_format`, `saved_schedule`               the keys of a saved state; its schedule
 `triggered`                                    compressed gossip with an event trigger (SQuARM-SGD)
 `teleportation`, `handover`, `packing`         models that move between ranks, with their optimizers' state
 `asynchronous`, `meetings`                     averaging in the background (A²CiD²); collective calls of such ranks
@@ -99,6 +114,7 @@ from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.gossip.hooks import gossip
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.gossip.ranks import init_process_group
+from topokit_trainer.gossip.saved_schedule import schedule_from_state
 from topokit_trainer.mixer.core import Round
 
-__all__ = ["GossipMixer", "OuterStep", "Round", "gossip", "init_process_group"]
+__all__ = ["GossipMixer", "OuterStep", "Round", "gossip", "init_process_group", "schedule_from_state"]

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
 
 from topokit.errors import InputError, join_with_and
+from topokit_trainer.common.specs import as_compressor_text, name_of_function
 from topokit_trainer.runner import config_groups as groups
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.given_network import as_links
@@ -57,8 +58,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     With ``node_weights="samples"``, each gradient is multiplied by n times its node's share of the training samples:
 
-    - Weight decay, the averaged model, the designs of `for_data` and a model's reported losses are not weighted. A
-      problem's loss and optimum are those of all samples.
+    - Weight decay, the averaged model's parameters, the designs of `for_data` and a model's reported losses are not
+      weighted. The averaged model's BatchNorm statistics are. A problem's loss and optimum are those of all samples.
     - `clip` applies before the factor, unless the algorithm averages gradients (``allreduce``, ``gradient-tracking``
       and ``push-pull``). These accept the same optimizers as without the factor, but ``allreduce`` does not use DDP.
     - Other algorithms need SGD. Adam and AdamW also work with `correct_drift`, and in TELEPORTATION if their state
@@ -86,6 +87,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         loss: NameOrCode = NameOrCode()
         partition: NameOrSplit = NameOrSplit()
         algorithm: NameOrCode = NameOrCode()
+        compressor: NameOrCode = NameOrCode()
 
     # This is no setting. As an argument, it lets `dataclasses.replace` pass on `has_default_batch`.
     _default_batch: InitVar[bool] = True
@@ -116,6 +118,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             vars(self)["model_size"] = canonical_model_size(self.model_size)
         vars(self)["links"] = as_links(self.links)
         vars(self)["partition"] = as_partition(self.partition)
+        for name in ("compressor", "outer_compressor"):
+            vars(self)[name] = as_compressor_text(getattr(self, name))
         for f in fields(self):
             with shorten_value_in_errors(vars(self)[f.name]):
                 vars(self)[f.name] = validate_setting(
@@ -275,7 +279,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             message = (
                 f"{option_flag(f.name)} only applies to {join_with_and(algorithms)}; {self.algorithm} would ignore it"
             )
-            if f.name == "compressor" and "outer_compressor" in read:
+            if f.name == "compressor" and "outer_compressor" in read and not name_of_function(self.compressor):
                 message += "; use --outer-compressor instead"
             raise InputError(message)
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from topokit_trainer.common.batches import (
+    MAX_CPU_BATCH_VALUES,
     batches_of,
     cat_or_single,
     group_by,
@@ -28,6 +30,7 @@ class Piece(NamedTuple):
     columns: slice
     shape: torch.Size
     dtype: torch.dtype
+    strides: tuple[int, ...] | None = None  # unless the tensor is contiguous
 
 
 class Segment(NamedTuple):
@@ -51,6 +54,8 @@ class Codec:
         The number of bytes in a compressed row.
     contraction : float
         The smallest `Compressor.contraction` of all pieces.
+    counted_sizes : ndarray
+        The bytes that count as traffic, for each row of the last `encode`: `size`, or what a user's function declares.
     """
 
     def __init__(self, pieces: Sequence[Piece], make: CompressorFactory, seed: int) -> None:
@@ -58,33 +63,61 @@ class Codec:
         self.seed = seed
         self.segments: list[Segment] = []
         self.size = 0
-        for stack, columns, shape, dtype in pieces:
+        self.counted_sizes = np.zeros(0, dtype=np.int64)
+        self._workspace = torch.empty(0)
+        for stack, columns, shape, dtype, strides in pieces:
             if not shape.numel():
                 continue
             compressor = make(shape, dtype)
+            compressor.strides = strides
             packed = slice(self.size, self.size + compressor.size)
             self.segments.append(Segment(stack, columns, packed, compressor))
             self.size += compressor.size
         self.contraction = min((segment.compressor.contraction for segment in self.segments), default=1.0)
         self._batchable_groups = group_by(range(len(self.segments)), self._batch_key)
 
-    def _batch_key(self, number: int) -> tuple[int, torch.Size]:
+    def _batch_key(self, number: int) -> Hashable:
         segment = self.segments[number]
-        return segment.stack, segment.compressor.shape
+        return segment.stack, segment.compressor.shape, segment.compressor.strides
 
     @torch.no_grad()
-    def encode(self, values: Sequence[Tensor], keys: Sequence[SeedKey]) -> Tensor:
-        """Compress rows of all stacks. Each row's key seeds its random draws, so pass new keys in every call."""
+    def encode(
+        self, values: Sequence[Tensor], keys: Sequence[SeedKey], minus: Sequence[Tensor] | None = None
+    ) -> Tensor:
+        """Compress rows of all stacks. Each row's key seeds its random draws, so pass new keys in every call.
+
+        With `minus`, compress the differences from those stacks, which are computed one batch at a time.
+        """
+        self.counted_sizes = np.full(len(keys), self.size)
         if not keys or not self.segments:
             return values[0].new_empty((len(keys), self.size), dtype=torch.uint8)
+        if minus is not None and sum(map(Tensor.numel, values)) <= MAX_CPU_BATCH_VALUES:  # this saves calls
+            values = [x - other for x, other in zip(values, minus, strict=True)]
+            minus = None
         parts: dict[int, Tensor] = {}
         for segments, draws in self._segment_batches(values, keys):
             first = segments[0]
             ranges = [segment.columns for segment in segments]
-            packed = first.compressor.encode(stack_column_ranges(values[first.stack], ranges), draws)
+            batch = stack_column_ranges(values[first.stack], ranges)
+            if minus is not None:
+                batch = self._subtract(batch, stack_column_ranges(minus[first.stack], ranges))
+            packed = first.compressor.encode(batch, draws)
+            if first.compressor.declared_sizes is not None:
+                declared = np.reshape(first.compressor.declared_sizes, (len(segments), len(keys)))
+                self.counted_sizes += (declared - first.compressor.size).sum(axis=0)
             starts = [segment.packed.start for segment in segments]
             parts.update(zip(starts, packed.tensor_split(len(segments)), strict=True))
         return cat_or_single([parts[segment.packed.start] for segment in self.segments], dim=1).contiguous()
+
+    def _subtract(self, x: Tensor, other: Tensor) -> Tensor:
+        """Return the difference, which is valid until the next call."""
+        if len(x) > 1 or not x.is_cpu or x.dtype != other.dtype:
+            return x - other
+        # New memory for a large tensor would take longer than compressing it. A GPU's allocator reuses memory itself.
+        if self._workspace.nbytes < x.nbytes:
+            with torch.inference_mode(False):
+                self._workspace = x.new_empty(x.nbytes, dtype=torch.uint8)
+        return torch.sub(x, other, out=self._workspace[: x.nbytes].view(x.dtype).view(x.shape))
 
     def decode(self, packed: Tensor, keys: Sequence[SeedKey], like: Sequence[Tensor]) -> list[Tensor]:
         """Decompress rows into new stacks with the widths and dtypes of `like`."""

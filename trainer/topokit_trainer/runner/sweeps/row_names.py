@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from functools import partial
 from numbers import Number
 from pathlib import Path
 from typing import Any
 
-from topokit.errors import count
+from topokit.errors import count, join_with_and
+from topokit_trainer.common.specs import COMPRESSORS
 from topokit_trainer.runner.schedules import Labelled
 
 # The spellings of the papers. Other algorithms, optimizers, models, datasets and weightings keep their names.
@@ -93,6 +95,8 @@ def _option_in_name(name: str, value: Any) -> str:
         return _weighting_name(value)
     if name == "algorithm":
         return _format_value(value)
+    if name == "compressor":
+        value = _compressor_name(value)
     if name == "nodes":
         return f"n={value}"
     if isinstance(value, bool):
@@ -108,10 +112,14 @@ def _option_in_label(name: str, value: Any) -> str:
         return str(value) if has_own_label(value) else name_in_words(_schedule_name(value))
     if name == "weights":
         value = _weighting_name(value)
+    if name == "compressor":
+        value = _compressor_name(value)
     if name == "rounds_per_step":
         return f"{count(value, 'round')} per step"
     if name == "node_weights":
         return "nodes weighted by samples" if value == "samples" else "nodes weighted equally"
+    if name == "without" and isinstance(value, tuple | list):
+        return f"without {join_with_and(value)}"
     if name in COUNT_OPTIONS:
         return count(value, words.removesuffix("s"))
     if isinstance(value, bool):
@@ -133,6 +141,16 @@ def _weighting_name(weights: Any) -> str:
     if weights is not None:
         weights = name_of_weighting(weights)
     return _format_value(weights)
+
+
+def _compressor_name(compressor: Any) -> str:
+    """Tell a user's function from the built-in compressor of its name, and partial functions from each other."""
+    if not isinstance(compressor, partial):
+        name = _format_value(compressor)
+        return f"own-{name}" if name in COMPRESSORS and name != compressor else name
+    arguments = [_format_value(value) for value in compressor.args]
+    arguments += [f"{key}={_format_value(value)}" for key, value in compressor.keywords.items()]
+    return f"{_format_value(compressor.func)}:{','.join(arguments)}"
 
 
 def _schedule_name(source: Any) -> str:
