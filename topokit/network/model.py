@@ -184,6 +184,14 @@ class Network(PickledWithoutCaches):
         and would otherwise not connect all hosts. Of repeated measurements, the median counts, and a failed
         measurement means that the pair has no link. Of iperf3, the receiver's TCP rate is read, and of ping the
         shortest round trip. A heading may hold the unit, as in ``bandwidth [Gbit/s]``.
+
+        A matrix also works: its first cell holds the unit (``Mbit/s,oslo,bonn``), and its rows are the senders. A
+        second matrix (``ms,oslo,bonn``) holds the latencies.
+
+        ``--links`` also reads a cloud provider's table, with columns such as ``src_region`` and ``avg RTT [ms]``, and
+        the output of iperf3, ping and ``fping -c``. Append all outputs to one file. If it has only latencies, add
+        ``--bandwidth``. If a column says whether a measurement succeeded, name it ``success`` in ``--header``, and
+        topokit skips the failed ones.
         """
         if is_frame(path):
             with prefixing_errors("the frame as CSV"):

@@ -160,6 +160,10 @@ def plan(
       steps, or outer momentum on more than 32 replicas, are extrapolated; see `Plans.caveats`.
     - The extra steps of AdamW are fitted to one GPT on 8 nodes. On 32 nodes, gossip costs more than predicted.
 
+    Of two plans that are almost equally fast, the planner prefers the simpler one. A kind of plan that the benchmark
+    cannot time, such as PowerSGD, is marked ``(unchecked)``, and is never recommended.
+    ``topokit.planner.split_batch_seconds`` predicts the seconds of a run with a split batch.
+
     References
     ----------
     .. [1] McCandlish et al. (2018). An Empirical Model of Large-Batch Training. https://arxiv.org/abs/1812.06162

@@ -180,6 +180,18 @@ def recommend(
     topokit.plan : Rank training plans by their predicted time.
     topokit.steady_distance : The predicted distance between the models in training.
 
+    Notes
+    -----
+    Label counts, loss rates and hosts are matched to a graph by name. Rows without names are refused if two orders are
+    plausible, as when the graph's file lists gpu0, gpu2 and gpu1.
+
+    The search on given links handles up to 2,000 nodes (1,000 for agreement). A node with many links needs more rounds,
+    which lowers this limit: with one peer, a star may have 288 nodes.
+
+    If a table of loss rates lists each direction, in rows or with ``--header source,target,delivery,delivery``, the two
+    delivery rates multiply, and a pair that never delivers in one direction is no link. If that isolates nodes, the
+    error prints the option ``--without`` that removes them.
+
     Examples
     --------
     >>> recommend(16).best.name

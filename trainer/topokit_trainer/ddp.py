@@ -200,6 +200,13 @@ def register_hook(
     buckets in its first step. If a peer dies, ``backward()`` raises an error, at the latest after the process group's
     time-out; with NCCL, PyTorch's watchdog does this.
 
+    On GPUs with equal links, ``int:4`` takes five kernel launches and two NCCL calls per bucket of up to 128 MiB.
+    Without Triton, it takes about 140 launches, and up to 1.6 GB of temporary memory. These costs were counted on an
+    emulated device (``pytest -s tests/trainer/ddp -k passes``). No GPU was timed.
+
+    To keep the compression errors in a checkpoint, save ``state.state_dict()`` on each rank, and call
+    ``state.load_state_dict()`` on all ranks. Without this, ``int:4`` loses only one step's rounding error.
+
     Examples
     --------
     >>> dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

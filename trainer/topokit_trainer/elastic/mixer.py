@@ -121,6 +121,17 @@ class ElasticMixer(Mixer[SiteGroup]):
     Parameters that DDP ignores stay on their site, and are not in checkpoints. Weights that are loaded inside the
     ``with`` block replace the model that the site has downloaded, and reset its outer momentum.
 
+    While a site joins, its peer keeps a copy of the model and ``state`` in CPU memory. To unfreeze a layer, test
+    ``mixer.step >= 1000``, not ``== 1000``, so that late sites unfreeze it too. Pass all parameters to the optimizer
+    from the start.
+
+    A site is refused if its model, its frozen weights, its ``lora_alpha``, the mixer's settings, the size of its
+    dataset, or the arguments of its optimizer or scheduler differ from the run's. The error names the first difference
+    and both values.
+
+    If a site is lost before its update has arrived, other sites repeat its batches. If a joining site's download takes
+    several rounds, it catches up afterwards.
+
     Examples
     --------
     >>> model, x = nn.Linear(4, 1), torch.ones(100, 4)

@@ -62,6 +62,26 @@ class OuterStep:
     In an exact mean, ``int:4`` takes 4.4 bits per value in large matrices, 5 to 6 in LoRA's matrices of rank 8, and 13
     in a bias. In gossip, it stands for ``int:4,64``. ``low-rank`` sends whole matrices, whatever the trees' shares.
 
+    Isotropic steps round differently on different hardware, so the slow weights drift apart slowly. Elastic sites
+    repair this drift, but ``GossipMixer`` does not.
+
+    On a CPU, isotropy costs time that grows with the width of the model and not with the batch, so small batches need
+    more local steps to amortize it.
+
+    Standardize your inputs. Otherwise ``auto`` with ``int:4`` can be delayed by hundreds of steps on many nodes, and
+    the other isotropic methods ignore the inputs' scales altogether.
+
+    For the averaged model, if the rounds compute an exact mean, the nodes share the slow weights, and send only their
+    compressed differences from them. With ``int:4``, this costs the bytes of about two rounds. To send whole models
+    instead, pass ``exact=True`` to ``averaged`` or ``save_average``.
+
+    On your own graph, every hop of an exact mean compresses again, also in simulations.
+
+    Sparse messages cannot be summed on the way, so each of n nodes receives n - 1 messages. They need less traffic than
+    ``int:4`` only below 32 nodes.
+
+    ``isotropy.py`` and ``methods.py`` in ``trainer/topokit_trainer/common/outer/`` define all methods in full.
+
     Examples
     --------
     >>> OuterStep("noloco")
