@@ -25,6 +25,7 @@ FORMER_VALUES = {
     "selected": True,  # LaTeX showed all columns
     "most_steps": np.inf,  # plans had no limit
     "has_default_batch": False,  # runs did not lower their batch size
+    "rounds_to_agree": 49,  # a report on pairs stored only the bound from one averaging
 }
 
 

@@ -27,6 +27,7 @@ from topokit.kinds.kind import (
 )
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.system.integers import to_python_number
+from topokit.system.pickling import PickledWithoutCaches
 
 
 class Matchings(Kind):
@@ -121,7 +122,7 @@ class Matchings(Kind):
         return [pair_averages(self.nodes, edges, self.weight)]
 
 
-class Pairwise(Kind):
+class Pairwise(Kind, PickledWithoutCaches):
     """Every edge fires as a Poisson process of its own rate, independently; its two nodes then take their mean.
 
     Ignoring the event times, this is a sequence of events: round t is the t-th event, in which edge e fires with the

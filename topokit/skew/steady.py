@@ -150,7 +150,7 @@ def estimate_distance(
     if not isinstance(rule, Kind):
         raise InputError(f"expected a Schedule, got a {type(rule).__name__}; convert it with topokit.as_schedule")
     if isinstance(rule, Teleport) or rule.copies > 1 or rule.mixing == "push-pull":
-        raise InputError("the steady distance needs pairs, or synchronous rounds that mix one model per node")
+        raise InputError("the steady distance needs synchronous rounds that mix one model per node, or pairs")
     if isinstance(rule, Pairwise) and rounds_per_step > 1:
         raise InputError("the rates of a pairwise schedule set its rounds per step; omit rounds_per_step")
     counts = None

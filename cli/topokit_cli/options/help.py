@@ -53,10 +53,10 @@ SHORT_HELPS = {
     ),
     "compare": ShortHelp(
         ("nodes", "weights", "goal", "seeds", "columns", "everything", "json", "latex", "csv", "plot"),
-        "each column, figures, edge lists and traces, failures, label counts and networks",
+        "each column, figures, A2CiD2, edge lists and traces, failures, label counts and networks",
     ),
     "plot": ShortHelp(
-        ("nodes", "weights", "what", "spectra", "output", "rounds", "layout", "labels", "figure_width"),
+        ("nodes", "weights", "what", "spectra", "output", "rounds", "layout", "acid", "labels", "figure_width"),
         "seeds, edge lists and traces, and failures",
     ),
     "active-nodes": ShortHelp(

@@ -78,10 +78,10 @@ def train_asynchronously(out, fails):
     """Train on a real clock. Return the last evaluation, or None if it `fails`."""
     sizes_at = Evaluator.sample_sizes_at
 
-    def failing(evaluator, step, config, nodes):
+    def failing(evaluator, step, config, nodes, **options):
         if fails and step == config.steps:
             raise KilledError
-        return sizes_at(evaluator, step, config, nodes)
+        return sizes_at(evaluator, step, config, nodes, **options)
 
     with mock.patch.object(Evaluator, "sample_sizes_at", failing):
         try:

@@ -138,6 +138,7 @@ def test_renumbering_moves_rows_and_columns(name):
         assert there.claims == schedule.claims
 
 
+@pytest.mark.filterwarnings("ignore:.*but balanced weights only")
 def test_renumbering_keeps_certificates():
     one_way = nx.DiGraph([(i, (i + j) % 8) for i in range(8) for j in (1, 3)])
     shortcuts = nx.DiGraph([*nx.cycle_graph(6, nx.DiGraph).edges, (0, 3), (4, 1), (2, 0)])  # not circulant

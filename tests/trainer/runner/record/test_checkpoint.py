@@ -15,13 +15,14 @@ from torch import nn, optim
 from torch.optim import lr_scheduler
 
 from topokit.designer import design
-from topokit.errors import InputError
+from topokit.errors import InputError, InputWarning
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.config import config_from_arguments
 from topokit_trainer.runner.stored_run import read_metrics
 
 from support.cases.problems import CLASSES, FEATURES, batch_norm, blobs, dropout, linear, settings
 from support.processes.ranks import run_ranks
+from support.released.older import as_older_release
 from support.runner.breaking import KilledError, break_off, without_time
 from support.runner.workers import final_parameters, train_in_own_folder
 
@@ -395,6 +396,8 @@ def test_a_run_on_numbers_as_text_keeps_the_order_of_its_nodes(tmp_path):
     unsorted = design(nx.convert_node_labels_to_integers(graph, label_attribute="label"))  # as 0.7 numbered them
     assert unsorted.content_hash != design(graph).content_hash
     trainer_for(tmp_path, {}, {}, unsorted).run()
-    assert trainer_for(tmp_path, {"steps": 12}, {}, design(graph)).schedule.content_hash == unsorted.content_hash
+    as_older_release(tmp_path)
+    with pytest.warns(InputWarning, match="if you have changed the request"):
+        assert trainer_for(tmp_path, {"steps": 12}, {}, design(graph)).schedule.content_hash == unsorted.content_hash
     with pytest.raises(InputError, match="holds a run with schedule"):
         trainer_for(tmp_path, {"steps": 12}, {}, design(nx.path_graph("021")))
