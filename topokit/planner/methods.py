@@ -195,7 +195,7 @@ METHODS = (
     *(method for steps in (15, 30) for method in _sparse(steps)),
     PlanMethod("teleportation", {}, "tokens", extra=1.3),
     PlanMethod("choco-sgd", {}, "signs", kept=2),
-    PlanMethod("async-gossip", {"acid": True}, "pairs", kept=2),
+    PlanMethod("async-gossip", {"acid": True}, "pairs", kept=3),  # two buffers for x, and x~
 )
 ELASTIC_METHODS = tuple(method for method in METHODS if method.exchange in ("trees", "sparse"))
 # The ways among which a split batch chooses: exact gradients, compressed gradients, and local steps.

@@ -14,7 +14,7 @@ from topokit.network import Host, Link, Network, Site
 from topokit.planner import candidates, plan
 from topokit.planner.devices import DEVICES
 from topokit.planner.exchanges import Exchanges
-from topokit.planner.methods import ALL_REDUCE, POWER_SGD, TREE_HOOK, PlanMethod
+from topokit.planner.methods import ALL_REDUCE, METHODS, POWER_SGD, TREE_HOOK, PlanMethod
 from topokit.planner.steps import PESSIMISTIC, PUBLISHED
 from topokit.planner.timing import bucketed_step, waiting_factor
 from topokit.trees import even_trees, tree_seconds
@@ -490,3 +490,9 @@ def test_each_device_is_charged_its_own_costs():
     assert extra_seconds(order="awc", message_dtype="int8") == pytest.approx((6 - 3) * 0.01)
     assert extra_seconds(local_steps=15, outer_compressor="int:4") == pytest.approx(2518 * 10e-6, rel=1e-3)
     assert ["never measured" in "".join(each.caveats()) for each in (cpu, gpu)] == [False, True]
+
+
+def test_accelerated_gossip_keeps_three_more_copies_than_one_peer_gossip():
+    """Both have a buffer for the incoming message, which is the fourth copy."""
+    memory = {method.algorithm: method.models("sgd", 1) for method in METHODS if method.exchange in ("pairs", "round")}
+    assert memory["async-gossip"] == memory["dsgd"] + 3
