@@ -17,6 +17,7 @@ from topokit.schedule.recipe import (
     hash_of_inputs,
     is_part_of_topokit,
     with_further_requests,
+    with_partial_requests,
     with_recipe,
     without_defaults,
 )
@@ -30,25 +31,29 @@ def with_recipes_of_candidates(ranking: Recommendation, request: Request) -> Rec
     is_fitted = any(fact is not None for fact in (request.links, request.network, request.label_counts))
     candidates = []
     for candidate in ranking.candidates:
-        if candidate.name in TOPOLOGIES and not is_part_of_topokit(TOPOLOGIES[candidate.name]):
-            candidates.append(candidate)  # the user may edit its code, which the request does not hold
-            continue
         hashes = [hash_of_inputs(inputs, candidate.label)]
         if candidate is ranking.best:
             hashes.insert(0, inputs)
+        is_users = candidate.name in TOPOLOGIES and not is_part_of_topokit(TOPOLOGIES[candidate.name])
+        if is_users or _names_users_topology(request):  # the user may edit its code, which the request does not hold
+            candidates.append(candidate.edited(partial(_with_partial_requests, hashes)))
+            continue
         recorded = candidate.edited(partial(_with_recipe_if_computed, hashes, is_fitted))
         # The ranking chose its winner, and searches chose the rounds on a named graph.
         if candidate is ranking.best or not request.form.is_free:
             recorded = recorded.edited(partial(_with_requests, hashes))
         candidates.append(recorded)
     reference = ranking.exact_mean
-    if reference is not None:
+    if reference is not None and not _names_users_topology(request):
         reference = reference.edited(partial(_with_requests, [hash_of_inputs(inputs, "reference")]))
     return replace(ranking, candidates=tuple(candidates), exact_mean=reference)
 
 
 def with_recipe_of_answer(schedule: Schedule, request: Request) -> Schedule:
     """Record a request for a search, a placement or a guess. Rankings and optimal weights have their own recipes."""
+    is_chosen = request.active == "auto" or request.learn or request.renumbers
+    if is_chosen and _names_users_topology(request):
+        return with_partial_requests(schedule, _hash_of_request(request))
     if request.active == "auto":
         return with_recipe(schedule, _hash_of_request(request), is_named=True, chosen=["active"])
     if request.learn or request.renumbers:
@@ -66,6 +71,10 @@ def _with_requests(hashes: list[str | None], schedule: Schedule) -> Schedule:
     return with_further_requests(schedule, *hashes)
 
 
+def _with_partial_requests(hashes: list[str | None], schedule: Schedule) -> Schedule:
+    return with_partial_requests(schedule, *hashes)
+
+
 def with_recipe_of_prediction(schedule: Schedule, inner_names: Sequence[str], options: Mapping[str, Any]) -> Schedule:
     """Record the arguments of `topokit.optimal_active_nodes` in the schedule with the number that it chose."""
     if not all(map(_is_built_in, inner_names)):
@@ -79,11 +88,15 @@ def _is_built_in(topology: str) -> bool:
     return all(family is not None and is_part_of_topokit(family) for family in nested_topology_families(topology))
 
 
+def _names_users_topology(request: Request) -> bool:
+    return request.topology is not None and not _is_built_in(":".join([request.topology, *request.parameters]))
+
+
 def _hash_of_request(request: Request) -> str | None:
     """Return the hash of a request, or None if it names the user's code or a file that it has not read."""
     if any(":" in parameter for parameter in request.parameters):  # such as graph=module:function
         return None
-    if request.topology is not None and not _is_built_in(":".join([request.topology, *request.parameters])):
+    if request.links is None and _names_users_topology(request):
         return None
     # The command and Python write the same request in different ways.
     defaults = {field.name: field.default for field in fields(request)}

@@ -2,6 +2,9 @@
 
 Such results differ between processors and between versions of topokit. Their provenance therefore has a ``recipe``: a
 hash of the links, the rule and its options. Runs store these hashes, so `hash_of_inputs` must not change.
+
+Topokit 0.13 left some inputs out. The hash of such a request has the form ``complete~partial``, whose second part is
+what that release stored.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import hashlib
 import inspect
 import json
 import os
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
 from functools import wraps
@@ -41,6 +45,8 @@ IGNORED_NAMES = {
 }
 INPUTS_ATTRIBUTE = "_hash_of_inputs"  # of a search's result that is not a schedule yet
 REQUEST_ATTRIBUTE = "_hash_of_further_request"  # the same for `records_further_request`
+PARTIAL_KEY = "~partial"  # of a graph as topokit 0.13 hashed it
+FIRST_PART_OF_HASH = re.compile(r"[0-9a-f]{32}~")
 
 
 class Recipe(NamedTuple):
@@ -190,7 +196,25 @@ def hash_of_inputs(*inputs: Any) -> str | None:
         text = json.dumps(_as_json(inputs))
     except _OpaqueInputError:
         return None
+    if PARTIAL_KEY not in text and not FIRST_PART_OF_HASH.search(text):
+        return _hash_of_text(text)
+    partial_inputs = json.loads(with_partial_hashes(text), object_hook=lambda graph: graph[PARTIAL_KEY])
+    return f"{_hash_of_text(text)}~{_hash_of_text(json.dumps(partial_inputs))}"
+
+
+def _hash_of_text(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:32]
+
+
+def with_partial_hashes(text: str) -> str:
+    """Replace each result of `hash_of_inputs` in a text by the hash that topokit 0.13 gave the same inputs."""
+    return FIRST_PART_OF_HASH.sub("", text)
+
+
+def with_partial_requests(schedule: Schedule, *inputs: str | None) -> Schedule:
+    """Record requests whose hashes leave out the user's code. The schedule's rounds take the place of that code."""
+    hashes = [f"{_hash_of_text(each + schedule.content_hash)}~{with_partial_hashes(each)}" for each in inputs if each]
+    return with_further_requests(schedule, *hashes) if hashes else schedule
 
 
 def without_defaults(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
@@ -252,12 +276,19 @@ def _object_as_json(value: Any) -> Any:
     raise _OpaqueInputError
 
 
-def _graph_as_json(graph: GraphLike) -> list[Any]:
+def _graph_as_json(graph: GraphLike) -> Any:
     links = link_matrix(graph)
     content = [Links(graph).nodes, sorted_links(links)]
+    partial = list(content)
+    if isinstance(graph, nx.Graph) and _zero_weight_edges(graph):
+        partial[1] = sorted_links(link_matrix(graph, keep_zero_weights=True))
     if isinstance(graph, nx.DiGraph) and sorted_links(links) == sorted_links(links.T.tocsr()):
         content.append("directed")  # such a graph gets other designs than the undirected one with the same links
-    return content
+    return content if content == partial else {"complete": content, PARTIAL_KEY: partial}
+
+
+def _zero_weight_edges(graph: Any) -> list[tuple[Any, Any]]:
+    return [(u, v) for u, v, data in graph.edges(data=True) if is_zero_weight(data.get("weight"))]
 
 
 def links_of_graph(graph: Any) -> set[tuple[int, int]]:
@@ -271,11 +302,11 @@ def sorted_links(links: sparse.csr_array) -> list[tuple[int, int]]:
     return list(zip(source.tolist(), target.tolist(), strict=True))
 
 
-def link_matrix(graph: Any) -> sparse.csr_array:
+def link_matrix(graph: Any, *, keep_zero_weights: bool = False) -> sparse.csr_array:
     """Return the boolean matrix of `links_of_graph`."""
     if isinstance(graph, nx.Graph):
-        absent = [(u, v) for u, v, data in graph.edges(data=True) if is_zero_weight(data.get("weight"))]
-        if absent:
+        absent = _zero_weight_edges(graph)
+        if absent and not keep_zero_weights:
             graph = graph.copy()
             graph.remove_edges_from(absent)
         is_numbered = set(graph) == set(range(len(graph)))

@@ -28,6 +28,7 @@ from topokit.schedule.recipe import (
     is_hashed_by_request,
     links_of_graph,
     recipe_of,
+    with_partial_hashes,
     without_failures,
     without_recipe,
 )
@@ -83,7 +84,7 @@ def match_stored_schedule(stored: Schedule, schedule: Schedule) -> Schedule | No
 def doubt_about_match(stored: Schedule, schedule: Schedule) -> str:
     """Return the guess by which `stored` stands for `schedule`. It is empty if none is needed, or if none applies."""
     if RECIPE_KEY in stored.provenance:
-        return ""
+        return UNRECORDED_REQUEST if _fits_partial_recipe(stored, schedule) else ""
     if stored == schedule and stored.kind == "pairwise" and schedule.labels and not stored.labels:
         return UNNAMED_PAIRS  # up to topokit 0.10
     if is_same_design(stored, schedule):
@@ -122,7 +123,7 @@ def guess_schedule_of_state(
     `saved` is the state's schedule. Up to topokit 0.12, a state had only its hash and its name.
     """
     if saved is not None and RECIPE_KEY in saved.provenance:
-        return None
+        return in_place_of(own, saved) if _fits_partial_recipe(saved, own) else None
     if _state_has_longer_mean(state, own, predates_0_13):
         return _schedule_after_longer_mean(state, own)
     if saved is not None and _may_answer_same_request(saved, own):
@@ -133,6 +134,20 @@ def guess_schedule_of_state(
     if predates_0_13 and state.get("name") == own.name and _may_have_changed(own):
         return own
     return None
+
+
+def _fits_partial_recipe(stored: Schedule, schedule: Schedule) -> bool:
+    """Return whether `stored` matches only by the hash that topokit 0.13 gave the request of `schedule`.
+
+    That hash left out whether a symmetric graph is directed, which links have zero weight, and registered topologies.
+    """
+    stored_recipe = recipe_of(stored)
+    recipe = recipe_of(schedule)
+    if stored_recipe is None or recipe is None:
+        return False
+    if set(stored_recipe.inputs).isdisjoint(map(with_partial_hashes, recipe.inputs)):
+        return False
+    return nodes_and_draws(stored) == nodes_and_draws(schedule) and not is_same_design(stored, schedule)
 
 
 def _state_has_longer_mean(state: Mapping[str, Any], own: Schedule, predates_0_13: bool) -> bool:
