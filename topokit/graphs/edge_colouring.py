@@ -5,6 +5,8 @@ A graph whose largest degree is D needs D matchings, and by Vizing's theorem nev
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable, Iterator
 from itertools import pairwise, product
 from random import Random
@@ -18,7 +20,7 @@ from topokit.graphs.messages import messages_of
 from topokit.matrix import Graph, IntArray
 
 
-def decompose_into_matchings(graph: Graph) -> list[IntArray]:
+def decompose_into_matchings(graph: Graph, deadline: float = math.inf) -> list[IntArray]:
     """Split a connected graph into matchings: D (its largest degree) if it is bipartite, else at most D + 1.
 
     Edges are sorted, the smaller node first, so that the result does not depend on the order in which they were added.
@@ -26,13 +28,15 @@ def decompose_into_matchings(graph: Graph) -> list[IntArray]:
     It takes O(nodes * edges) steps at most: an edge is coloured by swapping two colours along a path, after rotating a
     fan of edges where the graph has odd cycles (Misra, Gries 1992). Edges of the last colour are then recoloured
     wherever a single swap suffices. In this way, D matchings are found for most irregular graphs that have them, though
-    not for all.
+    not for all. `TimeoutError` is raised once `time.monotonic` has passed `deadline`.
     """
     messages = messages_of(graph, "MATCHA")
     max_degree = int(messages.in_degree.max(initial=0))
     bipartite = nx.is_bipartite(graph)
     colouring = _EdgeColouring(messages.nodes, max_degree if bipartite else max_degree + 1)
     for u, v in messages.edges.tolist():
+        if time.monotonic() > deadline:
+            raise TimeoutError
         if bipartite:
             colouring.colour_bipartite_edge(u, v)
         else:
@@ -41,6 +45,19 @@ def decompose_into_matchings(graph: Graph) -> list[IntArray]:
         colouring.try_to_remove_last_colour()
     classes = (colouring.edges(colour) for colour in range(max_degree + 1))
     return [np.array(edges, dtype=np.int64) for edges in classes if edges]
+
+
+def decompose_greedily(nodes: int, edges: IntArray) -> list[IntArray]:
+    """Give each edge the first colour that is free at both ends. This is fast, but may need 2D - 1 matchings."""
+    used_bits = [0] * nodes
+    matchings: dict[int, list[tuple[int, int]]] = {}
+    for u, v in edges.tolist():
+        taken = used_bits[u] | used_bits[v]
+        lowest_free_bit = ~taken & (taken + 1)
+        used_bits[u] |= lowest_free_bit
+        used_bits[v] |= lowest_free_bit
+        matchings.setdefault(lowest_free_bit.bit_length(), []).append((u, v))
+    return [np.array(matching, dtype=np.int64) for matching in matchings.values()]
 
 
 def decompose_by_maximum_matchings(

@@ -11,8 +11,9 @@ import numpy as np
 
 from topokit.designer import design, design_graph
 from topokit.errors import GraphError
-from topokit.graphs.adjacency import sorted_edges
-from topokit.learned.rounds.baselines import edge_colouring_links, random_round_links, schedule_with_common_weight
+from topokit.graphs.adjacency import graph_of_edges, sorted_edges
+from topokit.graphs.edge_colouring import decompose_greedily, decompose_into_matchings
+from topokit.learned.rounds.baselines import links_of_matchings, random_round_links, schedule_with_common_weight
 from topokit.learned.rounds.search import DEFAULT_PERIOD, LEARNED_ROUNDS_NAME, learn_rounds, steady_distance_objective
 from topokit.matrix import Graph, IntArray
 from topokit.registry import TOPOLOGIES, WEIGHTS
@@ -23,6 +24,7 @@ from topokit.request.settings import amplification_reason
 from topokit.schedule import Schedule
 from topokit.skew.decay_factors import AGREEMENT_DECAY, DEFAULT_DECAY
 from topokit.spectral import DENSE_LIMIT
+from topokit.system.search import NEGLIGIBLE_SECONDS, deadline_of
 from topokit.system.sizes import ROUND_SEARCH_SIZE_LIMIT
 from topokit.topologies.matcha import fastest_matcha_rounds
 from topokit.version import __version__
@@ -41,6 +43,7 @@ MAX_EXACT_MATCHA_NODES = 50  # above this, maximum matchings for the baseline wo
 SOLVER_TIME_SHARE = 0.4  # of the time that is left, for each optimal weighting
 MIN_DEFAULT_SOLVER_SECONDS = 3.0  # with less, a large graph may get Metropolis-Hastings weights instead
 ROUND_SEARCH_TIME_SHARE = 0.75  # of the time that is left, for each search for rounds
+COLOURING_TIME_SHARE = 0.5  # of the time that is left, if the user set a limit
 # The share of its own weight in the plain mean that a node gives to its peers instead.
 SELF_WEIGHT_SHARES_TO_GIVE_AWAY = (0, 0.3, 0.6, 0.8)
 
@@ -65,12 +68,33 @@ def colouring_and_random_pairs(judge: Judge) -> Iterator[Candidate]:
     except GraphError as error:
         yield Candidate(COLOURING, {}, False, str(error))
         return
-    for peers in _peer_counts_below_max_degree(judge):
-        yield _tune_common_weight(judge, COLOURING, peers, edge_colouring_links(nodes, edges, peers))
+    peer_counts = _peer_counts_below_max_degree(judge)
+    if not peer_counts:
+        return
+    matchings, is_greedy = _colour_within_time_limit(judge, edges)
+    for peers in peer_counts:
+        # On a graph that is too large to colour in time, measuring each number of peers takes too long as well.
+        if is_greedy and _is_out_of_time(judge) and peers not in (peer_counts[0], peer_counts[-1]):
+            colouring = Candidate(COLOURING, {"peers": peers}, False, "not tried")
+        else:
+            colouring = _tune_common_weight(judge, COLOURING, peers, links_of_matchings(matchings, peers))
+        yield colouring.cut_short() if is_greedy and not colouring.is_cut_short else colouring
         if _is_out_of_time(judge):
             yield Candidate(RANDOM_PAIRS, {"peers": peers}, False, "not tried").cut_short()
         else:
             yield _tune_common_weight(judge, RANDOM_PAIRS, peers, random_round_links(nodes, edges, peers, seed))
+
+
+def _colour_within_time_limit(judge: Judge, edges: IntArray) -> tuple[list[IntArray], bool]:
+    """Return the matchings of an edge colouring, and whether the user's limit left time only for a greedy one."""
+    nodes = judge.request.nodes
+    seconds = None
+    if judge.request.time_limit is not None:
+        seconds = max(judge.share_of_time_left(COLOURING_TIME_SHARE), NEGLIGIBLE_SECONDS)
+    try:
+        return decompose_into_matchings(graph_of_edges(nodes, edges), deadline_of(seconds)), False
+    except TimeoutError:
+        return decompose_greedily(nodes, edges), True
 
 
 def _is_out_of_time(judge: Judge) -> bool:

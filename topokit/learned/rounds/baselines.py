@@ -25,7 +25,11 @@ def edge_colouring_links(nodes: int, edges: IntArray, peers: int) -> list[IntArr
     >>> [links.tolist() for links in edge_colouring_links(3, np.array([[0, 1], [1, 2]]), peers=1)]
     [[[0, 1]], [[1, 2]]]
     """
-    matchings = decompose_into_matchings(graph_of_edges(nodes, edges))
+    return links_of_matchings(decompose_into_matchings(graph_of_edges(nodes, edges)), peers)
+
+
+def links_of_matchings(matchings: Sequence[IntArray], peers: int) -> list[IntArray]:
+    """Return the links of rounds that use the matchings in turn, `peers` of them at a time."""
     return [np.concatenate(matchings[first : first + peers]) for first in range(0, len(matchings), peers)]
 
 

@@ -175,6 +175,8 @@ def _offer_edge_colouring(
     """Offer an edge colouring that fits the period, with optimized weights. On a ring, moves do not find its order."""
     n = objective.nodes
     edges = objective.edges
+    if np.bincount(edges.ravel()).max() > period * peers:  # no colouring fits, and that of a dense graph takes long
+        return
     links = [np.searchsorted(edges @ [n, 1], pairs @ [n, 1]) for pairs in edge_colouring_links(n, edges, peers)]
     if period % len(links) == 0:
         links *= period // len(links)
