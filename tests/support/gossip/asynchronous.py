@@ -186,6 +186,21 @@ def with_ranks_that_evaluate():
     return evaluated, mean_model(mixer)
 
 
+def with_ranks_that_evaluate_after_measuring():
+    """Only rank 3 takes steps after consensus_distance()."""
+    mixer = GossipMixer(zeros(), ring(), acid=True)
+    store = dist.distributed_c10d._get_default_store()
+    take(mixer, range(3))
+    mixer.consensus_distance()
+    if mixer.rank < 3:
+        eventually(lambda: mixer.averagings > 15)
+        store.set(f"measured {mixer.rank}", "")
+    else:
+        take(mixer, range(3, 6))
+        eventually(lambda: mixer.mix() and store.check([f"measured {rank}" for rank in range(3)]))
+    return mean_model(mixer)
+
+
 def rolled_back_after_an_evaluation():
     """Rank 0 still evaluates when the others have loaded a checkpoint and trained on."""
     mixer = GossipMixer(zeros(), ring(), acid=True)

@@ -60,6 +60,7 @@ def found(simulated):
         ("blocked", True): (ranks.with_a_blocked_rank, True),
         "uneven": (ranks.with_uneven_loops, UNEVEN),
         "evaluating": (ranks.with_ranks_that_evaluate,),
+        "measuring": (ranks.with_ranks_that_evaluate_after_measuring,),
         "rolled back late": (ranks.rolled_back_after_an_evaluation,),
         "nan": (caught, ranks.with_nan),
         ("resumed", False): (ranks.resumed, False),
@@ -126,6 +127,11 @@ def test_ranks_keep_averaging_while_they_evaluate_the_averaged_model(found):
     for evaluated, final in found["evaluating"]:
         np.testing.assert_allclose(evaluated, mean_of_changes([3] * 4), atol=1e-12)
         np.testing.assert_allclose(final, mean_of_changes([3, 3, 3, 6]), atol=1e-12)
+
+
+@pytest.mark.dist
+def test_ranks_keep_averaging_after_they_measure_the_consensus_distance(found):
+    np.testing.assert_allclose(found["measuring"], [mean_of_changes([3, 3, 3, 6])] * 4, atol=1e-12)
 
 
 @pytest.mark.dist

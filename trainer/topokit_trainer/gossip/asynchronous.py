@@ -268,7 +268,9 @@ class AsynchronousGroup(FixedGroup):
         if self._holds_mean:
             return 0.0
         self._meet_all_ranks(Request(Purpose.MEASURE, sample))
-        return self._measure_consensus_distance(sample)
+        distance = self._measure_consensus_distance(sample)
+        self._gossip.resume_on_status(continued_after=self._meetings.count)
+        return distance
 
     @contextmanager
     def mean(self, *, exact: bool, final: bool) -> Iterator[None]:

@@ -59,8 +59,8 @@ class Meetings:
         """Tell the ranks that wait how many steps this rank has taken."""
         self._peers.publish(steps=steps)
 
-    def wait_for_all(self) -> Iterator[int]:
-        """Wait until all ranks have come. Whenever others have trained on, yield the most steps that one has taken."""
+    def wait_for_all(self) -> Iterator[None]:
+        """Wait until all ranks have come. Yield whenever others have trained on."""
         self.count += 1
         name = f"meeting {self.count}"
         self._coordinator.publish(name, str(self._reported_count(self._peers.rank, "steps")))
@@ -86,15 +86,15 @@ class Meetings:
             self._coordinator.world.require_alive(MEETING_DESCRIPTION, self._others)
         return arrived is not None
 
-    def _wait_until(self, is_over: Callable[[], bool]) -> Iterator[int]:
+    def _wait_until(self, is_over: Callable[[], bool]) -> Iterator[None]:
         known = self._steps_of_others()
         pause = MIN_POLL_SECONDS
         while not is_over():
             time.sleep(pause)
             pause = min(2 * pause, MAX_POLL_SECONDS)
             steps = self._steps_of_others()
-            if progress := max(steps[rank] - known[rank] for rank in self._others):
-                yield progress
+            if any(steps[rank] > known[rank] for rank in self._others):
+                yield
             known = steps
 
     def choose_request(self, own: Request) -> Request:
@@ -113,7 +113,7 @@ class Meetings:
         self._peers.publish(**{place: self._reported_count(self._peers.rank, place) + 1})
         self._peers.send_heartbeat_now()
 
-    def wait_for_living_ranks(self, place: str) -> Iterator[int]:
+    def wait_for_living_ranks(self, place: str) -> Iterator[None]:
         """Like `wait_for_all`, but wait until the living ranks have reached `place` as often as this rank."""
         own = self._reported_count(self._peers.rank, place)
         with waiting():
