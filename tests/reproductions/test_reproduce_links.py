@@ -9,6 +9,8 @@ from reproduce_links import RIVALS, ROUNDS, SKEWED, choices, extra_loss, outcome
 from reproduce_ways import Runs
 from training_runs import Results
 
+from topokit_trainer.runner.local.data import DEBIAN_FASHION_MNIST
+
 pytestmark = pytest.mark.integration
 
 STORED = Runs(Results(RESULTS), lambda run: pytest.fail(f"this run is not stored: {run}"))
@@ -54,6 +56,8 @@ def test_with_one_round_the_design_is_about_as_good_as_its_pairs_with_halves(len
 
 @pytest.mark.slow
 def test_a_stored_run_can_be_repeated():
+    if not DEBIAN_FASHION_MNIST.is_dir():
+        pytest.skip("needs Debian's package dataset-fashion-mnist")
     run = outcomes(STORED, "triangular lattice, sorted labels")["four rounds"].run
     repeated = perform(run)
     for column in ("loss", "test"):
