@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
-LAST_RELEASE = "53790fec"  # 0.13.0
+LAST_RELEASE = "0ff35776"  # 0.14.0
 PACKAGES = ("topokit", "trainer", "cli")
 
 
