@@ -52,17 +52,8 @@ def plot_active_nodes(
         raise InputError("expected one or more results of topokit.optimal_active_nodes")
     if measured and len(measured) != len(results):
         raise InputError(f"measured must hold one dictionary for each result, {len(results)} in all")
-    panels = {
-        "predicted noise": [({p.active: p.noise for p in one.predictions}, one.recommended or 0) for one in results],
-        "the paper's bound": [(_bound_curve(one), one.active) for one in results],
-    }
-    if measured:
-        panels[f"measured {metric}"] = [
-            (dict(losses), min(losses, key=losses.__getitem__, default=0)) for losses in measured
-        ]
-    labels = add_weightings_to_labels([one.inner for one in results], [one.weights for one in results])
-    if len(set(labels)) < len(labels):
-        labels = [f"{label}, n = {one.nodes}, T = {one.iterations}" for label, one in zip(labels, results, strict=True)]
+    panels = _curves_by_panel(results, measured, metric)
+    labels = _legend_labels(results)
     with given_or_new_axes(ax, width, 0.42 * width, len(panels), len(panels)) as all_axes:
         for axes, (ylabel, curves) in zip(all_axes, panels.items(), strict=True):
             lines = _draw_panel(axes, ylabel, curves)
@@ -75,6 +66,33 @@ def plot_active_nodes(
             f"costs at most a factor of {BOUND_TIE_FACTOR}."
         )
     return all_axes[0].figure if ax is None else ax
+
+
+def _curves_by_panel(
+    results: Sequence[ActiveNodes], measured: Sequence[Curve], metric: str
+) -> dict[str, list[tuple[Curve, int]]]:
+    """Return the curves of each panel, each with its chosen number of nodes. The keys are the labels of the y-axes."""
+    panels: dict[str, list[tuple[Curve, int]]] = {
+        "predicted noise": [(_noise_curve(result), result.recommended or 0) for result in results],
+        "the paper's bound": [(_bound_curve(result), result.active) for result in results],
+    }
+    if measured:
+        panels[f"measured {metric}"] = [(losses, min(losses, key=losses.__getitem__, default=0)) for losses in measured]
+    return panels
+
+
+def _legend_labels(results: Sequence[ActiveNodes]) -> list[str]:
+    """Name each result by its topology, and also by its sizes if the topologies do not tell the results apart."""
+    labels = add_weightings_to_labels([result.inner for result in results], [result.weights for result in results])
+    if len(set(labels)) == len(labels):
+        return labels
+    return [
+        f"{label}, n = {result.nodes}, T = {result.iterations}" for label, result in zip(labels, results, strict=True)
+    ]
+
+
+def _noise_curve(result: ActiveNodes) -> dict[int, float]:
+    return {prediction.active: prediction.noise for prediction in result.predictions}
 
 
 def _bound_curve(result: ActiveNodes) -> dict[int, float]:

@@ -165,14 +165,8 @@ def draw_consensus(
     sampled_rounds = [
         _sampled_rounds(each, first, last) for each, last in zip(named.values(), last_rounds, strict=True)
     ]
-    curves = [
-        _simulate_consensus_distances(schedule, times, seed)
-        for schedule, times in zip(named.values(), sampled_rounds, strict=True)
-    ]
-    curves = [curve / curve[0] for curve in curves]
-    # Place the bottom of the y-axis below the curves that do not reach exact averaging.
-    lowest = min((float(curve[-1]) for curve in curves if curve[-1] > EXACT_AVERAGING_TOLERANCE), default=1e-6)
-    floor = float(10 ** np.clip(np.floor(np.log10(lowest)) - 1, -8, -4))
+    curves = _relative_consensus_errors(named.values(), sampled_rounds, seed)
+    floor = _lower_axis_limit(curves)
     lines = {}
     scale = 1 if font_size(axes) > 9 else 0.7
     rings = Counter[int]()
@@ -181,11 +175,7 @@ def draw_consensus(
     for k, (label, curve, style) in enumerate(zip(named, curves, topology_styles(list(named.values())), strict=True)):
         x = round_widths[k] * sampled_rounds[k]
         marker_interval = max(1, ceil(np.count_nonzero(sampled_rounds[k] > first) / 10))
-        shown = curve
-        exact_points = np.flatnonzero(curve < EXACT_AVERAGING_TOLERANCE)
-        if exact_points.size:  # the curve ends on the axis
-            first_exact = exact_points[0]
-            shown = np.append(curve[:first_exact], min(floor, curve[first_exact - 1]))
+        shown = _end_at_exact_averaging(curve, floor)
         # Curves may coincide. Later curves are thinner and have markers at other rounds, so earlier ones stay visible.
         width = max(1.8 - 0.2 * k, style["linewidth"]) * scale
         style["linewidth"] = width
@@ -230,6 +220,32 @@ def draw_consensus(
         lines.setdefault("exact", Line2D([], [], color=MUTED_COLOUR, markersize=8, **RING_MARKER_STYLE))
         CAPTIONS[axes] += " A ring on the axis marks exact averaging."
     add_legend(axes, lines | _mark_trace_ends(axes, named, round_widths, end), owns_figure)
+
+
+def _relative_consensus_errors(
+    schedules: Iterable[Schedule], sampled_rounds: list[IntArray], seed: int
+) -> list[FloatArray]:
+    """Simulate each schedule, and return its errors at the sampled rounds, relative to the first."""
+    curves = []
+    for schedule, rounds in zip(schedules, sampled_rounds, strict=True):
+        distances = _simulate_consensus_distances(schedule, rounds, seed)
+        curves.append(distances / distances[0])
+    return curves
+
+
+def _lower_axis_limit(curves: list[FloatArray]) -> float:
+    """Return a power of ten below the curves that do not reach exact averaging."""
+    lowest = min((float(curve[-1]) for curve in curves if curve[-1] > EXACT_AVERAGING_TOLERANCE), default=1e-6)
+    return float(10 ** np.clip(np.floor(np.log10(lowest)) - 1, -8, -4))
+
+
+def _end_at_exact_averaging(curve: FloatArray, floor: float) -> FloatArray:
+    """Return the part of the curve to draw. If it reaches the exact mean, it ends on the axis, at `floor`."""
+    exact_points = np.flatnonzero(curve < EXACT_AVERAGING_TOLERANCE)
+    if not exact_points.size:
+        return curve
+    first_exact = exact_points[0]
+    return np.append(curve[:first_exact], min(floor, curve[first_exact - 1]))
 
 
 def _mark_trace_ends(

@@ -141,21 +141,33 @@ def schedules_by_label(
             needs_size = label is not None and len(own_sizes) > 1
             labelled_items.append((f"{label} ({size} nodes)" if needs_size else label, item))
     made = [schedule for (schedule,) in apply_failures_for_plot(designed, seed, uses_rates=uses_rates)]
+    labels = _unique_labels(labelled_items, made, has_several_rules=len(rules) > 1)
+    named = dict(zip(labels, made, strict=True))
+    if _has_own_labels(schedules, items):
+        return named
+    return with_weightings_in_labels(named)
+
+
+def _unique_labels(
+    items: Sequence[tuple[str | None, ScheduleLike]], schedules: Sequence[Schedule], *, has_several_rules: bool
+) -> list[str]:
+    """Return each item's label, or else its schedule's name. Equal ones also name their input or their weighting."""
     names = []
     details = []
-    for (label, item), schedule in zip(labelled_items, made, strict=True):
+    for (label, item), schedule in zip(items, schedules, strict=True):
         names.append(schedule.name if label is None else str(label))
-        if len(rules) == 1 and (isinstance(item, str) or is_name(item)):
+        if not has_several_rules and (isinstance(item, str) or is_name(item)):
             details.append(name_of(item))
         else:
             details.append(schedule.origin.weights or schedule.kind)
-    named = dict(zip(make_labels_unique(names, details), made, strict=True))
-    has_own_labels = any(label is not None for label, _ in items)
+    return make_labels_unique(names, details)
+
+
+def _has_own_labels(schedules: Schedules, items: Sequence[tuple[str | None, ScheduleLike]]) -> bool:
+    """Return whether the user chose any of the labels."""
     if isinstance(schedules, Comparison) and not any(row.has_own_label for row in schedules.compared):
-        has_own_labels = False  # they are the names of its rows
-    if has_own_labels:
-        return named
-    return with_weightings_in_labels(named)
+        return False  # the labels are the names of its rows
+    return any(label is not None for label, _ in items)
 
 
 def _as_size_list(nodes: int | Iterable[int] | None) -> Sequence[int | None]:

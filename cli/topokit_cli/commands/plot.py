@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
 
@@ -55,9 +56,7 @@ def plot(
       topokit plot schedule.json --rounds 4:8 --layout circle -o rounds.svg
       topokit plot pairwise:graph=ring -n 32 -w consensus --acid -o acid.png
     """
-    from topokit.analysis.conditions import apply_failures_for_plot
     from topokit.pictures import plot_weights
-    from topokit.pictures.figures import with_weightings_in_labels
 
     check_figure_path(output)
     if spectra or what == "spectra":
@@ -67,26 +66,7 @@ def plot(
         refuse("--layout", f"it only applies to --what graph, not to --what {what}")
     if acid and what != "consensus":
         refuse("--acid", f"it only applies to --what consensus, not to --what {what}")
-    designs = list(source_options.design(source_options.read(source_options.links.read())))
-    schedules_with_facts = [(each.schedule, each.facts) for each in designs]
-    groups = apply_failures_for_plot(
-        schedules_with_facts, source_options.seed, uses_rates=what in ("spectrum", "consensus")
-    )
-    all_schedules = [schedule for group in groups for schedule in group]
-    origins = [each.origin for each, group in zip(designs, groups, strict=True) for _ in group]
-    notes = [
-        f"{origin}: {note}" for schedule, origin in zip(all_schedules, origins, strict=True) for note in schedule.notes
-    ]
-    for note in dict.fromkeys(notes):
-        out.note(note)
-    if labels:
-        schedules = schedules_by_label(all_schedules, origins, labels)
-    elif what == "graph":
-        schedules = with_weightings_in_labels(schedules_by_label(all_schedules, origins))
-    else:
-        schedules = with_weightings_in_labels(
-            schedules_by_label(all_schedules, origins, list(map(_legend_label, all_schedules, origins)))
-        )
+    schedules = _read_labelled_schedules(source_options, what, labels)
     out.status(f"drawing {output}")
     if what == "graph":
         figure = topokit.plot_graph(schedules, rounds=round_range, layout=layout, width=figure_width)
@@ -99,6 +79,33 @@ def plot(
             schedules, rounds=round_range, acid=acid, seed=source_options.seed, width=figure_width or 7.2
         )
     write_figure(figure, output)
+
+
+def _read_labelled_schedules(
+    source_options: SourceOptions, what: str, labels: list[str]
+) -> Mapping[str, topokit.Schedule]:
+    """Return the schedules to draw by their labels, and print their notes."""
+    from topokit.analysis.conditions import apply_failures_for_plot
+    from topokit.pictures.figures import with_weightings_in_labels
+
+    designs = list(source_options.design(source_options.read(source_options.links.read())))
+    schedules_with_facts = [(each.schedule, each.facts) for each in designs]
+    groups = apply_failures_for_plot(
+        schedules_with_facts, source_options.seed, uses_rates=what in ("spectrum", "consensus")
+    )
+    schedules = [schedule for group in groups for schedule in group]
+    origins = [each.origin for each, group in zip(designs, groups, strict=True) for _ in group]
+    notes = [
+        f"{origin}: {note}" for schedule, origin in zip(schedules, origins, strict=True) for note in schedule.notes
+    ]
+    for note in dict.fromkeys(notes):
+        out.note(note)
+    if labels:
+        return schedules_by_label(schedules, origins, labels)
+    if what == "graph":
+        return with_weightings_in_labels(schedules_by_label(schedules, origins))
+    legend_labels = list(map(_legend_label, schedules, origins))
+    return with_weightings_in_labels(schedules_by_label(schedules, origins, legend_labels))
 
 
 def _parse_plot_rounds(what: str, rounds: str | None) -> range | None:
