@@ -32,8 +32,10 @@ from topokit.request import Request
 from topokit.request.on_links import learn_rounds_for_request
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
+sys.path.insert(0, str(Path(__file__).parents[1] / "reproductions"))
 from support.cases.exact_mean import EXACT_ROUNDS_FILE, benchmark_graphs, geometric
 
+PAGE = Path(__file__).parents[2] / "docs" / "topologies.md"
 RADII = {100: 0.195, 1000: 0.058}
 ONE_SGD_STEP = """
 import torch
@@ -129,6 +131,8 @@ def exact_rounds(graph, peers):
 
 
 def print_exact_rounds():
+    from results_page import write_pages  # imports PyTorch, which would count in the memory of child processes
+
     rows = []
     for (kind, graphs), peers in product(benchmark_graphs().items(), (1, 2, None)):
         results = [
@@ -142,6 +146,24 @@ def print_exact_rounds():
         writer = csv.DictWriter(file, rows[0], lineterminator="\n")
         writer.writeheader()
         writer.writerows(rows)
+    write_pages(ratio_tables(), PAGE)
+
+
+def ratio_tables():
+    """Return the manual's table of the stored rounds over their lower bound, with the tree's in parentheses."""
+    from training_runs import Table
+
+    stored = list(csv.DictReader(EXACT_ROUNDS_FILE.read_text(encoding="utf-8").splitlines()))
+    rows = []
+    for kind, word in (("clusters", "cluster"), ("sparse", "sparse")):
+        cells = []
+        for peers in ("1", "all"):
+            graphs = [row for row in stored if kind in row["set"] and row["peers"] == peers]
+            best = np.mean([int(row["rounds"]) / int(row["bound"]) for row in graphs])
+            tree = np.mean([int(row["tree rounds"]) / int(row["bound"]) for row in graphs])
+            cells.append(f"{best:.2f} ({tree:.2f})")
+        rows.append([f"{len(graphs)} {word} graphs", *cells])
+    return {"exact-ratios": Table(["mean over", "one peer", "all peers"], rows)}
 
 
 def print_exact_seconds(nodes, radius):

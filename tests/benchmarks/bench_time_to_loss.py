@@ -24,7 +24,7 @@ from math import inf
 
 from loss_hosts import NETWORKS, STEP_SECONDS, Setting, measure
 from reproduce_ways import RESULTS, Runs, perform
-from results_page import FOLDERS, PAGE, documented
+from results_page import FOLDERS, PAGE, write_pages
 from steps_to_loss import LONGEST, NODES, TASKS, outer_settings, steps_to_ddp_loss
 from training_runs import RESULTS_FOLDER, Results, Table
 
@@ -37,6 +37,7 @@ from support.gossip.ways import HALF, LATE, LOW_RANK, OUTER, POST_LOCAL, RANKS, 
 TIMES = RESULTS_FOLDER / "step-seconds.json"
 PAGES = {"gpt": PAGE, "cnn": RESULTS_FOLDER / "README.md"}
 NO_MESSAGES = "local"
+WAYS_OF_PYTORCH = ("ddp", "fp16", *LOW_RANK, *POST_LOCAL)
 ROWS = {
     NO_MESSAGES: "the limit: DDP's steps without messages",
     "ddp": "DDP",
@@ -98,6 +99,31 @@ def table(task: str, steps: Mapping[str, float], times: Times) -> Table:
         span = " to ".join(dict.fromkeys(_number(count, LONGEST) for count in (counts[0], counts[-1])))
         rows.append((label, span, *(_best_of(ways, steps, step_seconds) for step_seconds in times[task].values())))
     return Table(["method", "steps", *(f"{network}, s" for network in times[task])], rows)
+
+
+def speed_ups(steps: Mapping[str, float], times: Mapping[str, Mapping[str, float]]) -> Table:
+    """Return the fastest method on each network, and its speed-up over DDP and over PyTorch's fastest method."""
+    rows = []
+    for network, step_seconds in times.items():
+        seconds = seconds_to_loss(steps, step_seconds)
+        best = fastest(seconds)
+        rival = fastest({way: seconds[way] for way in seconds if way in WAYS_OF_PYTORCH})
+        over_ddp = _two_digits(seconds["ddp"] / seconds[best])
+        over_rival = _two_digits(seconds[rival] / seconds[best])
+        rows.append((network, ROWS[best], over_ddp, f"{over_rival} ({ROWS[rival]})"))
+    return Table(["network", "fastest method", "speed-up over DDP", "over PyTorch's best method"], rows)
+
+
+def _two_digits(factor: float) -> str:
+    return f"{factor:.1f}" if factor < 10 else f"{factor:.0f}"
+
+
+def tables(task: str, steps: Mapping[str, float], times: Times) -> dict[str, Table]:
+    """Return the tables of a task's page, by their markers."""
+    made = {f"time-to-loss-{task}": table(task, steps, times)}
+    if task == "gpt":
+        made["speed-ups"] = speed_ups(steps, times[task])
+    return made
 
 
 def _best_of(ways: Sequence[str], steps: Mapping[str, float], step_seconds: Mapping[str, float]) -> str:
@@ -167,8 +193,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(f"\n{made.markdown}\n", flush=True)
         if not options.keep_windows:
             TIMES.write_text(json.dumps(times, indent=1) + "\n")
-            for path, text in documented({f"time-to-loss-{task}": made}, PAGES[task]).items():
-                path.write_text(text)
+            write_pages(tables(task, steps[task], times), PAGES[task])
 
 
 if __name__ == "__main__":

@@ -3,7 +3,6 @@
 import json
 from functools import partial
 from math import inf, log
-from pathlib import Path
 
 import bench_time_to_loss as bench
 import loss_hosts
@@ -17,14 +16,12 @@ from training_runs import Results
 
 from topokit.errors import InputError
 
-from support.gossip.ways import LOW_RANK, POST_LOCAL
+from support.pages import marked_rows
 from support.processes.hosts import namespaces_allowed
 
 pytestmark = pytest.mark.integration
 
 TIMES = json.loads(bench.TIMES.read_text())
-PLANNER_PAGE = (Path(__file__).parents[2] / "docs" / "planner.md").read_text()
-RESULTS_PAGE = (Path(__file__).parents[2] / "docs" / "results.md").read_text()
 RECOMMENDED_AS = {"hook-int4": "hook", "overlap-int8": "gossip", "outer-15": "outer steps"}
 SETTINGS = [Setting(task, network) for task in TASKS for network in NETWORKS]
 each_setting = pytest.mark.parametrize("setting", SETTINGS, ids=lambda one: f"{one.task}-{one.network}")
@@ -90,26 +87,22 @@ def test_a_late_start_costs_the_all_reduce_in_its_own_precision():
     ]
 
 
-@pytest.mark.parametrize("network", NETWORKS)
-def test_the_manual_compares_with_the_fastest_method_of_pytorch(steps, network):
-    seconds = seconds_on(Setting("gpt", network), steps)
-    best = seconds[bench.fastest(seconds)]
-    baseline = min(seconds[way] for way in seconds if way in ("ddp", "fp16", *LOW_RANK, *POST_LOCAL))
-    (line,) = (line for line in RESULTS_PAGE.splitlines() if line.startswith(f"| {network} | "))
-    shown = [float(cell.split()[0]) for cell in line.split(" | ")[-2:]]
-    assert shown == [float(f"{slower / best:.2g}") for slower in (seconds["ddp"], baseline)]
+def test_the_speed_ups_are_over_ddp_and_over_the_fastest_method_of_pytorch():
+    counts = {"local": 100, "ddp": 100, "powersgd": 150, "post-local-8": 200, "hook-int4": 100}
+    seconds = {"local": 1, "ddp": 24, "powersgd": 2, "post-local-8": 2, "hook-int4": 2}
+    assert bench.speed_ups(counts, {"slow": seconds}).rows == [("slow", "topokit's hook", "12", "1.5 (PowerSGD)")]
 
 
 def test_the_manual_shows_the_stored_results(steps):
     for task in TASKS:
-        page, table = bench.PAGES[task], bench.table(task, steps[task], TIMES)
-        assert documented({f"time-to-loss-{task}": table}, page) == {page: page.read_text()}
+        page = bench.PAGES[task]
+        assert documented(bench.tables(task, steps[task], TIMES), page) == {page: page.read_text()}
 
 
 @each_setting
 def test_the_manual_recommends_the_fastest_method(steps, setting):
-    row = next(line for line in PLANNER_PAGE.splitlines() if line.startswith(f"| {setting.network}: "))
-    recommended = dict(zip(TASKS, row.strip("| ").split(" | ")[1:], strict=True))[setting.task]
+    cells = {name.partition(":")[0]: cells for name, *cells in marked_rows("planner.md", "fastest-methods")}
+    recommended = dict(zip(TASKS, cells[setting.network], strict=True))[setting.task]
     assert RECOMMENDED_AS[bench.fastest(seconds_on(setting, steps))] == recommended
 
 

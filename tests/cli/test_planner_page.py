@@ -1,21 +1,15 @@
 """The table of docs/planner.md recommends what the planner recommends."""
 
 import re
-from pathlib import Path
 
 import pytest
 
 from support.cases.grids import fast_only
+from support.pages import marked_rows
 
 pytestmark = pytest.mark.integration
 
-PAGE = (Path(__file__).parents[2] / "docs" / "planner.md").read_text()
-SECTION = PAGE.partition("## Which method to choose")[2].partition("\n## ")[0].partition("these cases:")[2]
-ROWS = [line.strip("| ").split(" | ") for line in SECTION.splitlines() if line.startswith("| ")][2:]
-
-
-def test_the_table_is_found():
-    assert len(ROWS) >= 5
+ROWS = marked_rows("planner.md", "planned-cases")
 
 
 @pytest.mark.parametrize("row", fast_only(ROWS, *ROWS[:2]), ids=lambda row: row[0][:40])

@@ -1,9 +1,7 @@
 """Requests beyond a limit of size are refused before they allocate memory, and those below it fit."""
 
 import json
-import re
 import sys
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,6 +12,8 @@ from topokit.learned import Limits
 from topokit.network import Network
 from topokit.registry import TOPOLOGIES
 from topokit.system import sizes
+
+from support.pages import marked_rows
 
 NETWORK = "--bandwidth 1Gbit/s --model-size 1MB"
 LIMITS = [limit for limit in vars(sizes).values() if isinstance(limit, sizes.SizeLimit)]
@@ -130,7 +130,6 @@ def test_every_limit_is_stated_by_its_error():
 
 
 def test_the_limits_in_the_docs_are_those_of_the_code():
-    page = (Path(__file__).parents[2] / "docs" / "install.md").read_text(encoding="utf-8")
-    stated = dict(re.findall(r"(?m)^\| (a .+?) \| ([0-9].*) \|$", page))
+    stated = {request: limit for request, limit in marked_rows("install.md", "limits") if request.startswith("a ")}
     assert stated
     assert stated.items() <= {limit.request: f"{limit.most:,} {limit.unit}" for limit in LIMITS}.items()

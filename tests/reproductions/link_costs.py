@@ -3,7 +3,6 @@
 results/link-costs.jsonl has the steps of each case's schedules. Delete it to repeat them; that needs MNIST=FOLDER.
 """
 
-import json
 from functools import partial
 from pathlib import Path
 from statistics import geometric_mean
@@ -11,6 +10,7 @@ from statistics import geometric_mean
 import networkx as nx
 import numpy as np
 from link_steps import FASHION, MNIST, Entry, generated, label_shares, least_steps, mean_steps
+from results_file import ResultsFile
 from scipy.optimize import least_squares
 from training_runs import RESULTS_FOLDER, rounded
 
@@ -83,7 +83,7 @@ def perform(name: str, mnist: Path | None) -> dict:
 
 
 def stored() -> list[dict]:
-    return [json.loads(line) for line in RESULTS.read_text().splitlines()] if RESULTS.exists() else []
+    return ResultsFile(RESULTS).records
 
 
 def fitted(records: list[dict], kind: str) -> DistanceCost:
@@ -116,10 +116,8 @@ def plan_factor(records: list[dict]) -> float:
 
 def main(mnist: Path | None = None) -> None:
     """Train the cases that are missing, and print the constants."""
+    file = ResultsFile(RESULTS)
     for name in CASES:
-        if name not in {record["case"] for record in stored()}:
-            line = json.dumps(perform(name, mnist))
-            with RESULTS.open("a") as file:
-                print(line, file=file)
+        file.find_or_compute("case", name, partial(perform, name, mnist))
     print(*(f"{kind}: {fitted(stored(), kind)}" for kind in ("plain", "corrected")), sep="\n")
     print(f"plans need {plan_factor(stored()):.2g} times their predicted steps")

@@ -11,7 +11,6 @@ link_costs.py fits the constants of the ranking on other networks, and only with
 needs to be advised was set after a race on the first cluster; the second was added to test it.
 """
 
-import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,7 +19,8 @@ from pathlib import Path
 from statistics import geometric_mean
 
 from link_steps import FASHION, MNIST_ADAMW, MOST_STEPS, Entry, generated, label_shares, mean_steps
-from results_page import documented
+from results_file import ResultsFile
+from results_page import write_pages
 from training_runs import DOCS, RESULTS_FOLDER, Table, rounded
 
 from topokit import design, recommend
@@ -117,7 +117,7 @@ def perform(name: str, folder: Path | None, mnist: Path | None) -> dict:
 
 
 def stored() -> list[dict]:
-    return [json.loads(line) for line in RESULTS.read_text().splitlines()] if RESULTS.exists() else []
+    return ResultsFile(RESULTS).records
 
 
 def seconds(row: dict, target: int) -> float:
@@ -154,13 +154,9 @@ def tables() -> dict[str, Table]:
 
 def main(folder: Path | None = None, mnist: Path | None = None) -> None:
     """Train the cases that are missing, and write the tables."""
+    file = ResultsFile(RESULTS)
     for name in CASES:
-        if name not in {record["case"] for record in stored()}:
-            line = json.dumps(perform(name, folder, mnist))
-            with RESULTS.open("a") as file:
-                print(line, file=file)
-            print(f"finished {name}", flush=True)
+        file.find_or_compute("case", name, partial(perform, name, folder, mnist))
     made = tables()
     print(made["link-seconds"].markdown)
-    for path, text in documented(made, PAGE).items():
-        path.write_text(text)
+    write_pages(made, PAGE)

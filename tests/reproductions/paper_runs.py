@@ -1,10 +1,11 @@
 """The runs of the five papers on Fashion-MNIST: planned from their settings files, and stored one per line."""
 
-import json
 from collections.abc import Iterator
 from dataclasses import replace
 from math import inf
 from pathlib import Path
+
+from results_file import ResultsFile
 
 from topokit_cli.commands.train.sweep import merge_method_settings, plan_runs
 from topokit_trainer import train
@@ -57,20 +58,15 @@ class PaperResults:
     """The finished runs in a file."""
 
     def __init__(self, path: Path) -> None:
-        self.path = path
-        self.lines = [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+        self.file = ResultsFile(path)
 
     def find(self, single: MethodSweep) -> dict | None:
-        wanted = settings_of(single)
-        return next((line for line in self.lines if line["settings"] == wanted), None)
+        return self.file.find("settings", settings_of(single))
 
     def compute(self, single: MethodSweep) -> None:
         """Train a run or a search, and append it to the file."""
         measure = _search if searches(single) else _train
-        line = {"settings": settings_of(single)} | measure(planned(single))
-        self.lines.append(line)
-        with self.path.open("a") as file:
-            file.write(json.dumps(line, sort_keys=True) + "\n")
+        self.file.append({"settings": settings_of(single)} | measure(planned(single)))
 
     def trials(self, method: MethodSweep) -> list[MethodSweep]:
         """Return the runs that tune a method: every learning rate, on the first seed."""

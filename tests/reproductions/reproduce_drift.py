@@ -10,12 +10,12 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
 
 from drift_tasks import TASKS
 from outer_tasks import OPTIMIZERS, train_on, trained
 from reproduce_ways import Runs, Setup
-from results_page import FOLDERS, command, documented, folder_of
+from results_file import add_results_option
+from results_page import FOLDERS, command, folder_of, write_pages
 from torch import nn, optim
 from training_runs import RESULTS_FOLDER, Result, Results, Run, Table
 
@@ -144,7 +144,7 @@ def tables(runs: Runs) -> dict[str, Table]:
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--text", default="", help=FOLDERS["TEXT"])
-    parser.add_argument("--results", type=Path, default=RESULTS, help="with another file, the manual is not changed")
+    add_results_option(parser, RESULTS)
     options = parser.parse_args(arguments)
     try:
         made = tables(Runs(Results(options.results), partial(perform, text=options.text)))
@@ -152,9 +152,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"error: {error}", file=sys.stderr)
         return 1
     print(*(each.markdown for each in made.values()), sep="\n\n")
-    if options.results.resolve() == RESULTS.resolve():
-        for path, text in documented(made).items():
-            path.write_text(text)
+    if options.results == RESULTS:
+        write_pages(made)
     return 0
 
 

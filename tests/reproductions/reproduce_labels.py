@@ -5,14 +5,14 @@ helps. The script trains the runs that the results file lacks, and writes the ta
 """
 
 import argparse
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
 import numpy as np
-from results_page import command, documented
+from results_file import ResultsFile, add_results_option, tune_rate
+from results_page import command, write_pages
 from scipy.optimize import linear_sum_assignment
 from training_runs import DOCS, RESULTS_FOLDER, Spread, Table
 
@@ -105,29 +105,21 @@ class Results:
     """The finished runs in a file, one per line. A missing run is trained with `perform`."""
 
     def __init__(self, path: Path, perform=trained) -> None:
-        self.path, self.perform = path, perform
-        self.lines = [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+        self.file = ResultsFile(path)
+        self.perform = perform
 
     def of(self, method: Method, seed: int) -> dict:
         run = {"schedule": method.schedule or "stl-fw", "degree": method.degree, "for_data": method.for_data}
         run |= {"lambda": method.penalty, "lr": method.lr, "seed": seed, "nodes": NODES, **SETTINGS}
-        if all(line["run"] != run for line in self.lines):
-            print(f"{method.name}, degree {method.degree}, lr {method.lr:g}, seed {seed}", flush=True)
-            self.lines.append({"run": run, **self.perform(method, seed)})
-            with self.path.open("a") as file:
-                file.write(json.dumps(self.lines[-1]) + "\n")
-        return next(line for line in self.lines if line["run"] == run)
+        return self.file.find_or_compute("run", run, lambda: self.perform(method, seed))
 
     def tuned(self, method: Method) -> list[dict]:
         """Return the runs of all seeds at the method's learning rate, after tuning."""
 
-        def accuracy(lr: float) -> float:
-            return self.of(replace(method, lr=lr), SEEDS[0])["node_accuracy_mean"]
+        def error(lr: float) -> float:
+            return 1 - self.of(replace(method, lr=lr), SEEDS[0])["node_accuracy_mean"]
 
-        lr = method.lr
-        for factor in (2, 0.5):
-            while accuracy(factor * lr) > accuracy(lr):
-                lr *= factor
+        lr = tune_rate(error, method.lr)
         return [self.of(replace(method, lr=lr), seed) for seed in SEEDS]
 
 
@@ -143,14 +135,12 @@ def table(results: Results) -> Table:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--results", type=Path, default=RESULTS, help="file for the runs; with another file, the manual is not changed"
-    )
+    add_results_option(parser, RESULTS)
     options = parser.parse_args(arguments)
     made = table(Results(options.results))
     print(f"\n{made.markdown}")
-    if options.results.resolve() == RESULTS.resolve():
-        PAGE.write_text(documented({"labels": made}, PAGE)[PAGE])
+    if options.results == RESULTS:
+        write_pages({"labels": made}, PAGE)
     return 0
 
 

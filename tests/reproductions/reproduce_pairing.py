@@ -5,7 +5,6 @@ This script does the runs that the results file lacks, and writes the tables of 
 """
 
 import argparse
-import json
 import os
 import subprocess
 import sys
@@ -17,6 +16,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
 from pairing_runs import CURVATURES, Run, perform
+from results_file import ResultsFile, add_results_option
 
 # Every rank imports this file, so the functions below import what is slow to load.
 
@@ -61,20 +61,18 @@ RUNS = [*QUADRATIC, *(run for row in TRAINING_ROWS for run in row)]
 def read_results(path):
     """Return the stored result of each run."""
     results = {}
-    for line in path.read_text().splitlines() if path.exists() else []:
-        result = json.loads(line)
+    for result in ResultsFile(path).records:
         settings = result["run"]
         results[Run(**settings | {"slow": tuple(settings["slow"])})] = result
     return results
 
 
 def perform_missing(protocol, path):
+    file = ResultsFile(path)
     for run in RUNS:
         if run.protocol == protocol and run not in read_results(path):
             print(run, flush=True)
-            result = {"run": asdict(run)} | perform(run)
-            with path.open("a") as file:
-                file.write(json.dumps(result) + "\n")
+            file.append({"run": asdict(run)} | perform(run))
 
 
 def perform_baseline(path):
@@ -128,10 +126,10 @@ def tables(results):
 
 
 def main():
-    from results_page import documented
+    from results_page import write_pages
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--results", type=Path, default=RESULTS, help="file for the runs; another one changes no page")
+    add_results_option(parser, RESULTS)
     parser.add_argument("--as-baseline", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.as_baseline:
@@ -143,8 +141,8 @@ def main():
     made = tables(read_results(options.results))
     for table in made.values():
         print(f"\n{table.markdown}")
-    if options.results.resolve() == RESULTS.resolve():
-        PAGE.write_text(documented(made, PAGE)[PAGE])
+    if options.results == RESULTS:
+        write_pages(made, PAGE)
 
 
 if __name__ == "__main__":

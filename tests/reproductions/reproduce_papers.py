@@ -12,6 +12,7 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 from paper_runs import PaperResults, changed, has_longer_run, methods, planned, searches, settings_of
+from results_file import add_results_option
 from results_page import command, documented
 from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Spread, Table
 
@@ -190,9 +191,7 @@ def _share_accuracy(every: Sequence) -> None:
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=EXPERIMENTS, help="run one settings file instead of all")
-    parser.add_argument(
-        "--results", type=Path, default=RESULTS, help="file for the runs; with another file, the manual is not changed"
-    )
+    add_results_option(parser, RESULTS)
     options = parser.parse_args(arguments)
     results = PaperResults(options.results)
     for paper in [options.only] if options.only else EXPERIMENTS:
@@ -201,7 +200,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"{single.label}, lr {run['lr']:g}, seed {run['seed']}, {run['steps']} steps", flush=True)
             results.compute(single)
         print(f"\n{details(results, paper).markdown}\n")
-        if options.results.resolve() != RESULTS.resolve():
+        if options.results != RESULTS:
             continue
         for path, text in pages(results, paper).items():
             path.write_text(text)

@@ -17,13 +17,13 @@ from dataclasses import dataclass
 from functools import cache
 from itertools import pairwise, product
 from math import inf, isinf, log
-from pathlib import Path
 from statistics import median
 from typing import Any
 
 import numpy as np
 import tuned_steps
-from results_page import command, documented, folder_of
+from results_file import add_results_option
+from results_page import command, folder_of, write_pages
 from scipy.optimize import least_squares
 from training_runs import RESULTS_FOLDER, Result, Results, Run, Table, perform_all
 
@@ -328,7 +328,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--mnist", default="", help="folder that holds the files in MNIST format")
     parser.add_argument("--text", default="", help="folder that holds text files")
     parser.add_argument("--processes", type=int, default=2, help="runs at the same time (default: 2)")
-    parser.add_argument("--results", type=Path, default=RESULTS, help="file that keeps what has been run")
+    add_results_option(parser, RESULTS)
     parser.add_argument("--draw", action="store_true", help="run nothing, make tables of what there is")
     options = parser.parse_args(arguments)
     results, failed = Results(options.results, ("step", "loss")), []
@@ -345,9 +345,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     made = tables(results)
     for name, table in made.items():
         print(f"\n{name}\n\n{table.markdown}")
-    if options.results.resolve() == RESULTS:
-        for path, text in documented(made).items():
-            path.write_text(text)
+    if options.results == RESULTS:
+        write_pages(made)
     for line in failed:
         print(f"error: {line}", file=sys.stderr)
     return 1 if failed else 0

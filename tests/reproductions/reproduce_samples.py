@@ -5,17 +5,17 @@ results/README.md. That page describes the task.
 """
 
 import argparse
-import json
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
 import numpy as np
 import torch
-from results_page import command, documented
+from results_file import ResultsFile, add_results_option, tune_rate
+from results_page import command, write_pages
 from torch import nn
 from torch.utils.data import TensorDataset
-from training_runs import RESULTS_FOLDER, Spread, Table
+from training_runs import DOCS, RESULTS_FOLDER, Spread, Table
 
 from topokit import design
 from topokit_trainer import Data, TrainConfig, train
@@ -24,6 +24,7 @@ from topokit_trainer.runner.local.data import fashion_mnist
 from topokit_trainer.runner.problems.loading import load_problem
 
 PAGE = RESULTS_FOLDER / "README.md"
+MANUAL_PAGE = DOCS / "training.md"
 RESULTS = RESULTS_FOLDER / "samples.jsonl"
 NODES = 16
 SEEDS = (0, 1, 2)
@@ -136,17 +137,11 @@ class Results:
     """The finished runs in a file, one per line. A missing run is trained with `perform`."""
 
     def __init__(self, path: Path, perform=perform) -> None:
-        self.path = path
+        self.file = ResultsFile(path)
         self.perform = perform
-        self.lines = [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
     def of(self, **run) -> dict:
-        if all(line["run"] != run for line in self.lines):
-            print(*run.values(), sep=", ", flush=True)
-            self.lines.append({"run": run, **self.perform(**run)})
-            with self.path.open("a") as file:
-                file.write(json.dumps(self.lines[-1]) + "\n")
-        return next(line for line in self.lines if line["run"] == run)
+        return self.file.find_or_compute("run", run, lambda: self.perform(**run))
 
     def tuned(self, split: str, method: str, **task) -> list[dict]:
         """Return all seeds at a rate whose validation loss on the first seed beats those of its half and its double."""
@@ -154,10 +149,7 @@ class Results:
         def loss(lr: float) -> float:
             return self.of(split=split, method=method, lr=lr, seed=SEEDS[0], **task)["validation_loss"] or np.inf
 
-        lr = METHODS[method]["lr"]
-        for factor in (2, 0.5):
-            while loss(factor * lr) < loss(lr):
-                lr *= factor
+        lr = tune_rate(loss, METHODS[method]["lr"])
         return [self.of(split=split, method=method, lr=lr, seed=seed, **task) for seed in SEEDS]
 
 
@@ -185,17 +177,32 @@ def tables(results: Results) -> dict[str, Table]:
     return {"samples": table(results), "samples-standardized": standardized_table(results)}
 
 
+def changes_of_loss(results: Results) -> dict[str, str]:
+    """Return the percentages that the manual quotes. One is negative if the change has the other direction."""
+
+    def rise(split: str, **task) -> int:
+        equal = np.mean([run["loss"] for run in results.tuned(split, "SGD, equal", **task)])
+        weighted = np.mean([run["loss"] for run in results.tuned(split, "SGD, samples", **task)])
+        return round(100 * (weighted / equal - 1))
+
+    return {
+        "fall-with-classes": str(-rise("Dirichlet classes")),
+        "rise-with-sizes": str(rise("lognormal sizes")),
+        "fall-if-standardized": str(-rise("lognormal sizes", standardized=True)),
+    }
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--results", type=Path, default=RESULTS, help="file for the runs; with another file, the page is not changed"
-    )
+    add_results_option(parser, RESULTS)
     options = parser.parse_args(arguments)
-    made = tables(Results(options.results))
+    results = Results(options.results)
+    made = tables(results)
     for one in made.values():
         print(f"\n{one.markdown}")
-    if options.results.resolve() == RESULTS.resolve():
-        PAGE.write_text(documented(made, PAGE)[PAGE])
+    if options.results == RESULTS:
+        write_pages(made, PAGE)
+        write_pages(changes_of_loss(results), MANUAL_PAGE)
     return 0
 
 

@@ -5,7 +5,6 @@ speeds are simulated. Finished runs are kept in results/unequal-results.jsonl.
 """
 
 import argparse
-import json
 import sys
 from copy import deepcopy
 from functools import cache, partial
@@ -19,6 +18,7 @@ from unittest import mock
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
+from results_file import ResultsFile, add_results_option
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -236,18 +236,8 @@ def perform(run, folder):
         return threads.run_sites(own, own, topology="tree-packing", split_batch=True)["site0"].learner.loss()
 
 
-def stored(path):
-    lines = map(json.loads, path.read_text().splitlines() if path.exists() else [])
-    return {Run(*line["run"]): line["loss"] for line in lines}
-
-
-def loss_of(run, folder, path):
-    if run not in stored(path):
-        line = json.dumps({"run": run, "loss": perform(run, folder)})
-        with path.open("a") as file:
-            print(line, file=file)
-        print(line, flush=True)
-    return stored(path)[run]
+def loss_of(run, folder, file):
+    return file.find_or_compute("run", run, lambda: {"loss": perform(run, folder)})["loss"]
 
 
 def excess(loss, task, speeds, every, chosen=False, seeds=SEEDS):
@@ -267,9 +257,9 @@ def table(loss):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--text", type=Path, required=True, help="a folder with .txt or .md files")
-    parser.add_argument("--results", type=Path, default=RESULTS, help="runs that this file has are not repeated")
+    add_results_option(parser, RESULTS)
     options = parser.parse_args()
-    print(table(partial(loss_of, folder=options.text, path=options.results)))
+    print(table(partial(loss_of, folder=options.text, file=ResultsFile(options.results))))
 
 
 if __name__ == "__main__":

@@ -18,14 +18,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import floor, inf, log10
-from pathlib import Path
 
 import numpy as np
 import outer_tasks
 import rank_runs
 import varied_tasks
 from matplotlib.figure import Figure
-from results_page import FOLDERS, command, documented, folder_of
+from results_file import add_results_option
+from results_page import FOLDERS, command, folder_of, write_pages
 from torch import nn, optim
 from training_runs import FIGURES, RESULTS_FOLDER, Result, Results, Run, Spread, Table
 
@@ -257,8 +257,7 @@ PARTS = {
 
 
 def write_into_manual(part: str, runs: Runs) -> None:
-    for path, text in documented({f"ways-{part}": PARTS[part](runs)}).items():
-        path.write_text(text)
+    write_pages({f"ways-{part}": PARTS[part](runs)})
     if part == "time":
         with figure_style():
             save_figure(time_figure(runs), FIGURE)
@@ -268,15 +267,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--text", default="", help=FOLDERS["TEXT"])
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="default: all")
-    parser.add_argument(
-        "--results", type=Path, default=RESULTS, help="file for the runs; with another file, the manual is not changed"
-    )
+    add_results_option(parser, RESULTS)
     options = parser.parse_args(arguments)
     runs = Runs(Results(options.results), partial(perform, text=options.text))
     try:
         for part in options.parts:
             print(f"\n{part}\n\n{PARTS[part](runs).markdown}\n", flush=True)
-            if options.results.resolve() == RESULTS.resolve():
+            if options.results == RESULTS:
                 write_into_manual(part, runs)
     except InputError as error:
         print(f"error: {error}", file=sys.stderr)

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from matplotlib.figure import Figure
+from results_file import add_results_option
 from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Perform, Results, Run, Table, perform, perform_all
 
 from topokit.errors import InputError
@@ -51,12 +52,7 @@ def parser(experiment: Reproduction, text: str | None) -> argparse.ArgumentParse
     made.add_argument(f"--{experiment.data.lower()}", dest="folder", default="", help=FOLDERS[experiment.data])
     made.add_argument("--seeds", type=int, default=3, help="number of seeds, from 0 on (default: 3)")
     made.add_argument("--processes", type=int, default=2, help="runs at the same time (default: 2)")
-    made.add_argument(
-        "--results",
-        type=Path,
-        default=experiment.results,
-        help="file that keeps what has been run; another than the documentation's leaves its tables and pictures alone",
-    )
+    add_results_option(made, experiment.results)
     made.add_argument("--draw", action="store_true", help="run nothing, make tables and pictures of what there is")
     return made
 
@@ -79,9 +75,8 @@ def run(experiment: Reproduction, options: argparse.Namespace) -> int:
     made = experiment.tables(results, seeds)
     for name, table in made.items():
         print(f"\n{name}\n\n{table.markdown}")
-    if seeds and options.results.resolve() == experiment.results:
-        for path, text in documented(made).items():
-            path.write_text(text)
+    if seeds and options.results == experiment.results:
+        write_pages(made)
         with figure_style():
             for name, figure in experiment.figures(results, seeds).items():
                 save_figure(figure, FIGURES / name)
@@ -108,14 +103,33 @@ def folder_of(path: str, target: str, data: str = "MNIST") -> Path:
     return Path(path).resolve()
 
 
-def documented(tables: Mapping[str, Table], path: Path = PAGE) -> dict[Path, str]:
-    """The files that show these tables, and their text: the page for those it has marks for, else a CSV file each."""
-    page, files = path.read_text(), {}
-    for name, table in tables.items():
-        start, end = f"<!-- {name} -->\n", f"<!-- /{name} -->"
-        if start in page:
-            before, _, rest = page.partition(start)
-            page = f"{before}{start}{table.markdown}\n{end}{rest.partition(end)[2]}"
+def documented(parts: Mapping[str, Table | str], path: Path = PAGE) -> dict[Path, str]:
+    """Return the text of each file that shows these tables and numbers.
+
+    A table goes between the page's lines ``<!-- name -->`` and ``<!-- /name -->``, or else into a CSV file. A string
+    goes inside a sentence, between ``<!--name-->`` and ``<!--/name-->``.
+    """
+    page = path.read_text()
+    files = {}
+    for name, part in parts.items():
+        if isinstance(part, str):
+            page = _replace_between(page, f"<!--{name}-->", f"<!--/{name}-->", part)
+        elif f"<!-- {name} -->\n" in page:
+            page = _replace_between(page, f"<!-- {name} -->\n", f"<!-- /{name} -->", f"{part.markdown}\n")
         else:
-            files[RESULTS_FOLDER / f"{name}.csv"] = table.csv
+            files[RESULTS_FOLDER / f"{name}.csv"] = part.csv
     return {path: page, **files}
+
+
+def write_pages(parts: Mapping[str, Table | str], path: Path = PAGE) -> None:
+    """Write the files of `documented`."""
+    for file, text in documented(parts, path).items():
+        file.write_text(text)
+
+
+def _replace_between(page: str, start: str, end: str, text: str) -> str:
+    before, found_start, rest = page.partition(start)
+    _, found_end, after = rest.partition(end)
+    if not (found_start and found_end):
+        raise ValueError(f"the page has no marker {start.strip()} that is followed by {end}")
+    return before + start + text + end + after

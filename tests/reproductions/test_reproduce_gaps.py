@@ -5,10 +5,12 @@ import runpy
 import networkx as nx
 import numpy as np
 import pytest
-from reproduce_gaps import FACTOR, PAGE, SIZES, row
+from reproduce_gaps import FACTOR, SIZES, row
 from training_runs import DOCS
 
 from topokit import design
+
+from support.pages import marked_rows
 
 pytestmark = pytest.mark.integration
 
@@ -35,8 +37,8 @@ def test_the_control_for_the_weight_has_the_learned_graph_with_other_neighbours(
 @pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "degree"), SIZES)
 def test_the_manual_shows_the_gaps_and_their_rounds(nodes, degree):
-    [line] = [line for line in PAGE.read_text().splitlines() if line.startswith(f"| {nodes} | {degree} |")]
-    shown = np.array(line.strip("| ").split(" | "), dtype=float)
+    [cells] = [cells for cells in marked_rows("learned.md", "gaps") if cells[:2] == [str(nodes), str(degree)]]
+    shown = np.array(cells, dtype=float)
     # With another CPU's rounding, the search can end at a slightly different graph.
     assert shown == pytest.approx(np.array(row(nodes, degree), dtype=float), rel=0.1)
     gaps, rounds = shown[2:4], shown[4:]

@@ -51,7 +51,7 @@ def test_rates_are_tuned_on_the_first_seed_and_no_run_is_repeated(tmp_path, monk
         assert reproduce_papers.main(["--only", "exponential", "--results", str(file)]) == 0
         assert capsys.readouterr().out.count(", seed ") == trained
     results = PaperResults(file)
-    runs = [tuple(line["settings"][name] for name in ("lr", "seed", "steps")) for line in results.lines]
+    runs = [tuple(line["settings"][name] for name in ("lr", "seed", "steps")) for line in results.file.records]
     assert runs == [(1e30, 0, 4), (0.1, 0, 4), (1e-9, 0, 4), (0.1, 1, 4), (0.1, 0, 8)]
     assert settings_of(next(results.missing(changed(first, batch_size=2))))["lr"] == 1e30
     assert PAGE.read_text() == page
@@ -63,7 +63,7 @@ def test_all_seeds_use_the_active_nodes_and_the_rate_with_the_lowest_validation_
     results = PaperResults(tmp_path / "mine.jsonl")
     for single in results.missing(method):
         results.compute(single)
-    searches, runs = results.lines[:2], results.lines[2:]
+    searches, runs = results.file.records[:2], results.file.records[2:]
     _, active, lr = min(
         (loss, k, line["settings"]["lr"]) for line in searches for k, loss in line["candidates"].items()
     )

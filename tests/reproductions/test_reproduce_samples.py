@@ -1,12 +1,8 @@
 """The pages show the stored runs of nodes that count by their samples."""
 
-import re
-
-import numpy as np
 import pytest
-from reproduce_samples import PAGE, RESULTS, SPLITS, Results, tables
+from reproduce_samples import MANUAL_PAGE, PAGE, RESULTS, Results, changes_of_loss, tables
 from results_page import documented
-from training_runs import DOCS
 
 pytestmark = pytest.mark.integration
 
@@ -18,12 +14,4 @@ def test_the_tables_show_the_stored_runs():
 
 
 def test_the_manual_has_the_gains_and_the_loss():
-    def change(split, **task):
-        runs = [STORED.tuned(split, method, **task) for method in ("SGD, equal", "SGD, samples")]
-        equal, samples = (np.mean([run["loss"] for run in seeds]) for seeds in runs)
-        return round(100 * (samples / equal - 1))
-
-    (paragraph,) = [line for line in (DOCS / "training.md").read_text().splitlines() if "NAME=samples" in line]
-    lowered, raised, lowered_if_standardized = map(int, re.findall(r"(\d+) %", paragraph))
-    assert [change(split) for split in SPLITS] == [raised, -lowered]
-    assert change(SPLITS[0], standardized=True) == -lowered_if_standardized
+    assert documented(changes_of_loss(STORED), MANUAL_PAGE) == {MANUAL_PAGE: MANUAL_PAGE.read_text()}

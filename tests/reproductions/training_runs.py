@@ -23,6 +23,7 @@ from typing import Any
 
 import networkx as nx
 import torch
+from results_file import ResultsFile
 from torch import Tensor, nn
 from torch.optim import lr_scheduler
 from torch.utils.data import TensorDataset
@@ -109,22 +110,12 @@ class Result:
 
 
 class Results:
-    """The results file: one line a run; a line that an interruption cut short is passed over.
-
-    Where `columns` are given, no others are kept.
-    """
+    """The runs of a `ResultsFile`, by their keys. If `columns` are given, no others are stored."""
 
     def __init__(self, path: Path, columns: Sequence[str] | None = None) -> None:
-        self.path, self.columns = path, columns
-        self.found: dict[str, Result] = {}
-        if not path.exists():
-            return
-        for line in path.read_text().splitlines():
-            try:
-                result = Result(**json.loads(line))
-            except (json.JSONDecodeError, TypeError):
-                continue
-            self.found[json.dumps(result.run, sort_keys=True)] = result
+        self.file = ResultsFile(path)
+        self.columns = columns
+        self.found = {json.dumps(record["run"], sort_keys=True): Result(**record) for record in self.file.records}
 
     def of(self, runs: Iterable[Run]) -> list[Result]:
         """What there is of these runs."""
@@ -140,10 +131,7 @@ class Results:
     def add(self, result: Result) -> None:
         if self.columns is not None:
             result = replace(result, columns={name: result.columns[name] for name in self.columns})
-        self.path.parent.mkdir(parents=True, exist_ok=True)
-        text = self.path.read_text() if self.path.exists() else ""
-        with self.path.open("a") as file:
-            file.write(("\n" if text and not text.endswith("\n") else "") + json.dumps(asdict(result)) + "\n")
+        self.file.append(asdict(result))
         self.found[json.dumps(result.run, sort_keys=True)] = result
 
 

@@ -120,16 +120,6 @@ def test_the_stored_rounds_are_reached_and_exact():
         assert_product_is_the_mean(best.schedule)
 
 
-@pytest.mark.parametrize("kind", ["clusters", "sparse"])
-def test_the_manual_has_the_stored_ratios(kind):
-    cells = []
-    for peers in ("1", "all"):
-        rows = [row for row in stored_rounds() if kind in row["set"] and row["peers"] == peers]
-        best, tree = (np.mean([int(row[key]) / int(row["bound"]) for row in rows]) for key in ("rounds", "tree rounds"))
-        cells.append(f"{best:.2f} ({tree:.2f})")
-    assert " | ".join(cells) in (EXACT_ROUNDS_FILE.parents[3] / "docs/topologies.md").read_text(encoding="utf-8")
-
-
 @pytest.mark.slow
 def test_a_large_torus_reaches_its_diameter():
     schedule = exact_mean(shuffled(torus(16, 16, 16)), max_degree=1).best.schedule

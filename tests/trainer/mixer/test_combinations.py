@@ -1,8 +1,5 @@
 """What the mixers accept, and the manual's table of differences between fixed ranks and sites."""
 
-import re
-from pathlib import Path
-
 import numpy as np
 import pytest
 import torch
@@ -21,13 +18,13 @@ from topokit_trainer.mixer.settings import Settings
 from topokit_trainer.mixer.state_keys import unpacked
 
 from support.elastic.threads import run_sites
+from support.pages import marked_rows
 from support.processes.ranks import error_of
 
 pytestmark = pytest.mark.integration
 
-PAGE = (Path(__file__).parents[3] / "docs" / "elastic.md").read_text(encoding="utf-8")
-SECTION = PAGE.partition("## Differences from fixed ranks")[2].partition("\n## ")[0]
-TABLE = {name: cells for name, *cells in re.findall(r"^\| (.+) \| (.+) \| (.+) \|$", SECTION, re.MULTILINE)}
+ROWS = marked_rows("elastic.md", "defaults") + marked_rows("elastic.md", "averagings")
+TABLE = {name: cells for name, *cells in ROWS}
 IN_WORDS = {"round": "gossip", "compressed round": "compressed gossip", "trees": "exact mean", "period": "exact mean"}
 PLAIN = Settings.of(None, None, None)
 
