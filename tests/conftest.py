@@ -24,7 +24,8 @@ with suppress(AttributeError, OSError):
 
 gc.set_threshold(50_000)  # with the default of 700 objects, collections take 3 % of the time
 # A forked child would crash or hang if it collected the stores and servers of earlier tests, whose threads it lacks.
-os.register_at_fork(after_in_child=gc.freeze)
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=gc.freeze)
 atexit.register(gc.unfreeze)  # or Triton's bindings report what is frozen as leaked, in pages
 
 # Tests use no network, and transformers would download kernels for a model on a GPU.
@@ -62,7 +63,8 @@ def is_make_test(config):
 
 
 def pytest_configure(config):
-    config.pluginmanager.import_plugin("support.processes.import_lock")
+    if sys.platform != "win32":  # which lacks fcntl
+        config.pluginmanager.import_plugin("support.processes.import_lock")
     if is_make_test(config):  # only integration tests need these kernels, which take ten seconds to compile
         config.option.ignore_glob.append("*/four_bits/cpu_kernels.py")
     if hasattr(config, "workerinput"):  # for `ranks.start_server`, in the folder that all workers have in common
@@ -122,7 +124,7 @@ def pytest_runtest_makereport(item):
 @pytest.fixture(autouse=True, scope="session")
 def early_fork_server(pytestconfig):
     """Load the server of the ranks while other tests run. Otherwise, both workers of `make test` would wait for it."""
-    if is_make_test(pytestconfig) and hasattr(pytestconfig, "workerinput"):
+    if is_make_test(pytestconfig) and hasattr(pytestconfig, "workerinput") and sys.platform != "win32":
         import_module("support.processes.ranks").start_server()
 
 

@@ -69,6 +69,7 @@ def test_a_small_matrix_with_a_header_keeps_its_weights(tmp_path):
     assert as_schedule(tmp_path / "w.csv").round(0).to_dense().tolist() == [[0.75, 0.25], [0.25, 0.75]]
 
 
+@pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="this system has no named pipes among its files")
 def test_a_named_pipe_is_read_once(tmp_path):
     os.mkfifo(tmp_path / "w.csv")
     Thread(target=(tmp_path / "w.csv").write_text, args=["0,1\n1,2\n"], daemon=True).start()

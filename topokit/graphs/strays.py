@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from numbers import Integral
@@ -19,6 +18,7 @@ from topokit.graphs.attributes import (
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import node_names_of
 from topokit.node_names import Name, NodeNames, canonical_name, name_as_integer
+from topokit.system import shell
 
 STRAYS_KEYWORD = "strays"  # the word for all of them in --without
 MAX_LISTED_NODES = 12
@@ -65,7 +65,7 @@ def advice_on_strays(links: Links) -> list[str]:
         words[-len(strays) :] = [STRAYS_KEYWORD]
     return [
         f"{links.nodes - len(strays)} nodes are connected, apart from {count(len(strays), 'stray node')} "
-        f"({join_with_and(strays, MAX_LISTED_NODES)}): pass --without {shlex.quote(','.join(words))} (in Python, "
+        f"({join_with_and(strays, MAX_LISTED_NODES)}): pass --without {shell.quote(','.join(words))} (in Python, "
         "without=)"
     ]
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Mapping
+
+from topokit.system import shell
 
 
 def command_line(command: str, /, *arguments: object, **options: object) -> str:
-    """Return a command of topokit, quoted for a POSIX shell.
+    """Return a command of topokit, quoted for the shell of this system.
 
     Parameters
     ----------
@@ -20,13 +21,13 @@ def command_line(command: str, /, *arguments: object, **options: object) -> str:
 
     Examples
     --------
-    >>> print(command_line("train", "my ring.json", correct_drift=True, seed=0, lr=None, o="run"))
-    topokit train 'my ring.json' --correct-drift --seed 0 -o run
+    >>> print(command_line("train", "ring.json", correct_drift=True, seed=0, lr=None, o="run"))
+    topokit train ring.json --correct-drift --seed 0 -o run
     >>> print(command_line("analyze", "-a.csv", header=["-,source,target", "node,label"]))
     topokit analyze ./-a.csv --header=-,source,target --header node,label
     """
     sources = (f"./{text}" if _looks_like_flag(text) else text for text in map(str, arguments))
-    return shlex.join(["topokit", command, *sources, *options_to_argv(options)])
+    return shell.join(["topokit", command, *sources, *options_to_argv(options)])
 
 
 def options_to_argv(options: Mapping[str, object]) -> Iterator[str]:

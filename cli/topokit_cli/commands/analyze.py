@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cache
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import topokit
 from topokit.errors import CheckError, InputError
+from topokit.system import shell
 from topokit.text.answers import format_number
 from topokit.text.bounds import Inexact, possible_range
 from topokit_cli.options.formats import Format
@@ -339,7 +339,7 @@ def _advise_exact_mean_on_graph(designed: DesignedSchedule, source_options: Sour
     for header in source_options.links.header:
         if header_for_table("edges", [header]):
             words += ["--header", header]
-    out.advise("Design the exact mean", shlex.join([*words, "--for", "exact-mean", "-o", "exact-mean.json"]))
+    out.advise("Design the exact mean", shell.join([*words, "--for", "exact-mean", "-o", "exact-mean.json"]))
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 import time
 from contextlib import ExitStack
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from topokit.errors import InputError
+from topokit.system import shell
 from topokit_cli.options.shared import option, refuse
 from topokit_cli.printing.output import out
 
@@ -134,4 +134,4 @@ def _start_with_invitation(
         out.note(f"sites connect to {public_address}; keep the invitation secret (it is also in {file})")
         return f"{VARIABLE}={invitation.text()}"
     out.note(f"sites connect to {public_address}; copy {file} to each site, and keep it secret")
-    return f"{VARIABLE}={shlex.quote(str(file))}"
+    return f"{VARIABLE}={shell.quote(str(file))}"

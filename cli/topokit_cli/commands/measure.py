@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import typer
 
 from topokit.errors import TopokitError
+from topokit.system import shell
 from topokit.text.commands import command_line, options_to_argv
 from topokit_cli.exit_status import BAD_INPUT
 from topokit_cli.options.shared import JSON, option, refuse
@@ -130,7 +130,7 @@ def measure(
 
 def _format_train_options(settings: dict[str, Any]) -> str:
     """Return the measured settings as options of `topokit train`, without the length of the measuring run."""
-    return shlex.join(options_to_argv(settings | {"steps": None}))
+    return shell.join(options_to_argv(settings | {"steps": None}))
 
 
 def _report_step_cost(cost: StepCost) -> dict[str, str | None]:

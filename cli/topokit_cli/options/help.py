@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import os
 import re
-import shlex
 import sys
 from collections import defaultdict
 from collections.abc import Collection
@@ -122,7 +121,7 @@ class Command(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words after the command's name, which may use the options of other commands."""
-        out.command = shlex.join(["topokit", str(self.name), *args])
+        out.command_words = ("topokit", str(self.name), *args)
         asks_for_short_help = "-h" in args or "--help" in args
         if asks_for_short_help and self.name in SHORT_HELPS:
             ctx.meta[SHORT_HELP_KEY] = SHORT_HELPS[self.name]

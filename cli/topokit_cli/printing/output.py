@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from typing import Any, TextIO
 
 from topokit.errors import EdgeWeightsWarning, InputWarning
+from topokit.system import shell
 from topokit.system.search import Progress, ProgressMessage
 from topokit.text.tables import format_for_display, format_table, is_terminal
 from topokit_cli.printing.spinner import Spinner
@@ -31,9 +32,14 @@ class Output:
     """The printer that all commands share. It fits text to a terminal, and never wraps text that is piped or saved."""
 
     quiet = False  # whether notes are dropped; results and errors are always printed
-    command = "topokit"  # the command line that is running, for advice that adds an option to it
+    command_words: tuple[str, ...] = ("topokit",)
     _results_are_notes = False
     _printed_warnings: tuple[str, ...] = ()
+
+    @property
+    def command(self) -> str:
+        """The command line that is running, for advice that adds an option to it."""
+        return shell.join(self.command_words)
 
     @contextmanager
     def warnings_as_notes(self) -> Iterator[None]:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import Any, TextIO
 
+from topokit.system import shell
 from topokit.text.tables import format_for_display, is_number
 
 COLUMN_GAP = 2  # spaces between two columns
@@ -29,7 +30,7 @@ def terminal_width() -> int:
 def wrap_text(text: str, columns: int) -> str:
     r"""Wrap text so that its commands and code can still be copied.
 
-    A command continues after a backslash. Other indented lines are code, and stay as they are.
+    A command continues after a backslash, or a caret on Windows. Other indented lines are code, and stay as they are.
 
     Examples
     --------
@@ -45,7 +46,7 @@ def wrap_text(text: str, columns: int) -> str:
             lines.append(line)
         elif COMMAND_PATTERN.match(line):
             command_lines = _fill_lines(SHELL_WORD_PATTERN.findall(line), columns - 2, indent="    ")
-            lines.append(" \\\n".join(command_lines))
+            lines.append(shell.continue_lines(command_lines))
         elif line.startswith(" "):
             lines.append(line)
         else:

@@ -1,5 +1,7 @@
 """A Python object means what its file means."""
 
+import sys
+
 import networkx as nx
 import numpy as np
 import pandas as pd
@@ -12,7 +14,6 @@ from topokit.network import Network
 from topokit.skew import as_label_counts
 
 from support.cases.objects import EDGES, FORMS, GRAPH, MATRIX, NAMED, NAMED_FORMS, NAMES, TABLE, W, mixed_rows
-from support.processes.ranks import run_ranks
 
 GAP = 1 - np.linalg.eigvalsh(W)[-2]
 COUNTS = pd.DataFrame([[9, 0, 2], [7, 1, 0], [0, 8, 5], [1, 6, 30]], NAMES, [3, 5, 8])
@@ -59,7 +60,10 @@ def test_every_form_gives_the_result_of_its_matrix(way):
 
 @pytest.mark.slow
 @pytest.mark.dist
+@pytest.mark.skipif(sys.platform == "win32", reason="the ranks are forked")
 def test_the_mixer_takes_every_form():
+    from support.processes.ranks import run_ranks
+
     ranks = run_ranks(mixed_rows, 4)
     for name in FORMS:
         np.testing.assert_allclose([rows[name] for rows in ranks], W, atol=1e-6, err_msg=name)

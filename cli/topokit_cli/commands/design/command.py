@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 from dataclasses import fields, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, cast
 
 from topokit.request.caller import RefusedError
+from topokit.system import shell
 from topokit.text.commands import command_line
 from topokit_cli.commands.design.conditions import (
     default_dataset_shortage,
@@ -278,13 +278,12 @@ def _advise_placing(schedule: Schedule, options: DesignOptions) -> None:
 
 def _command_without_output() -> str:
     """Return the running command without its output file."""
-    words = shlex.split(out.command)
     output_flags = ("-o", "--out")
     remaining = []
-    for previous, word in pairwise(["", *words]):
+    for previous, word in pairwise(["", *out.command_words]):
         if previous not in output_flags and word not in output_flags:
             remaining.append(word)
-    return shlex.join(remaining)
+    return shell.join(remaining)
 
 
 def _command_for_candidate(best: Candidate, options: DesignOptions) -> str:

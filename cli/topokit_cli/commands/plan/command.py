@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable
 from dataclasses import replace
 from math import ceil, inf
 from typing import TYPE_CHECKING
 
 import topokit
+from topokit.system import shell
 from topokit_cli.commands.plan.instructions import ranks_by_host
 from topokit_cli.commands.plan.options import PlanOptions
 from topokit_cli.commands.plan.result import PlansResult
@@ -88,7 +88,7 @@ def _is_far_apart(plans: Plans) -> bool:
 def _words(text: str | None, flag: str) -> list[str]:
     """Split the value of an option as a shell would."""
     try:
-        return shlex.split(text or "")
+        return shell.split(text or "")
     except ValueError as error:
         refuse(flag, f"it cannot be split into words: {str(error).lower()}")
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from topokit.system import shell
 from topokit.text.commands import command_line
 from topokit_cli.printing.schedules import format_node_numbers
 
@@ -30,10 +30,10 @@ def cluster_instructions(plans: Plans, file: str | None, script: list[str], sett
     command = train_command(best, file, settings)
     if best is plans.alone:
         yield f"run your script on {next(iter(hosts))}:"
-        yield f"  {shlex.join(['python', *script])}"
+        yield f"  {shell.join(['python', *script])}"
     else:
         yield from _script_lines(best, file or name)
-        yield from _launch_lines(best, hosts, shlex.join(script))
+        yield from _launch_lines(best, hosts, shell.join(script))
         yield from _way_lines(best)
         yield _settings_line(best, settings)
     if command:
@@ -55,7 +55,8 @@ def site_instructions(plans: Plans, invite: str, script: list[str]) -> Iterator[
         names = ", ".join(name for name, own in hosts.items() if own == ranks)
         program = "python" if ranks == 1 else f"torchrun --standalone --nproc-per-node {ranks}"
         yield f"launch it on {names}, replacing NAME with a different name on each:"
-        yield f"  TOPOKIT_INVITE=invitation.txt TOPOKIT_SITE=NAME {program} {shlex.join(script)}"
+        variables = {"TOPOKIT_INVITE": "invitation.txt", "TOPOKIT_SITE": "NAME"}
+        yield "  " + shell.with_variables(variables, f"{program} {shell.join(script)}")
     yield from _way_lines(plans.best)
     yield _settings_line(plans.best, [])
 
@@ -128,7 +129,7 @@ def _settings_line(plan: Plan, settings: Sequence[str]) -> str:
     length = ""
     if steps is not None:
         length = f"train for {'at least ' if plan.seconds is None else ''}{steps} steps, and "
-    measured = f" ({shlex.join(settings)})" if settings else ""
+    measured = f" ({shell.join(settings)})" if settings else ""
     if plan.shares:
         return f"{length}keep the batch size and the learning rate of one machine{measured}"
     rate = "use the learning rate that suits DDP on these machines"
@@ -157,7 +158,7 @@ def train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str 
     flags = [LONG_FLAGS.get(flag, flag) for flag in flags if flag.startswith("--") or flag in LONG_FLAGS]
     replaced = dict.fromkeys(flag.removeprefix("--").replace("-", "_") for flag in flags)
     command = plan.command(file, **{"steps": _planned_steps(plan), **replaced})
-    return command and f"{command} {shlex.join(settings)}".rstrip()
+    return command and f"{command} {shell.join(settings)}".rstrip()
 
 
 def _launch_lines(plan: Plan, hosts: Counter[str], program: str) -> Iterator[str]:

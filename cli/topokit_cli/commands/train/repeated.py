@@ -5,7 +5,6 @@ topokit 0.12.0 made such sweeps, and repeating a command must resume it.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ from typing import Any
 import typer
 
 from topokit.errors import TopokitError
+from topokit.system import shell
 from topokit_cli.commands.train.sweep_values import sweep_separators
 from topokit_cli.printing.output import out
 from topokit_trainer.runner.settings import option_flag
@@ -33,7 +33,7 @@ def resolve_repeated_options(
     joined = {name: separators[name].join(values) for name, values in repeated.items() if name in separators}
     if not joined:
         return given
-    sweep_options = {name: shlex.join([option_flag(name), text]) for name, text in joined.items()}
+    sweep_options = {name: shell.join([option_flag(name), text]) for name, text in joined.items()}
     if folder is not None and folder.is_dir():
         swept = {**given, **joined}
         if _stored_run_folders(plan, swept) - _stored_run_folders(plan, given):
