@@ -48,6 +48,7 @@ lint: .venv/test
 docs: .venv/ready
 	$(BIN)/python docs/generate_cli.py
 	$(BIN)/python docs/generate_algorithms.py
+	$(BIN)/python docs/generate_api.py
 	$(BIN)/python docs/generate_gossip.py
 	$(BIN)/python docs/generate_gallery.py
 	$(BIN)/python docs/draw_vectors.py

@@ -1,6 +1,7 @@
 """The site of docs/: it builds without a warning, has every page, typesets equations, and needs no network."""
 
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -50,6 +51,19 @@ def test_the_site_is_whole_and_needs_no_network(tmp_path, reference):
     papers = (site / "papers.html").read_text(encoding="utf-8")
     assert 'href="../' not in papers, "a link leaves the site"
     assert "<code>tests/support/oracles/equations.py</code>" in papers
+    assert "builds this page" not in (site / "api" / "topokit.html").read_text(encoding="utf-8")
+
+
+def test_the_reference_links_to_its_docstrings_in_a_clone():
+    script = runpy.run_path(str(ROOT / "docs" / "generate_api.py"))
+    for page in script["PAGES"]:
+        text = page.read_text(encoding="utf-8")
+        assert script["with_links"](text) == text, "run python docs/generate_api.py"
+        links = re.findall(r"\[`([\w.]+)`\]\((\S+\.py)\)", text)
+        assert links
+        for name, file in links:
+            source = (page.parent / file).read_text(encoding="utf-8")
+            assert re.search(rf"^(def|class) {name.split('.')[-1]}\b", source, re.MULTILINE), (name, file)
 
 
 def test_every_page_for_users_is_in_the_navigation():
