@@ -1,4 +1,8 @@
-"""``without`` in an analysis: remove nodes as everywhere else, or lose them from a schedule as the trainer would."""
+"""The option ``without`` in an analysis, which has two meanings.
+
+Other commands remove the nodes from the graph, and then design a schedule. An analysis instead designs it for all
+nodes if it can, and shows how the trainer would continue after those nodes have failed.
+"""
 
 from __future__ import annotations
 
@@ -38,11 +42,15 @@ MAX_NODES_FOR_REMAINING_GAP = 20_000  # above this, the gap of the remaining lin
 
 
 def postpone_node_removal(sources: Sequence[Source]) -> list[Source]:
-    """Keep the nodes of ``without`` until `schedule_after_node_loss`, in sources that may be a running schedule."""
+    """Clear ``without`` in each source that can be designed with all its nodes.
+
+    `schedule_after_node_loss` later removes the nodes from its schedule. The other sources are returned unchanged, and
+    lose the nodes before their design.
+    """
     if not sources[0].inputs.without:
         return list(sources)
     removed_now = [source for source in sources if _must_remove_before_design(source)]
-    if removed_now:  # topologies get the nodes that remain of a graph, and must not lose more
+    if removed_now:  # a named topology takes its size from the reduced graph, so it must not lose the nodes again
         removed_now += [source for source in sources if isinstance(source.content, Name)]
     result = []
     for source in sources:
@@ -54,7 +62,11 @@ def postpone_node_removal(sources: Sequence[Source]) -> list[Source]:
 
 
 def _must_remove_before_design(source: Source) -> bool:
-    """Return whether other facts depend on the nodes, or the source is a trace, or measured or disconnected."""
+    """Return whether the nodes must be removed from the source itself, instead of from its schedule.
+
+    This holds with failures or label counts, and for a graph that has stray nodes or loss rates. It also holds for a
+    trace that stays connected, and for a schedule that was saved without these nodes.
+    """
     content = source.content
     inputs = source.inputs
     if inputs.has_failures or inputs.label_counts is not None:
@@ -84,8 +96,8 @@ def schedule_after_node_loss(
 ) -> tuple[Schedule, NodeLoss | None]:
     """Return the schedule with which the trainer continues after losing nodes, and how its links differ.
 
-    If the user has chosen the schedule's `weights`, the links that remain get them too. The `facts` have the
-    attributes of these links.
+    If the user has chosen the schedule's `weights`, the remaining links get their weights by the same rule. That rule
+    may read the links' attributes, which come from `facts`.
     """
     names = schedule.labels or range(schedule.nodes)
     if not without:
@@ -138,7 +150,7 @@ def _with_remaining_gap(
 
 
 def with_node_loss(report: Report, loss: NodeLoss | None) -> Report:
-    """Add the lost nodes to a report. Survivors that only added links connect do not count as connected."""
+    """Add the lost nodes to a report. It says "not connected" if the remaining nodes need new links to connect."""
     if loss is not None and not loss.is_repaired:
         loss = replace(loss, remaining_gap=shown_gap(report), remaining_weights=report.weighting or "given")
     if loss is None or loss.connected:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from topokit.network.strategies import LOCAL_STEPS
 from topokit.planner.methods import ALL_REDUCE, AUTO, GRADIENTS, ISOTROPIC, POWER_SGD_STEPS, TRAINED, PlanMethod
 
-MOST_STEPS = 4.0  # times the steps of an all-reduce; predictions beyond that are not trusted
+MOST_STEPS = 4.0  # a prediction above this multiple of an all-reduce's steps is not trusted
 NOISE_SCALE = 100.0  # batches; the default where it has not been measured
 
 
@@ -51,19 +51,21 @@ class Scaling(NamedTuple):
 GOSSIP = Effect(0.03, 0.823, 2.23, 3.59, 0.384)
 EXACT = Effect(0.03, 0.823, 1.04, 2.47, 0.369)
 SCALING = Scaling(12.3, 0.744)
-CALIBRATION = 0.143  # the noise scale that predicts steps, over the ratio of noise to signal at averaged weights
+# `topokit measure` finds the ratio of the gradients' noise to their signal at averaged weights. Multiplied by this
+# fitted factor, that ratio is the noise scale B of `Task.share`.
+CALIBRATION = 0.143
 
-# With AdamW, each replica normalizes its own gradients, which are noisier than their mean. This is the fraction of
-# extra steps for each doubling of the replicas, however often they average. It is fitted to gossip, and to 4 and 15
-# local steps, with the GPT of `make bench NAME=time-to-loss` on 8 nodes. It does not apply to a split batch,
-# whose limits below come from its own runs with AdamW.
+# With AdamW, each replica normalizes its own gradients, which are noisier than their mean. Each doubling of the
+# replicas therefore costs this fraction of extra steps, however often they average. It is fitted to the GPT of
+# `make bench NAME=time-to-loss` on 8 nodes, with gossip and with 4 and 15 local steps. It does not apply to a split
+# batch, because the limits for that below were already measured with AdamW.
 ADAM_STEPS = 0.055
 
 FITTED_LENGTH = 300  # the steps of one machine in a typical run of these fits
 
-# With `SPLIT_STEPS` local steps, isotropy gives a run a head start of this many steps of one machine; with twice the
-# local steps, half as many. Fitted to runs of `auto` by the same command. A run that is shorter than `FITTED_LENGTH`
-# gains the same fraction as a run of that length.
+# With `SPLIT_STEPS` local steps, isotropy saves this many steps of one machine. With twice the local steps, it saves
+# half as many. `make reproduce NAME=plans` fits this to runs of `auto`. A run that is shorter than `FITTED_LENGTH`
+# saves the same fraction of its steps as a run of that length.
 ISOTROPY_STEPS = 52.6
 # Sparse steps reach a loss about this many rounds later than `auto`, because most of each outer gradient waits in the
 # error buffer. This is a rough estimate, not a fit, from the GPT's runs on 2, 4 and 8 nodes in outer-results.jsonl.
@@ -200,7 +202,10 @@ class Task(NamedTuple):
         return SPARSE_LAG * method.local_steps / (self.iterations * self.share(machines))
 
     def _short_run(self, machines: int, noise: float, length: float) -> float:
-        """Return the factor by which a run of `length` steps loses a part of what more machines save; 1 if endless."""
+        """Return the factor on the steps of a run of `length` steps. It tends to 1 as the run gets longer.
+
+        Disagreement cancels a fraction of the steps that more machines would save.
+        """
         lost = float((self.scaling.delay * noise / (length * sqrt(self.noise_scale))) ** self.scaling.power)
         return 1 + (1 / self.share(machines) - 1) * lost / (1 + lost)
 

@@ -75,7 +75,7 @@ class Recipe(NamedTuple):
 
 
 class _OpaqueInputError(Exception):
-    """An input may change although its description stays the same, as a user's function may."""
+    """An input cannot be hashed. For example, a user's function can be edited and keep its name."""
 
 
 def recipe_of(schedule: Schedule) -> Recipe | None:
@@ -96,7 +96,7 @@ def recipe_of(schedule: Schedule) -> Recipe | None:
 
 
 def with_recipe(schedule: Schedule, *inputs: str | None, **details: Any) -> Schedule:
-    """Record the results of `hash_of_inputs`, and other fields of `Recipe`. They replace those of an earlier step."""
+    """Replace a schedule's recipe. `inputs` are results of `hash_of_inputs`, and `details` other fields of `Recipe`."""
     if None in inputs or schedule.origin.was_stopped_by("interrupt"):
         return schedule
     entry = {"inputs": list(inputs), "result": without_failures(schedule).content_hash}
@@ -105,7 +105,10 @@ def with_recipe(schedule: Schedule, *inputs: str | None, **details: Any) -> Sche
 
 
 def with_further_requests(schedule: Schedule, *inputs: str | None, **details: Any) -> Schedule:
-    """Record requests after those that a schedule already answers. Unlike `with_recipe`, this changes no other hash."""
+    """Append requests to those that a schedule has recorded.
+
+    Unlike `with_recipe`, this does not change the hash of a later request that has the schedule as an input.
+    """
     recipe = recipe_of(schedule) or Recipe((), hashed_by_content=True)
     details = recipe._asdict() | details
     distinct_inputs = dict.fromkeys([*details.pop("inputs"), *inputs])
@@ -212,7 +215,11 @@ def with_partial_hashes(text: str) -> str:
 
 
 def with_partial_requests(schedule: Schedule, *inputs: str | None) -> Schedule:
-    """Record requests whose hashes leave out the user's code. The schedule's rounds take the place of that code."""
+    """Record requests that depend on the user's code, such as a registered topology.
+
+    The hashes in `inputs` cannot notice an edit of that code. Each is therefore combined with the hash of the
+    schedule's rounds, so that a stored run is refused if the edited code gives other rounds.
+    """
     hashes = [f"{_hash_of_text(each + schedule.content_hash)}~{with_partial_hashes(each)}" for each in inputs if each]
     return with_further_requests(schedule, *hashes) if hashes else schedule
 

@@ -22,7 +22,7 @@ from topokit_cli.main import main
 from topokit_trainer import TrainConfig, compare_runs, sweep, train
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.same_design import is_same_design
-from topokit_trainer.compat.stored_schedules import doubt_about_match, match_stored_schedule
+from topokit_trainer.compat.stored_schedules import find_guess, match_stored_schedule
 from topokit_trainer.gossip import schedule_from_state
 from topokit_trainer.runner.asynchronous.worker import _agree_through_store
 from topokit_trainer.runner.schedules import ScheduleCache
@@ -130,7 +130,7 @@ def test_a_released_run_warns_if_unrecorded_options_of_its_weights_may_have_chan
     def bounded(upper):
         return design(name, 5, weights="fmmc", weight_options={"upper": upper}, **options)
 
-    assert "did not record all inputs" in doubt_about_match(older_schedule(bounded(0.2)), bounded(0.3))
+    assert "did not record all inputs" in find_guess(older_schedule(bounded(0.2)), bounded(0.3)).describe("it")
 
 
 def test_a_rank_that_restarts_with_another_graph_waits_for_no_other_rank():
@@ -152,7 +152,7 @@ def test_a_chosen_number_of_active_nodes_stays_only_for_its_request():
     active = guessed.rule.teams[0].active
     stored = design("teleportation", 8, active=[3 if active == 2 else 2])
     assert not match_stored_schedule(stored, guessed)
-    assert doubt_about_match(older_schedule(stored), guessed)
+    assert find_guess(older_schedule(stored), guessed)
     assert is_same_design(with_recipe(stored, *recipe_of(guessed).inputs), guessed)
     assert not is_same_design(stored, design("teleportation", 8, active=[active]))
 

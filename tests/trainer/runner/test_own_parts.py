@@ -12,7 +12,7 @@ from topokit.errors import InputError, InputWarning
 from topokit.topologies import learned
 from topokit_trainer import sweep, train
 from topokit_trainer.common.released_schedules import as_designed_by_old_release
-from topokit_trainer.compat.stored_schedules import doubt_about_match, match_stored_schedule
+from topokit_trainer.compat.stored_schedules import find_guess, match_stored_schedule
 from topokit_trainer.mixer.combinations import require_topology_of_sites
 from topokit_trainer.runner.search import plan_search
 
@@ -174,7 +174,7 @@ def test_only_a_released_run_keeps_other_weights_of_its_function():
     released = topokit.Schedule.of(
         before.rule, provenance={k: v for k, v in before.provenance.items() if "seed" not in k}
     )
-    assert "resumes with its stored weights" in doubt_about_match(released, now)
+    assert "resumes with its stored weights" in find_guess(released, now).describe("it")
     assert match_stored_schedule(released, now) is released
     assert match_stored_schedule(before, now) is None
     assert match_stored_schedule(released, topokit.design("path", 5, weights=own_parts.drawn_weights)) is None

@@ -1,7 +1,8 @@
-"""All guesses about what a run or a state of an older release asked for, if its schedule does not record that.
+"""Recognize the schedules of runs and states from older releases, which did not record what the user asked for.
 
-A guess applies to that run and its further seeds and rates, never to another row of a sweep or between ranks. Each has
-a doubt, of which the caller warns. New runs need no guess; see `topokit_trainer.common.same_design`.
+Such a run resumes if its stored schedule looks like the one that the same request gave in that release. This is a
+`Guess`, so the caller warns. A guess applies to that run and its further seeds and rates, never to another row of a
+sweep or between ranks. New runs need no guess; see `topokit_trainer.common.same_design`.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from enum import Enum
 from typing import Any
 
 import numpy as np
@@ -46,8 +48,9 @@ COMPARED_RANDOM_ROUNDS = 20
 HYPERCUBE = "one-peer-hypercube"
 MEANS_SHORTENED_BY_0_13 = ("factor-means", "merged-groups", "euclid", "tree-mean")  # a tree on the two-way links
 OPTIMUM_TOLERANCE = 1e-5  # of the contraction that two solvers reach on one graph
-# The paths in a provenance that hold what the user asked for. The second group may be missing, as with failures.
+# Paths in a provenance that hold what the user asked for. They must be equal in both schedules.
 ASKED = ("weights", "seed", "rounds_per_step", "removed", "without", "rounds")
+# These are compared only if both schedules have them. For example, a schedule with failures lacks them.
 ASKED_IF_RECORDED = (
     "search.objective",
     "search.peers",
@@ -56,54 +59,61 @@ ASKED_IF_RECORDED = (
     "packing.certificate.links",
 )
 
-# Each doubt continues a sentence about a run.
-UNRECORDED_REQUEST = (
-    "began in an older release, which did not record all inputs of its design, and resumes with its stored schedule"
-)
-LONGER_MEAN = "began in an older release with a longer exact mean on these links, and resumes with it"
-UNNAMED_PAIRS = "began before pairs had the names of their nodes, and resumes with its data assigned by position"
-UNSORTED_NODES = "began before the nodes '0', '1', ... of a graph were sorted, and resumes with their stored order"
-IGNORED_LOSS_RATES = "began without the graph's loss rates, and resumes without them"
-BARE_GRAPH = (
-    "began before weight functions got the graph's attributes and the seed, and resumes with its stored weights"
-)
-DRAW_OF_SEED_0 = "began in an older release with the schedule that seed 0 draws, and resumes with it"
-IGNORED_WEIGHTS = "began in an older release without --weights for TELEPORTATION, and resumes without them"
+
+class Guess(Enum):
+    """A reason why a run's stored schedule may differ from today's, although the user's request is the same."""
+
+    UNRECORDED_REQUEST = (
+        "began in an older release, which did not record all inputs of its design, and resumes with its stored schedule"
+    )
+    LONGER_MEAN = "began in an older release with a longer exact mean on these links, and resumes with it"
+    UNNAMED_PAIRS = "began before pairs had the names of their nodes, and resumes with its data assigned by position"
+    UNSORTED_NODES = "began before the nodes '0', '1', ... of a graph were sorted, and resumes with their stored order"
+    IGNORED_LOSS_RATES = "began without the graph's loss rates, and resumes without them"
+    BARE_GRAPH = (
+        "began before weight functions got the graph's attributes and the seed, and resumes with its stored weights"
+    )
+    DRAW_OF_SEED_0 = "began in an older release with the schedule that seed 0 draws, and resumes with it"
+    IGNORED_WEIGHTS = "began in an older release without --weights for TELEPORTATION, and resumes without them"
+
+    def describe(self, subject: str) -> str:
+        """Return the sentence for a warning, with a subject such as "the run in runs/a"."""
+        return f"{subject} {self.value}"
 
 
 def match_stored_schedule(stored: Schedule, schedule: Schedule) -> Schedule | None:
-    """Return the schedule with which a run of an older release resumes, by the rule or by a guess, or else None."""
-    doubt = doubt_about_match(stored, schedule)
-    if not doubt:
+    """Return the schedule with which a run of an older release resumes, or None if it is a different design."""
+    guess = find_guess(stored, schedule)
+    if guess is None:
         return match_by_rule(stored, schedule)
-    if doubt in (UNRECORDED_REQUEST, LONGER_MEAN):
+    if guess in (Guess.UNRECORDED_REQUEST, Guess.LONGER_MEAN):
         return in_place_of(schedule, stored)
     return stored
 
 
-def doubt_about_match(stored: Schedule, schedule: Schedule) -> str:
-    """Return the guess by which `stored` stands for `schedule`. It is empty if none is needed, or if none applies."""
+def find_guess(stored: Schedule, schedule: Schedule) -> Guess | None:
+    """Return the guess by which `stored` may replace `schedule`, or None if none is needed or none applies."""
     if RECIPE_KEY in stored.provenance:
-        return UNRECORDED_REQUEST if _fits_partial_recipe(stored, schedule) else ""
+        return Guess.UNRECORDED_REQUEST if _fits_partial_recipe(stored, schedule) else None
     if stored == schedule and stored.kind == "pairwise" and schedule.labels and not stored.labels:
-        return UNNAMED_PAIRS  # up to topokit 0.10
+        return Guess.UNNAMED_PAIRS  # up to topokit 0.10
     if is_same_design(stored, schedule):
-        return ""
-    guesses = {
-        LONGER_MEAN: _is_longer_mean,
-        UNRECORDED_REQUEST: _may_answer_same_request,
-        UNSORTED_NODES: _is_same_with_unsorted_nodes,
-        IGNORED_LOSS_RATES: _ignores_loss_rates,
-        BARE_GRAPH: _has_weights_from_bare_graph,
+        return None
+    conditions = {
+        Guess.LONGER_MEAN: _is_longer_mean,
+        Guess.UNRECORDED_REQUEST: _may_answer_same_request,
+        Guess.UNSORTED_NODES: _is_same_with_unsorted_nodes,
+        Guess.IGNORED_LOSS_RATES: _ignores_loss_rates,
+        Guess.BARE_GRAPH: _has_weights_from_bare_graph,
     }
-    return next((doubt for doubt, applies in guesses.items() if applies(stored, schedule)), "")
+    return next((guess for guess, applies in conditions.items() if applies(stored, schedule)), None)
 
 
 def follows_earlier_reading(stored: Schedule, earlier: Callable[[], Schedule], current: Callable[[], Schedule]) -> bool:
     """Return whether `stored` is what a command meant in an older release, and not what it means now.
 
-    Up to topokit 0.8, all seeds had the draw of seed 0 (`DRAW_OF_SEED_0`). Up to 0.11, sweeps dropped the weights of
-    TELEPORTATION (`IGNORED_WEIGHTS`). A recipe proves nothing here, since 0.13 added one when it resumed such a run.
+    Up to topokit 0.8, all seeds had the draw of seed 0. Up to 0.11, sweeps dropped the weights of TELEPORTATION. A
+    stored recipe does not rule out either case, because 0.13 added one when it resumed such a run.
     """
     try:
         if match_stored_schedule(stored, earlier()) is None:

@@ -13,7 +13,7 @@ from topokit.schedule.recipe import recipe_of
 from topokit.schedule.shortened import replaced_hash, replaces
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.same_design import match_by_rule
-from topokit_trainer.compat.stored_schedules import UNRECORDED_REQUEST, guess_schedule_of_state
+from topokit_trainer.compat.stored_schedules import Guess, guess_schedule_of_state
 from topokit_trainer.mixer.state_keys import unpacked
 
 SCHEDULE_FILE_KEY = "schedule file"  # up to topokit 0.12, states had only the schedule's hash and name
@@ -112,7 +112,8 @@ def require_saved_schedule(state: Mapping[str, Any], own: Schedule | None) -> Sc
     if schedule is None:
         raise _other_schedule_error(state, f"{own.name} ({own.content_hash})")
     if schedule.has_hash(saved_hash):
-        warn(f"the state's run {UNRECORDED_REQUEST}, {state['name']}; for a changed request, begin with a new mixer")
+        reason = Guess.UNRECORDED_REQUEST.describe("the state's run")
+        warn(f"{reason}, {state['name']}; for a changed request, begin with a new mixer")
     else:
         warn(
             f"an older release saved the state with other weights or links, {state['name']}, and it holds only their "

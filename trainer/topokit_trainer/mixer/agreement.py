@@ -1,4 +1,4 @@
-"""Descriptions of what gives weights and steps their meaning, and the comparison of two descriptions."""
+"""Check that all ranks or sites have the same model, optimizer and settings."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pydantic import BaseModel, JsonValue
 from topokit.errors import join_with_and
 
 # At most this many frozen parameters may differ and be copied, such as the embeddings and the head with a new token.
-FEW = 4
+MAX_COPIED_PARAMETERS = 4
 ABSENT = "absent"
 SKETCH_TOLERANCE = 10  # the most by which rounding changes a number of a sketch; see `description.sketch`
 SHOWN = 4  # the number of names that a message lists
@@ -103,7 +103,7 @@ def _differences(here: Description, there: Description) -> Iterator[Difference]:
             yield Difference(f"fingerprint of {name}", short_hash(sketches[0]), short_hash(sketches[1]), advice)
     copied = copied_parameters(here, there)
     common = len(here.frozen.keys() & there.frozen.keys())
-    if len(copied) > min(FEW, common / 2):
+    if len(copied) > min(MAX_COPIED_PARAMETERS, common / 2):
         advice = (
             f"{len(copied)} of {common} frozen parameters differ, so this is another base model. Load the same "
             "pretrained weights, and set the same seed before you create random frozen layers"

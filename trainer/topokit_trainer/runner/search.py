@@ -29,7 +29,7 @@ from topokit.topologies.teleportation import search_plan
 from topokit.topologies.underlying import inner_topology_size_error, is_size_dependent_error, underlying_rounds
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.compat.stored_schedules import DRAW_OF_SEED_0
+from topokit_trainer.compat.stored_schedules import Guess
 from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import Trainer
@@ -318,7 +318,7 @@ def _plan_or_resume_search(
         return plan
     plan_of_seed_0 = plan_search(schedule.recording(seed=0), all_powers=all_powers, inner=inner, extra=extra)
     if keeps_earlier_reading(stored.first_run_of_search(), lambda: plan_of_seed_0.together, lambda: plan.together):
-        warn_of_guess(DRAW_OF_SEED_0, config)
+        warn_of_guess(Guess.DRAW_OF_SEED_0, config)
         return plan_of_seed_0
     return plan
 

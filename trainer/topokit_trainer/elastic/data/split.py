@@ -15,13 +15,20 @@ from topokit_trainer.mixer.split.share import BatchShare, Load
 
 T = TypeVar("T")
 
-LATE = 2  # local steps end after this many times the planned time; with less, mere jitter would cut them short
-LONG_PROBE = 2.0  # seconds; after a longer first step, the others would wait too long for a second one
-SECOND_CHANCE = 2  # idle rounds after which a first measurement is repeated, because it may have been a warm-up
+# A site ends its local steps after this many times the planned time. With less, mere jitter would end them early.
+MAX_TIME_FACTOR = 2
+# A site that measures its speed stops after this time, because the others would wait too long for a second step.
+MAX_PROBE_SECONDS = 2.0
+# A site that got no samples for this many rounds measures its speed again, because the first time included a warm-up.
+IDLE_ROUNDS_BEFORE_NEW_PROBE = 2
 
 
 class SiteShare(BatchShare):
-    """With local steps, turns the samples that the last quorum has dealt to this site into steps of this rank."""
+    """The samples on which this rank trains, when sites split a batch and take local steps.
+
+    Before each round, the sites agree on how many samples each of them gets. This class divides this site's samples
+    among its ranks and its local steps, and measures the site's speed for the next round.
+    """
 
     def __init__(self, queue: BatchQueue) -> None:
         super().__init__(queue.site, queue.state.replica.tensors)
@@ -54,7 +61,7 @@ class SiteShare(BatchShare):
 
     @property
     def random_states(self) -> RandomStates | None:
-        """The states that the site that began the run had then."""
+        """The states of the random generators on the first site, when it began the run."""
         return None if self._state.order is None else RandomStates.loads(self._state.order)
 
     @property
@@ -64,7 +71,7 @@ class SiteShare(BatchShare):
 
     @property
     def is_ready(self) -> bool:
-        """Whether this site has told what the others need to know for a plan."""
+        """Whether this site has declared its load and measured its step, which the others need for a plan."""
         return self.load is not None and not self.needs_profiling
 
     def of_all_ranks(self, value: T) -> list[T]:
@@ -109,7 +116,7 @@ class SiteShare(BatchShare):
         return steps, steps * self._least if planned is None else samples
 
     def steps(self) -> list[Sequence[int]]:
-        """Return this rank's places for each step of the round."""
+        """Return the numbers of this rank's samples for each step of the round."""
         ranks = self._queue.ranks
         steps, samples = self._size_of_round()
         if self.is_complete:  # the site has resumed with more ranks, or with a larger smallest batch
@@ -133,7 +140,7 @@ class SiteShare(BatchShare):
     def is_late(self) -> bool:
         """Whether this site's steps take so long that the others would wait for the rest of them."""
         shares = self._queue.shares
-        limit = LATE * shares.seconds if self._queue.site in shares.hands else LONG_PROBE
+        limit = MAX_TIME_FACTOR * shares.seconds if self._queue.site in shares.hands else MAX_PROBE_SECONDS
         return len(shares.dealt) > 1 and sum(step.seconds + step.rest for step in self.timer.timed) > limit
 
     @property
@@ -147,7 +154,7 @@ class SiteShare(BatchShare):
             self._measurements += 1
         elif self.is_idle:
             self._count_idle_round()
-        if not self._measurements or (self._measurements == 1 and self._idle_rounds >= SECOND_CHANCE):
+        if not self._measurements or (self._measurements == 1 and self._idle_rounds >= IDLE_ROUNDS_BEFORE_NEW_PROBE):
             return None
         return self.pace
 

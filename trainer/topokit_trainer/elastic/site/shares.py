@@ -1,11 +1,11 @@
 """Split the data between sites. Batches are numbered consecutively across epochs, and each site has a queue of batches.
 
-Between two quorums, the unused batches are dealt like cards: with n sites, each gets every n-th. A site's queue
+Between two quorums, the unused batches are assigned in turn: with n sites, each gets every n-th. A site's queue
 therefore has no end, and a DataLoader can prefetch from it without communication. At the next quorum, each site reports
-how many batches it has used and prefetched. A site keeps its prefetched batches, and all others are dealt again.
+how many batches it has used and prefetched. A site keeps its prefetched batches, and all others are assigned again.
 
-With a split batch, each of these "batches" is one sample, and a site gets a whole hand of cards at a time: as many as
-its speed allows in the round.
+With a split batch, each of these "batches" is one sample, and a site gets several in each turn: as many as its speed
+allows in the round.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from topokit.network.shares import divide
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.mixer.sampling import indices_at
 
-PROBE = 2  # the smallest steps with which a site measures its speed; the first one includes its warm-up
+PROBE = 2  # steps with the smallest batch, in which a site measures its speed; the first includes its warm-up
 SECOND_ROUND = 3  # steps; speeds from so few samples are trusted only for a short round
 CATCH_UP = 0.25  # the fraction by which the run's batch may grow or shrink, to make up for earlier rounds
 
@@ -41,12 +41,12 @@ class Shares:
         if place < len(start):
             return start[place]
         sizes = [max(self.hands.get(name, 1), 1) for name in self.dealt]
-        seat = list(self.dealt).index(site)
-        turn, within = divmod(place - len(start), sizes[seat])
-        card = turn * sum(sizes) + sum(sizes[:seat]) + within
-        if card < len(self.returned):
-            return self.returned[card]
-        return self.fresh + card - len(self.returned)
+        order = list(self.dealt).index(site)
+        turn, within = divmod(place - len(start), sizes[order])
+        index = turn * sum(sizes) + sum(sizes[:order]) + within  # among all unused batches
+        if index < len(self.returned):
+            return self.returned[index]
+        return self.fresh + index - len(self.returned)
 
     def deal(self, quorum: Quorum) -> None:
         """Reassign the batches among a quorum's members.

@@ -20,9 +20,8 @@ from topokit.schedule.shortened import replaces
 from topokit.topologies.learned import LEARNED
 from topokit_trainer.common.same_design import differ_by_rounding, match_by_rule
 from topokit_trainer.compat.stored_schedules import (
-    DRAW_OF_SEED_0,
-    IGNORED_WEIGHTS,
-    doubt_about_match,
+    Guess,
+    find_guess,
     follows_earlier_reading,
     match_stored_schedule,
 )
@@ -41,10 +40,17 @@ def _match(stored: Schedule, schedule: Schedule, run: StoredRun) -> Schedule | N
     return match_stored_schedule(stored, schedule)
 
 
-def warn_of_guess(doubt: str, config: TrainConfig) -> None:
-    """Warn that the run in ``--out`` may not do what the command asks for, unless `doubt` is empty."""
-    if doubt:
-        warn_user(f"the run in {config.out} {doubt}; if you have changed the request, pass another --out")
+def warn_of_guess(guess: Guess | None, config: TrainConfig, *, is_new_in_row: bool = False) -> None:
+    """Warn that the run in ``--out`` may not do what the command asks for, unless `guess` is None.
+
+    With `is_new_in_row`, the guess is about the earlier runs of its row in a sweep.
+    """
+    if guess is None:
+        return
+    subject = f"the run in {config.out}"
+    if is_new_in_row:
+        subject += " belongs to a row that"
+    warn_user(f"{guess.describe(subject)}; if you have changed the request, pass another --out")
 
 
 def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:
@@ -56,7 +62,7 @@ def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:
     kept = _match(stored, schedule, run)
     if kept is None:
         return schedule  # the check of the run's settings refuses it
-    warn_of_guess(doubt_about_match(kept, schedule), config)
+    warn_of_guess(find_guess(kept, schedule), config)
     return kept
 
 
@@ -75,7 +81,7 @@ def config_for_kept_schedule(kept: Schedule, asked: Schedule, config: TrainConfi
 
 def notes_on_kept_schedule(kept: Schedule, asked: Schedule) -> list[str]:
     """Return a note if a run keeps a schedule that differs from today's by more than a solver's last digits."""
-    if kept == asked or doubt_about_match(kept, asked) or differ_by_rounding(kept, asked, SOLVER_TOLERANCE):
+    if kept == asked or find_guess(kept, asked) or differ_by_rounding(kept, asked, SOLVER_TOLERANCE):
         return []
     return [f"continuing with the stored {kept.name}; the same design now gives other weights or links"]
 
@@ -105,9 +111,8 @@ def schedule_of_row(schedule: Schedule, row: Mapping[Schedule, StoredRun], confi
     """Return `stored_result_of_design` for a new seed or rate, and warn if that is a guess."""
     kept = stored_result_of_design(schedule, row)
     if kept is not schedule:
-        doubt = doubt_about_match(with_draws_of(schedule, kept), schedule)
-        if doubt:
-            warn_of_guess(f"belongs to a row that {doubt}", config)
+        guess = find_guess(with_draws_of(schedule, kept), schedule)
+        warn_of_guess(guess, config, is_new_in_row=True)
     return kept
 
 
@@ -149,7 +154,7 @@ def draw_to_resume(draw: ScheduleOfSeed, released: ScheduleOfSeed | None, config
     for begun in begun_runs:
         for seed in {0, begun.settings_or_empty().get("seed", config.seed)}:
             if keeps_earlier_reading(begun, partial(released, seed), partial(draw, seed)):
-                warn_of_guess(IGNORED_WEIGHTS, config)
+                warn_of_guess(Guess.IGNORED_WEIGHTS, config)
                 return released
     return draw
 
@@ -164,7 +169,7 @@ def schedule_of_seed(draw: ScheduleOfSeed, config: TrainConfig) -> Schedule:
     if seed == 0:
         return first
     if keeps_earlier_reading(StoredRun.to_resume(config.out, config.overwrite), lambda: first, partial(draw, seed)):
-        warn_of_guess(DRAW_OF_SEED_0, config)
+        warn_of_guess(Guess.DRAW_OF_SEED_0, config)
         return first
     with prefixing_errors(f"seed {seed}"):
         drawn = draw(seed)
