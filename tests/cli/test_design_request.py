@@ -197,7 +197,7 @@ def test_refusal_of_one_way_links_states_the_reason():
 
 @pytest.mark.integration
 def test_contributing_shows_how_to_add_a_source_and_a_refusal(monkeypatch):
-    page = (Path(__file__).parents[2] / "CONTRIBUTING.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "topokit" / "request" / "README.md").read_text(encoding="utf-8")
     function, row, refusal = re.split(r"(?m)^# .*\n", page.split("```py\n")[1].split("```")[0])[1:]
     names = dict(vars(on_links))
     exec(f"{function}def _conflict_refusals(r):\n{indent(refusal, '    ')}", names)

@@ -1,4 +1,4 @@
-"""The examples of CONTRIBUTING.md run, and compute what the page says."""
+"""The examples of CONTRIBUTING.md and of the guides beside the code run, and compute what the pages say."""
 
 import os
 import re
@@ -25,7 +25,9 @@ from support.cases.problems import blobs, linear, settings
 from support.runner.workers import final_parameters
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
+FOLDERS_WITH_GUIDES = ("topokit/analysis", "topokit/request", "trainer/topokit_trainer/common/outer", "tests")
+GUIDES = [ROOT / "CONTRIBUTING.md", *(ROOT / folder / "README.md" for folder in FOLDERS_WITH_GUIDES)]
+PAGE = "".join(guide.read_text(encoding="utf-8") for guide in GUIDES)
 BLOCKS = re.findall(r"^```python\n# (\S+)\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
 CODE = {Path(path).stem: code for path, code in BLOCKS}
 # The tests that can notice a new entry in a registry.
@@ -114,7 +116,7 @@ def test_the_outer_method_is_sgd_with_momentum(monkeypatch):
 @pytest.mark.integration
 def test_the_metric_reaches_reports_comparisons_and_pages(tmp_path):
     shutil.copytree(ROOT / "topokit", tmp_path / "topokit")
-    block = PAGE.split("## Add a metric")[1].split("```")[1]
+    block = (ROOT / "topokit" / "analysis" / "README.md").read_text(encoding="utf-8").split("```")[1]
     _, metric, field, line = re.split(r"(?m)^# .*\n", block)
     for name, place, code in [
         ("costs.py", "    @cached_property\n", indent(metric, "    ")),
