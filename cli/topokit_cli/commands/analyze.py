@@ -349,6 +349,12 @@ class ReportsResult(Result):
     reports: list[topokit.Report]
     schedules: list[topokit.Schedule]
 
+    def headline(self) -> str:
+        """Return how fast each schedule mixes, one line for each."""
+        from topokit.analysis.report import answer
+
+        return "\n".join(map(answer, self.reports))
+
     def print_json(self) -> None:
         """Print one line per report."""
         for report in self.reports:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from dataclasses import dataclass
 
 from topokit_cli.options.shared import JSON, option, refuse
@@ -54,7 +56,27 @@ class Format:
             case _ if out.terminal:
                 result.print_answer(self.everything)
             case _:
+                _note_headline(result)
                 result.print_report()
+
+
+def _note_headline(result: Result) -> None:
+    """Write the answer to standard error, so that the log of a batch job has it in one sentence."""
+    if out.quiet:  # a headline can take time to compute
+        return
+    if result.report_has_headline and _streams_share_a_file():
+        return
+    headline = result.headline()
+    if headline:
+        out.note(headline)
+
+
+def _streams_share_a_file() -> bool:
+    """Return whether standard output and standard error go to the same place, as with ``2>&1``."""
+    try:
+        return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
+    except (AttributeError, OSError):  # a caller has replaced a stream by one without a file
+        return False
 
 
 @dataclass(frozen=True)

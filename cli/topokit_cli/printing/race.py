@@ -71,6 +71,15 @@ class RaceResult(RunsResult):
     def _columns(self) -> list[str]:
         return ["lr", self.metric, "MB sent per node"]
 
+    def headline(self) -> str:
+        """Return the verdict."""
+        return self.verdict()
+
+    @property
+    def report_has_headline(self) -> bool:
+        """True, because the report begins with it."""
+        return True
+
     def print_latex(self) -> None:
         """Print the table."""
         out.data(self.runs.to_latex(self._columns))

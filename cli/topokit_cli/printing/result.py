@@ -8,6 +8,15 @@ from abc import ABC, abstractmethod
 class Result(ABC):
     """The result of a command, which can print itself for a program, a pipe or a terminal."""
 
+    def headline(self) -> str:
+        """Return the sentence that answers the command, or an empty string if there is none."""
+        return ""
+
+    @property
+    def report_has_headline(self) -> bool:
+        """Whether `print_report` prints the headline too."""
+        return False
+
     @abstractmethod
     def print_json(self) -> None:
         """Print the values as JSON."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import isfinite
 from statistics import fmean, stdev
@@ -12,6 +13,7 @@ from topokit.text.answers import describe_best, finite_means
 from topokit.text.tables import format_for_display, is_number
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import TableResult
+from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.record.criteria import (
     PREDICTED_SECONDS,
     QUALITY_METRICS,
@@ -22,9 +24,10 @@ from topokit_trainer.runner.record.criteria import (
 )
 
 if TYPE_CHECKING:
-    from topokit_trainer.runner.record.runs import Runs
+    from topokit_trainer.runner.record.runs import Record, Runs
 
 TARGET_MISSED_MESSAGE = "No run reached its target; raise --steps, or pass a target that is easier to reach."
+REPEATED_ROWS_MESSAGE = "An all-reduce uses no topology, so its rows for different topologies repeat the same run."
 MAX_RATIO_OF_SIMILAR_SECONDS = 1.25
 
 
@@ -55,7 +58,9 @@ class RunsResult(TableResult):
     def print_answer(self, everything: bool) -> None:
         """Print the best run, and then the main columns."""
         headings, rows = self.runs.table(self.columns, labelled=True)
-        self._print_best_run()
+        headline = self.headline()
+        if headline:
+            out.answer(f"{headline}\n")
         if everything or self.columns:
             out.table(headings, rows)
             return
@@ -64,25 +69,42 @@ class RunsResult(TableResult):
         out.table(*self.runs.table(main_headings, labelled=True))
         out.text(f"\nSee {len(headings) - 1 - len(main_headings)} more columns with --all.")
 
-    def _print_best_run(self) -> None:
+    def headline(self) -> str:
+        """Return the best run, and what limits the comparison."""
         last_rows = [run.rows[-1] for run in self.runs.records]
         if self.runs.has(SECONDS_TO_TARGET) and all(row.get(STEPS_TO_TARGET) is None for row in last_rows):
-            out.answer(f"{TARGET_MISSED_MESSAGE}\n")
-            return  # the losses after equally many steps say nothing about the seconds
+            return TARGET_MISSED_MESSAGE  # the losses after equally many steps say nothing about the seconds
+        seeds_by_label = self._seeds_by_label()
         for metric, maximize in self._ranking_criteria():
             final_values = {}
-            for name, label in self.runs.labels.items():
+            for label, seeds in seeds_by_label.items():
                 subject = f'"{label}"' if ", " in label else label
-                final_values[subject] = [run.rows[-1].get(metric) for run in self.runs.methods[name]]
+                final_values[subject] = [run.rows[-1].get(metric) for run in seeds]
             scores = finite_means(final_values)
             if scores:
                 sentence = _winner_sentence(scores, metric, maximize)
-                leaders = sorted(scores, key=scores.__getitem__, reverse=maximize)[:2]
-                caveats = close_lead_caveat([final_values[name] for name in leaders])
+                best_first = sorted(scores, key=scores.__getitem__, reverse=maximize)
+                caveats = close_lead_caveat([final_values[name] for name in best_first])
                 if metric != SECONDS_TO_TARGET:
                     caveats += self._unequal_seconds_caveat()
-                out.answer(f"{sentence}.{caveats}\n")
-                return
+                if len(seeds_by_label) < len(self.runs.labels):
+                    caveats += f" {REPEATED_ROWS_MESSAGE}"
+                return f"{sentence}.{caveats}"
+        return ""
+
+    def _seeds_by_label(self) -> dict[str, Sequence[Record]]:
+        """Return the runs of each row. Rows that repeat one all-reduce under several topologies count as one."""
+        copies: dict[object, list[str]] = {}
+        for name, seeds in self.runs.methods.items():
+            copies.setdefault(_key_without_topology(seeds) or name, []).append(name)
+        seeds_by_label = {}
+        for names in copies.values():
+            labels = [self.runs.labels[name] for name in names]
+            label = _shared_part(labels)
+            if not label or label in seeds_by_label:
+                label = labels[0]
+            seeds_by_label[label] = self.runs.methods[names[0]]
+        return seeds_by_label
 
     def _unequal_seconds_caveat(self) -> str:
         """Return a sentence if the rows are ranked after very different predicted times, as beside a slow node."""
@@ -111,6 +133,24 @@ class RunsResult(TableResult):
         return self.runs.records[0].criteria
 
 
+def _key_without_topology(seeds: Sequence[Record]) -> str | None:
+    """Return a key that is equal for the same all-reduce on other topologies, or None for other algorithms."""
+    first = seeds[0]
+    facts = ALGORITHMS.get(first.config.algorithm)
+    if facts is None or facts.averaging != "all-reduce":
+        return None
+    if first.schedule is None or first.schedule.trees is not None:  # an all-reduce runs along a schedule's trees
+        return None
+    losses = [run.rows[-1].get("loss") for run in seeds]
+    return repr([first.schedule.nodes, first.config.trajectory(), first.given, losses])
+
+
+def _shared_part(labels: Sequence[str]) -> str:
+    """Return the parts between commas that all labels have, such as "all-reduce" of "ring, all-reduce"."""
+    first, *others = (label.split(", ") for label in labels)
+    return ", ".join(part for part in first if all(part in other for other in others))
+
+
 def _winner_sentence(scores: dict[str, float], metric: str, maximize: bool) -> str:
     if metric not in (STEPS_TO_TARGET, SECONDS_TO_TARGET):
         words = f"test {metric}" if metric in QUALITY_METRICS else metric_in_words(metric)
@@ -126,19 +166,23 @@ def _winner_sentence(scores: dict[str, float], metric: str, maximize: bool) -> s
 
 
 def close_lead_caveat(leaders: list[list[Any]]) -> str:
-    """Return a sentence if the means of the two best methods differ by less than a standard deviation over seeds.
+    """Return a sentence if the next methods are within a standard deviation over seeds of the first, which is the best.
 
     Examples
     --------
     >>> close_lead_caveat([[0.3, 0.4], [0.3, 0.38]])
     ' The two best do not differ beyond their spread over the seeds.'
+    >>> close_lead_caveat([[0.3, 0.4], [0.3, 0.4], [0.3, 0.38], [0.1, 0.12]])
+    ' The 3 best do not differ beyond their spread over the seeds.'
     >>> close_lead_caveat([[0.8, 0.9], [0.3, 0.4]]), close_lead_caveat([[0.4], [0.39]])
     ('', '')
     """
-    seeds = [[value for value in values if is_number(value) and isfinite(value)] for values in leaders]
-    if len(seeds) < 2 or min(map(len, seeds)) < 2:
+    best, *others = ([value for value in values if is_number(value) and isfinite(value)] for values in leaders)
+    tied = 1
+    for other in others:
+        if min(len(best), len(other)) < 2 or abs(fmean(best) - fmean(other)) >= max(stdev(best), stdev(other)):
+            break
+        tied += 1
+    if tied == 1:
         return ""
-    difference = abs(fmean(seeds[0]) - fmean(seeds[1]))
-    if difference < max(map(stdev, seeds)):
-        return " The two best do not differ beyond their spread over the seeds."
-    return ""
+    return f" The {'two' if tied == 2 else tied} best do not differ beyond their spread over the seeds."

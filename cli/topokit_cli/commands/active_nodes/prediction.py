@@ -44,6 +44,21 @@ class PredictionResult(Result):
 
         return None if self.bound_decides else cheapest_equal_result(self.optima)
 
+    def headline(self) -> str:
+        """Return the number of active nodes, and their topology."""
+        if not self.bound_decides:
+            basis = "Recommended"
+        elif self.missing_flags:
+            basis = "Starting point"
+        else:
+            basis = "By the convergence bound"
+        return f"{basis}: {self.active} of {self.chosen.nodes} nodes active on {self.chosen.inner}."
+
+    @property
+    def report_has_headline(self) -> bool:
+        """True, because the report begins with it."""
+        return True
+
     def print_json(self) -> None:
         """Print the predictions and the bounds of all compared numbers."""
         out.json([self._as_json(optimum) for optimum in self.optima], indent=2)
@@ -94,14 +109,9 @@ class PredictionResult(Result):
             self._print_choice()
 
     def _print_choice(self) -> None:
-        chosen = self.chosen
-        answer = f"{self.active} of {chosen.nodes} nodes active on {chosen.inner}."
-        if self.bound_decides:
-            basis = "Starting point" if self.missing_flags else "By the convergence bound"
-            out.answer(f"{basis}: {answer}")
-        else:
-            out.answer(f"Recommended: {answer}")
-            out.text(_describe_savings(chosen))
+        out.answer(self.headline())
+        if not self.bound_decides:
+            out.text(_describe_savings(self.chosen))
             self._print_cheapest()
         rows = [self._table_row(optimum) for optimum in self.optima]
         out.text()

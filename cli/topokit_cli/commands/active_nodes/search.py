@@ -307,6 +307,15 @@ class TrialsResult(Result):
         close_trial, fewest = _fewest_active_near_best(self.trials)
         return fewest if trial is close_trial else None
 
+    def headline(self) -> str:
+        """Return the best number of active nodes."""
+        return _result_sentence(self.trials[0])
+
+    @property
+    def report_has_headline(self) -> bool:
+        """True, because the report begins with it."""
+        return True
+
     def print_json(self) -> None:
         """Print the trials with all their candidates."""
         out.json([trial.to_dict() | {"fewest": self._fewest_in(trial)} for trial in self.trials], indent=2)
@@ -315,7 +324,7 @@ class TrialsResult(Result):
         """Print the best number of active nodes, and the losses of all candidates."""
         best_trial = self.trials[0]
         config = config_from_arguments(best_trial.options)
-        out.answer(_result_sentence(best_trial))
+        out.answer(self.headline())
         rows: list[list[object]] = []
         for trial in self.trials:
             rows += _table_rows(trial, self._fewest_in(trial), is_best=trial is best_trial)

@@ -37,6 +37,22 @@ _get_seconds = attrgetter("prediction.consensus.seconds")
 class FailuresResult(ComparisonResult):
     """Schedules side by side, at each probability of failures."""
 
+    def headline(self) -> str:
+        """Return which schedule is fastest with the most failures."""
+        grid = _group_reports(self.table)
+        if self._is_on_network:
+            return _fastest_schedule_sentence(grid, _get_seconds, "seconds")
+        return _fastest_schedule_sentence(grid, _get_rounds, "rounds")
+
+    @property
+    def report_has_headline(self) -> bool:
+        """False, because the report does not name the fastest schedule with the most failures."""
+        return False
+
+    @property
+    def _is_on_network(self) -> bool:
+        return any(row.report is not None and row.report.prediction is not None for row in self.table.compared)
+
     def print_answer(self, everything: bool) -> None:
         """Print which schedule is fastest with the most failures, and then the rounds, the seconds and the drift."""
         if everything:
@@ -44,15 +60,11 @@ class FailuresResult(ComparisonResult):
             return
         grid = _group_reports(self.table)
         reports = [row.report for row in self.table.compared if row.report is not None]
-        on_network = reports[0].prediction is not None
-        if on_network:
-            out.answer(_fastest_schedule_sentence(grid, _get_seconds, "seconds"))
-        else:
-            out.answer(_fastest_schedule_sentence(grid, _get_rounds, "rounds"))
+        out.answer(self.headline())
         _print_metric_table(ROUNDS_TITLE, grid, _rounds_cell, peers=True)
         if any(report.failures and report.failures.margin for report in reports):
             out.text("Values with ± are extrapolated, or simulated with about 95% confidence.")
-        if on_network:
+        if self._is_on_network:
             _print_metric_table("Seconds of these rounds:", grid, _get_seconds)
         drifting = {name: row for name, row in grid.items() if any(_rounded_drift(cell[0]) for cell in row.values())}
         if drifting:

@@ -22,6 +22,15 @@ class ComparisonResult(TableResult):
     table: Comparison
     is_sweep: bool  # whether there are several numbers of nodes, seeds or probabilities of failures
 
+    def headline(self) -> str:
+        """Return which schedule is best."""
+        return self.table.answer
+
+    @property
+    def report_has_headline(self) -> bool:
+        """Whether there is a goal, with whose best schedule the report begins."""
+        return bool(self.table.goal)
+
     def print_json(self) -> None:
         """Print the selected columns, or else the whole report of each row."""
         if self.table.selected:

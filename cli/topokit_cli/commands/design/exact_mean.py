@@ -28,6 +28,11 @@ class ExactMeanResult(Result):
     ranking: ExactMeanRecommendation
     file: str | None
 
+    def headline(self) -> str:
+        """Return the best sequence, and what it needs."""
+        best = self.ranking.candidates[0]
+        return f"Best for the mean of {self.ranking.nodes} nodes: {best.label}. It is {best.why}."
+
     def print_json(self) -> None:
         """Print the descriptions of the schedule, of the lower bound and of all candidates."""
         ranking = self.ranking
@@ -50,9 +55,8 @@ class ExactMeanResult(Result):
     def print_answer(self, everything: bool) -> None:
         """Print the best sequence, the lower bound and the closest rivals, or else all candidates."""
         ranking = self.ranking
-        best = ranking.candidates[0]
         bound = ranking.bound_sentence()
-        out.answer(f"Best for the mean of {ranking.nodes} nodes: {best.label}. It is {best.why}.")
+        out.answer(self.headline())
         out.text(f"{bound[0].upper()}{bound[1:]}.\n")
         if everything:
             out.table(*ranking.table(), keys=2)

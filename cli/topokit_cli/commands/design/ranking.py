@@ -32,6 +32,12 @@ class RankingResult(Result):
     ranking: Recommendation
     options: DesignOptions
 
+    def headline(self) -> str:
+        """Return the best topology, and how soon its nodes agree."""
+        ranking = self.ranking
+        best = next(candidate for candidate in ranking.candidates if candidate.ranked)
+        return f"{winner_heading(ranking, 'for')}: {best.label}. It {_describe_convergence(best)}{ranking.doubt}."
+
     def print_json(self) -> None:
         """Print the descriptions of the schedule and of all candidates."""
         self._note_ranking_assumptions()
@@ -56,9 +62,7 @@ class RankingResult(Result):
         ranking = self.ranking
         ranked_candidates = [candidate for candidate in ranking.candidates if candidate.ranked]
         best = ranked_candidates[0]
-        out.answer(
-            f"{winner_heading(ranking, 'for')}: {best.label}. It {_describe_convergence(best)}{ranking.doubt}.\n"
-        )
+        out.answer(f"{self.headline()}\n")
         if everything:
             _print_full_ranking(ranking)
             _print_table_legend(ranking, ranked_candidates, hidden=0)
@@ -134,7 +138,7 @@ def _print_table_legend(ranking: Recommendation, shown: list[Candidate], hidden:
     out.text(f"Best candidate by {ranking.fewest} to agree{links}.{more}")
     if best.seconds is None:
         out.text(FOR_TRAINING_ADVICE)
-    if any(candidate.name == "complete" for candidate in shown) and ranking.nodes > 3:
+    if shown[-1].name == "complete" and ranking.nodes > 3 and best.seconds is None:
         out.text("The complete graph comes last, because an all-reduce is cheaper.")
     if ranking.all_reduce is not None:
         out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, run `topokit plan`.")

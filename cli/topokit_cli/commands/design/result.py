@@ -26,6 +26,10 @@ class ScheduleResult(Result):
     file: str | None
     search: LearnedGraph | None
 
+    def headline(self) -> str:
+        """Return how well the schedule mixes."""
+        return f"{self._reliable_links_prefix}{self._mixing_sentence()}."
+
     def print_json(self) -> None:
         """Print the schedule's description."""
         out.json(schedule_as_json(self.schedule, self.file), indent=2)
@@ -42,7 +46,7 @@ class ScheduleResult(Result):
         schedule = self.schedule
         out.status("computing the spectral gap")
         self._print_warning()
-        out.answer(f"{self._reliable_links_prefix}{self._mixing_sentence()}.\n")
+        out.answer(f"{self.headline()}\n")
         out.facts((label, text) for label, text in self._facts_by_label(everything).items() if text)
         note_negative_weights([(schedule.name, schedule)])
         if everything:

@@ -56,6 +56,10 @@ class TrainingResult(Result):
 
     legend = DISTANCE_LEGEND
 
+    def headline(self) -> str:
+        """Return the recommended schedule."""
+        return f"{self._winner_sentence()}."
+
     def print_json(self) -> None:
         """Print the descriptions of the schedule and of all candidates."""
         ranking = self.ranking
@@ -81,7 +85,7 @@ class TrainingResult(Result):
 
     def print_answer(self, everything: bool) -> None:
         """Print the winner, its closest rivals and the baselines, or else all candidates."""
-        out.answer(f"{self._winner_sentence()}.")
+        out.answer(self.headline())
         self._print_faster_plan()
         out.text()
         if everything:

@@ -38,6 +38,15 @@ class PlansResult(Result):
     script: list[str]
     settings: list[str]
 
+    def headline(self) -> str:
+        """Return the verdict."""
+        return self.plans.sentence()
+
+    @property
+    def report_has_headline(self) -> bool:
+        """True, because the report ends with it."""
+        return True
+
     def print_json(self) -> None:
         """Print all plans. The best one has the same command as in the text."""
         values = self.plans.to_dict(self.file)
@@ -54,7 +63,7 @@ class PlansResult(Result):
 
     def print_answer(self, everything: bool) -> None:
         """Print the verdict, a short table and the instructions, within the width of the terminal."""
-        out.answer(self.plans.sentence())
+        out.answer(self.headline())
         if comparison := self.plans.comparison():
             out.text(comparison)
         out.text()
