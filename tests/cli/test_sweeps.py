@@ -244,7 +244,8 @@ def test_a_folder_of_mnist_files_is_one_option(tmp_path):
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=[pytest.mark.slow, pytest.mark.dist])])
 def test_a_sweep_prints_one_line_per_run(capfd, processes):
     assert main(f"train ring -n 4 --steps 2 --seed 0,1 --processes {processes}".split()) == 0
-    assert re.fullmatch(r"ring-seed0 \(1 of 2\)\nring-seed1 \(2 of 2, about [\d:]+ left\)\n", capfd.readouterr().err)
+    progress = r"ring-seed0 \(1 of 2\)\nring-seed1 \(2 of 2, about [\d:]+ left\)\n"
+    assert re.fullmatch(rf"{progress}ring has a test accuracy of [\d.]+\n", capfd.readouterr().err)
 
 
 def test_the_time_left_follows_the_size_of_the_remaining_runs(monkeypatch):

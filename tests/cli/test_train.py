@@ -64,7 +64,7 @@ def test_terminal_shows_a_progress_line_and_erases_it_at_the_end(run, monkeypatc
     said = run("train", "ring.json", *OPTIONS).stderr
     assert "\rstep 2 of 6  " in said
     for line in said.rstrip("\n").split("\n"):
-        assert line.rpartition("\r")[2].startswith(("device: cpu", "loss: ", "gradients", "step      "))
+        assert line.rpartition("\r")[2].startswith(("device: cpu", "loss: ", "gradients", "step      ", "ring has "))
     assert "\r" not in run("--quiet", "train", "ring.json", *OPTIONS).stderr
 
 
