@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import shutil
-import signal
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import asdict, replace
@@ -61,7 +61,7 @@ from topokit_trainer.runner.problems.default_rate import with_default_lr
 from topokit_trainer.runner.problems.loading import ProblemLike
 from topokit_trainer.runner.ranks.process_group import describe_device, open_world
 from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
-from topokit_trainer.runner.ranks.signals import catch_stop_signals
+from topokit_trainer.runner.ranks.signals import deferring_signals
 from topokit_trainer.runner.record import telemetry
 from topokit_trainer.runner.record.checkpoint import (
     RunCheckpoints,
@@ -79,6 +79,7 @@ from topokit_trainer.runner.record.seed_draws import (
 )
 from topokit_trainer.runner.record.telemetry import EvaluationCallback, Metrics, Reporter, RunFolder, RunResult
 from topokit_trainer.runner.schedules import schedule_of_run
+from topokit_trainer.runner.stop_step import StopStep, signals_to_defer
 from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, SUMMARY_FILE, StoredRun, rules_of_run
 
 Result = TypeVar("Result")
@@ -365,7 +366,10 @@ class Trainer:
         Raises
         ------
         KeyboardInterrupt
-            On SIGINT. A single process first finishes and saves the current step (with AWC, the current round).
+            On SIGINT, after all ranks have finished and saved the current step (with AWC, the current round). SIGTERM
+            saves too, and then ends the process. Several ranks save only if ``checkpoint_every`` is positive, and with
+            ``on_failure="reweight"`` only if all get the signal. A second signal takes effect at once. A signal for
+            which the program has its own handler is left to that handler.
         """
         if self.config.on_failure == "reweight" and self.world.size > 1:
             self.recovery = Recovery(self.schedule, self.config, self.world, self._continue_with_survivors)
@@ -375,28 +379,13 @@ class Trainer:
 
     def _train_to_end(self) -> RunResult:
         self._begin_run()
-        # A single process finishes and saves the current step or round; several ranks stop immediately.
-        signals = [signal.SIGINT] if self.world.size == 1 else []
-        with catch_stop_signals(*signals) as stop:
-            self._timer_start = time.perf_counter()
-            checkpoint_due = False  # stays true until no exchange is in flight, so that saving is possible
-            while self.progress.step < self._last_step:
-                self._step()
-                if self.progress.step == self._last_step:
-                    checkpoint_due = False  # it was saved before the evaluation
-                elif self._is_due(self.progress.step, self.config.checkpoint_every):
-                    checkpoint_due = True
-                if (checkpoint_due or stop.is_set()) and self.algorithm.at_rest(self.progress.step):
-                    with self._timer_paused():
-                        self._run_collective(self._save_checkpoint)
-                    checkpoint_due = False
-                    if stop.is_set():
-                        advice = (
-                            telemetry.advice_after_interruption(self.config) if self.checkpoints else "nothing saved"
-                        )
-                        self.report(f"interrupted after step {self.progress.step}: {advice}")
-                        raise KeyboardInterrupt
-        self._run_collective(self._save_results)
+        name = self._run_collective(lambda: self.world.value_of_rank_0(uuid.uuid4().hex))
+        with (
+            deferring_signals(*signals_to_defer(self.config, self.world)) as signals,
+            StopStep(signals, self._first_world, self.config, self.progress.step, name) as stop,
+        ):
+            self._take_steps(stop)
+            self._run_collective(self._save_results)
         final_metrics = self.folder.rows[-1]
         notes = notes_on_missing_traffic(final_metrics, self.schedule, self.config)
         notes += notes_on_averaging_rate(final_metrics, self.schedule, self.config)
@@ -404,6 +393,23 @@ class Trainer:
         for note in notes:
             self.report(f"note: {note}")
         return RunResult(self.folder.rows, self.evaluator.average, self.progress.seconds, self.engine_reason)
+
+    def _take_steps(self, stop: StopStep) -> None:
+        self._timer_start = time.perf_counter()
+        checkpoint_due = False  # stays true until no exchange is in flight, so that saving is possible
+        while self.progress.step < self._last_step:
+            self._step()
+            if self.progress.step == self._last_step:
+                checkpoint_due = False  # it was saved before the evaluation
+            elif self._is_due(self.progress.step, self.config.checkpoint_every):
+                checkpoint_due = True
+            should_stop = stop.is_reached(self.progress.step)
+            if (checkpoint_due or should_stop) and self.algorithm.at_rest(self.progress.step):
+                with self._timer_paused():
+                    self._run_collective(self._save_checkpoint)
+                checkpoint_due = False
+                if should_stop:
+                    stop.end_run(self.world, self.progress.step, self.report)
 
     def _begin_run(self) -> None:
         """Open the run's folder, and report the starting step. A new run also evaluates its initial model."""

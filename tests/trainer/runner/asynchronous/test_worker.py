@@ -102,7 +102,7 @@ def test_an_interrupted_run_resumes_and_a_finished_one_says_so(tmp_path):
     with mortal_ranks(train_here, 4, RING, config, SOON) as ranks:
         eventually(lambda: last_step(config.out) >= 60)
         for rank in range(4):
-            ranks.signal(rank, signal.SIGINT if rank % 2 else signal.SIGTERM)
+            ranks.signal(rank, signal.SIGINT)
         first = ranks.results()
     assert [result["error"] for result in first] == ["interrupted"] * 4
     assert "repeat the command to resume" in first[0]["lines"][-1]

@@ -39,7 +39,7 @@ from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.ranks.process_group import describe_device
-from topokit_trainer.runner.ranks.signals import catch_stop_signals
+from topokit_trainer.runner.ranks.signals import StoppedBySignal, deferring_signals, report_stop
 from topokit_trainer.runner.record.checkpoint import notes_on_more_steps
 from topokit_trainer.runner.record.code_hashes import UserCodeHashes
 from topokit_trainer.runner.record.loadable import LoadableStateCheck, warn_of_unloadable_model
@@ -180,10 +180,10 @@ class AsyncWorker:
         timeout = config.timeout_on(self.world.device.type)
         self.peers = Peers(self.rank, self.world.size, store, lost_after=config.lost_after, timeout=timeout)
         with (
+            deferring_signals(signal.SIGINT, signal.SIGTERM) as self.signals,
             self.code.ignoring_own_changes(),
             closing(self._assembly),
             closing(self.peers),
-            catch_stop_signals(signal.SIGINT, signal.SIGTERM) as self.stop,
         ):
             self.evaluations = Evaluations(self.recorder, self.peers, timeout, self.report, self.observers)
             self._join_peers(resumed)
@@ -226,8 +226,7 @@ class AsyncWorker:
 
     def _train(self) -> None:
         while not self._is_training_over():
-            if self.stop.is_set():
-                self._save_and_interrupt()
+            self._stop_if_signalled()
             if self.gossip.error is not None:
                 raise self.gossip.error
             self._save_if_due()
@@ -269,15 +268,14 @@ class AsyncWorker:
         self._save_if_due()
         self.peers.publish(phase="trained")
         while not (self._any_rank_in_phase("done") or self.recorder.finished):
-            if self.stop.is_set():
-                self._save_and_interrupt()
+            self._stop_if_signalled()
             self._log_peer_events()
             self.evaluations.poll()
             if is_leader(self.peers) and self.evaluations.is_complete:
                 self._write_results()
                 self.peers.publish(phase="done")
                 return True
-            self.peers.wait(lambda: self.stop.is_set() or self._any_rank_in_phase("done"), POLL_SECONDS)
+            self.peers.wait(lambda: bool(self.signals.received) or self._any_rank_in_phase("done"), POLL_SECONDS)
         return False
 
     def _write_results(self) -> None:
@@ -361,11 +359,15 @@ class AsyncWorker:
                 return
         self._log_event("kept", self.rank)
 
-    def _save_and_interrupt(self) -> None:
-        """Save a snapshot and raise `KeyboardInterrupt`, after this process has received SIGINT or SIGTERM."""
+    def _stop_if_signalled(self) -> None:
+        """Save a snapshot and leave `deferring_signals`, if this process has received SIGINT or SIGTERM."""
+        number = self.signals.received
+        if number is None:
+            return
         self.gossip.stop()
         self.snapshots.write(self.rank, None, self._make_snapshot())
         self.peers.publish(phase="stopped")
+        text = f"after {self.learner.count} gradients: {advice_after_interruption(self.config)}"
         if self.rank == 0:
-            self.report(f"interrupted after {self.learner.count} gradients: {advice_after_interruption(self.config)}")
-        raise KeyboardInterrupt
+            report_stop(number, text, self.report)
+        raise StoppedBySignal(number, text)

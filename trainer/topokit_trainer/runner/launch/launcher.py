@@ -23,7 +23,7 @@ from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_
 from topokit_trainer.runner.launch.command import FAILED, INTERRUPTED, REFUSED
 from topokit_trainer.runner.launch.rank_processes import POLL_SECONDS, RankExit, RankProcesses
 from topokit_trainer.runner.ranks.process_group import configured_device
-from topokit_trainer.runner.ranks.signals import catch_stop_signals
+from topokit_trainer.runner.ranks.signals import TERMINATED, StopSignals
 from topokit_trainer.runner.record.telemetry import Reporter, append_line, how_to_resume, make_folder, write_json
 from topokit_trainer.runner.stored_run import SUMMARY_FILE, StoredRun
 
@@ -61,7 +61,7 @@ def start_ranks(
 ) -> int:
     """Run ranks on this machine and return the exit status. Without ``report``, the ranks are quiet.
 
-    After Ctrl-C, `advice` replaces the advice on how to resume a single run.
+    After a signal, `advice` replaces the advice on how to resume a single run. SIGTERM raises `SystemExit`.
     """
     schedule = Schedule.load(schedule_path)
     say = report or (lambda line: None)
@@ -71,10 +71,16 @@ def start_ranks(
         words.append("--quiet")
     if brief:
         words.append("--brief")
-    status = Launcher(words, processes, config, survival, say).run()
-    # On a real clock, rank 0 prints this advice itself.
-    if status == INTERRUPTED and not uses_real_clock(schedule, config, processes):
-        say(advice or how_to_resume(config))
+    launcher = Launcher(words, processes, config, survival, say)
+    status = launcher.run()
+    # On a real clock, and after saving, rank 0 prints this advice itself.
+    if status in (INTERRUPTED, TERMINATED) and not uses_real_clock(schedule, config, processes):
+        if advice:
+            say(advice)
+        elif not launcher.has_saved_on_signal:
+            say(how_to_resume(config))
+    if status == TERMINATED:
+        raise SystemExit(status)  # a sweep would go on after a failed run
     return status
 
 
@@ -144,6 +150,7 @@ class Launcher:
         self.report = report
         self._timeout = config.timeout_on(configured_device(config).type)
         self.events: list[dict[str, Any]] = []
+        self.has_saved_on_signal = False
         self._start_counts: Counter[int] = Counter()
         self._start_times = dict.fromkeys(range(processes), 0.0)  # the time at which each pending rank will be started
         self._stopped_since: dict[int, float] = {}  # the time at which each suspended rank was first noticed
@@ -158,31 +165,43 @@ class Launcher:
 
     def run(self) -> int:
         """Start the ranks and wait for the end of the run; return the exit status."""
-        with closing(self.ranks):
-            with suppress(KeyboardInterrupt), catch_stop_signals(signal.SIGTERM, signal.SIGHUP) as stop:
-                while not stop.is_set():
-                    self._start_due_ranks()
-                    for ended in self.ranks.exits():
-                        is_refused_at_start = ended.status == REFUSED and max(self._start_counts.values()) == 1
-                        if ended.status == 0:
-                            self._finish_time = self._finish_time or time.monotonic()
-                        elif self.survival is None or is_refused_at_start:
-                            return self._abort_run(ended)
-                        else:
-                            self._handle_lost_rank(ended, self.survival.restarts)
-                    now = time.monotonic()
-                    self._stopped_since = {rank: self._stopped_since.get(rank, now) for rank in self.ranks.stopped()}
-                    if self.survival is not None:
-                        self._kill_hung_ranks(now, self.survival.kill_stopped_after)
-                    elif any(now > since + self._timeout for since in self._stopped_since.values()):
-                        # Asynchronous ranks never time out, so the launcher enforces --timeout.
-                        return self._abort_run(RankExit(min(self._stopped_since), FAILED, ""))
-                    if not self.ranks.running and not self._start_times:
-                        return self._complete_summary()
-                    time.sleep(POLL_SECONDS)
-            self.ranks.end(signal.SIGINT, signal.SIGTERM)
+        signals = StopSignals(signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        with closing(self.ranks), suppress(KeyboardInterrupt), signals:  # a second Ctrl-C kills the ranks
+            while signals.received is None:
+                status = self._supervise_ranks()
+                if status is not None:
+                    return status
+                time.sleep(POLL_SECONDS)
+            checkpoints = self._checkpoints()
+            self.ranks.save_and_end(signal.SIGTERM if signals.received == signal.SIGTERM else signal.SIGINT)
+            self.has_saved_on_signal = self._checkpoints() != checkpoints
         self._log_event("interrupted")
-        return INTERRUPTED
+        return TERMINATED if signals.received == signal.SIGTERM else INTERRUPTED
+
+    def _supervise_ranks(self) -> int | None:
+        """Start the ranks that are due, and handle those that ended or hang. Return the exit status if the run ends."""
+        self._start_due_ranks()
+        for ended in self.ranks.exits():
+            is_refused_at_start = ended.status == REFUSED and max(self._start_counts.values()) == 1
+            if ended.status == 0:
+                self._finish_time = self._finish_time or time.monotonic()
+            elif self.survival is None or is_refused_at_start:
+                return self._abort_run(ended)
+            else:
+                self._handle_lost_rank(ended, self.survival.restarts)
+        now = time.monotonic()
+        self._stopped_since = {rank: self._stopped_since.get(rank, now) for rank in self.ranks.stopped()}
+        if self.survival is not None:
+            self._kill_hung_ranks(now, self.survival.kill_stopped_after)
+        elif any(now > since + self._timeout for since in self._stopped_since.values()):
+            # Asynchronous ranks never time out, so the launcher enforces --timeout.
+            return self._abort_run(RankExit(min(self._stopped_since), FAILED, ""))
+        if not self.ranks.running and not self._start_times:
+            return self._complete_summary()
+        return None
+
+    def _checkpoints(self) -> list[Path]:
+        return StoredRun(self.config.out).checkpoints() if self.config.out else []
 
     def _start_due_ranks(self) -> None:
         if self._finish_time is not None:
@@ -201,7 +220,7 @@ class Launcher:
         If the failed rank has already printed its error, return its exit status instead.
         """
         stopped = self.ranks.stopped()
-        self.ranks.end(signal.SIGTERM)
+        self.ranks.end()
         if first.status == REFUSED:
             self._log_event("refused")
             if not first.reason:
@@ -246,7 +265,7 @@ class Launcher:
             # finish.
             self.ranks.kill(self._stopped_since)
             if now > self._finish_time + self._timeout:
-                self.ranks.end(signal.SIGTERM)
+                self.ranks.end()
             return
         for rank, since in self._stopped_since.items():
             if after is not None and now > since + after:

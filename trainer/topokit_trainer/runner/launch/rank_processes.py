@@ -26,8 +26,8 @@ from topokit_trainer.runner.launch.command import LAUNCHED_ENV_VAR
 from topokit_trainer.runner.launch.forked import start_program
 
 POLL_SECONDS = 0.05  # seconds
-# The seconds that a process gets to save its work and exit after each signal, before a stronger signal is sent.
-GRACE_SECONDS = {signal.SIGINT: 10.0, signal.SIGTERM: 3.0}
+# The seconds that a process gets to finish its step and save, and to exit, before a stronger signal is sent.
+GRACE_SECONDS = {"save": 600.0, "exit": 3.0}
 
 
 class RankExit(NamedTuple):
@@ -116,18 +116,25 @@ class RankProcesses:
         for rank in ranks:
             self.running[rank].kill()
 
-    def end(self, *signals: signal.Signals) -> None:
-        """Stop all ranks: send each signal in turn with a grace period, then SIGKILL."""
-        for number in signals:
-            for process in self.running.values():
-                with suppress(ProcessLookupError):
-                    if process.pid and process.is_alive():
-                        os.kill(process.pid, number)
-            self.kill(self.stopped())  # suspended processes only respond to SIGKILL
-            limit = time.monotonic() + GRACE_SECONDS[number]
-            while any(process.is_alive() for process in self.running.values()) and time.monotonic() < limit:
-                time.sleep(POLL_SECONDS)
+    def save_and_end(self, number: int) -> None:
+        """Send SIGINT or SIGTERM, and stop the ranks that have not saved and exited after a long grace period."""
+        self._signal_and_wait(number, GRACE_SECONDS["save"])
+        self.end()
+
+    def end(self) -> None:
+        """Stop all ranks: send SIGTERM, and SIGKILL after a short grace period."""
+        self._signal_and_wait(signal.SIGTERM, GRACE_SECONDS["exit"])
         self.kill(self.running)
+
+    def _signal_and_wait(self, number: int, seconds: float) -> None:
+        for process in self.running.values():
+            with suppress(ProcessLookupError):
+                if process.pid and process.is_alive():
+                    os.kill(process.pid, number)
+        self.kill(self.stopped())  # suspended processes only respond to SIGKILL
+        limit = time.monotonic() + seconds
+        while any(process.is_alive() for process in self.running.values()) and time.monotonic() < limit:
+            time.sleep(POLL_SECONDS)
 
     def close(self) -> None:
         """Kill all processes and remove the error files."""

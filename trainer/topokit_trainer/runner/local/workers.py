@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import gc
 import multiprocessing
+import os
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from threading import Thread
 from typing import Any
 
 import torch
@@ -83,6 +85,22 @@ def _multiprocessing_start_method() -> str | None:
     return "fork" if sys.platform == "linux" else None
 
 
+def _accept_sigterm_only_from_parent() -> None:
+    """Let a worker outlive the SIGTERM that Slurm or torchrun sends to all processes, until the run has saved."""
+    if sys.platform != "linux":  # only there does a signal tell its sender
+        return
+
+    def wait_for_parent() -> None:
+        parent = multiprocessing.parent_process()
+        assert parent is not None
+        while signal.sigwaitinfo([signal.SIGTERM]).si_pid != parent.pid:
+            pass
+        os._exit(0)
+
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    Thread(target=wait_for_parent, daemon=True).start()
+
+
 class _TaskSampler:
     """A sampler whose tasks can be replaced."""
 
@@ -108,6 +126,7 @@ class _TaskDataset(Dataset[Any]):
 
     def prepare(self, worker: int) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # after Ctrl-C, the run still needs the batches of its round
+        _accept_sigterm_only_from_parent()
         # A forked worker inherits garbage, but no threads. Destroying an object that joins its threads, such as a
         # TCPStore, would crash or hang.
         gc.freeze()

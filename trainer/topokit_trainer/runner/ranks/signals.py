@@ -1,31 +1,175 @@
-"""Defer signals, so that a process can finish its current work first."""
+"""Defer the signals that stop a run, so that a process can save its work first.
+
+Python runs a handler only when the main thread returns from PyTorch, which it may never do if it waits for a lost rank.
+So a thread also reads the signals, from the socket that `signal.set_wakeup_fd` writes them to.
+"""
 
 from __future__ import annotations
 
+import os
 import signal
-from collections.abc import Iterator
-from contextlib import contextmanager
-from threading import Event, current_thread, main_thread
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from threading import Thread, current_thread, main_thread
+from typing import Any, NoReturn
+
+from topokit_trainer.common.messages import NoteLogger
+from topokit_trainer.common.ranks.world import CollectiveFailedError, is_lost_contact
+
+TERMINATED = 128 + signal.SIGTERM  # the exit status that a shell shows
+# One request to stop can arrive twice. A signal that repeats the first within these seconds is not a second one.
+REPEAT_SECONDS = 0.1  # `timeout` signals its child, and then the child's process group
+FORWARDED_REPEAT_SECONDS = 2.0  # Slurm signals all processes of a job, and a launcher forwards its signal to the ranks
+FORWARDING_LAUNCHER_VARIABLE = "TORCHELASTIC_RESTART_COUNT"  # torchrun and --processes set it
+
+
+class StopSignals:
+    """A context that catches signals, except those that the program handles itself. It needs the main thread.
+
+    A second signal is not deferred: SIGINT raises `KeyboardInterrupt`, and any other ends the process.
+
+    Attributes
+    ----------
+    received : int or None
+        The first signal that has arrived.
+    """
+
+    def __init__(self, *numbers: int) -> None:
+        self.received: int | None = None
+        self._numbers = numbers
+        self._received_at = 0.0
+        self._has_handled_one = False
+        self._previous_handlers: dict[int, Any] = {}
+        self._repeat_seconds = REPEAT_SECONDS
+        if FORWARDING_LAUNCHER_VARIABLE in os.environ:
+            self._repeat_seconds = FORWARDED_REPEAT_SECONDS
+
+    def __enter__(self) -> StopSignals:
+        numbers = [number for number in self._numbers if not _is_handled_by_program(number)]
+        if not numbers or current_thread() is not main_thread():
+            return self
+        self._reader, self._writer = socket.socketpair()
+        self._writer.setblocking(False)
+        self._previous_wakeup = signal.set_wakeup_fd(self._writer.fileno())
+        self._thread = Thread(target=self._read_signals, args=(numbers,), name="topokit signals", daemon=True)
+        self._thread.start()
+        self._previous_handlers = {number: signal.signal(number, self._handle) for number in numbers}
+        _active.append(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self not in _active:
+            return
+        self._restore_handlers()
+        self._writer.send(b"\0")  # ends the thread
+        self._thread.join()
+        self._writer.close()
+        self._reader.close()
+
+    def _restore_handlers(self) -> None:
+        _active.remove(self)
+        signal.set_wakeup_fd(self._previous_wakeup)
+        for number, handler in self._previous_handlers.items():
+            if signal.getsignal(number) == self._handle:  # otherwise the program has installed its own meanwhile
+                signal.signal(number, handler)
+
+    def _handle(self, number: int, _: object) -> None:
+        self._record(number)
+        if number == signal.SIGINT and self._has_handled_one and not self._is_repeat(number):
+            raise KeyboardInterrupt
+        self._has_handled_one = True
+
+    def _read_signals(self, numbers: list[int]) -> None:
+        has_read_one = False
+        while number := self._reader.recv(1)[0]:
+            if number not in numbers or signal.getsignal(number) != self._handle:
+                with suppress(OSError):  # asyncio, if it is in use, learns of its signals in this way
+                    os.write(self._previous_wakeup, bytes([number]))
+                continue
+            self._record(number)
+            if number != signal.SIGINT and has_read_one and not self._is_repeat(number):
+                os._exit(128 + number)
+            has_read_one = True
+
+    def _record(self, number: int) -> None:
+        if self.received is None:
+            self._received_at = time.monotonic()
+            self.received = number
+
+    def _is_repeat(self, number: int) -> bool:
+        return number == self.received and time.monotonic() - self._received_at < self._repeat_seconds
+
+    def stop_deferring(self) -> None:
+        """Let the signal that was received take effect now. Any thread may call this."""
+        if self.received == signal.SIGINT:
+            self._has_handled_one = True
+            self._repeat_seconds = 0.0
+            os.kill(os.getpid(), signal.SIGINT)
+        elif self.received is not None:
+            os._exit(128 + self.received)
+
+
+def _is_handled_by_program(number: int) -> bool:
+    handler = signal.getsignal(number)
+    if number == signal.SIGINT:  # a shell starts its background jobs with SIGINT ignored, which is no choice of theirs
+        return handler not in (signal.default_int_handler, signal.SIG_DFL, signal.SIG_IGN)
+    return handler != signal.SIG_DFL
+
+
+_active: list[StopSignals] = []
+
+
+def _restore_handlers_in_child() -> None:
+    """Give a forked child the usual handlers. Otherwise `multiprocessing` could not end it, but would stop the run."""
+    while _active:
+        _active[-1]._restore_handlers()
+
+
+if hasattr(os, "register_at_fork"):  # Windows does not fork
+    os.register_at_fork(after_in_child=_restore_handlers_in_child)
+
+
+class StoppedBySignal(BaseException):
+    """Raised inside `deferring_signals` when the work is saved. The arguments are the signal and the message."""
 
 
 @contextmanager
-def catch_stop_signals(*numbers: int) -> Iterator[Event]:
-    """Catch the given signals, and yield an event that is set when one arrives.
-
-    A second signal raises `KeyboardInterrupt`. Outside the main thread, no handlers are installed.
-    """
-    stop = Event()
-
-    def handle(*_: object) -> None:
-        if stop.is_set():
-            raise KeyboardInterrupt
-        stop.set()
-
-    before = {}
-    if current_thread() is main_thread():
-        before = {number: signal.signal(number, handle) for number in numbers}
+def deferring_signals(*numbers: int) -> Iterator[StopSignals]:
+    """Defer SIGINT or SIGTERM to the end of the block. Then raise `KeyboardInterrupt`, or terminate the process."""
+    signals = StopSignals(*numbers)
+    message = ""
     try:
-        yield stop
+        with signals:
+            yield signals
+    except StoppedBySignal as stopped:
+        signals.received, message = stopped.args
+    except Exception as error:
+        if signals.received != signal.SIGTERM:
+            raise
+        # A caller, such as a sweep, would go on after the error. A lost rank is for the launcher to report.
+        if not isinstance(error, CollectiveFailedError) and not is_lost_contact(error):
+            NoteLogger()(f"note: the run failed after SIGTERM: {type(error).__name__}: {error}")
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        if signals.received == signal.SIGTERM:
+            _terminate()
+    if signals.received == signal.SIGINT:
+        raise KeyboardInterrupt(message) if message else KeyboardInterrupt
+
+
+def report_stop(number: int, text: str, report: Callable[[str], None]) -> None:
+    """Say that a signal has stopped the run, and `text`."""
+    if number == signal.SIGINT:
+        report(f"interrupted {text}")
+    else:  # the process ends, so a caller that collects the lines of `report` could not show this one
+        NoteLogger()(f"note: terminated {text}")
+
+
+def _terminate() -> NoReturn:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError, AttributeError):  # it is closed or missing
+            stream.flush()
+    signal.raise_signal(signal.SIGTERM)
+    raise SystemExit(TERMINATED)  # the first process of a container ignores signals without a handler

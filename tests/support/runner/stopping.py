@@ -1,0 +1,69 @@
+"""Runs that get signals, for the ranks of `mortal_ranks`."""
+
+import multiprocessing
+import os
+import signal
+import subprocess
+import sys
+import time
+
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+from topokit_trainer import Trainer
+from topokit_trainer.runner.ranks.process_group import open_world
+
+
+def train_with(schedule, config, actions, log=None, make_data=None):
+    """Train, and call ``actions[rank, step]()`` after that step. Return the final model, or the interruption's text."""
+    if log is not None:
+        sys.stderr = open(log, "a")  # noqa: SIM115  # it stays open until the process ends
+    with open_world(config) as world:
+        trainer = Trainer(schedule, config, world, data=make_data and make_data())
+        take_step = trainer._step
+
+        def step_and_act():
+            take_step()
+            actions.get((world.rank, trainer.progress.step), lambda: None)()
+
+        trainer._step = step_and_act
+        try:
+            model = trainer.run().model
+        except KeyboardInterrupt as interruption:
+            return str(interruption)
+    return torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
+
+
+def send(*numbers, pause=0.0, then_sleep=0.0):
+    """Send signals to this process."""
+    for number in numbers:
+        os.kill(os.getpid(), number)
+        time.sleep(pause)
+    time.sleep(then_sleep)
+
+
+def terminate_all_processes():
+    """Send SIGTERM to this process and its children from outside, as Slurm does."""
+    pids = [os.getpid(), *(child.pid for child in multiprocessing.active_children())]
+    assert len(pids) > 1
+    subprocess.run(["sh", "-c", f"kill -TERM {' '.join(map(str, pids))}"], check=True)
+
+
+def data_with_workers():
+    """Return loaders whose training samples are read by a worker."""
+    multiprocessing.current_process().daemon = False  # so that a test's rank may have children
+    generator = torch.Generator().manual_seed(0)
+    samples = TensorDataset(torch.randn(256, 8, generator=generator), torch.arange(256) % 2)
+    lazy = torch.utils.data.ConcatDataset([samples])
+    return DataLoader(lazy, batch_size=8, num_workers=1, multiprocessing_context="fork"), samples
+
+
+def end_a_forked_child():
+    """Fork a process and terminate it, as a pool does."""
+    child = os.fork()
+    if not child:
+        time.sleep(60)
+        os._exit(0)
+    time.sleep(0.5)
+    os.kill(child, signal.SIGTERM)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGTERM
