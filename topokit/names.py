@@ -300,7 +300,7 @@ class Name:
             except GraphError as error:  # such as a draw that is not connected
                 outcomes.add(str(error))
         if len(outcomes) > 1:
-            function = self.topology.partition(":")[2]
+            function = self.topology.rpartition(":")[2]
             display_name = function if self.function else self.topology
             raise InputError(
                 f"{display_name} returns another topology on each call, but has no parameter for the seeds; define it "

@@ -21,7 +21,7 @@ from topokit.graphs.links import Links, relabel_with_attributes
 from topokit.kinds import Kind
 from topokit.registry import PARAMETER_SEPARATOR, TOPOLOGIES, Topology, WeightsLike
 from topokit.schedule import Schedule
-from topokit.system.own_code import diverting_prints, import_object, is_function
+from topokit.system.own_code import PYTHON_FILE_PATTERN, diverting_prints, import_object, is_function, with_module_name
 from topokit.system.sizes import TRACE_ROUNDS_LIMIT
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 Named: TypeAlias = str | Callable[..., Any]  # a name with its parameters, or a function
 
-IMPORT_PATH_PATTERN = re.compile(r"([^\W\d][\w.]*):([^\W\d]\w*)(?=$|[:,])")
+IMPORT_PATH_PATTERN = re.compile(rf"([^\W\d][\w.]*|{PYTHON_FILE_PATTERN}):([^\W\d]\w*)(?=$|[:,])")
 
 
 @dataclass(frozen=True, eq=False)
@@ -202,7 +202,8 @@ def _topology_from_function(path: str, function: Callable[..., Any]) -> Topology
     keywords = [each.replace(kind=Parameter.KEYWORD_ONLY) for each in parameters.values()]
     build.__signature__ = Signature(keywords)  # type: ignore[attr-defined]
     # Schedule names become file names, which cannot have a colon on every system.
-    return Topology(path.replace(":", "."), "static", summary="", source=path, build=build, ranked=False)
+    name = with_module_name(path, "the topology").replace(":", ".")
+    return Topology(name, "static", summary="", source=path, build=build, ranked=False)
 
 
 def _parameters_after_nodes(path: str, function: Callable[..., Any]) -> dict[str, Parameter]:

@@ -1,4 +1,4 @@
-"""Import the user's own code, which is named ``package.module:name``.
+"""Import the user's own code, which is named ``package.module:name``, or ``folder/file.py:name``.
 
 Only text that the user passed may get here. Names in schedule files, invitations and messages of peers are looked up
 in the registries, and never imported.
@@ -6,16 +6,21 @@ in the registries, and never imported.
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import os
+import re
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
+from pathlib import Path
 from typing import Any
 
 from topokit.errors import InputError
+from topokit.system import shell
 from topokit.system.pipes import printing_to_stderr
+
+PYTHON_FILE_PATTERN = r"(?:[A-Za-z]:[\\/])?[^:,=]+\.py"  # it may begin with a drive letter
 
 # Objects that were passed in Python and cannot be imported, by the path they were given.
 _UNIMPORTABLE_OBJECTS: dict[str, Any] = {}
@@ -42,18 +47,68 @@ def import_object(path: str, what: str) -> Any:
     """Import ``package.module:name``. If that fails, the error begins with `what`, such as a command-line option."""
     if path in _UNIMPORTABLE_OBJECTS:
         return _UNIMPORTABLE_OBJECTS[path]
-    module, _, name = path.partition(":")
-    working_directory = os.getcwd()
-    if working_directory not in sys.path:
-        sys.path.append(
-            working_directory
-        )  # an installed command, unlike `python -m`, does not look into the current folder
+    module, _, name = with_module_name(path, what).partition(":")
+    _allow_imports_from_current_folder()
     _IMPORTED_USER_MODULES.add(module)
     try:
         return getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError) as error:
-        hint = "; omit .py" if module.endswith(".py") else ""
-        raise InputError(f"{what} {path} cannot be imported: {error}{hint}") from error
+        reason = f"there is no file {module}" if module.endswith(".py") and isinstance(error, ImportError) else error
+        raise InputError(f"{what} {path} cannot be imported: {reason}") from error
+
+
+def _allow_imports_from_current_folder() -> None:
+    # An installed command, unlike `python -m`, does not look into the current folder.
+    if os.getcwd() not in sys.path:
+        sys.path.append(os.getcwd())
+
+
+def with_module_name(text: str, what: str) -> str:
+    """Replace the file in ``folder/file.py:name`` with the name of its module. Return other text unchanged.
+
+    If no name imports the file, raise an `InputError` that begins with `what`, and says how to import it.
+    """
+    match = re.fullmatch(rf"({PYTHON_FILE_PATTERN}):(.+)", text)
+    if match is None:
+        return text
+    typed_file, name = match.groups()
+    file = Path(os.path.abspath(os.path.expanduser(typed_file)))
+    if not os.path.isfile(file):
+        if re.fullmatch(r"[\w.]+", typed_file):  # a package may have a module that is called py
+            return text
+        raise InputError(f"{what} {text} cannot be imported: there is no file {typed_file}")
+    if file.is_relative_to(Path.cwd()):
+        parts = file.relative_to(Path.cwd()).with_suffix("").parts
+        if _is_importable(parts, Path.cwd()):
+            return f"{'.'.join(parts)}:{name}"
+        reason = f"Python cannot import it as {'.'.join(parts)}"
+    else:
+        reason = "it is not below the current folder"
+    raise InputError(f"{what} {text} cannot be imported: {reason}; {_advise_on_import(file, name)}")
+
+
+def _is_importable(parts: tuple[str, ...], folder: Path) -> bool:
+    """Return whether the parts of a path in `folder` name a module that no other one hides, as ``code`` would."""
+    if any("." in part for part in parts):
+        return False
+    _allow_imports_from_current_folder()
+    try:
+        spec = importlib.util.find_spec(parts[0])
+    except ValueError:  # the running script
+        return False
+    if spec is None:
+        return True
+    locations = spec.submodule_search_locations or [spec.origin or ""]
+    expected = folder / (parts[0] if len(parts) > 1 else f"{parts[0]}.py")
+    return any(Path(location).resolve() == expected.resolve() for location in locations)
+
+
+def _advise_on_import(file: Path, name: str) -> str:
+    """Say how to import a file under its own name."""
+    if not file.stem.isidentifier() or not _is_importable((file.stem,), file.parent):
+        return f"give {file.name} a name that no other module has, with only letters, digits and underscores"
+    folders = os.pathsep.join(filter(None, [str(file.parent), os.environ.get("PYTHONPATH")]))
+    return f"run `{shell.set_variable('PYTHONPATH', folders)}`, and pass {file.stem}:{name}"
 
 
 def has_imported_own_code() -> bool:

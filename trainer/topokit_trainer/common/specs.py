@@ -17,7 +17,7 @@ from math import isfinite
 from typing import Any
 
 from topokit.errors import InputError
-from topokit.system.own_code import import_path_of, register_object
+from topokit.system.own_code import PYTHON_FILE_PATTERN, import_path_of, register_object
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -137,7 +137,9 @@ COMPRESSOR_ARGUMENTS: Mapping[str, tuple[NumberSpec, ...]] = {
 COMPRESSOR_OF_DTYPE = {"bfloat16": "bf16", "float16": "fp16", "int8": "int:8", "int4": "int:4"}
 SELECTING_COMPRESSORS = ("top-k", "rand-k", "low-rank")  # compressors that can be followed by an encoding of the values
 RESTRICTED_ENCODINGS = {"low-rank": ("bf16", "fp16")}  # compressors that only support some encodings
-FUNCTION_PATH_PATTERN = re.compile(r"(?P<module>[\w.-]+):(?P<name>(?!\d)[\w<>]+)(?P<number>#\d+)?")
+FUNCTION_PATH_PATTERN = re.compile(
+    rf"(?P<module>[\w. -]+|{PYTHON_FILE_PATTERN}):(?P<name>(?!\d)[\w<>]+)(?P<number>#\d+)?"
+)
 
 
 def as_compressor_text(compressor: Any) -> Any:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
-from topokit.system.own_code import import_path_of
+from topokit.system.own_code import import_path_of, with_module_name
 
 if TYPE_CHECKING:
 
@@ -136,6 +136,8 @@ def _validate_text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
         value = import_path_of(value)
     if not isinstance(value, str):
         raise InputError(f"{name} must be text, got {value!r}")
+    if rules["own"] or name == "--compressor":  # both spellings of a function are stored alike
+        value = with_module_name(value, name)
     is_import_path = rules["own"] and all(value.partition(":"))
     if rules["known"] and value not in rules["known"] and not is_import_path:
         raise InputError(_unknown_name_message(name, value, rules))

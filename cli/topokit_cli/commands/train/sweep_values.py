@@ -15,15 +15,16 @@ from topokit_trainer.runner.settings import option_flag
 # Where to split the options whose values may contain commas. Other options are split at each comma.
 SEPARATOR_PATTERNS = {
     "algorithm": r",(?![^,]*=)",  # "own:Class,beta=0.9" is one value
-    "problem": r",(?![\w\s-]*=|\s*[-+.\d])",  # so is "quadratic:sigma=3,zeta=3"; its parser explains "sigma=0,1"
-    "compressor": r",(?=\s*[A-Za-z_])",  # "qsgd:7,64" is one value
+    # So is "quadratic:sigma=3,zeta=3"; its parser explains "sigma=0,1".
+    "problem": r",(?![\w\s-]*=|\s*[-+.\d])|,(?=[^,]*\.py:)",
+    "compressor": r",(?=\s*[A-Za-z_]|[^,]*\.py:)",  # "qsgd:7,64" is one value
     "outer_compressor": r",(?=\s*[a-z])",
     "trigger": r",(?=\s*[a-z])",
     "outer_step": ";",  # "0.7,0.9" is one value
     "speeds": ";",
 }
 # Several values for a setting of the user's class, as in "own:Class,beta=0.1,0.3".
-CLASS_SETTING_LIST_PATTERN = re.compile(r"([\w.]+:\w+(?:,\w+=[^,]*)*?,\w+=)([^,]*), *([-+.0-9][^,]*|true|false)")
+CLASS_SETTING_LIST_PATTERN = re.compile(r"([\w./\\-]+:\w+(?:,\w+=[^,]*)*?,\w+=)([^,]*), *([-+.0-9][^,]*|true|false)")
 # These are never split, because their values may have commas.
 UNSPLIT_OPTIONS = ("schedule", "data_path", "header", "without", *UNSWEPT_OPTIONS)
 EXPECTED_NUMBER_TEXTS = {
