@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 import topokit
-from topokit.errors import InputError, describe_choices
+from topokit.errors import InputError, describe_choices, warn_user
 from topokit.graphs.links import Links
 from topokit.graphs.strays import NodesToRemove, normalize_removals
 from topokit.network.losses import LinkFailuresLike, LossTable, has_per_link_rates, read_losses
@@ -139,7 +139,22 @@ class Inputs:
         """Refuse the keywords for edge lists if they apply to nothing that was `read`."""
         if self.directed is not None and not read:
             raise InputError(f"directed= applies only to edge lists; {topology} has its own direction")
+        schedules = [each for each in read if isinstance(each, Schedule)]
+        if self.directed is False and len(schedules) == len(read):
+            for schedule in filter(_has_one_way_messages, schedules):
+                warn_user(
+                    f"{schedule.name} keeps its one-way links, because it already has weights; --undirected (in "
+                    "Python, directed=False) applies to the edge list from which a schedule is designed"
+                )
         check_edge_list_options(read, self.graph_header, self.round_length)
+
+
+def _has_one_way_messages(schedule: Schedule) -> bool:
+    """Return whether a node sends to one that never sends back. Of random rounds, only the first one counts."""
+    pairs: set[tuple[int, int]] = set()
+    for W in map(schedule.round, range(schedule.period or 1)):
+        pairs.update(zip(W.source.tolist(), W.target.tolist(), strict=True))
+    return any((target, source) not in pairs for source, target in pairs)
 
 
 def check_edge_list_options(inputs: Iterable[object], header: str | None, round_length: RoundLength | None) -> None:

@@ -98,11 +98,17 @@ def _with_suggestion(message: str, context: Any) -> str:
     elif (match := re.match(r"No such command '(.*?)'", message)) and match[1] in COMMAND_SUGGESTIONS:
         message = match[0]
         hint = f"did you mean {COMMAND_SUGGESTIONS[match[1]]!r}?"
+    elif (match := re.search(r"unexpected extra arguments?\S* \((\d+)\)", message)) and _takes_nodes(context):
+        hint = f"for the number of nodes, pass -n {match[1]}"
     elif context is not None and context.command.name == "analyze" and "'-n': expected a whole number" in message:
         hint = "for several node counts, use `topokit compare`"
     if not hint:
         return message
     return f"{message.removesuffix('.')}; {hint}"
+
+
+def _takes_nodes(context: Any) -> bool:
+    return context is not None and any("-n" in parameter.opts for parameter in context.command.params)
 
 
 def _hint_for_unknown_option(name: str, command: Any) -> str:

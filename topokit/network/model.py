@@ -29,8 +29,10 @@ from topokit.network.quantities import parse_rate, parse_seconds
 from topokit.system.integers import converts_numpy_arguments
 from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.sizes import NETWORK_NODES_LIMIT
+from topokit.text.columns import LINKS_TABLE_ADVICE
 from topokit.text.files import read_bytes, write_text
 from topokit.text.frames import Frame, is_frame, table_of_frame
+from topokit.text.tables import escape_formulas_in_plain_csv
 
 
 @dataclass(frozen=True)
@@ -197,6 +199,8 @@ class Network(PickledWithoutCaches):
             with prefixing_errors("the frame as CSV"):
                 return cls(**parse_network(table_of_frame(path), nodes, bandwidth, latency, header))
         data = read_bytes(cast("str | Path", path))
+        if str(path).lower().removesuffix(".gz").endswith((".gml", ".graphml")):
+            raise InputError(f"{path} is a graph, whose capacities and delays have no units; {LINKS_TABLE_ADVICE}")
         return cls.loads(data, str(path), nodes=nodes, bandwidth=bandwidth, latency=latency, header=header)
 
     @classmethod
@@ -222,7 +226,7 @@ class Network(PickledWithoutCaches):
 
     def save(self, path: str | Path) -> None:
         """Write a links file atomically; `load` restores the same network. Raises `InputError` on failure."""
-        write_text(path, self.dumps())
+        write_text(path, escape_formulas_in_plain_csv(self.dumps()))
 
     def dumps(self) -> str:
         """Return the text of the links file."""

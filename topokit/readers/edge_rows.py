@@ -205,4 +205,6 @@ def read_edge_attributes(table: EdgeTable, row: int, separator: str) -> dict[str
     try:
         return dict(ast.literal_eval(text))
     except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
-        raise GraphError(f"line {line}: {text!r} cannot be read as edge attributes such as {{'weight': 0.5}}") from None
+        raise GraphError(
+            f"line {line}: {text[:80]!r} cannot be read as edge attributes such as {{'weight': 0.5}}"
+        ) from None

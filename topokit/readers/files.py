@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from itertools import chain, compress
+from numbers import Real
 from pathlib import Path
 from typing import Any
 
@@ -48,7 +49,15 @@ from topokit.readers.table_extras import diagnose_input_errors, diagnose_totals_
 from topokit.readers.traces import DURATION_ROLES, split_table_into_rounds
 from topokit.system.garbage import garbage_collector_paused
 from topokit.text.columns import IGNORED_ROLE, InputColumn, describe_column_roles
-from topokit.text.files import MISSING_VALUE_WORDS, Table, decode_text, read_bytes, read_json, read_number
+from topokit.text.files import (
+    MISSING_VALUE_WORDS,
+    Table,
+    decode_text,
+    read_bytes,
+    read_json,
+    read_number,
+    refusing_deep_nesting,
+)
 
 __all__ = ["READERS", "links_of_file", "links_of_object", "read_graph", "relabel"]
 
@@ -155,7 +164,7 @@ def links_of_file(path: str | Path, data: bytes, how: ReadOptions, *, is_edges: 
             )
 
     # The rows of a long table form no cycles, but the collector would search them again and again.
-    with prefixing_errors(str(path), GraphError), garbage_collector_paused():
+    with prefixing_errors(str(path), GraphError), refusing_deep_nesting(), garbage_collector_paused():
         return _build_links(fill_builder, how)
 
 
@@ -342,13 +351,15 @@ def _read_gml(builder: GraphBuilder, data: bytes) -> None:
         text = re.sub(r"(?m)^(\s*graph\s*\[)", r"\1\n multigraph 1", text, count=1)
     labels = re.findall(r'(?m)^\s*label\s+("[^"]*"|\S+)\s*$', text)
     # networkx writes each node's name as a unique `label`, next to a generated `id`.
-    has_unique_labels = len(set(labels)) == len(re.findall(r"(?m)^\s*node\b", text))
+    has_one_label_per_node = len(set(labels)) == len(re.findall(r"(?m)^\s*node\b", text))
 
     def parse_graph() -> Graph:
         graph: Graph = nx.parse_gml(text, label="id")
-        names = {node: data.pop("label") for node, data in graph.nodes(data=True) if has_unique_labels}
-        if len(set(names.values())) < len(names):
-            raise ValueError("two nodes have the same label")
+        node_labels = {data["label"] for data in graph.nodes.values() if isinstance(data.get("label"), str | Real)}
+        # Other programs also label the graph and its edges, and may repeat labels. The ids then tell the nodes apart.
+        if not has_one_label_per_node or len(node_labels) < len(graph):
+            return graph
+        names = {node: data.pop("label") for node, data in graph.nodes(data=True)}
         nx.set_node_attributes(graph, {node: node for node in names}, "alias")
         return nx.relabel_nodes(graph, names)
 

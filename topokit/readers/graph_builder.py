@@ -46,7 +46,7 @@ from topokit.readers.rates import (
     read_delivery_rates,
     require_enough_reverse_rows,
 )
-from topokit.text.columns import IGNORED_ROLE, InputColumn
+from topokit.text.columns import IGNORED_ROLE, LINKS_TABLE_ADVICE, InputColumn
 from topokit.text.files import MISSING_VALUE_WORDS, read_number
 
 ID_ATTRIBUTES = {"id", "index", "key", "label", "name"}  # edge attributes whose numbers are no quantities
@@ -200,9 +200,11 @@ class GraphBuilder:
         if measurements:
             if "*" in self.nodes:
                 raise GraphError("* stands for all hosts only in a network; pass this file with --links FILE")
-            self._note_for_built_in_rules(
-                f"the {measurements} of its edges was ignored; pass latencies and bandwidths with --links"
-            )
+            is_links_file = bool(self.summary) and self.unread_attributes.isdisjoint({"capacity", "delay"})
+            advice = f"to predict times from these values, {LINKS_TABLE_ADVICE}"
+            if is_links_file:
+                advice = "pass latencies and bandwidths with --links"
+            self._note_for_built_in_rules(f"the {measurements} of its edges was ignored; {advice}")
         unread = self.unread_attributes - NETWORK_ATTRIBUTES - ID_ATTRIBUTES
         if has_losses or not self.options.uses_rates:  # the rates were used, or have their own note
             unread -= set(filter(rate_column_for_name, self.unread_attributes))

@@ -18,8 +18,11 @@ from topokit.matrix import Graph
 from topokit.names import as_schedule, is_name
 from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
+from topokit.text.columns import LINKS_TABLE_ADVICE
 
-EDGE_VALUES_IGNORED_NOTE = "the values on its edges were ignored; pass latencies or bandwidths as a network (--links)"
+EDGE_VALUES_IGNORED_NOTE = (
+    f"the values on its edges were ignored; if they are latencies or bandwidths, {LINKS_TABLE_ADVICE}"
+)
 
 
 def as_links(what: Any, nodes: int | None, inputs: Inputs) -> Links:

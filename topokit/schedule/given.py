@@ -54,6 +54,7 @@ from topokit.readers.rates import DELIVERY_HEADER_ADVICE, has_loss_rates
 from topokit.readers.traces import links_of_graphs
 from topokit.registry import TOPOLOGIES, WeightsLike
 from topokit.schedule.model import Schedule
+from topokit.schedule.notes import without_reading_notes
 from topokit.system.own_code import is_function
 from topokit.text.files import Table, decode_text, read_bytes, read_json
 from topokit.text.frames import frame_node_names, is_frame
@@ -64,7 +65,6 @@ OTHER_FORMATS_HINT = (
     "expected a schedule, a matrix or an edge list; pass bandwidths and latencies with --links FILE, or name the "
     "columns of an edge list as in --header source,target,-; for a matrix of rates, pass --header delivery"
 )
-READING_NOTE_PREFIXES = ("read as a directed ", "read as an undirected ")  # see `design_links`
 GIVEN_WEIGHTS_HINT = "if the ones are mixing weights, pass --weights given (in Python, weights='given')"
 MAX_ROUNDED_SUM_ERROR = 0.1  # twenty weights with two decimals can miss the sum of 1 by this much
 MAX_SNIFFED_CHARACTERS = 100_000  # a matrix may be huge, so its first lines decide what a file holds
@@ -218,7 +218,8 @@ def _file_stem(path: str) -> str:
 
 def _read_file(path: str, reading: ReadOptions, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
     if Path(path).suffix == ".py":
-        raise InputError(f"{path} is a module: name its function, as in {Path(path).stem}:NAME")
+        module = path if Path(path).parent.parts else Path(path).stem
+        raise InputError(f"{path} is a module: name its function, as in {module}:NAME")
     data = read_bytes(path)
     if format_suffix(path) in PICKLE_SUFFIXES:
         raise InputError(
@@ -231,7 +232,7 @@ def _read_file(path: str, reading: ReadOptions, weights: WeightsLike | None, as_
     if not is_matrix_file(path, data):
         if as_graph and Schedule.FORMAT.encode() not in data:
             return links_of_file(path, data, reading, is_edges=False)
-        return without_reading_note(Schedule.load(path))
+        return without_reading_notes(Schedule.load(path))
     if is_rate_matrix_header(reading.header):
         return links_of_file(path, data, reading)
     try:
@@ -246,14 +247,6 @@ def _read_file(path: str, reading: ReadOptions, weights: WeightsLike | None, as_
         weights = None
     with prefixing_errors(path, ScheduleError):
         return _read_matrices(matrices, _file_stem(path), reading, weights, is_file=True)
-
-
-def without_reading_note(saved: Schedule) -> Schedule:
-    """Drop a saved schedule's note on how its graph was read, which would seem to describe the schedule file."""
-    notes = [note for note in saved.notes if not note.startswith(READING_NOTE_PREFIXES)]
-    if len(notes) == len(saved.notes):
-        return saved
-    return saved.recording(notes=notes)
 
 
 def is_graph_file(path: str, data: bytes, has_roles: bool = False) -> bool:

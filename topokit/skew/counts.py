@@ -281,7 +281,7 @@ def _keep_only_class_counts(raw: RawLabelCounts) -> RawLabelCounts:
     if not np.isfinite(raw.counts).all():
         return raw  # the validation names the count
     with np.errstate(over="ignore", invalid="ignore"):  # the sums of huge counts overflow, and then match nothing
-        counts, names, notes, classes = drop_totals_and_indices(raw)
+        counts, names, notes, classes, *_ = drop_totals_and_indices(raw)
     of_nodes = f" ({join_with_and(names, most=4)})" if names else ""
     of_classes = f" ({join_with_and(classes, most=4)})" if classes else ""
     summary = f"read {count(len(counts), 'node')}{of_nodes} and {counts.shape[1]} classes{of_classes}"

@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from topokit.errors import InputError
+from topokit.errors import InputError, join_with_and, warn_user
 from topokit.matrix import FloatArray
 from topokit.readers.table_extras import is_mean_label, is_total_label
 from topokit.skew.tables import RawLabelCounts
-from topokit.text.columns import HEADING_PATTERNS
+from topokit.text.columns import HEADING_PATTERNS, IGNORED_ROLE, format_header_option
 
 WEAK_EVIDENCE = 1  # leads to an error
 STRONG_EVIDENCE = 2  # leads to leaving out
@@ -55,6 +55,44 @@ def drop_totals_and_indices(raw: RawLabelCounts) -> RawLabelCounts:
     >>> drop_totals_and_indices(RawLabelCounts(counts, classes=["cat", "dog", "Menge"])).notes
     ['the column Menge was left out, because it is the sum of the others']
     """
+    raw = _drop_all_suspected_extras(raw)
+    odd_places = _find_odd_headings(raw.classes)
+    header_advice = _advise_header(_remove_places(raw, odd_places, "column"))
+    if raw.doubt:
+        raise InputError(raw.doubt + header_advice)
+    if not odd_places:
+        return raw
+    headings = join_with_and([raw.classes[place][:40] for place in odd_places], most=4)
+    note = (
+        f"unlike the other classes of the label counts, {headings} {'is' if len(odd_places) == 1 else 'are'} not "
+        f"numbered; if a column is a class, begin its name with class_; otherwise remove it{header_advice}"
+    )
+    warn_user(note)
+    return raw._replace(notes=[*raw.notes, note])
+
+
+def _find_odd_headings(headings: Sequence[str]) -> list[int]:
+    """Find the headings such as "seed" beside class_0 and class_1. They stay, because "other" would be a class."""
+    stem = _common_heading_prefix(headings)
+    if stem is None:
+        return []
+    return [
+        place
+        for place, heading in enumerate(headings)
+        if _strip_trailing_number(heading) != stem and not DATA_HEADING_PREFIXES["column"].match(heading.casefold())
+    ]
+
+
+def _advise_header(raw: RawLabelCounts) -> str:
+    """Return the end of a message, with the ``--header`` that gives these counts. It is empty if none does."""
+    ignored = [column.heading[:40] for column in raw.columns if column.role == IGNORED_ROLE]
+    if not ignored:
+        return ""
+    option = format_header_option([column.role for column in raw.columns])
+    return f", or ignore {join_with_and(ignored, most=6)} with {option}"
+
+
+def _drop_all_suspected_extras(raw: RawLabelCounts) -> RawLabelCounts:
     raw = _drop_suspected_extras(raw, _find_sizes_by_heading(raw.counts.T, raw.names or ()), "row")
     if len(raw.counts) < 2:
         return raw
@@ -78,9 +116,12 @@ def drop_totals_and_indices(raw: RawLabelCounts) -> RawLabelCounts:
 def _drop_suspected_extras(
     raw: RawLabelCounts, findings: Sequence[_SuspectedExtra], axis: str = "column", are_indices: bool = False
 ) -> RawLabelCounts:
-    """Leave out the rows or columns with enough evidence, and add notes. Raise `InputError` for a doubtful one."""
-    counts, names, _, classes = raw
-    headings = classes if axis == "column" else names or ()
+    """Leave out the rows or columns with enough evidence, and add notes.
+
+    A doubtful one is left out too, so that the error about it can advise a header that also ignores later findings.
+    """
+    headings = raw.classes if axis == "column" else raw.names or ()
+    doubt = raw.doubt
     meaning = {"column": "class", "row": "node"}[axis]
     places, notes = [], list(raw.notes)
     for place, why, evidence in findings:
@@ -93,19 +134,40 @@ def _drop_suspected_extras(
         if is_declared or evidence < WEAK_EVIDENCE:
             notes.append(f"{subject} was read as a {meaning}, although it {why}")
         elif evidence < STRONG_EVIDENCE:
-            raise InputError(
-                f"{subject} {why}, so it may not be a {meaning}; remove it, or give it a name that begins with "
-                f"{meaning}_ if it is one; or name the columns, as in --header node,count,count,-"
+            places.append(place)
+            doubt = doubt or (
+                f"{subject} {why}, so it may not be a {meaning}; if it is one, give it a name that begins with "
+                f"{meaning}_; otherwise remove it"
             )
         else:
             places.append(place)
             notes.append(f"{subject} was left out, because it {why}")
-    remaining_headings = [heading for k, heading in enumerate(headings) if k not in places]
+    raw = raw._replace(notes=notes, doubt=doubt)
+    if are_indices and places and raw.names is None:
+        names = [f"{number:.0f}" for number in raw.counts[:, places[0]]]
+        return _remove_places(raw._replace(names=names), places, axis, first_role="node")
+    return _remove_places(raw, places, axis)
+
+
+def _remove_places(
+    raw: RawLabelCounts, places: Sequence[int], axis: str, first_role: str = IGNORED_ROLE
+) -> RawLabelCounts:
+    """Remove rows or columns of the counts, and ignore them in the user's table. The first one gets `first_role`."""
+    if not places:
+        return raw
+    columns = list(raw.columns)
+    is_transposed = any(column.role == "label" for column in columns)
+    if is_transposed != (axis == "row"):
+        columns = []  # a header cannot leave out a row of the table
+    count_columns = [k for k, column in enumerate(columns) if column.role == "count"]
+    for place, k in enumerate(count_columns):
+        if place in places:
+            columns[k] = columns[k]._replace(role=first_role if place == places[0] else IGNORED_ROLE)
     if axis == "row":
-        return RawLabelCounts(np.delete(counts, places, axis=0), remaining_headings or None, notes, classes)
-    if are_indices and places and names is None:
-        names = [f"{number:.0f}" for number in counts[:, places[0]]]
-    return RawLabelCounts(np.delete(counts, places, axis=1), names, notes, remaining_headings)
+        names = [name for k, name in enumerate(raw.names or ()) if k not in places]
+        return raw._replace(counts=np.delete(raw.counts, places, axis=0), names=names or None, columns=columns)
+    classes = [heading for k, heading in enumerate(raw.classes) if k not in places]
+    return raw._replace(counts=np.delete(raw.counts, places, axis=1), classes=classes, columns=columns)
 
 
 def _evidence_from_heading(heading: str, headings: Sequence[str]) -> int:

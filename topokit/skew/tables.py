@@ -24,7 +24,6 @@ from topokit.text.columns import (
     count_header_rows,
     describe_column_roles,
     fill_columns,
-    format_header_option,
     is_index_sequence,
     is_number_cell,
     is_text_row,
@@ -38,12 +37,18 @@ SHARE_SUM_TOLERANCE = 0.02  # shares may sum to 1 with this error
 
 
 class RawLabelCounts(NamedTuple):
-    """Label counts that are not validated yet, with the names of their rows and columns, and notes on reading them."""
+    """Label counts that are not validated yet, with the names of their rows and columns, and notes on reading them.
+
+    `columns` are those of the user's table, if a ``--header`` with their roles would give these counts. `doubt` says
+    why the user must remove a column or pass that header.
+    """
 
     counts: FloatArray
     names: Sequence[str] | None = None
     notes: Sequence[str] = ()
     classes: Sequence[str] = ()
+    columns: Sequence[InputColumn] = ()
+    doubt: str = ""
 
 
 def count_dicts_to_rows(nodes: Sequence[Mapping[Any, Any]]) -> tuple[list[list[Any]], list[str]]:
@@ -81,13 +86,16 @@ def counts_from_table(table: Table, lines: Sequence[str] = (), roles: str | None
     if lines:
         _require_full_rows(rows, len(header), lines, table.separator)
     columns = fill_columns(list(map(InputColumn, header)), rows)
+    doubt = ""
     if not roles:
-        columns = _assign_wide_format_roles(columns, header, is_transposed)
+        columns, doubt = _assign_wide_format_roles(columns, header, is_transposed)
     else:
         columns = apply_header_roles(columns, roles, LABEL_COUNT_ROLES)
         notes.append(describe_column_roles(columns))
     line_numbers = [line for line, _ in rows]
-    return _counts_from_columns(columns, line_numbers, header, is_file=bool(lines))._replace(notes=notes)
+    raw = _counts_from_columns(columns, line_numbers, header, is_file=bool(lines))
+    is_wide_file = bool(lines) and not roles  # a frame's index may have become a column that the user does not see
+    return raw._replace(notes=notes, columns=columns if is_wide_file else (), doubt=doubt)
 
 
 def _split_header_and_rows(table: Table, notes: list[str]) -> tuple[list[str], list[Row]]:
@@ -163,8 +171,11 @@ def long_format_roles(header: Sequence[str]) -> str | None:
 
 def _assign_wide_format_roles(
     columns: list[InputColumn], header: Sequence[str], is_transposed: bool
-) -> list[InputColumn]:
-    """Give roles to the columns of a table with one row per node, or per class if it `is_transposed`."""
+) -> tuple[list[InputColumn], str]:
+    """Give roles to the columns of a table with one row per node, or per class if it `is_transposed`.
+
+    Also return the doubt about a column of text, if there is one; see `RawLabelCounts`.
+    """
     if is_transposed:
         row_limit, column_limit = LABEL_COUNT_CLASSES_LIMIT, LABEL_COUNT_NODES_LIMIT
     else:
@@ -184,19 +195,29 @@ def _assign_wide_format_roles(
             f"the labels are in one column, but no column is known to hold their counts; {PER_SAMPLE_ROWS_ADVICE}; "
             "otherwise, name the roles node, label and count with --header"
         )
+    doubt = ""
     if text_columns:
         heading, _, _, cells = columns[text_columns[0]]
         subject = heading if heading.startswith("column ") else f"the column {heading}"
         example = next(filter(None, cells))[:40]
-        raise InputError(f"{subject} holds text, such as {example!r}; remove it, or pass {format_header_option(roles)}")
-    return [column._replace(role=role) for column, role in zip(columns, roles, strict=True)]
+        doubt = f"{subject} holds text, such as {example!r}; remove it"
+    return [column._replace(role=role) for column, role in zip(columns, roles, strict=True)], doubt
 
 
 def _find_name_column(columns: list[InputColumn], header: Sequence[str], start: int) -> int | None:
     """Return the column that has a heading such as ``node``, or else the first column of distinct words, or None."""
-    if are_mostly_words(columns[start].cells) or (header and _role_of_heading(header[start]) == "node"):
+    if header and _role_of_heading(header[start]) == "node":
         return start
     distinct = [k for k, column in enumerate(columns) if len(set(column.cells)) == len(column.cells)]
+    if are_mostly_words(columns[start].cells):
+        if start in distinct:
+            return start
+        # Words that repeat may be a setting of the experiment, such as its topology.
+        with_node_heading = [k for k in distinct if _role_of_heading(columns[k].heading) == "node"]
+        if with_node_heading:
+            return with_node_heading[0]
+        if len(set(columns[start].cells)) > 1:
+            return start
     if len(header) - 1 in distinct and _role_of_heading(header[-1]) == "node":
         return len(header) - 1
     return next((k for k in distinct if _has_only_words(columns[k])), None)

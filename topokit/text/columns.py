@@ -74,6 +74,11 @@ PERCENT_PATTERN = re.compile(r"(?i)%|percent|pct")
 # The unit of a share, as in "loss (0-1)".
 SHARE_UNIT_PATTERN = re.compile(rf"(?i)({SHARE_QUALIFIERS}|fraction|share|proportion|pdr|prr|plr|per|p|to|[\W01])*")
 MAX_TITLE_ROWS = 4  # the most rows above a header
+# How to pass the capacities or delays on a graph's edges. A graph's file does not say which units they have.
+LINKS_TABLE_ADVICE = (
+    "save them as a CSV table with units in its headings, such as source,target,bandwidth_mbps,latency_ms, and pass "
+    "that with --links"
+)
 
 
 class InputColumn(NamedTuple):
@@ -290,6 +295,9 @@ def describe_column_roles(columns: Sequence[InputColumn]) -> str:
             used.append(column.heading)
         else:
             used.append(f"{column.heading} as {column.role}")
+    if any(column.role == "weight" for column in columns):  # only the weighting decides whether they are used
+        ignored_text = f"; ignored: {', '.join(filter(None, ignored))}" if any(ignored) else ""
+        return f"columns read: {', '.join(used)}{ignored_text}"
     return f"columns used: {', '.join(used)}; ignored: {', '.join(filter(None, ignored)) or 'none'}"
 
 

@@ -21,6 +21,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeAlias
 from topokit.errors import InputError
 
 ATTRIBUTE_DICT_PATTERN = re.compile(r"\{[^{}\n]*\}")  # attributes of an edge, as networkx writes them
+ESCAPED_FORMULA_PATTERN = re.compile(r"""(?<![^,;\t])"'(?=\s*[-+=@](?:[^"]|""))""")  # the start of the cell "'=1+1"
 TRAILING_COMMENT_PATTERN = re.compile(r"\s+#\s.*$")
 # Matches "0,5", but not "1,000".
 DECIMAL_COMMA_PATTERN = re.compile(r"[-+]?(?![1-9][0-9]{0,2},[0-9]{3}$)[0-9]*,[0-9]+(?:[eE][-+]?[0-9]+)?")
@@ -115,6 +116,21 @@ def read_json(text: str, *, finite: bool = True) -> Any:
         raise InputError(f"the file is JSON that cannot be read: {error}") from None
 
 
+def parse_json(content: str | bytes) -> Any:
+    """Like `json.loads`, but raise `ValueError` for deep nesting too. For topokit's own files; see `read_json`."""
+    with refusing_deep_nesting():
+        return json.loads(content)
+
+
+@contextmanager
+def refusing_deep_nesting() -> Iterator[None]:
+    """Raise `InputError` if the block reads a file that is nested too deeply for a recursive parser."""
+    try:
+        yield
+    except RecursionError:
+        raise InputError("the file is nested too deeply to be read") from None
+
+
 def read_number(text: str) -> Fraction | float | None:
     """Read a finite number, which may be a fraction or have a decimal comma. Return None for any other text."""
     with suppress(ValueError, ZeroDivisionError, OverflowError):
@@ -136,6 +152,7 @@ def read_table(text: str) -> Table:
     Empty rows and comments are skipped. A comment is a line that begins with ``#``, or the text after a ``#`` that is
     surrounded by spaces. A Markdown table is read without its borders and code fences. In two columns of names
     such as ``(0, 1)`` or ``0,1``, the names stay whole. A matrix may have both tabs and spaces between its numbers.
+    A quoted cell loses the apostrophe that keeps a spreadsheet from running it as a formula.
 
     Examples
     --------
@@ -162,6 +179,8 @@ def read_table(text: str) -> Table:
         separator = " "
     if content[0].lower() == f"sep={separator}":  # Excel declares the separator in a first line such as "sep=;"
         content[0] = ""
+    if "\"'" in text:
+        content = [ESCAPED_FORMULA_PATTERN.sub('"', line) for line in content]
     rows = split_rows(content, separator)
     notes = _notes_on_comments(lines, separator) if has_comments else []
     return Table(rows, separator, notes)

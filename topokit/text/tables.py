@@ -92,9 +92,9 @@ def format_for_display(value: object) -> str:
 def to_csv(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> str:
     """Write rows as CSV: numbers at full precision, an empty cell for None."""
     text = io.StringIO()
-    writer = csv.DictWriter(text, fieldnames=list(columns), lineterminator="\n")
-    writer.writeheader()
-    writer.writerows({column: escape_spreadsheet_formula(row[column]) for column in columns} for row in rows)
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow(map(escape_spreadsheet_formula, columns))
+    writer.writerows([escape_spreadsheet_formula(row[column]) for column in columns] for row in rows)
     return text.getvalue()
 
 
@@ -103,6 +103,16 @@ def escape_spreadsheet_formula(cell: object) -> object:
     if isinstance(cell, str) and re.match(r"\s*[-+=@].", cell):
         return f"'{cell}"
     return cell
+
+
+def escape_formulas_in_plain_csv(text: str) -> str:
+    """Escape the formulas in CSV that has no quotes. They get quotes, so that `read_table` restores them."""
+
+    def escape_cell(match: re.Match[str]) -> str:
+        escaped = escape_spreadsheet_formula(match[0])
+        return match[0] if escaped == match[0] else f'"{escaped}"'
+
+    return re.sub("[^,\n]+", escape_cell, text)
 
 
 def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]], title: str = "") -> str:

@@ -95,10 +95,9 @@ def _read_labelled_schedules(
     )
     schedules = [schedule for group in groups for schedule in group]
     origins = [each.origin for each, group in zip(designs, groups, strict=True) for _ in group]
-    notes = [
-        f"{origin}: {note}" for schedule, origin in zip(schedules, origins, strict=True) for note in schedule.notes
-    ]
-    for note in dict.fromkeys(notes):
+    from topokit.schedule.notes import labelled_notes
+
+    for note in labelled_notes(zip(origins, schedules, strict=True)):
         out.note(note)
     if labels:
         return schedules_by_label(schedules, origins, labels)

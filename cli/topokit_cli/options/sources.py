@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
     from topokit.inputs import Inputs
     from topokit.names import Source
     from topokit.registry import TopologyRegistry, Weighting
+
+NUMBERS_PATTERN = r"[0-9.,]*[0-9](e-?[0-9]+)?,?"
 
 
 def topology_registry() -> TopologyRegistry:
@@ -73,12 +76,12 @@ def solver_options(weights: str | None, **options: Any) -> dict[str, Any]:
 
 def read_schedule(source: str) -> topokit.Schedule:
     """Read a schedule file or a file of matrices, or read a schedule from standard input if `source` is ``-``."""
-    from topokit.schedule.given import without_reading_note
+    from topokit.schedule.notes import without_reading_notes
 
     if source == "-":
         with spinner.paused():  # the command that writes to the pipe shows its own progress
             data = sys.stdin.buffer.read()
-        return without_reading_note(topokit.Schedule.loads(data, origin="standard input"))
+        return without_reading_notes(topokit.Schedule.loads(data, origin="standard input"))
     return print_input_notes(topokit.as_schedule(Path(source)), source)
 
 
@@ -221,11 +224,8 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
     topology, colon, _ = name.partition(":")
     if colon and os.path.isfile(name):  # Path.is_file raises an error for a name with very many parameters
         return Path(name)
-    if re.fullmatch(r"[0-9.,]*[0-9](e-?[0-9]+)?,?", name) and not Path(name).is_file():
-        raise InputError(
-            f"{name} is neither a topology nor a file; separate several values of an option with commas, as in "
-            "0.1,0.3 or 8,16"
-        )
+    if re.fullmatch(NUMBERS_PATTERN, name) and not Path(name).is_file():
+        raise InputError(f"{name} is neither a topology nor a file; {_advice_on_bare_number(name)}")
     if name != "-" and names.is_name(name):
         names.Name.read(name)  # an unknown name raises an error that suggests similar names
         return name
@@ -234,6 +234,15 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
     if name == "-":
         return read_schedule(name)
     return Path(name)
+
+
+def _advice_on_bare_number(number: str) -> str:
+    """Say how to pass a number that has no option. After another number, it continues that option's values."""
+    word_before = {word: previous for previous, word in pairwise(out.command_words)}.get(number, "")
+    follows_number = re.fullmatch(rf"(-n|--[\w-]+=)?{NUMBERS_PATTERN}", word_before)
+    if number.replace(",", "").isdecimal() and not follows_number:
+        return f"for the number of nodes, pass -n {number}"
+    return "separate several values of an option with commas, as in 0.1,0.3 or 8,16"
 
 
 def read_links(path: str, inputs: Inputs, nodes: int | None = None) -> Links:

@@ -129,6 +129,7 @@ def test_extras_are_left_out_with_a_note(read, text, counts):
         ("cat,dog,class_fox", [[5, 0, 5], [0, 7, 7], [9, 0, 9]]),
     ],
 )
+@pytest.mark.filterwarnings("ignore:.*other is not numbered")
 def test_classes_that_resemble_extras_stay(read, header, counts):
     rows = [["site", header], *([name, *row] for name, row in zip("vwxyz", counts, strict=False))]
     assert read(rows).counts.tolist() == counts

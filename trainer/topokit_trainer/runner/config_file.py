@@ -53,7 +53,13 @@ def read_settings(path: str | Path) -> dict[str, Any]:
 
     If the file has ``[methods.LABEL]`` tables, the entry ``methods`` maps each label to that table's settings.
     """
-    content = read_bytes(path)
+    try:
+        return _parse_settings_file(read_bytes(path), path)
+    except RecursionError:
+        raise InputError(f"{path}: the file is nested too deeply to be read") from None
+
+
+def _parse_settings_file(content: bytes, path: str | Path) -> dict[str, Any]:
     try:
         entries = tomllib.loads(content.decode("utf-8-sig"))
     except ValueError as error:

@@ -6,7 +6,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -16,7 +15,7 @@ from typing import Any
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.text.files import read_bytes
+from topokit.text.files import parse_json, read_bytes
 from topokit_trainer.compat.stored_runs import (
     CURRENT_RULES,
     RULES_FILE,
@@ -124,11 +123,11 @@ class StoredRun:
             return {}
         content = read_bytes(self.folder / SETTINGS_FILE)
         with suppress(ValueError, TypeError):
-            return dict(json.loads(content))
+            return dict(parse_json(content))
         entries: dict[str, Any] = {}
         for line in content.splitlines():
             with suppress(ValueError):
-                entries |= json.loads(b"{" + line.rstrip(b", ") + b"}")
+                entries |= parse_json(b"{" + line.rstrip(b", ") + b"}")
         return entries
 
     def schedule(self) -> Schedule | None:
@@ -153,7 +152,7 @@ class StoredRun:
 
     def summary(self) -> Any:
         """Return the summary of a finished run."""
-        return json.loads((self.folder / SUMMARY_FILE).read_text())
+        return parse_json((self.folder / SUMMARY_FILE).read_text())
 
     def method(self) -> Any:
         """Return what a sweep has stored about the run's row in its table, or an empty dict."""
@@ -212,7 +211,7 @@ class StoredRun:
     def _intact_checkpoint_headers(self) -> Iterator[Any]:
         for file in self._checkpoint_header_files():
             try:
-                header = json.loads(read_bytes(file))
+                header = parse_json(read_bytes(file))
             except ValueError:  # resuming reports a damaged file
                 continue
             yield header
@@ -278,16 +277,19 @@ def read_lines(path: Path) -> list[dict[str, Any]]:
     entries = []
     for line in read_bytes(path).splitlines():
         with suppress(ValueError):
-            entries.append(json.loads(line))
+            entries.append(parse_json(line))
     return entries
 
 
 def _read_json(file: Path) -> Any:
     """Read a JSON file of a run. A missing file counts as empty."""
     try:
-        return json.loads(read_bytes(file)) if file.exists() else {}
+        content = parse_json(read_bytes(file)) if file.exists() else {}
     except ValueError as error:
         raise InputError(f"{file} is not JSON: {error}") from None
+    if not isinstance(content, dict):
+        raise InputError(f"{file} is damaged: it must hold a JSON object")
+    return content
 
 
 def _read_schedule(file: Path) -> Schedule | None:

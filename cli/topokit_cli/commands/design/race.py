@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from topokit.errors import InputError
 from topokit.text.files import write_text
+from topokit.text.tables import escape_spreadsheet_formula
 from topokit_cli.printing.race import EXACT_MEAN_LABEL, WINNER_COMMENT, race_folder
 from topokit_trainer.runner.config_file import settings_to_toml
 
@@ -204,6 +205,7 @@ def _save_inputs(request: Request, folder: Path) -> Iterator[tuple[str, Path]]:
 
 def _write_csv(path: Path, headings: Sequence[object], rows: Iterable[Sequence[object]]) -> Path:
     text = io.StringIO()
-    csv.writer(text, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n").writerows([headings, *rows])  # '#1' is a name
+    writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n")  # in quotes, #1 is no comment
+    writer.writerows(map(escape_spreadsheet_formula, row) for row in [headings, *rows])
     write_text(path, text.getvalue())
     return path

@@ -7,7 +7,6 @@ folder is renamed to its final name only when all files are on disk, so every ch
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 import uuid
@@ -24,7 +23,7 @@ from torch import Tensor, nn
 
 from topokit.errors import InputError
 from topokit.text.commands import command_line
-from topokit.text.files import open_atomic_write, read_bytes
+from topokit.text.files import open_atomic_write, parse_json, read_bytes
 from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC, arithmetic_version_of
 from topokit_trainer.common.averaging.engine import TrafficCounts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
@@ -204,7 +203,7 @@ class RunCheckpoints:
 def read_header(path: Path, version: int, needed: Collection[str], advice: str) -> dict[str, Any]:
     """Read a run's JSON header. Raise `InputError` if it is damaged or has another version."""
     try:
-        header = dict(json.loads(read_bytes(path)))
+        header = dict(parse_json(read_bytes(path)))
         if header["version"] == version:
             if missing := set(needed) - set(header):
                 raise KeyError(*missing)

@@ -1,0 +1,42 @@
+"""Prepare the notes on how a schedule's input was read, for a saved schedule and for several schedules at once."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from itertools import takewhile
+
+from topokit.errors import join_with_and
+from topokit.graphs.links import ONE_WAY_HEADER_NOTE
+from topokit.schedule.model import Schedule
+
+READING_NOTE_PREFIXES = ("read as a directed ", "read as an undirected ", ONE_WAY_HEADER_NOTE)  # see `design_links`
+READING_OPTION_PATTERN = re.compile("--(header|round-length|weights|directed|undirected)")
+WEIGHTING_PLACEHOLDER = "\0"
+
+
+def without_reading_notes(saved: Schedule) -> Schedule:
+    """Drop the notes that would seem to describe a schedule's file, and the advice that needs its graph's file."""
+    notes = []
+    for note in saved.notes:
+        clauses = list(takewhile(lambda clause: not READING_OPTION_PATTERN.search(clause), note.split("; ")))
+        if clauses and not note.startswith(READING_NOTE_PREFIXES):
+            notes.append("; ".join(clauses))
+    if tuple(notes) == saved.notes:
+        return saved
+    return saved.recording(notes=notes)
+
+
+def labelled_notes(schedules: Iterable[tuple[str, Schedule]]) -> list[str]:
+    """Return each note once, after the labels of all schedules that have it, whatever their weightings are."""
+    owners: dict[str, dict[str, str]] = {}  # for each note, the weighting of each label
+    for label, schedule in schedules:
+        weighting = str(schedule.origin.weights)
+        for note in schedule.notes:
+            template = note.replace(f" {weighting} weights", f" {WEIGHTING_PLACEHOLDER} weights", 1)
+            owners.setdefault(template, {})[label] = weighting
+    notes = []
+    for template, weightings in owners.items():
+        note = template.replace(WEIGHTING_PLACEHOLDER, join_with_and(dict.fromkeys(weightings.values())))
+        notes.append(f"{join_with_and(weightings)}: {note}")
+    return notes
