@@ -35,12 +35,19 @@
 **A function as the compressor**, in the mixer and in ``topokit train``
 
 - It gets a copy of one tensor's change, in the parameter's shape, dtype and device. With FSDP that is a shard, with
-  ``--compress-by model`` one vector, and complex numbers are pairs. It must keep no state between calls.
+  ``--compress-by model`` one vector, and complex numbers are pairs. It must keep no state between calls, or the run
+  cannot resume exactly. The check before the first step warns if the same tensor and seed give different results.
+- If it fails on zeros in that check, as when it divides by a norm, it gets tiny numbers in place of zeros, and its
+  result is set to zero there. So does a function with state.
 - A parameter ``generator`` gets a ``torch.Generator`` on that device, with a seed for the node, round and tensor. The
-  global generators are seeded likewise, if the function draws from them in the check before the first step.
+  global generators are seeded likewise, if the function draws from them in the check.
 - Each tensor's bits are rounded up to bytes, as with built-in compressors. A mixer counts only the real traffic.
-- The check calls it on random tensors. So does the tuning of the consensus step size, in float32 on the CPU, where it
-  first tries small matrices in place of large tensors. ``--consensus-step theory`` does not work.
+- The check calls it on random tensors. So does the tuning of the consensus step size, in float32 on the CPU. The
+  trial has the model's three largest shapes, and a smaller one if the function loses more on it. It shrinks them if
+  they have more than 170,000 to a million values over all nodes, depending on its length. topokit warns if the
+  function's error changes with that size, or with the scale of the values. ``--consensus-step theory`` does not work.
+- A mixer refuses a state that was saved with other defaults or other arguments of a ``partial``, and warns if the
+  function's error in the check has changed. A passed ``consensus_step`` replaces a different saved one, with a warning.
 - The built-in ``sign`` counts 0 as positive, unlike ``x.sign()``. ``torch.where(x < 0, -1, 1)`` repeats it.
 - Results with NaN or Inf are replaced by zeros. On a GPU, finding them waits for the device.
 

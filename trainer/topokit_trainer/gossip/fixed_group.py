@@ -11,8 +11,10 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.assignment import BY_RANK, NODE_ENV_VARIABLE, node_name
 from topokit_trainer.common.averaging.engine import RoundUnderWay, TrafficCounts
+from topokit_trainer.common.compression.function import arguments_of_function
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.compat import formats
 from topokit_trainer.gossip.saved_schedule import (
     OLDER_RUN_KEY,
@@ -24,6 +26,7 @@ from topokit_trainer.gossip.saved_schedule import (
     with_rounds_of_shorter_mean,
 )
 from topokit_trainer.gossip.split import RankShare
+from topokit_trainer.mixer.agreement import plain
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import UNLISTED, check_resumed
@@ -110,6 +113,15 @@ class FixedGroup(Group):
     def _schedule_file(self) -> str | None:
         return file_to_save(self.schedule)
 
+    @cached_property
+    def _compressor_arguments(self) -> dict[str, Any]:
+        """The arguments of a compressor function. They are no part of the settings, because ranks may have others."""
+        compressor = self._given_settings.compressor
+        if compressor is None or not name_of_function(compressor):
+            return {}
+        arguments = arguments_of_function(compressor)
+        return {f"compressor's argument {name}": plain(value) for name, value in arguments.items()}
+
     def state_dict(self) -> dict[str, Any]:
         """Return the counters, and what a mixer must have in common with this one to load them."""
         state: dict[str, Any] = {
@@ -125,6 +137,8 @@ class FixedGroup(Group):
             "compressed": None,
             "outer": None,
         }
+        if self._compressor_arguments:
+            state["compressor arguments"] = dict(self._compressor_arguments)
         if self.share is None:
             return state | {"speeds": None}
         return state | self.share.state_dict()
@@ -137,6 +151,7 @@ class FixedGroup(Group):
         schedule = require_saved_schedule(state, self.schedule)
         state = with_rounds_of_shorter_mean(state, schedule, self._given_settings.rounds_per_step)
         check_resumed(UNLISTED | state["settings"], UNLISTED | self._given_settings.values())
+        check_resumed(state.get("compressor arguments", {}), self._compressor_arguments)
         if schedule is not None and schedule != self.schedule:
             self._switch_schedule(schedule)
         self._load_tensors(state)

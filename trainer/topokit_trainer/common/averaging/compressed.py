@@ -11,10 +11,10 @@ gamma is computed from a convergence proof, or tuned in short trial runs of goss
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cache
-from math import inf
+from math import inf, isclose
 from typing import Any
 
 import numpy as np
@@ -32,7 +32,7 @@ from topokit_trainer.common.compression import Codec, CompressorFactory, make_co
 from topokit_trainer.common.compression.codec import Piece, SeedKey
 from topokit_trainer.common.compression.function import CompressorFunction
 from topokit_trainer.common.compression.low_rank import shape_as_matrix
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.mixing.finite import finite_rows, replace_nonfinite_rows
 from topokit_trainer.common.parameters.rows import ParameterRows
@@ -51,6 +51,12 @@ MAX_FULL_SIZE_SAMPLES = 32  # the maximum number of full-size random vectors on 
 TRIAL_TENSOR_COUNT = 3  # the number of the model's tensors that a trial uses
 TRIAL_VALUE_COUNT = 1 << 16  # the approximate number of values in a trial, over all nodes
 MAX_UNSHRUNK_VALUES = 1 << 21  # the most values in the trial of a function that accepts only the model's own shapes
+# A function is tuned on the model's own shapes if their values on all nodes, times the rounds, are at most this.
+MAX_TRIAL_WORK = 1 << 26
+# The standard deviations at which a function must contract as it does at 1. Powers of two change no rounding.
+SMALL_DEVIATIONS = (2.0**-10, 2.0**-17)
+EQUAL_OMEGA_RATIO = 0.85  # two contractions of a function count as equal if their ratio is at least this
+STEP_ADVICE = "try several values for --consensus-step (consensus_step= in Python), such as 0.03, 0.1, 0.3 and 1"
 CONVERGED_DISTANCE_RATIO = 1e-5  # below this fraction of the initial consensus error, only rounding noise is left
 DIVERGED_DISTANCE_RATIO = 10.0  # a trial stops if the consensus error grows by this factor
 
@@ -98,6 +104,7 @@ class CompressedRounds:
         self._stores_float32 = wide
         self._triggered = triggered
         is_first = engine.world.rank == 0
+        passed_step = consensus_step
         with engine.world.raising_on_all_ranks():  # a user's function may fail on one rank only
             self._make_compressor = compressor_for_rows(compressor, rows, warns=is_first)
             self.restart(rows)
@@ -106,7 +113,13 @@ class CompressedRounds:
         self._in_sync = in_sync
         if is_first and (name := name_of_function(compressor)):
             logger.info(f"ranks send the results of the compressor {name} as full tensors, so it saves no traffic")
-        self.gamma = float(engine.world.value_of_rank_0(consensus_step))
+        gamma, self._is_step_passed = engine.world.value_of_rank_0((consensus_step, passed_step is not None))
+        self.gamma = float(gamma)
+        if passed_step is not None and float(passed_step) != self.gamma:
+            warn(
+                f"rank {engine.world.process} has consensus_step={passed_step}, but uses rank 0's {self.gamma:g}, "
+                "because different steps would change the mean of the models; pass the same value on all ranks"
+            )
 
     def change_schedule(self, schedule: Schedule) -> None:
         """Use another schedule from the next `restart` on."""
@@ -163,11 +176,25 @@ class CompressedRounds:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the consensus step size and this rank's public estimates."""
-        return {"gamma": self.gamma, "replicas": [own.to("cpu", copy=True) for own in self._replicas.own]}
+        state = {"gamma": self.gamma, "replicas": [own.to("cpu", copy=True) for own in self._replicas.own]}
+        if isinstance(self._make_compressor, CompressorFunction):
+            state["errors of function"] = dict(self._make_compressor.checked_errors)
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore a saved state. In the next round, each rank sends its public estimates to its peers."""
-        self.gamma = state["gamma"]
+        """Restore a saved state. In the next round, each rank sends its public estimates to its peers.
+
+        The saved consensus step size replaces a tuned one, but not one that the user has passed.
+        """
+        if not self._is_step_passed:
+            self.gamma = state["gamma"]
+        elif self.gamma != state["gamma"]:
+            warn(
+                f"the state was saved with the consensus step {state['gamma']:g}, and the run resumes with "
+                f"consensus_step={self.gamma:g}; omit that argument to keep the saved step"
+            )
+        if isinstance(self._make_compressor, CompressorFunction):
+            self._make_compressor.warn_if_changed(state.get("errors of function", {}))
         self._in_sync = False
         for own, saved in zip(self._replicas.own, state["replicas"], strict=True):
             own.copy_(saved)
@@ -192,7 +219,8 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
 
     The candidates are `CANDIDATE_STEP_SIZES`. The random vectors are scaled-down versions of the model's largest
     tensors. If the compressor loses more on full-size tensors, as a low-rank compressor does, the step size is reduced
-    in proportion, as theory suggests.
+    in proportion, as theory suggests. A user's function may act differently on other shapes, so it gets the model's
+    own shapes if the trial can afford them; see `_create_trial_of_function`.
 
     A step size that is too large diverges only after about 1 / omega rounds, where omega is the compressor's
     contraction. Each trial therefore runs several times that long.
@@ -202,7 +230,11 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
     threads = torch.get_num_threads()
     try:
         torch.set_num_threads(1)  # the trial vectors are short, so several threads would mostly wait for one another
-        trial = _create_trial(schedule, codec, make, seed)
+        shapes = sorted((segment.compressor.shape for segment in codec.segments), key=torch.Size.numel)
+        if isinstance(make, CompressorFunction):
+            trial = _create_trial_of_function(schedule, shapes, make, seed)
+        else:
+            trial = _create_trial(schedule, shapes[-TRIAL_TENSOR_COUNT:], make, seed)
         remaining_distance = cache(trial.remaining_distance)
         coarse_best = CANDIDATE_STEP_SIZES.index(
             min(CANDIDATE_STEP_SIZES[::COARSE_SEARCH_STRIDE], key=remaining_distance)
@@ -215,23 +247,128 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
         torch.set_num_threads(threads)
 
 
-def _create_trial(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: int) -> _StepSizeTrial:
-    """Return a trial on scaled-down tensors, or on the model's own shapes if a user's function accepts no others."""
-    all_shapes = sorted((segment.compressor.shape for segment in codec.segments), key=torch.Size.numel)
-    shapes = all_shapes[-TRIAL_TENSOR_COUNT:]
+def _create_trial(
+    schedule: Schedule, shapes: Sequence[torch.Size], make: CompressorFactory, seed: int
+) -> _StepSizeTrial:
+    """Return the trial of a built-in compressor, on scaled-down versions of `shapes`."""
+    trial = _StepSizeTrial(schedule, shapes, make, seed, shrinks=True)
+    full_size_codec = Codec(_shrink_shapes(shapes, _count_values(shapes)), make, seed)
+    columns = full_size_codec.segments[-1].columns.stop
+    sample_count = max(1, min(MAX_FULL_SIZE_SAMPLES, TRIAL_VALUE_COUNT // columns))
+    samples = trial.generator.standard_normal((sample_count, columns), dtype=np.float32)
+    omegas = _measure_contractions(trial.codec, trial.start)
+    trial.adapt_to(omegas, _measure_contractions(full_size_codec, torch.from_numpy(samples)))
+    return trial
+
+
+def _create_trial_of_function(
+    schedule: Schedule, all_shapes: Sequence[torch.Size], function: CompressorFunction, seed: int
+) -> _StepSizeTrial:
+    """Return a trial on the model's own shapes, or on scaled-down ones if that would take too long.
+
+    Warn if the trial cannot show how the function acts in training.
+    """
+    with _explaining_failure(function):
+        omega_of = {shape: function.contraction(shape) for shape in dict.fromkeys(all_shapes)}
+        shapes = _choose_trial_shapes(omega_of)
+        omegas_at = {1.0: [omega_of[shape] for shape in shapes]}
+        for deviation in SMALL_DEVIATIONS:
+            omegas_at[deviation] = [function.contraction(shape, deviation) for shape in shapes]
+    doubt = _describe_dependence_on_scale(omegas_at)
+    deviation = 1.0
+    if doubt:  # the function's constants probably suit the real changes, so use the scale at which it loses least
+        deviation = max(omegas_at, key=lambda deviation: sum(omegas_at[deviation]))
+    full_omegas = omegas_at[deviation]
+    values = schedule.nodes * _count_values(shapes)
+    rounds = np.clip(_needed_rounds(full_omegas), *TRIAL_ROUNDS_RANGE)
+    trial = None
+    omegas = full_omegas
+    if values * rounds > MAX_TRIAL_WORK:
+        try:
+            with _explaining_failure(function):
+                shrunk = _StepSizeTrial(schedule, shapes, function, seed, shrinks=True)
+                omegas = [function.contraction(shape, deviation) for shape in shrunk.shapes]
+        except InputError:
+            if values > MAX_UNSHRUNK_VALUES:
+                raise
+        else:
+            trial = shrunk
+            doubt = doubt or _describe_dependence_on_size(shapes, full_omegas, trial.shapes, omegas)
+    if trial is None:
+        trial = _StepSizeTrial(schedule, shapes, function, seed, shrinks=False)
+    trial.start *= deviation
+    # No step size helps a tensor that is never sent, so it must not reduce the step of the others.
+    contracting = [k for k, omega in enumerate(omegas) if omega > 0] or range(len(omegas))
+    trial.adapt_to([omegas[k] for k in contracting], [full_omegas[k] for k in contracting])
+    if doubt:
+        warn(f"the tuned consensus step may be far from the best one, because {function.name} {doubt}; {STEP_ADVICE}")
+    return trial
+
+
+@contextmanager
+def _explaining_failure(function: CompressorFunction) -> Iterator[None]:
+    """Turn any error of the function into an `InputError` that says why it got such tensors."""
     try:
-        return _StepSizeTrial(schedule, shapes, make, seed, shrinks=True)
+        yield
     except Exception as error:
-        if not isinstance(make, CompressorFunction):
-            raise
-        failure = error
-    if schedule.nodes * sum(map(torch.Size.numel, shapes)) <= MAX_UNSHRUNK_VALUES:
-        with suppress(Exception):
-            return _StepSizeTrial(schedule, shapes, make, seed, shrinks=False)
-    raise InputError(
-        f"the consensus step size is tuned on small float32 tensors on the CPU, for which {make.name} fails "
-        f"({type(failure).__name__}: {failure}); let it accept these, or pass a number as the consensus step"
-    ) from failure
+        raise InputError(
+            f"the consensus step size is tuned on float32 tensors on the CPU, which are smaller than those of a large "
+            f"model, and {function.name} fails for them ({type(error).__name__}: {error}); let it accept these, or "
+            "pass a number as the consensus step"
+        ) from error
+
+
+def _choose_trial_shapes(omega_of: Mapping[torch.Size, float]) -> list[torch.Size]:
+    """Return the largest shapes, and a smaller one if the function loses more on it. Both are sorted by size."""
+    shapes = list(omega_of)[-TRIAL_TENSOR_COUNT:]
+    contracting = [shape for shape, omega in omega_of.items() if omega > 0]
+    if not contracting:
+        return shapes
+    worst = min(contracting, key=omega_of.__getitem__)
+    if all(omega_of[worst] < EQUAL_OMEGA_RATIO * omega_of[shape] for shape in shapes if shape in contracting):
+        return [worst, *shapes]
+    return shapes
+
+
+def _describe_dependence_on_scale(omegas_at: Mapping[float, Sequence[float]]) -> str:
+    """Say how a function's contractions differ by the values' standard deviation; return "" if they do not."""
+    for deviation in SMALL_DEVIATIONS:
+        for omega, small_omega in zip(omegas_at[1.0], omegas_at[deviation], strict=True):
+            if _differ(omega, small_omega):
+                return (
+                    f"depends on the scale of the values, which is unknown before training: |x - C(x)|^2 / |x|^2 is "
+                    f"{1 - omega:.3g} at a standard deviation of 1, and {1 - small_omega:.3g} at {deviation:.1g}"
+                )
+    return ""
+
+
+def _describe_dependence_on_size(
+    shapes: Sequence[torch.Size],
+    omegas: Sequence[float],
+    small_shapes: Sequence[torch.Size],
+    small_omegas: Sequence[float],
+) -> str:
+    """Say how a function's contraction differs for the trial's shapes; return "" if it does not."""
+    for shape, omega, small_shape, small_omega in zip(shapes, omegas, small_shapes, small_omegas, strict=True):
+        if _differ(omega, small_omega):
+            return (
+                f"depends on the size of a tensor: |x - C(x)|^2 / |x|^2 is {1 - omega:.3g} for the shape "
+                f"{tuple(shape)}, which is too large for the trial, and {1 - small_omega:.3g} for {tuple(small_shape)}"
+            )
+    return ""
+
+
+def _differ(omega: float, other: float) -> bool:
+    """Return whether two contractions call for different step sizes. NaN differs from everything."""
+    return not isclose(omega, other, rel_tol=1 - EQUAL_OMEGA_RATIO)
+
+
+def _needed_rounds(omegas: Sequence[float]) -> float:
+    return TRIAL_LENGTH_FACTOR / max(min(omegas), 1e-6)
+
+
+def _count_values(shapes: Sequence[torch.Size]) -> int:
+    return sum(map(torch.Size.numel, shapes))
 
 
 class _StepSizeTrial:
@@ -242,24 +379,25 @@ class _StepSizeTrial:
     ) -> None:
         self.plans = ChannelPlans(schedule, World(), cached_random_rounds=TRIAL_ROUNDS_RANGE[1])
         self.engine = RoundEngine(schedule, Exchange(World()))
-        pieces = full_size_pieces = _shrink_shapes(shapes, sum(map(torch.Size.numel, shapes)))
+        budget = _count_values(shapes)
         if shrinks:
-            pieces = _shrink_shapes(shapes, max(TRIAL_VALUE_COUNT // self.plans.rows, 64 * TRIAL_TENSOR_COUNT))
+            budget = max(TRIAL_VALUE_COUNT // self.plans.rows, 64 * TRIAL_TENSOR_COUNT)
+        pieces = _shrink_shapes(shapes, budget)
+        self.shapes = [piece.shape for piece in pieces]
         self.codec = Codec(pieces, make, seed)
-        generator = keyed_generator(seed, "consensus step")
-        numbers = generator.standard_normal((schedule.nodes, pieces[-1].columns.stop), dtype=np.float32)
+        self.generator = keyed_generator(seed, "consensus step")
+        numbers = self.generator.standard_normal((schedule.nodes, pieces[-1].columns.stop), dtype=np.float32)
         self.start = torch.from_numpy(numbers)
-        omegas = _measure_contractions(self.codec, self.start)
-        full_size_codec = Codec(full_size_pieces, make, seed)
-        columns = full_size_codec.segments[-1].columns.stop
-        sample_count = max(1, min(MAX_FULL_SIZE_SAMPLES, TRIAL_VALUE_COUNT // columns))
-        samples = generator.standard_normal((sample_count, columns), dtype=np.float32)
-        full_omegas = _measure_contractions(full_size_codec, torch.from_numpy(samples))
+        self.rounds = TRIAL_ROUNDS_RANGE[0]
+        self.scale = 1.0
+
+    def adapt_to(self, omegas: Sequence[float], full_omegas: Sequence[float]) -> None:
+        """Set `rounds` and `scale`, given the contractions of the trial's tensors and of the full-size ones."""
         scale = 1.0
         for omega, full_omega in zip(omegas, full_omegas, strict=True):
             if 0 < full_omega < SIGNIFICANT_OMEGA_RATIO * omega:
                 scale = min(scale, full_omega / omega)
-        needed_rounds = TRIAL_LENGTH_FACTOR / max(min(omegas), 1e-6)
+        needed_rounds = _needed_rounds(omegas)
         self.rounds = int(np.clip(needed_rounds, *TRIAL_ROUNDS_RANGE))
         # Reduce the step size further if the trial is too short to reveal divergence.
         self.scale = scale * min(1.0, TRIAL_ROUNDS_RANGE[1] / needed_rounds)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import nullcontext
-from inspect import signature
-from math import ceil, inf
+from contextlib import nullcontext, suppress
+from functools import partial
+from inspect import Parameter, signature
+from math import ceil, inf, isclose
 from numbers import Real
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -15,7 +17,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.compression.plain import Cast
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.finite import finite_rows
-from topokit_trainer.common.seeding import generator_states, import_with_fixed_seed, seeded_global_rngs
+from topokit_trainer.common.seeding import CPU, generator_states, import_with_fixed_seed, seeded_global_rngs
 from topokit_trainer.common.specs import name_of_function
 
 EXAMPLE = "as in `return x.sign() * x.abs().mean(), x.numel() + 32`"
@@ -23,6 +25,9 @@ EXAMPLE = "as in `return x.sign() * x.abs().mean(), x.numel() + 32`"
 SMALL_SCALE = 1e-3
 MIN_SAMPLED_VALUES = 1024  # a contraction is believed after this many random values,
 MAX_SAMPLES = 32  # and its absence after this many random tensors
+MEASURED_VALUES = 1 << 16  # `contraction` uses this many random values, in at most MAX_SAMPLES tensors
+ROUNDING_TOLERANCE = 1e-5  # the relative distance up to which two results for one tensor count as equal
+ERROR_TOLERANCE = 0.01  # relative errors that differ by more than this fraction come from different functions
 
 
 class CompressorFunction:
@@ -32,6 +37,8 @@ class CompressorFunction:
     ----------
     is_random : bool
         Whether the function takes a generator, or `check` has seen it draw from a global one.
+    checked_errors : dict of str to float
+        The relative errors that `check` has measured, by a description of the tensors. A function with state has none.
     """
 
     def __init__(self, path: str, option: str) -> None:
@@ -42,7 +49,9 @@ class CompressorFunction:
         self._takes_generator = self._check_signature()
         self._uses_global_generators = False
         self._has_warned = False
+        self._fails_on_zeros = False
         self.is_random = self._takes_generator
+        self.checked_errors: dict[str, float] = {}
 
     def _check_signature(self) -> bool:
         """Raise `InputError` if the function needs further arguments. Return whether it takes a generator."""
@@ -66,6 +75,23 @@ class CompressorFunction:
         return FunctionCompressor(shape, dtype, self)
 
     def compress(self, x: Tensor, seed: int) -> tuple[Tensor, float]:
+        """Return the function's validated result for `x`, and its bits.
+
+        Many functions divide by the norm of a tensor, or of each block. If `check` has seen the function fail on zeros,
+        it gets tiny numbers in their place, and its result is zero there.
+        """
+        if self._fails_on_zeros:
+            tiny = _tiny_number(x.dtype)
+            is_zero = x.abs() < tiny
+            if is_zero.any():
+                # They are random, because a function may also divide by the range of the values.
+                generator = torch.Generator(x.device).manual_seed(0)
+                substitutes = x.new_empty(x.shape).uniform_(tiny, 8 * tiny, generator=generator)
+                values, bits = self._call(torch.where(is_zero, substitutes, x), seed)
+                return values.masked_fill(is_zero, 0), bits
+        return self._call(x, seed)
+
+    def _call(self, x: Tensor, seed: int) -> tuple[Tensor, float]:
         """Call the function with a copy of `x`, and return its validated result."""
         keywords = {}
         if self._takes_generator:
@@ -91,44 +117,103 @@ class CompressorFunction:
 
     @torch.no_grad()
     def check(self, kinds: Iterable[tuple[torch.Size, torch.dtype]], device: torch.device, *, warns: bool) -> None:
-        """Try random tensors of each shape and dtype. Raise for a wrong result, and warn if one does not contract."""
+        """Try tensors of each shape and dtype, and raise `InputError` for a wrong result.
+
+        With `warns`, warn if the function does not contract, or if it has state.
+        """
         tried = [(shape, dtype) for shape, dtype in dict.fromkeys(kinds) if shape.numel()]
+        faults = []
+        has_state = False
         with seeded_global_rngs(0, device):
             before = generator_states(device)
-            faults = [self._describe_missing_contraction(shape, dtype, device) for shape, dtype in tried]
+            for shape, dtype in tried:
+                first_result = self._result_for_fixed_tensor(shape, dtype, device)
+                faults.append(self._describe_missing_contraction(shape, dtype, device))
+                difference = self._result_for_fixed_tensor(shape, dtype, device) - first_result
+                if difference.norm() > ROUNDING_TOLERANCE * first_result.norm():
+                    has_state = True
             if generator_states(device) != before:
                 self._uses_global_generators = self.is_random = True
+            # A function with state is not tried on zeros, because it might keep a NaN.
+            self._fails_on_zeros = has_state or not all(self._accepts_zeros(shape, dtype) for shape, dtype in tried)
+        if has_state:
+            self.checked_errors.clear()  # they depend on the earlier calls
         if warns and any(faults):
             warn(
                 f"{self.name} does not contract: {next(filter(None, faults))}. Unless this is below 1, the nodes may "
                 "diverge or never agree. Scale the result to fit x; divide an unbiased compressor by 1 plus this ratio"
             )
+        if warns and has_state:
+            warn(
+                f"{self.name} has state: it returned different results for the same tensor and seed. All tensors and "
+                "nodes of a process share that state, and checkpoints omit it, so the run cannot resume exactly. Keep "
+                "nothing between calls, and draw random numbers from a parameter named `generator`"
+            )
+
+    def _result_for_fixed_tensor(self, shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Tensor:
+        """Return a copy of the result for a tensor and seeds that are the same in every call."""
+        x = torch.randn(shape, generator=torch.Generator().manual_seed(1), device="cpu").to(device, dtype)
+        with seeded_global_rngs(0, device):
+            values, _ = self.compress(x, seed=0)
+        return values.to(torch.float32, copy=True)
+
+    def _accepts_zeros(self, shape: torch.Size, dtype: torch.dtype) -> bool:
+        """Return whether the results are finite for a tensor of zeros, and for one with a single other value."""
+        x = torch.zeros(shape, dtype=dtype, device="cpu")  # on a GPU, a failed assertion would end all further work
+        for first_value in (0, 1):
+            x.view(-1)[0] = first_value
+            try:
+                values, _ = self._call(x, seed=0)
+            except Exception:
+                return False
+            if not values.isfinite().all():
+                return False
+        return True
 
     def _describe_missing_contraction(self, shape: torch.Size, dtype: torch.dtype, device: torch.device) -> str:
         for scale in (1.0, SMALL_SCALE):
-            ratio = self._relative_error(shape, dtype, device, scale)
+            ratio = self._relative_error(shape, dtype, device, scale, MIN_SAMPLED_VALUES)
+            if not ratio < inf:
+                x = torch.empty(shape, dtype=dtype, device="meta")
+                raise InputError(f"{self.name} returned NaN or Inf for {_describe(x)}, whose values were finite")
+            tensors = f"random tensors of shape {tuple(shape)} and standard deviation {scale:g}"
+            self.checked_errors[f"{tensors} in {str(dtype).removeprefix('torch.')}"] = ratio
             only_drops_small_values = ratio == 1 and scale == SMALL_SCALE  # they are sent once they have added up
             if ratio >= 1 and not only_drops_small_values:
-                return (
-                    f"|x - C(x)|^2 / |x|^2 is {ratio:.3g} for random tensors of shape {tuple(shape)} and standard "
-                    f"deviation {scale:g}"
-                )
+                return f"|x - C(x)|^2 / |x|^2 is {ratio:.3g} for {tensors}"
         return ""
 
-    def _relative_error(self, shape: torch.Size, dtype: torch.dtype, device: torch.device, scale: float) -> float:
-        """Estimate E ||x - C(x)||^2 / E ||x||^2 for Gaussian tensors."""
+    def _relative_error(
+        self, shape: torch.Size, dtype: torch.dtype, device: torch.device, scale: float, min_values: int
+    ) -> float:
+        """Estimate E ||x - C(x)||^2 / E ||x||^2 for Gaussian tensors with the standard deviation `scale`."""
         generator = torch.Generator().manual_seed(0)
         squared_error = squared_norm = 0.0
         for sample in range(1, MAX_SAMPLES + 1):
             x = torch.randn(shape, generator=generator, device="cpu").mul_(scale).to(device, dtype)
             values, _ = self.compress(x, seed=sample)
-            if not values.isfinite().all():
-                raise InputError(f"{self.name} returned NaN or Inf for {_describe(x)}, whose values were finite")
             squared_error += float((x - values).float().square_().sum())
             squared_norm += float(x.float().square_().sum())
-            if squared_error < squared_norm and sample * shape.numel() >= MIN_SAMPLED_VALUES:
+            if squared_error < squared_norm and sample * shape.numel() >= min_values:
                 break
         return squared_error / squared_norm
+
+    @torch.no_grad()
+    def contraction(self, shape: torch.Size, scale: float = 1.0) -> float:
+        """Measure omega, 1 - E ||x - C(x)||^2 / E ||x||^2, on Gaussian float32 tensors on the CPU."""
+        return 1 - self._relative_error(shape, torch.float32, CPU, scale, MEASURED_VALUES)
+
+    def warn_if_changed(self, saved_errors: dict[str, float]) -> None:
+        """Warn if the `checked_errors` of a saved run show that it had another function."""
+        for tensors, error in self.checked_errors.items():
+            saved = saved_errors.get(tensors, error)
+            if not isclose(saved, error, rel_tol=ERROR_TOLERANCE, abs_tol=ROUNDING_TOLERANCE):
+                warn(
+                    f"{self.name} gives other results than when the state was saved: |x - C(x)|^2 / |x|^2 was "
+                    f"{saved:.3g} and is {error:.3g} for {tensors}. The saved consensus step may make the ranks "
+                    "diverge; use the function of the saved run, or pass consensus_step="
+                )
+                return
 
     def warn_of_nonfinite_result(self) -> None:
         """Warn once that a result was dropped."""
@@ -169,6 +254,54 @@ class FunctionCompressor(Cast):
         if self.strides is None:
             return row.view(self.shape)
         return row.as_strided(self.shape, self.strides)
+
+
+def arguments_of_function(path: str) -> dict[str, Any]:
+    """Return the defaults of a compressor function, and the arguments that a ``partial`` binds, by name or position.
+
+    The values are the same in every process: objects, such as a list that the function fills, count by their type.
+
+    Examples
+    --------
+    >>> from topokit_trainer.common.specs import as_compressor_text
+    >>> arguments_of_function(as_compressor_text(partial(lambda x, k, bits=8: (x, bits), k=3)))
+    {'k': 3, 'bits': 8}
+    """
+    return _bound_arguments(import_with_fixed_seed(path, "compressor"))
+
+
+def _bound_arguments(function: Any) -> dict[str, Any]:
+    arguments = {}
+    with suppress(ValueError, TypeError):  # compiled functions have no signature, and `check` refuses other objects
+        for name, parameter in signature(function).parameters.items():
+            if parameter.default is not Parameter.empty:
+                arguments[name] = parameter.default
+    if isinstance(function, partial):
+        arguments |= function.keywords
+        arguments |= {str(position): value for position, value in enumerate(function.args, 1)}
+    return {name: _comparable_value(value) for name, value in arguments.items()}
+
+
+def _comparable_value(value: Any) -> Any:
+    """Return a number, a text, or a list or dict of these, which stands for an argument."""
+    if value is None or isinstance(value, bool):
+        return value
+    if isinstance(value, Real):
+        return int(value) if float(value).is_integer() else float(value)
+    if isinstance(value, str | torch.dtype):
+        return str(value)
+    if isinstance(value, tuple):
+        return [_comparable_value(item) for item in value]
+    if isinstance(value, partial):
+        return [_comparable_value(value.func), _bound_arguments(value)]
+    return getattr(value, "__name__", type(value).__name__)
+
+
+def _tiny_number(dtype: torch.dtype) -> float:
+    """Return a number that is negligible in training, but whose square does not round to zero in a norm."""
+    if dtype == torch.float16:  # its norms are summed in float32
+        return 2.0**-24  # its smallest positive number
+    return float(torch.finfo(dtype).tiny ** 0.4)
 
 
 def _describe(value: object) -> str:
