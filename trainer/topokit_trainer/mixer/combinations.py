@@ -180,8 +180,8 @@ def _way_on_ranks(settings: Settings, *, along_trees: bool, has_mesh: bool) -> W
     require_compatible(settings, None, along_trees=along_trees, has_mesh=has_mesh)  # one rank may try no schedule
     if settings.trigger is not None and settings.compressor is None:
         raise InputError(
-            "trigger= skips messages of compressed gossip, so it needs compressor=; SQuARM-SGD uses 'top-k:0.1+sign', "
-            "and 'identity' sends all values"
+            "trigger= skips messages of compressed gossip, so it needs compressor=; the default of topokit train is "
+            "'top-k:0.1+sign', and 'identity' sends all values"
         )
     if settings.outer is None:
         if along_trees:

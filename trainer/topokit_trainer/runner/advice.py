@@ -69,7 +69,7 @@ def _notes_on_missing_paper_settings(config: TrainConfig) -> list[str]:
     if config.algorithm not in ("sparq-sgd", "squarm-sgd"):
         return []
     if config.compressor == "sign" and config.local_steps > 1:
-        return []  # without a trigger, this does as well for its bytes as the paper's recipe
+        return []  # without a trigger, this does as well for its bytes as topokit's default compressor with one
     missing = []
     if config.trigger == "none":
         missing.append("a --trigger")
