@@ -110,6 +110,23 @@ class TrainConfig(  # dataclasses take the fields of the last base first
     def __post_init__(self, _default_batch: bool = False) -> None:  # noqa: RUF033 (subclasses omit it)
         """Validate the values, and convert them to the types of their fields."""
         was_default = _default_batch or self.has_default_batch or isinstance(self.batch_size, AutomaticSize)
+        self._convert_values()
+        vars(self)["_default_batch"] = was_default and self.batch_size == TrainConfig.batch_size
+        if isinstance(vars(self)["dtype"], Automatic):
+            vars(self)["dtype"] = Automatic("float64" if self.problem else "float32")
+        if self.problem:
+            check_problem_settings(changed_settings(self))
+        self._check_data()
+        self._check_optimizer()
+        self._check_timing()
+        if self.target_loss is not None and self.average_only:
+            raise InputError("--target-loss needs the losses of the nodes' own models; omit --average-only")
+        if self.warmup > self.steps:
+            raise InputError(f"--warmup {self.warmup} is more than the {self.steps} --steps of the run")
+        self._check_algorithm()
+
+    def _convert_values(self) -> None:
+        """Validate each value by itself, and convert it to the type of its field."""
         if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
             vars(self)["consensus_step"] = repr(float(self.consensus_step))
         if self.step_time is not None:
@@ -125,18 +142,9 @@ class TrainConfig(  # dataclasses take the fields of the last base first
                 vars(self)[f.name] = validate_setting(
                     f, getattr(self, f.name), SETTING_TYPES[f.name], SETTING_CHOICES.get(f.name, ())
                 )
-        vars(self)["_default_batch"] = was_default and self.batch_size == TrainConfig.batch_size
-        if isinstance(vars(self)["dtype"], Automatic):
-            vars(self)["dtype"] = Automatic("float64" if self.problem else "float32")
-        if self.problem:
-            check_problem_settings(changed_settings(self))
-        self._check_data()
-        self._check_optimizer()
-        self._check_timing()
-        if self.target_loss is not None and self.average_only:
-            raise InputError("--target-loss needs the losses of the nodes' own models; omit --average-only")
-        if self.warmup > self.steps:
-            raise InputError(f"--warmup {self.warmup} is more than the {self.steps} --steps of the run")
+
+    def _check_algorithm(self) -> None:
+        """Refuse the settings that the algorithm, or one of its options, cannot be combined with."""
         if self.algorithm in NESTEROV_ALGORITHMS and self.optimizer != "sgd":
             raise InputError(
                 f"{self.algorithm} is SGD with Nesterov momentum; with {self.optimizer}, use the algorithm 'sparq-sgd'"
