@@ -1,15 +1,11 @@
 """Train a small network on scikit-learn's digits, print its test accuracy, and save it as model.pt."""
 
-import os
-
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils import data
 
 device = "cuda" if torch.cuda.is_available() else "cpu"
-if device == "cuda":  # under torchrun, each process takes another GPU
-    torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count())
 
 torch.manual_seed(0)
 digits = load_digits()

@@ -1,4 +1,4 @@
-"""Run one rank: ``python -m topokit_trainer``, usually under torchrun."""
+"""Run one rank: ``python -m topokit_trainer``, usually under torchrun, srun or mpirun."""
 
 import os
 import sys

@@ -16,6 +16,7 @@ from topokit_cli.exit_status import BAD_INPUT
 from topokit_cli.options.shared import JSON, option, refuse
 from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
+from topokit_trainer.common.ranks.launchers import current_task
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.settings import option_flag
 
@@ -57,7 +58,7 @@ def measure(
     training: StepOptions = ...,
     json: bool = JSON,
 ) -> None:
-    """Measure the network between the ranks that torchrun started, and write a links file.
+    """Measure the network between the ranks of torchrun, srun or mpirun, and write a links file.
 
     \b
     Examples:
@@ -78,6 +79,10 @@ def measure(
     is_adaptive = training.optimizer not in (None, "sgd")
     if step_settings and model is None:
         refuse(option_flag(next(iter(step_settings))), "it describes a training step: pass --model too")
+    if current_task() is not None:
+        from topokit_trainer.common.ranks.rendezvous import join_tasks
+
+        join_tasks(_parse_duration(timeout, "--timeout"), out.note)
     is_rank_zero = os.environ.get("RANK", "0") == "0"
     try:
         from topokit_trainer.runner.launch.step_cost import measure_step

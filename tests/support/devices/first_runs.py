@@ -22,14 +22,14 @@ def has_group_after_exit():
     return dist.is_initialized()
 
 
-def readme_loop(folder, without="", backend=None):
-    """Return the model's GPU, the backend, and whether a group is left. Skip the lines that contain `without`."""
+def readme_loop(folder, setup="init_process_group()", backend=None, seed=None):
+    """Return the model's GPU, the backend, and whether a group is left. The line `setup` chooses the GPU."""
     os.chdir(folder)
     if backend:
         dist.init_process_group(backend)
     (block,) = re.findall(r"```diff\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    lines = [line[1:] for line in block.splitlines() if not (without and without in line)]
-    torch.manual_seed(int(os.environ["RANK"]))
+    lines = [line[1:].replace("init_process_group()", setup) for line in block.splitlines()]
+    torch.manual_seed(int(os.environ["RANK"]) if seed is None else seed)
     model = nn.Linear(4, 2)
     names = {"os": os, "torch": torch, "model": model, "loss_fn": nn.MSELoss()}
     names["optimizer"] = torch.optim.SGD(model.parameters(), 0.1)

@@ -9,14 +9,15 @@ pytestmark = [pytest.mark.dist, pytest.mark.integration]
 
 
 @pytest.mark.gpu
-def test_the_loop_of_the_readme_uses_both_gpus_without_a_warning(tmp_path):
-    assert run_ranks(caught, 2, readme_loop, tmp_path, gpus=2) == [((k, "nccl", False), []) for k in range(2)]
+@pytest.mark.parametrize("setup", ["init_process_group()", 'torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))'])
+def test_the_loop_of_the_readme_uses_both_gpus_without_a_warning(tmp_path, setup):
+    assert run_ranks(caught, 2, readme_loop, tmp_path, setup, gpus=2) == [((k, "nccl", False), []) for k in range(2)]
 
 
 @pytest.mark.gpu
 @pytest.mark.parametrize(("gpus", "backend"), [(2, None), (2, "gloo"), (1, None)])
 def test_a_shared_gpu_is_reported_if_another_is_idle(tmp_path, gpus, backend):
-    found = run_ranks(caught, 2, readme_loop, tmp_path, "set_device", backend, gpus=gpus)
+    found = run_ranks(caught, 2, readme_loop, tmp_path, "", backend, gpus=gpus)
     assert [result for result, _ in found] == [(0, "gloo", backend is not None)] * 2
     told = [text for _, texts in found for text in texts]
     assert ["1 of 2 GPUs idle" in text and "set_device" in text for text in told] == [True] * (gpus - 1)

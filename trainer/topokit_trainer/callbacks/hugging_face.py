@@ -27,6 +27,8 @@ from topokit_trainer.callbacks.private_names import TRANSFORMERS
 from topokit_trainer.callbacks.trainer_data import TrainerData
 from topokit_trainer.callbacks.trainer_site import AsSite, read_state, write_state
 from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
+from topokit_trainer.common.ranks.default_group import count_ranks
+from topokit_trainer.common.ranks.launchers import current_task
 from topokit_trainer.common.ranks.waits import waiting
 from topokit_trainer.common.saved_state import TYPES_ADVICE, why_not_loadable
 from topokit_trainer.common.torch_private import set_ddp_group
@@ -172,6 +174,7 @@ class _OnFixedRanks:
     driver: FixedRanks
 
     def __init__(self, callback: GossipCallback, patches: ExitStack) -> None:
+        _require_trainer_knows_ranks(callback.trainer.args)
         self._callback = callback
         self._trainer = callback.trainer
         self._patches = patches
@@ -359,6 +362,24 @@ class _DDPHandler:
 
 def _ddp_wrappers(trainer: Trainer) -> list[DistributedDataParallel]:
     return [module for module in trainer.model_wrapped.modules() if isinstance(module, DistributedDataParallel)]
+
+
+def _require_trainer_knows_ranks(args: TrainingArguments) -> None:
+    """Refuse to gossip if the Trainer believes that it is alone: all ranks would read the same data, and save."""
+    if args.world_size > 1:
+        return
+    on_cpu = "pass use_cpu=True to TrainingArguments"
+    if not dist.is_initialized() and (task := current_task()):
+        raise InputError(
+            f"{task.launcher} has started {task.size} tasks, but the Trainer believes that it is alone. Call "
+            f"topokit_trainer.gossip.init_process_group() at the start of the script, and without a GPU, {on_cpu}. If "
+            "each task should run by itself, set WORLD_SIZE=1"
+        )
+    if count_ranks() > 1:
+        raise InputError(
+            f"there are {count_ranks()} ranks, but the Trainer believes that it is alone. Create the process group "
+            f"before TrainingArguments, and without a GPU, {on_cpu}"
+        )
 
 
 def _correct_backend() -> None:

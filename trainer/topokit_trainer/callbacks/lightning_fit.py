@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from uuid import uuid4
 
 import torch
+import torch.distributed as dist
 from lightning.pytorch import Callback, Trainer, callbacks
 from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor
@@ -28,6 +29,8 @@ from topokit_trainer.callbacks.lightning_names import LIGHTNING, LightningCounte
 from topokit_trainer.callbacks.options import joins_run
 from topokit_trainer.callbacks.shared_loader import SharedLoader, shares_data
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.ranks.interfaces import temporary_environment
+from topokit_trainer.common.ranks.launchers import current_task
 from topokit_trainer.elastic.site.schedulers import PeriodicScheduler
 
 SITE_KEY = "topokit_elastic"  # the checkpoint key that holds the state of an elastic run
@@ -185,7 +188,8 @@ class _OnFixedRanks(Fit):
             trainer.strategy.model = trainer.lightning_module
         stateful = partial(_stateful, trainer)
         options = options_for_optimizers(trainer, callback.options)
-        self._use_driver(FixedRanks(trainer.lightning_module, callback.schedule, options, stateful))
+        with _keeping_tasks_apart():
+            self._use_driver(FixedRanks(trainer.lightning_module, callback.schedule, options, stateful))
         self.driver.mixer.count_bytes(self._checkpoint_bytes)
         self._run = from_all_ranks(uuid4().hex)[0]
         if self.driver.mixer.size > 1 and lightning_names.broadcasts_sigterm(trainer):
@@ -474,6 +478,20 @@ def _saves_on_exception(callback: Callback) -> bool:
     if isinstance(callback, callbacks.ModelCheckpoint):
         return LIGHTNING.has(callback, "save_on_exception") and callback.save_on_exception
     return isinstance(callback, callbacks.OnExceptionCheckpoint) or getattr(callback, "save_on_exception", False)
+
+
+@contextmanager
+def _keeping_tasks_apart() -> Iterator[None]:
+    """Keep the mixer from joining the tasks of srun or mpirun, if the Trainer has not joined them."""
+    task = None if dist.is_initialized() else current_task()
+    if task is not None and task.rank == 0:
+        warn(
+            f"the {task.size} tasks of {task.launcher} train separate models, because the Trainer believes that it is "
+            "alone. To train one, pass strategy='ddp', and the tasks per host and the hosts as devices= and "
+            "num_nodes=. If each task should run by itself, set WORLD_SIZE=1"
+        )
+    with temporary_environment({} if task is None else {"WORLD_SIZE": "1"}):
+        yield
 
 
 def _stateful(trainer: Trainer) -> dict[str, Any]:

@@ -28,7 +28,7 @@ from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.handover import optimizers_of
 from topokit_trainer.gossip.initial_sync import verify_and_assign_nodes
 from topokit_trainer.gossip.methods import create_group, start_script_checks
-from topokit_trainer.gossip.ranks import gossip_world, reroute_trees_around_firewalls
+from topokit_trainer.gossip.ranks import gossip_world, join_launcher, reroute_trees_around_firewalls
 from topokit_trainer.gossip.split import LEFT_OUT, RankShare
 from topokit_trainer.gossip.state_format import OTHER_RANK_WARNING, StateFormat
 from topokit_trainer.mixer.checks.long_waits import report_long_waits
@@ -46,7 +46,7 @@ class GossipMixer(Mixer[FixedGroup]):
 
     Call `mix` after ``optimizer.step()``: x+ = W (x - eta u(x)). To overlap communication with computation, call
     `start` before the forward pass, and `finish` between the backward pass and ``optimizer.step()``:
-    x+ = W x - eta u(x), as in D-SGD [1]_. Under a launcher such as torchrun, the mixer creates the process group if
+    x+ = W x - eta u(x), as in D-SGD [1]_. Under torchrun, srun or mpirun, the mixer creates the process group if
     there is none, and destroys it at exit. Without a launcher, the mixer does nothing. `topokit_trainer.gossip` lists
     the methods' limits.
 
@@ -213,6 +213,7 @@ class GossipMixer(Mixer[FixedGroup]):
         )
         optimizers = optimizers_of(optimizer)
         tensors = ModelTensors(model)
+        join_launcher(tensors.device)
         if count_ranks() > 1:
             report_long_waits(self)
         world = gossip_world(mesh, tensors.device)

@@ -22,9 +22,11 @@ from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.assignment import NODE_ENV_VARIABLE
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
+from topokit_trainer.common.messages import logger
 from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_default_group, make_group
 from topokit_trainer.common.ranks.error_file import install_error_hook
+from topokit_trainer.common.ranks.rendezvous import join_tasks
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.broadcast import communicating_pairs
@@ -36,12 +38,16 @@ EXIT_TIMEOUT_SECONDS = 10.0  # the seconds for which the exit waits for the proc
 
 
 def init_process_group(backend: str = "auto", *, timeout: float | None = None) -> None:
-    """Create the default process group, even if firewalls or NAT prevent some pairs of ranks from connecting.
+    """Create the default process group under torchrun, srun or mpirun, and choose this rank's GPU.
 
-    Call it before anything else creates the group: ``TrainingArguments``, Lightning's ``Trainer``, or a device mesh.
-    If some pairs cannot connect, ``all_reduce``, ``all_gather``, ``broadcast`` and ``barrier`` of ``torch.distributed``
-    are routed over the working links. Without a launcher such as torchrun, this function does nothing.
-    The group is destroyed at exit.
+    Call it before you move the model to the GPU, and before anything else creates the group: ``TrainingArguments``,
+    Lightning's ``Trainer``, or a device mesh. Without a launcher, it does nothing. The group is destroyed at exit.
+
+    Under srun and mpirun, it sets torchrun's variables, such as ``RANK`` and ``LOCAL_RANK``, unless ``WORLD_SIZE`` is
+    set already. The GPU's index is ``LOCAL_RANK`` modulo the number of GPUs that the process can see.
+
+    If firewalls or NAT prevent some pairs of ranks from connecting, ``all_reduce``, ``all_gather``, ``broadcast`` and
+    ``barrier`` of ``torch.distributed`` are routed over the working links.
 
     Parameters
     ----------
@@ -68,6 +74,7 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
             "there is a process group already; call init_process_group() once, at the start of the script, before "
             "TrainingArguments, a Trainer or a device mesh"
         )
+    join_launcher(torch.device("cuda" if torch.cuda.is_available() else "cpu"), timeout)
     if count_ranks() == 1:
         return
     if "RANK" not in os.environ:  # this happens in the processes that Lightning launches itself
@@ -78,6 +85,11 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
         torch.cuda.set_device(device)
     with reporting_long_waits():
         _create_process_group(device, backend, timeout)
+
+
+def join_launcher(place: torch.device, timeout: float | None = None) -> None:
+    """Under srun or mpirun, make the tasks the ranks of one run. `place` is the model's device."""
+    join_tasks(timeout or DEFAULT_TIMEOUTS[mixing_device(place).type], lambda line: logger.info(f"topokit: {line}"))
 
 
 def _create_process_group(device: torch.device, backend: str = "auto", timeout: float | None = None) -> None:

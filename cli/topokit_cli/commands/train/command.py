@@ -48,6 +48,7 @@ from topokit_cli.printing.output import out
 from topokit_cli.printing.race import RaceResult, choose_race_metric
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.runs import RunsResult
+from topokit_trainer.common.ranks.launchers import current_task
 from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig
 from topokit_trainer.runner.config_file import (
     COMMAND_OPTIONS,
@@ -301,6 +302,7 @@ def train(
       torchrun --nproc-per-node 4 -m topokit_trainer schedule.json --out run
     """
     _refuse_ineffective_options(context, launch, curves)
+    _note_separate_tasks()
     curves.check()
     timing.check(curves.against)
     options = {"nodes": nodes, "weights": weights, "label_counts": label_counts, **vars(edges), **vars(settings)}
@@ -350,6 +352,16 @@ def _refuse_ineffective_options(context: typer.Context, launch: LaunchOptions, c
     for name in ("metric", "against", "figure_width"):
         if curves.plot is None and _is_on_command_line(context, name):
             refuse(option_flag(name), "it only applies with --plot")
+
+
+def _note_separate_tasks() -> None:
+    """Say once that the tasks of srun or mpirun do not train together."""
+    task = current_task()
+    if task is not None and task.rank == 0:
+        out.note(
+            f"note: each of the {task.size} tasks of {task.launcher} is a separate run; to make them the ranks of one "
+            "run, replace `topokit train` with `python -m topokit_trainer`"
+        )
 
 
 def _command_line_settings(

@@ -72,11 +72,7 @@ def launcher_store(timeout: float) -> TCPStore:
     port = int(os.environ["MASTER_PORT"])
     place = f"{host}:{port} (MASTER_ADDR and MASTER_PORT)"
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True" and os.environ["RANK"] == "0":
-        try:
-            _host_store(host, port)
-        except dist.DistNetworkError as error:
-            why = str(error).splitlines()[0].rpartition("message: ")[2]
-            raise TopokitError(f"rank 0 cannot listen at {place}: {why}") from error
+        host_store(host, port)
     try:
         with waiting([0]):
             return TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeout))
@@ -85,9 +81,13 @@ def launcher_store(timeout: float) -> TCPStore:
 
 
 @cache
-def _host_store(host: str, port: int) -> TCPStore:
+def host_store(host: str, port: int) -> TCPStore:
     """Host the store until this process exits, because other ranks may start the next run before this one does."""
-    return TCPStore(host, port, is_master=True, wait_for_workers=False, multi_tenant=True)
+    try:
+        return TCPStore(host, port, is_master=True, wait_for_workers=False, multi_tenant=True)
+    except dist.DistNetworkError as error:
+        why = str(error).splitlines()[0].rpartition("message: ")[2]
+        raise TopokitError(f"rank 0 cannot listen at {host}:{port} (MASTER_ADDR and MASTER_PORT): {why}") from error
 
 
 def agree_on_run_name(store: Store, timeout: float) -> str:

@@ -30,6 +30,7 @@ def report_shared_gpus(device: torch.device) -> None:
             warn(
                 f"{format_ranks([rank for rank, gpu in enumerate(used) if gpu == own])} share a GPU, and leave "
                 f"{len(idle)} of {len(visible)} GPUs idle. Before you move the model to the GPU, call "
-                'torch.cuda.set_device(int(os.environ["LOCAL_RANK"])); or hide the idle GPUs with CUDA_VISIBLE_DEVICES'
+                "topokit_trainer.gossip.init_process_group(), or torch.cuda.set_device with this rank's GPU; or hide "
+                "the idle GPUs with CUDA_VISIBLE_DEVICES"
             )
             return

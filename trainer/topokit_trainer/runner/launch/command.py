@@ -16,11 +16,13 @@ from topokit.errors import InputError, InputWarning, TopokitError
 from topokit.names import as_schedule, is_name
 from topokit.network.losses import MEASURED_FAILURES_NOTE
 from topokit.schedule import Schedule
+from topokit_trainer.common.ranks.launchers import current_task
 from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig, add_arguments, config_from_arguments
 from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, is_settings_file, override_settings, read_run_settings
 from topokit_trainer.runner.launch.forked import exit_when_parent_exits
 from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
 from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
+from topokit_trainer.runner.settings import option_flag
 from topokit_trainer.runner.stored_run import StoredRun, resolve_run_paths
 
 # Exit statuses
@@ -30,6 +32,8 @@ INTERRUPTED = 130
 
 LAUNCHED_ENV_VAR = "TOPOKIT_LAUNCHED"  # this environment variable tells a rank that the launcher will report its errors
 ERROR_DELAY_SECONDS = 2.0  # seconds that a launcher needs to notice that a rank has exited, and to stop the others
+
+JOIN_TIMEOUT_SECONDS = 600.0  # for the tasks of srun or mpirun to start, which may load PyTorch from a busy disk
 
 
 def run_schedule(
@@ -80,11 +84,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one rank; the options are those of `topokit train`."""
     parser = argparse.ArgumentParser(
         prog="python -m topokit_trainer",
-        description="Train with a mixing schedule. For several ranks, start this module with torchrun.",
+        description="Train with a mixing schedule. For several ranks, start it with torchrun, srun or mpirun.",
         epilog="example: torchrun --standalone --nproc-per-node 4 -m topokit_trainer schedule.json --out run",
     )
     parser.add_argument("schedule", help="schedule file, topology name (with --nodes), or settings file (.toml)")
-    parser.add_argument("--nodes", type=int, help="number of nodes; required with a topology name")
+    parser.add_argument("-n", "--nodes", type=int, help="number of nodes; required with a topology name")
     parser.add_argument("--weights", help="edge weights of a named graph")
     parser.add_argument("--directed", action="store_true", default=None, help="an edge list has one-way links")
     parser.add_argument(
@@ -127,6 +131,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             parsed = argparse.Namespace(**(dict.fromkeys(SCHEDULE_OPTIONS) | options))
             config = config_from_arguments(parsed)
             report = None if parsed.quiet else _print_to_stderr
+            if current_task() is not None:
+                _join_tasks_of_same_run(schedule, parsed, config, report)
             source = _schedule_from_options(schedule, parsed, config)
             if report and isinstance(source, Schedule):
                 _print_schedule_notes(schedule, source)
@@ -138,6 +144,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
             _print_to_stderr(f"interrupted: {how_to_resume(config)}")
         return INTERRUPTED
     return 0
+
+
+def _join_tasks_of_same_run(
+    schedule: str, parsed: argparse.Namespace, config: TrainConfig, report: Reporter | None
+) -> None:
+    """Make the tasks of srun or mpirun the ranks of one run, unless their settings or folders differ."""
+    from topokit_trainer.common.ranks.rendezvous import join_tasks
+
+    settings = {option_flag(name): repr(getattr(parsed, name)) for name in SCHEDULE_OPTIONS if name != "schedule"}
+    settings |= {option_flag(name): repr(getattr(config, name)) for name in SETTING_TYPES}
+    settings["the schedule"] = schedule
+    if config.out:
+        settings["--out"] = os.path.realpath(config.out)
+    else:
+        settings["the working directory"] = os.getcwd()
+    join_tasks(config.timeout or JOIN_TIMEOUT_SECONDS, report or (lambda line: None), settings)
 
 
 def _drop_incomplete_timing(settings: dict[str, Any], typed: dict[str, Any]) -> None:

@@ -118,7 +118,8 @@ def run_measurement(
     """Join the launcher's ranks, measure a training step and the network, and write the links file on rank 0."""
     if int(os.environ.get("WORLD_SIZE", "1")) < 2:
         raise InputError(
-            "measuring a network needs several ranks, but this process is alone; start it on every machine as: "
+            "measuring a network needs several ranks, but this process is alone; start it with srun or mpirun, or "
+            "on every machine as: "
             "torchrun --nproc-per-node 8 -m topokit_cli measure --out links.csv"
         )
     config = TrainConfig(device=settings.device, backend=settings.backend, timeout=settings.timeout)
