@@ -31,11 +31,12 @@ from topokit.analysis.fields import Goal, context_of, costs_per_step, shown_gap
 from topokit.analysis.figures import Column, metric_columns, with_distance_heading
 from topokit.analysis.goals import check_goal
 from topokit.analysis.metrics import Metrics
-from topokit.analysis.pairwise import STEPS_NOTE, acid_variants, check_has_pairs
+from topokit.analysis.pairwise import acid_variants, check_has_pairs, steps_note
 from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT, lower_bound_note, rough_gap_note
 from topokit.analysis.report import Report, compute_full_report
 from topokit.analysis.table import (
     CONDITIONS_COLUMN,
+    COST_PER_ROUND_KEYS,
     FAILURE_COLUMNS,
     NAME_COLUMN,
     PER_STEP_COLUMNS,
@@ -348,11 +349,8 @@ def _can_run_all_reduce(designed: Sequence[ScheduleAndFacts], failures: Sequence
 
 def _with_costs_per_step(row: Compared) -> Compared:
     """Add the costs per step to the row of an all-reduce, which runs once per step."""
-    keys_per_round = ("messages_per_node_and_round", "bytes_per_node", "seconds_per_round")
-    cells = dict(row.cells)
-    for column, key in zip(PER_STEP_COLUMNS, keys_per_round, strict=True):
-        cells[column.key] = row.cells.get(key)
-    return replace(row, cells=cells)
+    costs = {per_step: row.cells.get(per_round) for per_step, per_round in COST_PER_ROUND_KEYS.items()}
+    return replace(row, cells=row.cells | costs)
 
 
 def _shows_steady_distance(chosen: Sequence[Column]) -> bool:
@@ -541,7 +539,9 @@ def _notes_on_pairs(rows: Sequence[Compared]) -> list[str]:
     notes = []
     for row in rows:
         if row.report and row.report.kind == "pairwise":
-            notes += [STEPS_NOTE, *(f"{row.name}: {why}" for why in context_of(row.report).unknown.values())]
+            context = context_of(row.report)
+            notes.append(steps_note(context.rounds_per_step))
+            notes += [f"{row.name}: {why}" for why in context.unknown.values()]
     return list(dict.fromkeys(notes))
 
 

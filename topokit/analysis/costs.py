@@ -33,6 +33,8 @@ from topokit.system.sizes import TRAINING_RANKING_NODES_LIMIT
 MAX_SIMULATED_WORK = 5e9  # multiplications
 MAX_ASSUMED_ROUNDS = 20_000  # in the estimate of that work
 SIMULATED_VECTOR_LENGTH = 64
+# Pairs need at least half of their bound from one round, and random values about half of the worst case.
+MAX_PAIRWISE_BOUND = 10 * MAX_SIMULATED_ROUNDS
 
 
 def diverges_with_failures(metrics: ReportOrMetrics) -> bool:
@@ -148,7 +150,7 @@ class CostMetrics(RateMetrics):
                 "message counts include the hand-overs of models; consensus is simulated among the models of the "
                 "first team of active nodes"
             )
-        if self._matrices and self._is_too_slow_to_simulate():
+        if self._is_too_slow_to_simulate():
             self._add_note("consensus is not simulated: it would take too many rounds at this size")
             return None
         rule = self._rule_as_plain_averaging if self._is_plain_averaging else self.rule
@@ -156,6 +158,8 @@ class CostMetrics(RateMetrics):
 
     def _is_too_slow_to_simulate(self) -> bool:
         """Return whether simulating consensus round by round would exceed the work limit."""
+        if not self._matrices:
+            return self._are_random_rounds_too_slow()
         rounds = min(self.worst_case_rounds or MAX_ASSUMED_ROUNDS, MAX_ASSUMED_ROUNDS)
         period = len(self._matrices)
         if self.exact_averaging is not None and self.exact_averaging.status != "false":
@@ -167,6 +171,16 @@ class CostMetrics(RateMetrics):
             return False
         nonzeros_per_period = sum(W.nonzeros for W in stored_matrices(self._matrices))
         return rounds * nonzeros_per_period / period * SIMULATED_VECTOR_LENGTH > MAX_SIMULATED_WORK
+
+    def _are_random_rounds_too_slow(self) -> bool:
+        """Return whether a simulation of random rounds would exceed the work limit, or stop far from agreement."""
+        if self.expectation is None:
+            return False
+        rounds = expected_rounds(self.expectation.value, ERROR_REDUCTION_FACTOR) or MAX_ASSUMED_ROUNDS
+        if self.kind == "pairwise" and rounds > MAX_PAIRWISE_BOUND:
+            return True
+        work_per_round = self.rule.round(0).nonzeros * SIMULATED_VECTOR_LENGTH
+        return min(rounds, MAX_ASSUMED_ROUNDS) * work_per_round > MAX_SIMULATED_WORK
 
     @cached_property
     def messages_per_period(self) -> int | None:

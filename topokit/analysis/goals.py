@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import get_args
 
 from topokit.analysis.fields import Goal, ReportFields, context_of, mark_like_rounds
-from topokit.analysis.pairwise import shown_steps
+from topokit.analysis.pairwise import lockstep_cell_in_steps, shown_steps
 from topokit.errors import InputError, join_with_and
 from topokit.skew.decay_factors import append_distance_settings
 from topokit.skew.steady import DISTANCE_TIE_FACTOR, distance_cell
@@ -31,20 +31,26 @@ def best_for_goal_sentence(goal: Goal, reports: Mapping[str, Sequence[ReportFiel
     return _best_for_agreement_sentence(reports)
 
 
-def _shown_rounds(report: ReportFields) -> float | None:
-    """Return the rounds to agree, or the steps of a pairwise schedule."""
-    if report.averagings_per_step is None:
-        return mark_like_rounds(report, report.rounds_to_agree)
-    return None if report.pairwise is None else shown_steps(report.pairwise)
+def _count_to_agree(report: ReportFields, *, in_steps: bool) -> float | None:
+    """Return the rounds or the steps to agree. A pairwise schedule always counts steps."""
+    if report.averagings_per_step:
+        return None if report.pairwise is None else shown_steps(report.pairwise)
+    count = mark_like_rounds(report, report.rounds_to_agree)
+    if in_steps:
+        count = lockstep_cell_in_steps("rounds_to_agree", count, context_of(report).rounds_per_step)
+    return count
 
 
 def _best_for_agreement_sentence(reports: Mapping[str, Sequence[ReportFields]]) -> str:
-    rounds = finite_means({name: [_shown_rounds(report) for report in by_seed] for name, by_seed in reports.items()})
+    has_pairs = any(by_seed[0].averagings_per_step for by_seed in reports.values())
+    rounds = finite_means(
+        {name: [_count_to_agree(report, in_steps=has_pairs) for report in by_seed] for name, by_seed in reports.items()}
+    )
     if not rounds:
         return f"No schedule is known to {CONSENSUS_GOAL_TEXT}."
     fewest = min(rounds.values())
     best_names = [name for name, value in rounds.items() if value == fewest]
-    unit = "step" if any(by_seed[0].averagings_per_step for by_seed in reports.values()) else "round"
+    unit = "step" if has_pairs else "round"
     number = str(fewest) if isinstance(fewest, Inexact) else f"{fewest:.6g}"
     subject = join_with_and(best_names, most=3)
     verb = "needs" if len(best_names) == 1 else "need"

@@ -5,24 +5,33 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from math import ceil
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+from numpy.typing import ArrayLike
 
 from topokit.convergence.pairwise.agreement import PairwiseAgreement
 from topokit.convergence.pairwise.clocks import AcidPairs
 from topokit.errors import InputError
 from topokit.kinds import Pairwise
-from topokit.text.bounds import About, AtLeast, AtMost, Inexact
+from topokit.matrix import FloatArray
+from topokit.text.bounds import About, AtLeast, AtMost, Inexact, map_increasing
 
 if TYPE_CHECKING:
     from topokit.schedule import Schedule
 
 ACID_SUFFIX = ", A²CiD²"
-STEPS_NOTE = (
-    "pairs average on Poisson clocks, as in the paper on A2CiD2, and are counted in gradient steps; other schedules "
-    "are counted in rounds"
-)
+COUNTS_OF_ROUNDS = ("worst_case_rounds", "rounds_to_agree", "simulated_rounds", "expected_rounds", "rounds_margin")
 COSTS_PER_ROUND = ("messages_per_node_and_round", "bytes_per_node", "seconds_per_round")
-KEYS_IN_STEPS = ("gap_per_round", "worst_case_rounds", "rounds_to_agree", "simulated_rounds", *COSTS_PER_ROUND)
+KEYS_IN_STEPS = ("gap_per_round", *COUNTS_OF_ROUNDS, *COSTS_PER_ROUND)
+
+
+def steps_note(rounds_per_step: int) -> str:
+    """Say what a table with pairs counts."""
+    pairs = "pairs average on Poisson clocks, as in the paper on A2CiD2, and are counted in gradient steps"
+    if rounds_per_step == 1:
+        return f"{pairs}; other schedules are counted in rounds"
+    return f"{pairs}; so are other schedules, with {rounds_per_step} rounds per step"
 
 
 def qualified(value: float, agreement: PairwiseAgreement, bound: type[Inexact] = AtMost) -> float:
@@ -44,6 +53,11 @@ def shown_gap_per_step(agreement: PairwiseAgreement) -> float:
     return qualified(agreement.gap_per_step, agreement, AtLeast)
 
 
+def factor_per_step(factor: ArrayLike, rate: float) -> FloatArray:
+    """Convert the root mean square factor of one averaging to that of a step, which has a Poisson number of them."""
+    return np.asarray(np.exp(rate * (np.square(factor) - 1) / 2))
+
+
 def cell_in_steps(key: str, value: Any, report: Any) -> Any:
     """Convert the value of a column from rounds to steps, if the report is that of a pairwise schedule."""
     rate = report.averagings_per_step
@@ -58,7 +72,7 @@ def cell_in_steps(key: str, value: Any, report: Any) -> Any:
     if key == "simulated_rounds":
         return ceil(value / rate)
     if key == "contraction":
-        return value**rate
+        return float(factor_per_step(value, rate))
     if key in COSTS_PER_ROUND:
         return value * rate
     if key == "seconds_to_shrink" and report.pairwise:
@@ -66,9 +80,34 @@ def cell_in_steps(key: str, value: Any, report: Any) -> Any:
     return value
 
 
-def heading_in_steps(key: str, heading: str) -> str:
-    """Return the heading of a column in a table that counts steps."""
-    return heading.replace("round", "step") if key in KEYS_IN_STEPS else heading
+def lockstep_cell_in_steps(key: str, value: Any, rounds_per_step: int) -> Any:
+    """Convert the value of a column from rounds to steps, for a schedule with a fixed number of rounds per step."""
+    if value is None or rounds_per_step == 1:
+        return value
+    if key == "gap_per_round":
+        return map_increasing(lambda gap: 1 - (1 - gap) ** rounds_per_step, value)
+    if key in COUNTS_OF_ROUNDS:
+        return map_increasing(lambda rounds: ceil(rounds / rounds_per_step), value)
+    if key in COSTS_PER_ROUND:
+        return value * rounds_per_step
+    return value
+
+
+def heading_with_unit(key: str, heading: str, unit: Literal["round", "step"]) -> str:
+    """Return the heading of a column in a table where rounds and steps could be confused.
+
+    Examples
+    --------
+    >>> [heading_with_unit("worst_case_rounds", heading, "step") for heading in ("rounds, worst", "1000x, worst")]
+    ['steps, worst', '1000x, worst (steps)']
+    """
+    if key not in KEYS_IN_STEPS:
+        return heading
+    if "round" in heading:
+        return heading.replace("round", unit)
+    if key in COUNTS_OF_ROUNDS:
+        return f"{heading} ({unit}s)"
+    return f"{heading}/{unit}"
 
 
 def check_has_pairs(schedules: Iterable[Schedule]) -> None:

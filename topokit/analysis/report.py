@@ -27,7 +27,7 @@ from topokit.analysis.figures import ReportLine, metric_columns, with_distance_h
 from topokit.analysis.goals import AMPLIFICATION_REASON
 from topokit.analysis.lines import FIGURES, describe_steady_distance
 from topokit.analysis.metrics import Metrics
-from topokit.analysis.pairwise import heading_in_steps, shown_gap_per_step, shown_steps
+from topokit.analysis.pairwise import heading_with_unit, lockstep_cell_in_steps, shown_gap_per_step, shown_steps
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
 from topokit.compat import warn_deprecated
@@ -450,9 +450,12 @@ def key_metrics_as_text(report: Report, *, in_steps: bool = False) -> dict[str, 
     cells = {}
     for column in shown:
         heading = column.title or column.heading
+        cell = column.shown(report)
+        if in_steps and not report.averagings_per_step:
+            cell = lockstep_cell_in_steps(column.key, cell, context.rounds_per_step)
         if in_steps or report.averagings_per_step:
-            heading = heading_in_steps(column.key, heading)
-        cells[heading] = column.shown(report)
+            heading = heading_with_unit(column.key, heading, "step")
+        cells[heading] = cell
     return {heading: format_for_display(value) for heading, value in cells.items() if value is not None}
 
 

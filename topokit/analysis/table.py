@@ -11,7 +11,7 @@ from typing import Any
 
 from topokit.analysis.fields import Goal, context_of
 from topokit.analysis.figures import Cell, Column, metric_columns
-from topokit.analysis.pairwise import cell_in_steps, heading_in_steps
+from topokit.analysis.pairwise import COSTS_PER_ROUND, cell_in_steps, heading_with_unit, lockstep_cell_in_steps
 from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
@@ -46,6 +46,7 @@ PER_STEP_COLUMNS = tuple(  # only with several rounds per step
     Column(f"{cost}_per_step", heading, heading, of_row=True)
     for cost, heading in (("messages", "messages/step"), ("bytes", "bytes/step"), ("seconds", "s/step"))
 )
+COST_PER_ROUND_KEYS = dict(zip((column.key for column in PER_STEP_COLUMNS), COSTS_PER_ROUND, strict=True))
 EIGENVALUES_COLUMN = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
 # Only the goal of agreement adds this column, which is also filled for random rounds.
 ROUNDS_TO_AGREE_COLUMN = Column("rounds_to_agree", "rounds to agree", "rounds", marked="_rounds_cell")
@@ -164,7 +165,8 @@ def _columns_by_full_name() -> dict[str, Column]:
             if name:
                 by_name.setdefault(name, column)
     for name, column in list(by_name.items()):
-        by_name.setdefault(heading_in_steps(column.key, name), column)
+        by_name.setdefault(heading_with_unit(column.key, name, "step"), column)
+        by_name.setdefault(heading_with_unit(column.key, name, "round"), column)
     return by_name
 
 
@@ -195,8 +197,8 @@ class Comparison(PickledWithoutCaches):
     In text, notebook and LaTeX output, schedules that differ only in their seed are merged into one row, which shows
     the mean, the minimum and the maximum. If the weightings differ, a column or the rows' names show them.
 
-    These outputs count a pairwise schedule in gradient steps. In `rows` and CSV, its round is one averaging, and the
-    further keys ``gap_per_step`` and ``steps_to_agree`` have the printed numbers.
+    If a schedule is pairwise, these outputs count all rows in gradient steps. `rows` and CSV count rounds, which for
+    pairs are single averagings, and the further keys ``gap_per_step`` and ``steps_to_agree`` have the printed numbers.
 
     Attributes
     ----------
@@ -229,14 +231,14 @@ class Comparison(PickledWithoutCaches):
         for compared in self.compared:
             row = {column.key: compared.cell(column) for column in columns}
             for key, column in self._columns_in_steps.items():
-                value = compared.shown(column)
+                value = self.shown(compared, column)
                 row[key] = float(value) if is_number(value) else None
             rows.append(row)
         return rows
 
     @cached_property
     def has_pairs(self) -> bool:
-        """Whether a schedule is pairwise, and so is counted in steps."""
+        """Whether a schedule is pairwise, and so all rows are counted in steps."""
         return any(row.report and row.report.averagings_per_step for row in self.compared)
 
     @property
@@ -249,11 +251,23 @@ class Comparison(PickledWithoutCaches):
     def _exported_keys(self) -> list[str]:
         return [*(column.key for column in self.columns), *self._columns_in_steps]
 
+    def shown(self, row: Compared, column: Column) -> Cell | Mean:
+        """Return a cell as people read it, in the unit of its `heading`."""
+        cell = row.shown(column)
+        # The cells of pairs are in steps already, and an all-reduce runs once per step.
+        if self.has_pairs and row.report and not row.report.averagings_per_step:
+            cell = lockstep_cell_in_steps(column.key, cell, self.rounds_per_step)
+        return cell
+
     def heading(self, column: Column, *, latex: bool = False) -> str:
-        """Return the heading of a column. Beside pairs, it names steps, unless other steps have several rounds."""
+        """Return the heading of a column. If rounds and steps differ, it names its unit."""
         heading = column.latex if latex else column.heading
-        if self.has_pairs and self.rounds_per_step == 1:
-            return heading_in_steps(column.key, heading)
+        if column.key == "gap_per_round" and self.rounds_per_step == 1 and "round" not in heading:
+            return heading  # a spectral gap is that of one step
+        if self.has_pairs:
+            return heading_with_unit(column.key, heading, "step")
+        if self.rounds_per_step > 1:
+            return heading_with_unit(column.key, heading, "round")
         return heading
 
     @property
@@ -317,6 +331,9 @@ class Comparison(PickledWithoutCaches):
     ) -> tuple[list[str], list[list[Cell | Mean]]]:
         """Return the headings and rows of the table, with rows that differ only in their seed merged."""
         columns = [column for column in shown if column.key != "seed"]
+        if self.has_pairs:  # the costs of a round are shown per step, and would appear twice
+            keys = {column.key for column in columns}
+            columns = [column for column in columns if COST_PER_ROUND_KEYS.get(column.key) not in keys]
         table = []
         for group in _group_by_all_but_seed(self._rows_as_shown(columns, latex=latex)):
             table.append([_merge_seed_cells([row[column.key] for row in group]) for column in columns])
@@ -332,7 +349,7 @@ class Comparison(PickledWithoutCaches):
             names = add_weightings_to_labels(names, [row.weights for row in self.compared])
         rows = []
         for place, compared in enumerate(self.compared):
-            row: dict[str, Any] = self.rows[place] | {column.key: compared.shown(column) for column in columns}
+            row: dict[str, Any] = self.rows[place] | {column.key: self.shown(compared, column) for column in columns}
             row["name"] = names[place]
             if not compared.shows_transient:
                 row = row | {column.key: None for column in columns if is_transient_column(column)}

@@ -97,5 +97,5 @@ def _column_means_over_seeds(table: Comparison, named: dict[str, list[Compared]]
     cells_by_name: dict[str, list[Any]] = {}
     for column in table.columns:
         if column.key == key:
-            cells_by_name = {name: [row.shown(column) for row in seed_rows] for name, seed_rows in named.items()}
+            cells_by_name = {name: [table.shown(row, column) for row in seed_rows] for name, seed_rows in named.items()}
     return finite_means(cells_by_name)

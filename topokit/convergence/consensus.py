@@ -8,6 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from itertools import accumulate, count, cycle, islice
+from math import log
 from typing import NamedTuple
 
 import numpy as np
@@ -17,7 +18,7 @@ from scipy.linalg import norm
 from topokit.convergence.lower_bounds import error_stays_above
 from topokit.convergence.proofs.numerical import spectral_norm
 from topokit.errors import InputError
-from topokit.kinds import Cyclic, Kind, Teleport
+from topokit.kinds import Cyclic, Kind, Pairwise, Teleport
 from topokit.kinds.rounding import convert_user_rounds, repair_if_sums_differ
 from topokit.matrix import FloatArray
 from topokit.matrix.trace import Trace, stored_matrices
@@ -232,6 +233,9 @@ def simulated_rounds(
     """
     require_factor_above_one(factor)
     kind = _as_kind(rounds)
+    # Even on the complete graph, pairs need about twice as many averagings.
+    if isinstance(kind, Pairwise) and kind.nodes * log(factor) > MAX_SIMULATED_ROUNDS:
+        return None
     X = _initial_values(kind.nodes, dim, seed, None)
     X = X - X.mean(axis=0)
     limit = ROUNDING_SLACK * float(np.linalg.norm(X)) / factor

@@ -246,7 +246,7 @@ def _values_by_column(
     ]
     for row, compared, line in zip(comparison.rows, comparison.compared, line_of_row, strict=True):
         for column in metrics:
-            cell = compared.shown(column)
+            cell = comparison.shown(compared, column)
             value = cell.value if isinstance(cell, Mean) else cell
             if row[x_column.key] is not None and is_number(value):
                 values_of_line = values_by_column.setdefault(column, {}).setdefault(line, {})
@@ -298,6 +298,6 @@ def _node_count_ticks(sizes: list[int], inches: float) -> list[int]:
 
 def _sweep_axis_label(comparison: Comparison, column: Column) -> str:
     """Return the heading of a column, and say if some of its values are bounds."""
-    cells = (row.shown(column) for row in comparison.compared)
+    cells = (comparison.shown(row, column) for row in comparison.compared)
     qualifiers = {cell.qualifier for cell in cells if isinstance(cell, AtLeast | AtMost)}
     return ", ".join([comparison.heading(column, latex=True), *sorted(qualifiers)])

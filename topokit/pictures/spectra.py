@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 import numpy as np
 
 from topokit.analysis.fields import context_of
+from topokit.analysis.pairwise import factor_per_step
 from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT
 from topokit.analysis.report import THEORY_COLUMNS, Report
 from topokit.convergence.expectation import expected_eigenvalues
@@ -218,7 +219,7 @@ def _tick_positions(row: SpectrumRow) -> np.ndarray[Any, Any]:
     if isinstance(row.spectrum, str):
         return np.empty(0)
     if row.report.averagings_per_step:
-        return np.asarray(row.spectrum.values**row.report.averagings_per_step)
+        return factor_per_step(row.spectrum.values, row.report.averagings_per_step)
     return np.abs(row.spectrum.values) if row.spectrum.has_circle else row.spectrum.values
 
 

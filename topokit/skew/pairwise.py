@@ -76,13 +76,11 @@ def _acid_forms(rule: AcidPairs, decay: float) -> tuple[FloatArray, FloatArray]:
     shape = moment.squared_error.shape
     D = np.array([[decay, decay - 1], [0, 1]])  # both copies lose (1 - decay) x
 
-    def derivative(_: float, flat: FloatArray) -> FloatArray:
-        form = flat.reshape(shape)
-        return np.ravel(rule.averagings_per_step * moment.change(form) - moment.block_decay_rates * form)
-
     def mix_for_one_step(form: FloatArray) -> FloatArray:
-        solution = scipy.integrate.solve_ivp(derivative, (0, 1), form.ravel(), "DOP853", rtol=TOLERANCE, atol=1e-9)
-        return np.asarray(solution.y[:, -1])
+        with moment.follow(form, 1, rtol=TOLERANCE, atol=1e-9) as solver:
+            while solver.status == "running":
+                solver.step()
+            return np.asarray(solver.y)
 
     def subtract_later_steps(flat: FloatArray) -> FloatArray:
         return flat - mix_for_one_step(np.kron(D, D).T @ flat.reshape(4, -1))

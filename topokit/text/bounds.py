@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from decimal import ROUND_CEILING, ROUND_FLOOR, ROUND_HALF_EVEN, Context
 from math import inf
 from typing import ClassVar, Self
@@ -88,6 +88,23 @@ def possible_range(value: float) -> tuple[float, float]:
     if isinstance(value, About):
         return value - value.error, value + value.error
     return value, value
+
+
+def map_increasing(function: Callable[[float], float], value: float) -> float:
+    """Apply an increasing function to a number, and keep its qualifier.
+
+    Examples
+    --------
+    >>> str(map_increasing(lambda x: 2 * x, AtLeast(1.5)))
+    'at least 3'
+    """
+    result = function(value)
+    if isinstance(value, About):
+        low, high = map(function, possible_range(value))
+        return About(result, max(result - low, high - result))
+    if isinstance(value, Inexact):
+        return type(value)(result)
+    return result
 
 
 def qualified_mean(values: Sequence[float]) -> float:

@@ -25,15 +25,20 @@ class ExactPairs:
         drift_squared = np.kron(self.drift, np.eye(2 * n)) + np.kron(np.eye(2 * n), self.drift)
         self.waiting = self.rates.sum() * np.eye(4 * n * n) - drift_squared
 
-    def agreement(self, factor=1000):
-        """Return the rounds for the worst start, and its error after them."""
+    def rounds(self, factor=1000):
+        """Return the rounds for the worst start."""
         one_round = self.jumps_squared @ np.linalg.inv(self.waiting)
         form, rounds, square = self.error, 0, 1
         while square > factor**-2:
             form = (form.ravel() @ one_round).reshape(form.shape)
             square = np.linalg.eigvalsh(self.both.T @ form @ self.both)[-1]
             rounds += 1
-        return rounds, max(square, 0) ** 0.5
+        return rounds
+
+    def worst_error(self, steps):
+        """Return the root of the expected squared error after so much time, from the worst start."""
+        form = self.error.ravel() @ expm(steps * (self.jumps_squared - self.waiting))
+        return np.linalg.eigvalsh(self.both.T @ form.reshape(self.error.shape) @ self.both)[-1] ** 0.5
 
     def mean_square(self, steps):
         """Return the relative squared error of random values."""

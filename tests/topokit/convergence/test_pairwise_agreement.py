@@ -4,7 +4,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit import InputError, design
+from topokit import InputError, compare, design
 from topokit.convergence.pairwise import agreement, modes, moments
 from topokit.convergence.pairwise.agreement import pairwise_agreement
 from topokit.convergence.pairwise.clocks import AcidPairs, simulate_errors_by_step
@@ -29,11 +29,28 @@ def uneven_pairs(graph, acid, seed=0):
 def test_rounds_and_gap_are_exact(graph, acid):
     rule = uneven_pairs(graph, acid)
     for factor in (3, 1000):
-        rounds, error = ExactPairs(rule, acid).agreement(factor)
+        exact = ExactPairs(rule, acid)
         found = pairwise_agreement(rule, factor)
-        assert (found.rounds, found.method, found.acid) == (rounds, "exact", acid)
-        assert found.steps == pytest.approx(rounds / sum(rule.rates))
-        assert (1 - found.gap_per_step) ** found.steps == pytest.approx(error, rel=1e-4, abs=1e-7)
+        assert (found.rounds, found.method, found.acid) == (exact.rounds(factor), "exact", acid)
+        error = exact.worst_error(found.steps)
+        assert error == pytest.approx(1 / factor, rel=1e-4)
+        assert (1 - found.gap_per_step) ** found.steps == pytest.approx(error, rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("graph", "nodes", "rate", "steps", "gap"),
+    [
+        ("path", 2, 0.1, 139, 0.0488),
+        ("complete", 3, 1, 19, 0.313),
+        ("complete", 4, 1, 21, 0.283),
+        ("ring", 4, 1, 23, 0.261),
+        ("ring", 16, 1, 185, 0.0368),
+    ],
+)
+def test_steps_with_few_averagings_slow_few_nodes_down(graph, nodes, rate, steps, gap):
+    schedule = design("pairwise", nodes, graph=graph, rate=rate)
+    (row,) = compare([schedule], goal="agreement", columns=["gap"]).rows
+    assert (row["steps_to_agree"], row["gap_per_step"]) == (steps, pytest.approx(gap, rel=3e-3))
 
 
 @with_and_without_acid
@@ -69,16 +86,18 @@ def test_the_bounds_for_large_graphs_hold(graph, acid, monkeypatch):
     assert exact.method == "exact"
     assert "bound" in bound.method
     assert exact.rounds <= bound.rounds <= 1.7 * exact.rounds
+    assert exact.steps <= bound.steps <= 1.7 * exact.steps
     assert bound.gap_per_step <= exact.gap_per_step
 
 
 def test_a_slow_graph_has_a_close_bound_and_a_huge_one_that_of_one_round(monkeypatch):
     rule = design("pairwise", 64).rule
-    exact = pairwise_agreement(rule).rounds
+    exact = pairwise_agreement(rule)
     monkeypatch.setattr(moments, "MAX_NODES", 0)
     close = pairwise_agreement(rule)
     assert close.method == "close bound"
-    assert exact <= close.rounds <= 1.002 * exact
+    assert exact.rounds <= close.rounds <= 1.002 * exact.rounds
+    assert exact.steps <= close.steps <= 1.002 * exact.steps
     monkeypatch.setattr(modes, "MAX_NODES_TIMES_EDGES", 0)
     loose = pairwise_agreement(design("pairwise", 16).rule)
     assert (loose.rounds, loose.method) == (2898, "bound")

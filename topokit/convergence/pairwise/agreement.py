@@ -2,30 +2,38 @@
 
 The bound of `topokit.convergence.expectation` assumes that the values are the worst ones again before each round. It
 can be twice too large, because an averaging turns a part of a slow difference into differences that vanish quickly.
+
+A step holds a Poisson number of rounds, and the runs with few rounds dominate the expected squared error. The steps are
+therefore more than the rounds divided by their rate, above all on few nodes.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
-from math import ceil, expm1, log
+from math import ceil, expm1, inf, log
 from typing import Literal, TypeAlias
 
 import numpy as np
+import scipy
 
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.consensus import require_factor_above_one
 from topokit.convergence.expectation import expected_contraction
 from topokit.convergence.messages import expected_rounds
 from topokit.convergence.pairwise.clocks import AcidPairs
-from topokit.convergence.pairwise.modes import bound_acid_rounds, bound_plain_rounds, can_bound_by_modes
-from topokit.convergence.pairwise.moments import AcidMoment, expand_squared_error, factors_after
+from topokit.convergence.pairwise.modes import bound_acid_pairs, bound_plain_pairs, can_bound_by_modes
+from topokit.convergence.pairwise.moments import AcidMoment, expand_squared_error, factors_after, with_poisson_rounds
 from topokit.errors import ConvergenceError
 from topokit.kinds import Pairwise
+from topokit.matrix import FloatArray
 
 Method: TypeAlias = Literal["exact", "close bound", "bound"]
 
 MOMENT_TOLERANCE = 1e-6  # relative
+TIME_TOLERANCE = 1e-8  # relative
+ACID_ENTRY_TOLERANCE = 1e-8  # of an entry of the form, relative to the target
 CLOSE_BOUND_TOLERANCE = 2e-3  # relative to the lower bound
 MAX_ACID_WORK = 5e7  # rounds times squared nodes, which take about two seconds
 MAX_ACID_ROUNDS = 20_000
@@ -40,12 +48,12 @@ class PairwiseAgreement:
     rounds
         The number of averagings.
     steps
-        Their expected time on Poisson clocks, in gradient steps.
+        The time on Poisson clocks, in gradient steps. Tables round it up.
     gap_per_step
         The fraction of the error that a step removes, on average until then.
     method
-        "exact" is from the second moment. If that takes too long, `rounds` is an upper "bound", or a "close bound"
-        that is at most 0.2 % too large.
+        "exact" is from the second moment. If that takes too long, `rounds` and `steps` are an upper "bound", or a
+        "close bound" that is at most 0.2 % too large.
     acid
         Whether the nodes use A²CiD².
     """
@@ -64,76 +72,123 @@ def pairwise_agreement(rule: Pairwise, factor: float = ERROR_REDUCTION_FACTOR) -
     --------
     >>> from topokit import design
     >>> agreement = pairwise_agreement(design("pairwise", 16, graph="ring").rule)
-    >>> agreement.rounds, agreement.steps, agreement.method
-    (1468, 183.5, 'exact')
+    >>> agreement.rounds, round(agreement.steps, 1), agreement.method
+    (1468, 184.3, 'exact')
     """
     require_factor_above_one(factor)
     target = factor**-2.0
     if isinstance(rule, AcidPairs):
-        rounds, square, method = _count_acid_rounds(rule, target)
+        rounds, steps, method = _count_with_acid(rule, target)
     else:
-        rounds, square, method = _count_plain_rounds(rule, target)
-    steps = rounds / rule.averagings_per_step
-    gap = -expm1(log(square) / (2 * steps)) if square > 0 else 1.0
+        rounds, steps, method = _count_without_acid(rule, target)
+    gap = -expm1(-log(factor) / steps)
     return PairwiseAgreement(rounds, steps, gap, method, isinstance(rule, AcidPairs))
 
 
-def _count_plain_rounds(rule: Pairwise, target: float) -> tuple[int, float, Method]:
-    """Return the rounds until the squared error reaches the target, the squared error then, and the method."""
-    if rule.nodes == 2:
-        return 1, 0.0, "exact"
+def _count_without_acid(rule: Pairwise, target: float) -> tuple[int, float, Method]:
+    """Return the rounds and the steps until the squared error reaches the target, and the method."""
+    rate = rule.averagings_per_step
+    if rule.nodes == 2:  # the expected squared error is the chance that the clock has not fired yet
+        return 1, -log(target) / rate, "exact"
     expectation = expected_contraction(rule)
-    bound = None if expectation is None else expected_rounds(expectation.value, target**-0.5)
-    if expectation is None or bound is None:
+    rounds = None if expectation is None else expected_rounds(expectation.value, target**-0.5)
+    if expectation is None or rounds is None:
         raise ConvergenceError("the pairs mix too slowly to count their rounds")
+    steps = log(target) / (expectation.value - 1) / rate
     # The error of the expected values is a lower bound. A round multiplies it, and not its square, by that factor.
-    fewest = ceil(bound / 2)
+    fewest_rounds = ceil(rounds / 2)
+    fewest_steps = steps / 2
     try:
-        return *_count_by_second_moment(rule, target, fewest, bound), "exact"
+        return *_count_by_second_moment(rule, target, rounds, steps), "exact"
     except ConvergenceError:
         if can_bound_by_modes(rule):
-            bound = min(bound, bound_plain_rounds(rule, target, fewest))
-    is_close = bound <= (1 + CLOSE_BOUND_TOLERANCE) * fewest
-    return bound, target, "close bound" if is_close else "bound"
+            rounds_by_modes, steps_by_modes = bound_plain_pairs(rule, target, fewest_rounds)
+            rounds = min(rounds, rounds_by_modes)
+            steps = min(steps, steps_by_modes)
+    is_close = max(rounds / fewest_rounds, steps / fewest_steps) <= 1 + CLOSE_BOUND_TOLERANCE
+    return rounds, steps, "close bound" if is_close else "bound"
 
 
-def _count_by_second_moment(rule: Pairwise, target: float, fewest: int, most: int) -> tuple[int, float]:
-    """Return the exact rounds, which lie between two bounds, and the squared error after them."""
+def _count_by_second_moment(rule: Pairwise, target: float, most_rounds: int, most_steps: float) -> tuple[int, float]:
+    """Return the exact rounds and steps, which lie between their upper bounds and half of these."""
+    rate = rule.averagings_per_step
+    fewest_rounds = ceil(most_rounds / 2)
     # What is left after the fewest rounds consists of the slow parts, which also decide all later rounds.
-    expansion = expand_squared_error(rule, lambda changes: factors_after(changes, fewest), MOMENT_TOLERANCE)
+    expansion = expand_squared_error(
+        rule, lambda changes: factors_after(with_poisson_rounds(changes), fewest_rounds), MOMENT_TOLERANCE
+    )
 
-    @cache
-    def worst_square(rounds: int) -> float:
-        return float(np.linalg.eigvalsh(expansion.form(factors_after(expansion.eigenvalues, rounds)))[-1])
+    def log_excess(changes: FloatArray, rounds: float) -> float:
+        return _log_excess(expansion.form(factors_after(changes, rounds)), target)
 
-    if worst_square(fewest) <= target:
-        return fewest, worst_square(fewest)
+    poisson_changes = with_poisson_rounds(expansion.eigenvalues)
+    rounds = _first_round_at_target(lambda t: log_excess(expansion.eigenvalues, t), fewest_rounds, most_rounds)
+    steps = _time_at_target(lambda t: log_excess(poisson_changes, rate * t), most_steps / 2, most_steps)
+    return rounds, steps
+
+
+def _log_excess(form: FloatArray, target: float) -> float:
+    """Return the logarithm of the worst squared error over the target. It is nearly linear in the time."""
+    return log(np.linalg.eigvalsh(form)[-1] / target)
+
+
+def _first_round_at_target(log_excess: Callable[[int], float], fewest: int, most: int) -> int:
+    """Return the first round without an excess. Interpolation needs far fewer eigenvalues than bisection."""
+    excess = cache(log_excess)
+    if excess(fewest) <= 0:
+        return fewest
     too_few, enough = fewest, most
     while enough - too_few > 1:
-        # The logarithm is nearly linear, so interpolation needs far fewer eigenvalues than bisection.
-        share = log(worst_square(too_few) / target) / log(worst_square(too_few) / worst_square(enough))
+        share = excess(too_few) / (excess(too_few) - excess(enough))
         rounds = min(too_few + ceil(share * (enough - too_few)), enough - 1)
-        if worst_square(rounds) > target:
+        if excess(rounds) > 0:
             too_few = rounds
         else:
             enough = rounds
-    return enough, worst_square(enough)
+    return enough
 
 
-def _count_acid_rounds(rule: AcidPairs, target: float) -> tuple[int, float, Method]:
-    """Like `_count_plain_rounds`, with A²CiD²."""
+def _time_at_target(log_excess: Callable[[float], float], earliest: float, latest: float) -> float:
+    """Return the time at which the excess vanishes. That may be one of its bounds, up to rounding."""
+    excess = cache(log_excess)
+    if excess(earliest) <= 0:
+        return earliest
+    if excess(latest) >= 0:
+        return latest
+    return float(scipy.optimize.brentq(excess, earliest, latest, xtol=TIME_TOLERANCE * latest))
+
+
+def _count_with_acid(rule: AcidPairs, target: float) -> tuple[int, float, Method]:
+    """Like `_count_without_acid`, with A²CiD²."""
     likely_rounds = ceil(rule.averagings_per_step * -log(target) / (2 * rule.constants.eta))
     if likely_rounds > min(MAX_ACID_ROUNDS, MAX_ACID_WORK / rule.nodes**2):
-        return bound_acid_rounds(rule, target, likely_rounds), target, "bound"
+        return *bound_acid_pairs(rule, target, likely_rounds), "bound"
     moment = AcidMoment(rule)
+    return _count_acid_rounds(moment, target), _count_acid_steps(moment, target), "exact"
+
+
+def _count_acid_rounds(moment: AcidMoment, target: float) -> int:
     form = moment.squared_error
     rounds = 0
-    while True:
+    while not _has_reached(form[0, 0], target):
         form = moment.decay_between_rounds * (form + moment.change(form))
         rounds += 1
-        of_start = form[0, 0]
-        if np.vdot(of_start, of_start) > target * abs(of_start.trace()):  # the ratio is below the largest eigenvalue
-            continue
-        square = float(np.linalg.eigvalsh(of_start)[-1])
-        if square <= target:
-            return rounds, square, "exact"
+    return rounds
+
+
+def _count_acid_steps(moment: AcidMoment, target: float) -> float:
+    def form_of_start(flat: FloatArray) -> FloatArray:
+        return np.asarray(flat.reshape(moment.squared_error.shape)[0, 0])
+
+    with moment.follow(moment.squared_error, inf, rtol=MOMENT_TOLERANCE, atol=ACID_ENTRY_TOLERANCE * target) as solver:
+        while not _has_reached(form_of_start(solver.y), target):
+            solver.step()
+        form_at = solver.dense_output()
+        return _time_at_target(lambda t: _log_excess(form_of_start(form_at(t)), target), solver.t_old, solver.t)
+
+
+def _has_reached(form: FloatArray, target: float) -> bool:
+    """Return whether the worst squared error is at most the target."""
+    if np.vdot(form, form) > target * abs(form.trace()):  # this cheap ratio is below the largest eigenvalue
+        return False
+    return bool(np.linalg.eigvalsh(form)[-1] <= target)

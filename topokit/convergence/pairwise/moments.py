@@ -6,10 +6,12 @@ round W turns it into E[W^T Q W]. The largest eigenvalue of Q belongs to the wor
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import numpy as np
+import scipy
 from scipy.linalg import eigh_tridiagonal
 
 from topokit.convergence.pairwise.clocks import AcidPairs
@@ -26,10 +28,15 @@ BREAKDOWN_TOLERANCE = 1e-14  # a relatively smaller remainder consists of roundi
 DENSE_SPEEDUP = 16  # per entry, of a product with a dense matrix over one with a sparse matrix
 
 
-def factors_after(changes: FloatArray, rounds: int) -> FloatArray:
+def factors_after(changes: FloatArray, rounds: float) -> FloatArray:
     """Return (1 + changes) ** rounds, also for changes that the sum would round."""
     with np.errstate(divide="ignore"):
         return np.asarray(np.exp(rounds * np.log1p(changes)))
+
+
+def with_poisson_rounds(changes: FloatArray) -> FloatArray:
+    """Convert changes in one round to those in its mean time, which holds a Poisson number of rounds."""
+    return np.asarray(np.expm1(changes))
 
 
 class PlainMoment:
@@ -73,8 +80,9 @@ class AcidMoment:
         self.gains = np.array([acid.alpha + acid.alpha_tilde, acid.alpha - acid.alpha_tilde])
         self.decay_rates = np.array([0, 2 * acid.eta])  # per step
         self.block_decay_rates = np.add.outer(self.decay_rates, self.decay_rates)[:, :, None, None]
-        rate = rule.averagings_per_step
-        self.decay_between_rounds = rate / (rate + self.block_decay_rates)  # the mean over an exponential waiting time
+        self.rate = rule.averagings_per_step
+        # The mean over an exponential waiting time.
+        self.decay_between_rounds = self.rate / (self.rate + self.block_decay_rates)
         self.squared_error = np.tile(np.eye(rule.nodes) - 1 / rule.nodes, (2, 2, 1, 1))
 
     def change(self, form: FloatArray) -> FloatArray:
@@ -84,6 +92,20 @@ class AcidMoment:
         self.plain.add_quadratic_term(self.gains[0] * moved[0] + self.gains[1] * moved[1], quadratic)
         one_side = np.array([self.plain.mean_change @ block for block in moved]) + quadratic / 2
         return np.asarray(one_side[None, :] + one_side.transpose(0, 2, 1)[:, None])
+
+    @contextmanager
+    def follow(self, form: FloatArray, steps: float, *, rtol: float, atol: float) -> Iterator[Any]:
+        """Yield an ODE solver that follows a flattened form on the Poisson clocks, for at most so many steps."""
+
+        def derivative(_: float, flat: FloatArray) -> FloatArray:
+            form = flat.reshape(self.squared_error.shape)
+            return np.ravel(self.rate * self.change(form) - self.block_decay_rates * form)
+
+        solver = scipy.integrate.DOP853(derivative, 0, form.ravel(), steps, rtol=rtol, atol=atol)
+        try:
+            yield solver
+        finally:
+            vars(solver).clear()  # it refers to itself, so its 20 forms would stay until a garbage collection
 
 
 class Expansion(NamedTuple):
