@@ -49,12 +49,15 @@ if TYPE_CHECKING:
     from topokit.pictures import plot_comparison, plot_consensus, plot_graph, plot_spectra, plot_sweep, plot_weights
     from topokit.planner import Plan, Plans, plan
     from topokit.readers.files import read_graph
+    from topokit.request.add_edges import add_edges
+    from topokit.request.new_links import AddedEdges
     from topokit.request.recommender import Recommendation, recommend
     from topokit.schedule import Claims, Schedule
     from topokit.topologies.active_nodes import optimal_active_nodes
     from topokit.version import __version__
 
 __all__ = [
+    "AddedEdges",
     "AveragingProof",
     "CheckError",
     "Claims",
@@ -71,6 +74,7 @@ __all__ = [
     "ScheduleError",
     "TopokitError",
     "__version__",
+    "add_edges",
     "analyze",
     "as_schedule",
     "beta",
@@ -120,6 +124,8 @@ _EXPORTS_BY_MODULE = {
     "names": ("as_schedule",),
     "pictures": ("plot_comparison", "plot_consensus", "plot_graph", "plot_spectra", "plot_sweep", "plot_weights"),
     "planner": ("Plan", "Plans", "plan"),
+    "request.add_edges": ("add_edges",),
+    "request.new_links": ("AddedEdges",),
     "request.recommender": ("Recommendation", "recommend"),
     "schedule": ("Claims", "Schedule"),
     "topologies.active_nodes": ("optimal_active_nodes",),

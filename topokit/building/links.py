@@ -93,7 +93,7 @@ def design_links(
             schedule = design_plain_graph(links.graph, weights, weight_options, links.name)
     except GraphError as error:  # how the input was read may be the cause
         advice = advice_on_strays(links) if links.form else []
-        raise GraphError("; ".join([str(error), *advice, *links.notes])) from None
+        raise GraphError("; ".join([str(error), *advice, *_advice_on_connecting(links), *links.notes])) from None
     if not links.form:
         return schedule.recording(**links.provenance)
     form = f"a directed {links.form}" if links.directed else f"an undirected {links.form}"
@@ -105,6 +105,16 @@ def design_links(
         reading_note += "; for one-way links, pass --directed"
     notes = [reading_note, *links.notes, *schedule.notes]
     return schedule.recording(**links.provenance, notes=notes)
+
+
+def _advice_on_connecting(links: Links) -> list[str]:
+    """Offer to add links, if the links are one undirected graph that is disconnected."""
+    if links.rounds or links.directed or not isinstance(links.graph, nx.Graph):
+        return []
+    missing = nx.number_connected_components(links.graph) - 1
+    if missing < 1:
+        return []
+    return [f"to connect all nodes, run topokit design with --add-edges {missing} (in Python, topokit.add_edges)"]
 
 
 def _notes_for_own_weighting(links: Links) -> list[str]:

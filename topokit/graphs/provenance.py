@@ -80,10 +80,15 @@ def read_stored_positions(provenance: Mapping[str, Any], nodes: int) -> FloatArr
     return None
 
 
-def read_stored_links(provenance: Mapping[str, Any], nodes: int) -> IntArray:
-    """Return the stored links, shape (m, 2). There are none if they are not valid."""
+def added_link_provenance(added: IntArray) -> dict[str, Any]:
+    """Return the entry ``added_links`` for the links that a search has added to the user's graph, shape (k, 2)."""
+    return {"added_links": dict(zip(ENDPOINT_KEYS, added.T.tolist(), strict=True))}
+
+
+def read_stored_links(provenance: Mapping[str, Any], nodes: int, key: str = "graph_links") -> IntArray:
+    """Return the links that are stored under a key, shape (m, 2). There are none if they are not valid."""
     with suppress(LookupError, TypeError, ValueError, OverflowError):
-        links = np.array([provenance["graph_links"][end] for end in ENDPOINT_KEYS], dtype=np.int64).T
+        links = np.array([provenance[key][end] for end in ENDPOINT_KEYS], dtype=np.int64).T
         if links.ndim == 2 and np.isin(links, range(nodes)).all():
             return np.asarray(links[links[:, 0] != links[:, 1]])
     return np.zeros((0, 2), dtype=np.int64)
@@ -98,13 +103,15 @@ def provenance_for_node_subset(provenance: Mapping[str, Any], nodes: int, kept: 
     points = read_stored_positions(result, nodes)
     if points is not None:
         result["positions"] = dict(zip("xy", points[list(kept)].T.tolist(), strict=True))
-    links = read_stored_links(result, nodes)
-    if len(links):
+    for key in ("graph_links", "added_links"):
+        links = read_stored_links(result, nodes, key)
+        if not len(links):
+            continue
         new_number = np.full(nodes, -1)
         new_number[list(kept)] = range(len(kept))
         links = new_number[links]
         has_both_ends = (links >= 0).all(axis=1)
-        result["graph_links"] = dict(zip(ENDPOINT_KEYS, links[has_both_ends].T.tolist(), strict=True))
+        result[key] = dict(zip(ENDPOINT_KEYS, links[has_both_ends].T.tolist(), strict=True))
     return result
 
 

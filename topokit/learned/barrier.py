@@ -72,26 +72,34 @@ def barrier_search(
     walks: Sequence[LocalSearch],
     *,
     cycles: int,
+    max_cycles: float = math.inf,
     start_slack: float = START_SLACK,
     bound: float = -math.inf,
     deadline: float = math.inf,
 ) -> Iterator[tuple[LocalSearch, EdgeListGraph, float]]:
     """Run local searches together, and yield the initial graph and every improvement of each, with its cost.
 
-    A walk ends after `cycles` annealing cycles in a row without improvement, at the deadline, or when its cost or that
-    of an earlier walk reaches `bound`. At the start of each cycle, the barrier levels leave a slack of
-    `start_slack` times the spectral gap. The limits of the walks may differ only in their numbers of edges.
+    A walk ends after `cycles` annealing cycles in a row without improvement, after `max_cycles` in all, at the
+    deadline, or when its cost or that of an earlier walk reaches `bound`. At the start of each cycle, the barrier
+    levels leave a slack of `start_slack` times the spectral gap. The limits of the walks may differ only in their
+    numbers of edges.
     """
     batch = GraphBatch.of(*(walk.start for walk in walks))
     # Moves between two evaluations of the spectrum. Optimal weights take milliseconds, so they get more moves.
     steps = max(1, batch.nodes // 48) if objective.has_fixed_weights else 4
+    fixed_pairs = walks[0].limits.fixed_pairs
+    if fixed_pairs is not None:  # a few moves replace all other edges, and only the graph after them is evaluated
+        movable_edges = walks[0].limits.most_edges - int(fixed_pairs.sum()) // 2
+        steps = min(steps, max(1, movable_edges // 3))
     start_temperature = max(
         END_TEMPERATURE, START_TEMPERATURE * min(1.0, (MAX_NODES_AT_FULL_TEMPERATURE / batch.nodes) ** 2)
     )
     target_cost = bound
     if math.isfinite(bound):
         target_cost = bound + MIN_IMPROVEMENT * max(abs(bound), 1)
-    while walks:
+    started_cycles = 0
+    while walks and started_cycles < max_cycles:
+        started_cycles += 1
         for walk in walks:
             walk.cycles_without_gain += 1
         for k in range(EVALUATIONS_PER_CYCLE):

@@ -43,6 +43,8 @@ SYMMETRY_TIME_FRACTION = 0.75  # fraction of the remaining time that the search 
 # Pairs of (maximum number of nodes, number of restarts that take their steps together). Larger batches are no faster,
 # because their arrays take longer to allocate. On larger graphs, every second restart may need a batch of its own.
 BATCH_SIZES = ((12, 16), (MAX_SMALL_NODES, 5), (sys.maxsize, 1))
+# Pairs of (maximum number of nodes, most annealing cycles of a restart), if some edges are fixed.
+CYCLES_WITH_FIXED_EDGES = ((64, 8), (MAX_MEDIUM_NODES, 2), (sys.maxsize, 1))
 MIN_CONNECTED_FIEDLER = 1e-9  # a graph counts as connected if its mu_2 exceeds this
 
 
@@ -379,7 +381,22 @@ class _RestartBatches:
     def _run_local_searches(self, walks: list[LocalSearch], deadline: float, report: _GraphCallback) -> None:
         """Run local searches, and report each improvement at once, because Ctrl-C ends a worker without warning."""
         objective = objective_by_name(self.objective)
-        for walk, state, cost in barrier_search(objective, walks, cycles=2, bound=self.target_cost, deadline=deadline):
+        max_cycles = math.inf
+        start_slack = START_SLACK
+        if self.limits.fixed_pairs is not None:  # later cycles gain little if most edges cannot move
+            max_cycles = next(cycles for max_nodes, cycles in CYCLES_WITH_FIXED_EDGES if self.limits.nodes <= max_nodes)
+            # Wide levels can lead every restart to the same graph, as on trees, so half of them start narrow.
+            if self.limits.nodes > MAX_SMALL_NODES and walks[0].number % 4 >= 2:  # each batch has one restart
+                start_slack = 3 * END_SLACK
+        for walk, state, cost in barrier_search(
+            objective,
+            walks,
+            cycles=2,
+            max_cycles=max_cycles,
+            start_slack=start_slack,
+            bound=self.target_cost,
+            deadline=deadline,
+        ):
             report(cost, _FoundGraph(walk.number, state.edges, "local search"))
 
     def _search_symmetric_and_refine(self, number: int, deadline: float, report: _GraphCallback) -> None:

@@ -130,6 +130,11 @@ class Limits(PickledWithoutCaches):
         np.fill_diagonal(mask, False)
         return mask
 
+    @property
+    def fixed_pairs(self) -> BoolArray | None:
+        """Which pairs must stay joined, shape (n, n), or None. Only the limits of `added_edges` have such pairs."""
+        return None
+
     @cached_property
     def partners(self) -> IntArray:
         """The number of nodes that each node is allowed to have an edge to, shape (n,)."""

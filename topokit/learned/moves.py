@@ -161,8 +161,13 @@ class _MoveLister:
         self.limits = limits
         self.rngs = rngs
         self.is_addable = limits[0].pairs & ~batch.adjacency  # the pairs that are allowed and not yet joined
-        self.edges = _pairs_in_masks(batch.adjacency)
-        self.edge_counts = self._count_per_graph(self.edges)
+        self.edges = _pairs_in_masks(batch.adjacency)  # those that a move may remove
+        self.total_edges = self._count_per_graph(self.edges)
+        self.edge_counts = self.total_edges
+        fixed_pairs = limits[0].fixed_pairs
+        if fixed_pairs is not None:
+            self.edges = _columns_where(~fixed_pairs[self.edges[1], self.edges[2]], self.edges)
+            self.edge_counts = self._count_per_graph(self.edges)
 
     def swaps(self, max_moves: int) -> list[IntArray]:
         """List the swaps. Two edges can be swapped in two ways."""
@@ -178,7 +183,7 @@ class _MoveLister:
 
     def list_deletions(self) -> list[IntArray]:
         """List the deletions."""
-        may_delete = self.edge_counts > [limits.fewest_edges for limits in self.limits]
+        may_delete = self.total_edges > [limits.fewest_edges for limits in self.limits]
         removed = _columns_where(may_delete.repeat(self.edge_counts), self.edges)
         return [np.concatenate((removed, np.zeros((2, removed.shape[1]), dtype=np.int64)))]
 
@@ -203,7 +208,7 @@ class _MoveLister:
         return parts
 
     def _list_additions(self, open_pairs: IntArray, pair_counts: IntArray, max_moves: int) -> list[IntArray]:
-        may_add = self.edge_counts < [limits.most_edges for limits in self.limits]
+        may_add = self.total_edges < [limits.most_edges for limits in self.limits]
         chosen = []
         start = 0
         for rng, count, is_allowed in zip(self.rngs, pair_counts.tolist(), may_add.tolist(), strict=True):

@@ -38,7 +38,8 @@ def random_connected_graph(limits: Limits, rng: np.random.Generator) -> EdgeList
 def _try_random_graph(limits: Limits, rng: np.random.Generator) -> EdgeListGraph | None:
     for _ in range(MAX_ATTEMPTS):
         builder = _RandomGraphBuilder(limits, rng)
-        if builder.build_spanning_tree():
+        is_connected = builder.build_spanning_tree() if limits.fixed_pairs is None else builder.connect_fixed_edges()
+        if is_connected:
             builder.add_random_edges()
             if len(builder.edges()) >= limits.fewest_edges:
                 return EdgeListGraph(limits.nodes, builder.edges())
@@ -103,6 +104,27 @@ class _RandomGraphBuilder:
                     return False
         return True
 
+    def connect_fixed_edges(self) -> bool:
+        """Add the fixed edges, join their components by random edges, and return whether that succeeded."""
+        assert self.limits.fixed_pairs is not None
+        for u, v in np.argwhere(np.triu(self.limits.fixed_pairs)).tolist():
+            self.change_edge(u, v)
+        component = connected_components(self.adjacency, directed=False)[1]
+        # A component with room for only one edge ends a branch, so such components are joined last.
+        room = np.bincount(component, self.spare_degree).clip(max=2)
+        order = np.argsort(-room[component] - self.rng.random(len(component)))
+        is_joined = component == component[order[0]]
+        while not is_joined.all():
+            for u in order[~is_joined[order]].tolist():
+                open_ends = np.flatnonzero(self.addable_partners(u) & is_joined)
+                if open_ends.size:
+                    self.change_edge(u, int(self.rng.choice(open_ends)))
+                    is_joined |= component == component[u]
+                    break
+            else:
+                return False
+        return True
+
     def _detach_subtree(self, u: int, in_tree: BoolArray) -> bool:
         """Remove a subtree to free a slot for node u; the removed nodes are attached again later."""
         ends = np.flatnonzero(self.limits.pairs[u] & in_tree)
@@ -125,8 +147,8 @@ class _RandomGraphBuilder:
         return True
 
     def add_random_edges(self) -> None:
-        """Add random edges to the spanning tree until the limits allow no more."""
-        for _ in range(self.limits.nodes - 1, self.limits.most_edges):
+        """Add random edges to the connected graph until the limits allow no more."""
+        for _ in range(len(self.edges()), self.limits.most_edges):
             # In a regular graph, first connect the nodes that lack the most edges. Otherwise, the last nodes would have
             # only each other left as partners.
             priority = self.degree_preference * self.spare_degree + self.rng.random(self.spare_degree.size)
@@ -145,7 +167,7 @@ class _RandomGraphBuilder:
         Return whether that succeeded.
         """
         open_nodes = np.repeat(np.arange(self.spare_degree.size), np.minimum(self.spare_degree, 2).clip(0))
-        if open_nodes.size < 2 or self.limits.host_edges is not None:
+        if open_nodes.size < 2 or self.limits.host_edges is not None or self.limits.fixed_pairs is not None:
             return False
         x, y = np.concatenate((self.edges(), self.edges()[:, ::-1])).T
         taken = self.adjacency | ~self.limits.pairs

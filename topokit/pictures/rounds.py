@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
 from topokit.errors import InputError, count
+from topokit.graphs.provenance import read_stored_links
 from topokit.inputs import Keywords
 from topokit.kinds import Matchings, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
@@ -37,6 +38,13 @@ MAX_EDGES = 300_000  # drawing this many edges takes seconds
 MAX_NODES_WITH_NAMES = 40  # node names are shown only up to this many nodes
 
 
+class MarkedLinks(NamedTuple):
+    """Links that a picture highlights, shape (k, 2), and what its legend calls them."""
+
+    pairs: IntArray
+    label: str
+
+
 @dataclass(frozen=True)
 class ScheduleDrawing:
     """The parts of a schedule to draw: node positions, and the edges of each round."""
@@ -50,6 +58,7 @@ class ScheduleDrawing:
     handovers: tuple[IntArray, ...] = ()  # for TELEPORTATION: (old, new) holder of each moved model, shape (k, 2)
     trees: tuple[TreePanel, ...] = ()  # for a schedule of trees: the panels to show instead of rounds
     on_graph: bool = False  # whether the `possible` edges are those of the user's graph
+    marked: MarkedLinks | None = None
 
     def unused_edges(self, position: int) -> IntArray:
         """Return the edges of the user's graph that a round does not try to use."""
@@ -117,6 +126,7 @@ def plot_graph(
         TELEPORTATION, idle nodes are pale, and orange arrows hand the models over to the active nodes of the round. For
         trees, the first panel shows all trees and the next panels show the seven largest; wider lines carry a larger
         share. If the schedule has kept the user's graph, its unused links are grey, and only one round has names.
+        A green band marks the links of `topokit.add_edges`.
 
     Raises
     ------
@@ -144,7 +154,7 @@ def plot_graph(
     with round_panels(named, shown, width, ax, height) as cells:
         widest = _draw_rounds(cells, named, drawings)
         if ax is None:
-            handles = _legend_handles(drawings.values(), widest)
+            handles = _legend_handles(drawings.values(), widest) | _marked_link_handles(drawings.values())
             if handles:
                 add_legend(cells[0].axes, handles, own=True)
     CAPTIONS[cells[0].axes] = _graph_caption(list(drawings.values()))
@@ -203,6 +213,12 @@ def _legend_handles(drawings: Collection[ScheduleDrawing], widest: float) -> dic
     return colours
 
 
+def _marked_link_handles(drawings: Collection[ScheduleDrawing]) -> dict[str, Any]:
+    from topokit.pictures.panel import marked_link_legend_handles
+
+    return marked_link_legend_handles(drawing.marked.label for drawing in drawings if drawing.marked)
+
+
 def _all_swap_levels(drawings: Collection[ScheduleDrawing]) -> IntArray:
     swaps = [edges.swap for drawing in drawings for edges in drawing.edges]
     if not swaps:  # trees have no edges
@@ -231,6 +247,8 @@ def _draw_nodes_and_background(panel: GraphPanel, drawing: ScheduleDrawing, posi
         panel.draw_unused_edges(drawing.planned[position])
     else:
         panel.draw_unused_edges(drawing.possible)
+    if drawing.marked:
+        panel.draw_marked_edges(_directed_as_drawn(drawing.marked.pairs, drawing.edges[position]))
     active = None
     if drawing.trees:
         draw_trees(panel, drawing.trees[position], float(drawing.trees[0].shares.max(initial=0)))
@@ -239,6 +257,11 @@ def _draw_nodes_and_background(panel: GraphPanel, drawing: ScheduleDrawing, posi
         active = drawing.active[position]
         panel.draw_handovers(drawing.handovers[position])
     panel.draw_nodes(active, numbered=numbered)
+
+
+def _directed_as_drawn(pairs: IntArray, edges: RoundEdges) -> IntArray:
+    """Return those of a round's edges that are among the undirected `pairs`. Their direction decides how they bend."""
+    return _subtract_edges(edges.pairs, _subtract_edges(edges.pairs, pairs))
 
 
 def _prepare_drawing(
@@ -260,6 +283,9 @@ def _prepare_drawing(
     has_graph = on_graph or isinstance(schedule.rule, (Matchings, Pairwise))
     possible = union_edges(schedule) if has_graph else np.zeros((0, 2), dtype=np.int64)
     drawing = ScheduleDrawing(compute_layout(schedule, layout), rounds, edges, possible, on_graph=on_graph)
+    added = read_stored_links(schedule.provenance, schedule.nodes, "added_links")
+    if len(added):
+        drawing = replace(drawing, marked=MarkedLinks(added, "new link"))
     rule = schedule.rule
     if isinstance(rule, Failing):
         return replace(drawing, planned=tuple(edges_of_round(rule.base.round(t)).pairs for t in rounds))
@@ -291,6 +317,7 @@ def _graph_caption(drawings: Sequence[ScheduleDrawing]) -> str:
         "grey edges have failed": any(each.planned and not each.on_graph for each in drawings),
         "grey links are not used in the round": links["unused"],
         "dotted links have failed": links["failed"],
+        **{f"a green band marks each {each.marked.label}": True for each in drawings if each.marked},
         "dark nodes are active": any(drawing.active for drawing in drawings),
         "orange arrows hand a model over before the mixing": any(
             len(pairs) for drawing in drawings for pairs in drawing.handovers

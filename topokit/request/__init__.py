@@ -2,6 +2,7 @@
 
 `model` has the `Request` and its `Form`, `options` its fields, and `refusals` the combinations that it cannot have.
 `recommender` answers it: with the schedule that the user chose (`chosen`, `searches`), or with the best of a `ranking`.
+`new_links` adds links to the user's graph, for the function in `add_edges`.
 `sources` lists where candidates come from (`families`, `on_links`, `fast_links`, `exact_mean`), and the `judge` of the
 task measures them (`agreement`, `training`, `on_network`, `exact_mean`). Finally, `placing` assigns the nodes to
 machines.

@@ -142,6 +142,8 @@ class Request(
                 f"max_degree must be at least 1, got {self.max_degree}: a node that sends nothing cannot reach "
                 "consensus"
             )
+        if self.add_edges is not None and self.add_edges < 1:
+            raise InputError(f"{self.caller.name('add_edges')} must be at least 1, got {self.add_edges}")
         if self.goal not in (None, *get_args(Goal)):
             raise InputError("the argument 'goal' must be 'agreement', 'training' or 'exact-mean'")
         if self.fewest not in (None, *get_args(Fewest)):
@@ -197,7 +199,7 @@ class Request(
         return links
 
     def _with_facts(self, facts: Facts) -> Request:
-        if self.learn or self.renumbers:  # they move the links
+        if self.learn or self.add_edges or self.renumbers:  # they change the links
             facts.warn_of_unused_rates()
             facts = facts.without_measured_rates()
         return replace(
@@ -411,7 +413,7 @@ class Form:
 
     def _choose_task(self) -> Task:
         request = self._request
-        if request.learn:
+        if request.learn or request.add_edges:
             return Task.LEARN
         if self.for_training:
             return Task.TRAINING if request.network is None else Task.TRAINING_ON_NETWORK
@@ -420,6 +422,8 @@ class Form:
         return Task.AGREEMENT
 
     def _choose_size_limit(self) -> sizes.SizeLimit:
+        if self._request.add_edges:
+            return sizes.ADDED_EDGES_NODES_LIMIT
         if self.task is Task.LEARN:
             return sizes.SEARCH_NODES_LIMIT
         if self.task is Task.TRAINING_ON_NETWORK:

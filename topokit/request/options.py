@@ -9,6 +9,7 @@ from typing import Literal
 from topokit.building.find_weighting import find_weighting
 from topokit.graphs.links import Links
 from topokit.kinds.link_losses import LinkLosses
+from topokit.matrix import IntArray
 from topokit.network import Network
 from topokit.network.steps import Waiting
 from topokit.registry import WeightsLike
@@ -72,7 +73,7 @@ class ChoiceOptions:
 
 @dataclass(frozen=True, eq=False)
 class LearnOptions:
-    """The user's own search for one graph, or for a sequence of rounds. `searches` runs it."""
+    """The user's own search for one graph, or for a sequence of rounds. `searches` or `new_links` runs it."""
 
     learn: bool = False
     objective: str | None = None
@@ -82,6 +83,9 @@ class LearnOptions:
     host_edges: int | None = None
     nodes_per_host: int | None = None
     workers: int | None = None
+    # Instead of `learn`: the most links to add to the graph, and the pairs of node numbers that they may join.
+    add_edges: int | None = field(default=None, kw_only=True)
+    allowed: IntArray | None = field(default=None, kw_only=True)
 
     @property
     def edge_limits(self) -> dict[str, int | None]:

@@ -51,12 +51,12 @@ def with_recipes_of_candidates(ranking: Recommendation, request: Request) -> Rec
 
 def with_recipe_of_answer(schedule: Schedule, request: Request) -> Schedule:
     """Record a request for a search, a placement or a guess. Rankings and optimal weights have their own recipes."""
-    is_chosen = request.active == "auto" or request.learn or request.renumbers
+    is_chosen = request.active == "auto" or request.learn or request.add_edges or request.renumbers
     if is_chosen and _names_users_topology(request):
         return with_partial_requests(schedule, _hash_of_request(request))
     if request.active == "auto":
         return with_recipe(schedule, _hash_of_request(request), is_named=True, chosen=["active"])
-    if request.learn or request.renumbers:
+    if request.learn or request.add_edges or request.renumbers:
         return with_recipe(schedule, _hash_of_request(request))
     return schedule
 

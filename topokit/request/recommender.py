@@ -29,6 +29,7 @@ from topokit.request.exact_mean import ExactMeanJudge, exact_mean_reference
 from topokit.request.judge import Judge
 from topokit.request.links import notes_on_reading_links, without_edge_values
 from topokit.request.model import Request, Task
+from topokit.request.new_links import AddedEdges, design_added_edges
 from topokit.request.on_network import NetworkTrainingJudge
 from topokit.request.options import Goal
 from topokit.request.placing import (
@@ -256,12 +257,15 @@ class Answer:
         The result of a search for the one graph with the best gap.
     interrupted : bool
         Whether Ctrl-C ended a search, so that the schedule is the best so far.
+    added : AddedEdges or None
+        The result of a search for links to add.
     """
 
     schedule: Schedule
     ranking: Recommendation | None = None
     search: LearnedGraph | None = None
     interrupted: bool = False
+    added: AddedEdges | None = None
 
 
 class NothingFitsError(InputError):
@@ -289,7 +293,7 @@ def answer(request: Request, other_options: Set[str] = frozenset()) -> Answer:
     asks_for_failures = node_failures or (link_failures and not request.is_measured)
     if result.ranking is not None or not asks_for_failures:
         return result  # the schedule is meant for real links, and so simulates no failures
-    if request.learn:
+    if request.form.task is Task.LEARN:
         request.caller.note("the search assumed reliable links; the failures were added afterwards")
     failing = add_failures(result.schedule, link_failures, node_failures, request.seed)
     if diverges_under_failures(failing.rule):
@@ -340,6 +344,9 @@ def _require_loss_rates(request: Request) -> None:
 
 def _design_answer(request: Request) -> Answer:
     caller = request.caller
+    if request.add_edges:
+        added = design_added_edges(request)
+        return Answer(added.schedule, added=added)
     if request.learn:
         schedule, search = learn_schedule(request)
         return Answer(schedule, search=search)

@@ -31,6 +31,7 @@ def check_option_combinations(request: Request, *, plots: bool = False) -> None:
     """
     # These generators run one after the other, and only up to the first refusal.
     refusals = chain(
+        _added_edges_refusals(request),
         _exact_mean_refusals(request),
         _unused_option_refusals(request),
         _training_only_refusals(request, plots),
@@ -46,6 +47,39 @@ def check_option_combinations(request: Request, *, plots: bool = False) -> None:
     if first is not None:
         option, why = first
         raise request.caller.refusal(option, why)
+
+
+def _added_edges_refusals(request: Request) -> Refusals:
+    """Refuse what the search for added links cannot honour. It checks the graph itself."""
+    if request.add_edges is None:
+        return
+    if request.links is None and request.topology is None:
+        yield "add_edges", "it adds links to a graph: pass {graph} or {topology}"
+    if request.links is not None and request.topology is not None:
+        yield "topology", "{add_edges} adds links to one graph: omit {topology} or {graph}"
+    for option in options_that_are_set(goal=request.goal, label_counts=request.label_counts):
+        why = "{add_edges} maximizes the spectral gap, which depends on no goal and no data: add the links first"
+        yield option, why + ", and then design for the saved schedule"
+    for option in options_that_are_set(learn=request.learn, period=request.period, **request.edge_limits):
+        yield option, "{add_edges} keeps the given links, and is a search of its own: omit this option"
+    for option in options_that_are_set(
+        objective=request.objective,
+        fewest=request.fewest,
+        message_bytes=request.message_bytes,
+        network=request.network,
+        place=request.place,
+        keep=request.keep,
+        active=request.active,
+        max_weight=request.max_weight,
+        no_self_loops=request.no_self_loops,
+    ):
+        yield option, "{add_edges} only maximizes the spectral gap: omit this option"
+    if request.weights == "given":
+        yield "weights", "'given' reads weights from a file, which has none for the new links: omit {weights}"
+    if request.weights == "uniform":
+        yield "weights", "uniform weights need a regular graph, which {add_edges} does not keep: choose other {weights}"
+    if isinstance(request.link_failures, LinkLosses):
+        yield "link_failures", "the new links have no loss rates: pass one probability for all links"
 
 
 def _exact_mean_refusals(request: Request) -> Refusals:
@@ -83,7 +117,7 @@ def _unused_option_refusals(request: Request) -> Refusals:
     # Unknown names of topologies and weights raise an error here.
     is_named = request.entry is not None
     is_optimal = request.optimises
-    if not request.learn:
+    if request.form.task is not Task.LEARN:
         for option in options_that_are_set(
             objective=request.objective, period=request.period, **request.edge_limits, workers=request.workers
         ):
@@ -219,7 +253,7 @@ def _learn_refusals(request: Request) -> Refusals:
 
 def _time_limit_refusals(request: Request) -> Refusals:
     """Refuse a time limit if nothing would use it."""
-    if request.time_limit is None or request.optimises or request.learn or request.place:
+    if request.time_limit is None or request.optimises or request.form.task is Task.LEARN or request.place:
         return
     if request.form.ranks and any(source.searches and not source.obstacle(request) for source in sources_for(request)):
         return

@@ -43,6 +43,9 @@ from topokit.topologies.learned import default_restart_count, short_search_notes
 MAX_NODES_WITHOUT_WORKERS = 24  # up to this many nodes, a search ends before worker processes would have started
 MIN_SECONDS_FOR_WORKERS = 10.0  # seconds; with a shorter time limit, starting worker processes does not pay off
 SEQUENCE_TIME_SHARE = 0.5  # share of the time limit for the sequence, if both a graph and a sequence are tried
+# On regular graphs, uniform weights equal Metropolis-Hastings weights.
+OBJECTIVE_BY_WEIGHTS = {name: name for name in OBJECTIVES}
+OBJECTIVE_BY_WEIGHTS |= {"auto": "fmmc", "sdp": "fdla", "uniform": "metropolis-hastings"}
 
 
 @dataclass(frozen=True)
@@ -106,6 +109,8 @@ def _build_limits(request: Request) -> Limits:
         if is_weighted(graph) and not request.has_own_weighting:
             caller.note(f"{caller.origin('graph')}: {EDGE_VALUES_IGNORED_NOTE}")
         allowed = [(min(pair), max(pair)) for pair in graph.edges if pair[0] != pair[1]]
+        why = f"{{learn}} only removes links from the {len(allowed):,} given links; to add some, pass {{add_edges}}"
+        caller.note(caller.fill_in_option_names(why))
     spellings = {limit: caller.name(limit) for limit in ("max_degree", *request.edge_limits)}
     given: dict[str, Any] = {
         "spellings": spellings | {"allowed": caller.name("graph")},
@@ -128,9 +133,6 @@ def _build_limits(request: Request) -> Limits:
 
 def _learn_one_graph(limits: Limits, request: Request) -> tuple[Schedule, LearnedGraph]:
     """Search for the single graph that minimizes the objective."""
-    # On regular graphs, uniform weights equal Metropolis-Hastings weights.
-    objective_by_weights = {name: name for name in OBJECTIVES}
-    objective_by_weights |= {"auto": "fmmc", "sdp": "fdla", "uniform": "metropolis-hastings"}
     limit = request.design_time_limit
     weight_options = dict(request.weight_options)
     if request.optimises and limit is not None:  # reserve time to optimize the weights of the resulting graph
@@ -142,11 +144,11 @@ def _learn_one_graph(limits: Limits, request: Request) -> tuple[Schedule, Learne
         rule = find_weighting(request.weights).name
     learned_graph = learn(
         limits,
-        request.objective or objective_by_weights.get(rule, "laplacian"),
+        request.objective or OBJECTIVE_BY_WEIGHTS.get(rule, "laplacian"),
         searches=default_restart_count(limits.nodes) if is_named else None,
         seed=request.seed,
         time_limit=limit,
-        workers=_worker_count(limits.nodes, request),
+        workers=worker_count(limits.nodes, request),
         progress=request.caller.progress,
     )
     constraints = (request.max_degree, request.edges, request.host_edges, request.links, request.network)
@@ -187,12 +189,13 @@ def _learn_graph_for_data(limits: Limits, request: Request) -> Schedule:
         undirected=request.undirected,
         seed=request.seed,
         time_limit=request.design_time_limit,
-        workers=_worker_count(limits.nodes, request),
+        workers=worker_count(limits.nodes, request),
         progress=request.caller.progress,
     )
 
 
-def _worker_count(nodes: int, request: Request) -> int:
+def worker_count(nodes: int, request: Request) -> int:
+    """Return the number of processes for a search's restarts."""
     if request.workers:
         return request.workers
     is_brief = request.design_time_limit is not None and request.design_time_limit < MIN_SECONDS_FOR_WORKERS
@@ -240,7 +243,7 @@ def _learn_fastest_on_network(limits: Limits, request: Request, network: Network
     seconds_left = None
     if limit is not None:
         seconds_left = max(0.1, limit - (time.monotonic() - start_time))
-    workers = _worker_count(limits.nodes, request)
+    workers = worker_count(limits.nodes, request)
     try:
         graph = learn_on_network(
             network,

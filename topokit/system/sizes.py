@@ -65,6 +65,7 @@ EXACT_MEAN_SIZE_LIMIT = SizeLimit(
 )
 PLAN_NODES_LIMIT = SizeLimit("a ranking of plans", 300_000, advice="count machines, not GPUs, as nodes")
 SEARCH_NODES_LIMIT = SizeLimit("a search", 20_000, advice="at this size, use the topology random-regular")
+ADDED_EDGES_NODES_LIMIT = SizeLimit("the search for added links", 4000)  # it inverts dense matrices
 # The search keeps about twenty dense matrices per round. With six rounds, this is 2,000 nodes.
 ROUND_SEARCH_SIZE_LIMIT = SizeLimit("the search for rounds", 24_000_000, "rounds times squared nodes", error=GraphError)
 PLACEMENT_NODES_LIMIT = SizeLimit("a placement", 20_000)

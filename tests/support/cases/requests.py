@@ -271,6 +271,17 @@ CASES = {
         {"learn": True, "max_degree": 3, "nodes_per_host": 3, "host_edges": 2},
         {"objective": ["fmmc"], "edges": [6], "min_edges": [8], "host_edges": [1], "nodes_per_host": [2]},
     ),
+    "Request for added links": Case(
+        requested,
+        {"links": nx.path_graph(6), "add_edges": 2},
+        {
+            "links": [nx.cycle_graph(6)],
+            "add_edges": [1],
+            "allowed": [np.array([[0, 3]])],
+            "max_degree": [2],
+            "weights": ["metropolis"],
+        },
+    ),
     "Request for a sequence": Case(
         requested, {"nodes": 4, "learn": True, "max_degree": 2}, {"period": [2], "learn": [False]}
     ),

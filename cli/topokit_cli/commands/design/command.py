@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 from topokit.request.caller import RefusedError
 from topokit.system import shell
 from topokit.text.commands import command_line
+from topokit_cli.commands.design.added_links import AddedLinksResult
 from topokit_cli.commands.design.conditions import (
     default_dataset_shortage,
     omits_requested_failures,
@@ -85,6 +86,8 @@ def design(options: DesignOptions) -> None:
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
     weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or
     --time-limit, the best result so far is kept. With --label-counts, --learn and --place design for the nodes' data.
+
+    With --add-edges, it keeps all links of an undirected graph, and adds those that raise its spectral gap the most.
 
     To compare gossip with DDP and outer steps on your network, run `topokit plan`.
 
@@ -183,7 +186,9 @@ def _save_and_show(answer: Answer, request: Request, options: DesignOptions, con
 
 def _print_result(answer: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]) -> None:
     schedule, ranking, form = answer.schedule, answer.ranking, options.form
-    if ranking is None:
+    if answer.added is not None:
+        form.show(AddedLinksResult(schedule, answer.added, form.out))
+    elif ranking is None:
         form.show(ScheduleResult(schedule, form.out, answer.search))
     elif request.goal == "exact-mean":
         form.show(ExactMeanResult(schedule, cast("ExactMeanRecommendation", ranking), form.out))

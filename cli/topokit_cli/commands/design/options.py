@@ -105,6 +105,14 @@ class DesignOptions:
     learn: bool = option(
         False, "--learn", "Search for the best graph or sequence of rounds.", heading="Search (--learn)"
     )
+    add_edges: int | None = option(
+        None,
+        "--add-edges",
+        "Instead of --learn, keep all links of the graph, and add at most K for the largest spectral gap. --links may "
+        "list the allowed pairs.",
+        "K",
+        min=1,
+    )
     objective: str | None = option(
         None,
         "--objective",
@@ -192,6 +200,8 @@ class DesignOptions:
         from topokit.names import Name
 
         ranks = self.goal in ("training", "exact-mean") or self.fewest is not None
+        if self.add_edges:
+            return False
         return not ranks and "searches" not in Name.read(text).parameters
 
     def _as_learn_options(self, text: str) -> DesignOptions:

@@ -111,13 +111,38 @@ def read_request(options: DesignOptions) -> Request:
         removed = facts.names.removed
     if nodes is None and inputs.label_counts is not None and not options.network.avoid:
         nodes = inputs.label_counts.nodes
-    arguments |= _network_arguments(options, nodes, removed)
+    has_allowed_pairs = options.add_edges is not None and options.network.links is not None
+    if has_allowed_pairs:
+        arguments |= _network_arguments(_without_links_file(options), nodes, removed)
+    else:
+        arguments |= _network_arguments(options, nodes, removed)
     if nodes is None and arguments["network"] is None:
         refuse("--nodes' / '-n", "pass the number of nodes, or --graph FILE")
     keep = None
     if options.keep is not None:
         keep = read_schedule(options.keep)
-    return Request.from_facts(facts, nodes, inputs, keep=keep, caller=CommandLineCaller(options), **arguments)
+    request = Request.from_facts(facts, nodes, inputs, keep=keep, caller=CommandLineCaller(options), **arguments)
+    if has_allowed_pairs:
+        return _with_pairs_of_links_file(request, options)
+    return request
+
+
+def _without_links_file(options: DesignOptions) -> DesignOptions:
+    """Drop the options that describe the links file. With --add-edges, it is no network, but only lists pairs."""
+    if options.network.avoid:
+        refuse("--avoid", "--add-edges reads only the pairs of --links: to remove a node, pass --without")
+    return replace(options, network=replace(options.network, links=None, bandwidth=None, latency=None))
+
+
+def _with_pairs_of_links_file(request: Request, options: DesignOptions) -> Request:
+    from topokit.request.new_links import with_allowed_pairs
+
+    network = options.network
+    assert network.links is not None
+    header = header_for_table("links", options.header)
+    return with_allowed_pairs(
+        request, Path(network.links), bandwidth=network.bandwidth, latency=network.latency, header=header
+    )
 
 
 def _read_files(options: DesignOptions) -> tuple[Facts | None, Inputs]:

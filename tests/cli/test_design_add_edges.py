@@ -1,0 +1,73 @@
+"""``topokit design --add-edges``, and the messages that lead to it."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+import topokit
+
+PATH = "source,target\na,b\nb,c\nc,d\nd,e\n"
+
+
+@pytest.fixture(autouse=True)
+def path_file(run):
+    Path("path.csv").write_text(PATH)
+
+
+def test_the_answer_names_the_links_with_the_figures_of_analyze(screen):
+    outcome = screen("design", "path.csv", "--add-edges", 1, "-o", "better.json")
+    before, after = topokit.analyze("path.csv", weights="laplacian"), topokit.analyze("better.json")
+    assert f"from {before.spectral_gap:.4g} to {after.spectral_gap:.4g}." in outcome.stdout
+    assert re.search("new links +a - e\n", outcome.stdout)
+    assert f"{after.rounds_to_agree} (before: {before.rounds_to_agree})" in outcome.stdout
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["d,a\n", "source,target,bandwidth,latency\n" + "".join(f"{u},{v},1Gbit/s,1ms\n" for u, v in ["ed", "da", "cb"])],
+)
+def test_a_links_file_lists_the_allowed_pairs(run, text):
+    Path("pairs.csv").write_text(text)
+    outcome = run("design", "path.csv", "--add-edges", 1, "--links", "pairs.csv", "--json")
+    assert json.loads(outcome.stdout)["added"] == [["a", "d"]]
+
+
+def test_a_ring_gets_no_single_link_and_the_reason(run):
+    outcome = run("design", "ring", "-n", 24, "--add-edges", 1)
+    assert "No link was added" in outcome.stdout
+    assert "can lower the weights" in outcome.stdout
+
+
+def test_the_error_for_a_disconnected_graph_offers_enough_links(run):
+    Path("parts.csv").write_text("source,target\na,b\nb,c\nd,e\n")
+    assert "--add-edges 1 " in run("analyze", "parts.csv").stderr
+    assert run("design", "parts.csv", "--add-edges", 1, "-o", "joined.json").status == 0
+    assert topokit.analyze("joined.json").connected
+
+
+@pytest.mark.integration
+def test_learn_says_that_it_only_removes_links(run):
+    assert re.search("only removes .* 4 given links.* --add-edges", run("design", "path.csv", "--learn").stderr)
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        (["path.csv", "--directed"], "this one is directed"),
+        (["trace.csv"], "change by round"),
+        (["path.csv", "--label-counts", "counts.csv"], "no goal and no data"),
+        (["path.csv", "--for", "training"], "no goal and no data"),
+        (["path.csv", "--for", "exact-mean"], "no goal and no data"),
+        (["path.csv", "--learn"], "search of its own"),
+        (["path.csv", "--bandwidth", "1Gbit/s", "--model-size", "1MB"], "only maximizes the spectral gap"),
+        (["-n", 8], "adds links to a graph"),
+    ],
+)
+def test_refusals(run, options, reason):
+    Path("trace.csv").write_text("round,source,target\n0,a,b\n1,b,c\n")
+    Path("counts.csv").write_text("node,x,y\na,1,2\nb,2,1\nc,3,3\nd,1,1\ne,4,1\n")
+    outcome = run("design", *options, "--add-edges", 1)
+    assert outcome.status in (1, 2)
+    assert reason in " ".join(outcome.stderr.split())

@@ -1,0 +1,263 @@
+"""The links to add to a user's graph for the largest spectral gap, and the graph before and after."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import networkx as nx
+import numpy as np
+
+from topokit.analysis.analyzer import lazy_report
+from topokit.analysis.report import stated_rounds_to_agree
+from topokit.building.find_weighting import find_weighting, with_seed
+from topokit.building.links import design_links
+from topokit.errors import GraphError, InputError, count, join_with_and
+from topokit.graphs.links import Links
+from topokit.graphs.provenance import added_link_provenance, graph_provenance
+from topokit.graphs.strays import node_labels_or_numbers
+from topokit.inputs import Inputs
+from topokit.learned.added_edges import LimitsWithFixedEdges, learn_added_edges
+from topokit.matrix import Graph, IntArray
+from topokit.network import Network
+from topokit.network.columns import NO_MEASUREMENT_MESSAGE
+from topokit.network.names import reorder_network_by_names, without_removed_hosts
+from topokit.node_names import NodeNames
+from topokit.request.links import as_links, links_in_schedule
+from topokit.request.model import SEARCH_TIME_SHARE, Request
+from topokit.request.searches import OBJECTIVE_BY_WEIGHTS, worker_count
+from topokit.schedule import Schedule
+from topokit.system.search import STOP_REASON_SUFFIXES, Stopped
+from topokit.text.answers import format_number
+
+DEFAULT_WEIGHTS = "laplacian"  # as for other learned graphs
+ALLOWED_PAIRS = "the allowed pairs"
+MAX_LINKS_IN_SENTENCE = 12
+
+
+@dataclass(frozen=True)
+class AddedEdges:
+    """The links that `topokit.add_edges` has added to a graph.
+
+    Attributes
+    ----------
+    added : list of pairs
+        The new links, by the names of their nodes.
+    schedule : Schedule
+        One round on the given links and the new ones.
+    gap_before, gap_after : float
+        The spectral gap without and with the new links, both with the schedule's rule for the weights, and on reliable
+        links. A disconnected graph has the gap 0.
+    rounds_before, rounds_after : int or None
+        The rounds that reduce the consensus error 1000-fold. None if the nodes never agree.
+    why_fewer : str
+        Why there are fewer links than requested, or an empty string.
+    stopped : {"end", "time", "interrupt"}
+        Why the search ended.
+    """
+
+    added: list[tuple[Any, Any]]
+    schedule: Schedule = field(repr=False)
+    gap_before: float
+    gap_after: float
+    rounds_before: int | None
+    rounds_after: int | None
+    why_fewer: str
+    stopped: Stopped
+
+    def sentence(self) -> str:
+        """Describe the new links and their effect in one line."""
+        weights = f"with {self.schedule.origin.weights} weights"
+        if self.added:
+            links = join_with_and([f"{u} - {v}" for u, v in self.added], MAX_LINKS_IN_SENTENCE)
+            gaps = f"from {format_number(self.gap_before)} to {format_number(self.gap_after)}"
+            text = f"adding {count(len(self.added), 'link')} ({links}) raises the spectral gap {gaps}, {weights}"
+        else:
+            text = f"no link was added, and the spectral gap stays {format_number(self.gap_after)}, {weights}"
+        if self.why_fewer:
+            text += f"; {self.why_fewer}"
+        return text + STOP_REASON_SUFFIXES.get(self.stopped, "")
+
+    def __str__(self) -> str:
+        return self.sentence()
+
+
+def with_allowed_pairs(request: Request, allowed: Any, **network_options: Any) -> Request:
+    """Return the request with the pairs of a network, of a links file or of a graph, which are matched by name.
+
+    The `network_options` are those of `Network.load`.
+    """
+    if isinstance(allowed, str | os.PathLike):
+        try:
+            allowed = Network.load(os.fspath(allowed), **network_options)
+        except InputError as error:
+            if NO_MEASUREMENT_MESSAGE not in str(error):  # otherwise, it is a plain edge list
+                raise
+    if isinstance(allowed, Network):
+        pairs = _linked_pairs(allowed, request.node_names)
+    else:
+        links = as_links(allowed, None, Inputs(directed=False))
+        nodes = np.array(request.node_names.find(node_labels_or_numbers(links), ALLOWED_PAIRS))
+        pairs = nodes[_edge_array(links.as_one_graph())]
+        pairs = pairs[(pairs >= 0).all(axis=1)]  # removed nodes have the number -1
+    return replace(request, allowed=np.unique(np.sort(pairs, axis=1), axis=0))
+
+
+def _linked_pairs(network: Network, names: NodeNames) -> IntArray:
+    network = without_removed_hosts(network, names.removed)
+    if network.nodes != names.nodes:
+        raise InputError(
+            f"{ALLOWED_PAIRS}: the network has {network.nodes} nodes, but the graph has {names.nodes}; to name only "
+            "some nodes, pass an edge list without measurements"
+        )
+    return np.argwhere(np.triu(reorder_network_by_names(network, names).linked, 1))
+
+
+def _edge_array(graph: Graph) -> IntArray:
+    """Return the edges without self-loops and repeats, sorted, with the smaller node first."""
+    pairs = sorted({(min(u, v), max(u, v)) for u, v in graph.edges() if u != v})
+    return np.array(pairs, dtype=np.int64).reshape(-1, 2)
+
+
+def design_added_edges(request: Request) -> AddedEdges:
+    """Search for the links that a request asks for, and measure the graph without and with them."""
+    links = _given_links(request)
+    limits = _build_limits(links, request)
+    before = None
+    if nx.is_connected(links.as_one_graph()):
+        before = _design_with(links, limits.fixed_edges[:0], request)
+    gap_before, rounds_before = _gap_and_rounds(before)
+
+    rule = find_weighting(request.weights or DEFAULT_WEIGHTS).name
+    objective = OBJECTIVE_BY_WEIGHTS.get(rule, DEFAULT_WEIGHTS)
+    added, stopped = _search(limits, objective, request)
+    after = before if before is not None and not len(added) else _design_with(links, added, request)
+    gap_after, rounds_after = _gap_and_rounds(after)
+    why_fewer = _why_fewer_links(limits, added, request)
+    if before is not None and len(added) and gap_after <= gap_before:  # the search does not know every rule
+        why_fewer = f"the links that are best with {objective} weights do not raise it"
+        added = added[:0]
+        after, gap_after, rounds_after = before, gap_before, rounds_before
+
+    names = node_labels_or_numbers(links)
+    named = [(names[u], names[v]) for u, v in added.tolist()]
+    result = AddedEdges(named, after, gap_before, gap_after, rounds_before, rounds_after, why_fewer, stopped)
+    search = {"objective": objective, "seed": request.seed, "stopped": stopped, "summary": result.sentence()}
+    graph = _with_edges(links.as_one_graph(), added)
+    schedule = after.recording(
+        search=search, **graph_provenance(graph, with_links=True), **added_link_provenance(added)
+    )
+    for note in schedule.notes:
+        request.caller.note(f"{request.topology or request.caller.origin('graph')}: {note}")
+    return replace(result, schedule=schedule)
+
+
+def _given_links(request: Request) -> Links:
+    """Return the user's links or the named graph. Refuse all but one undirected graph."""
+    links = request.links
+    if links is None:
+        schedule = request.named()
+        if schedule.period == 1:
+            links = links_in_schedule(schedule)
+    if links is None or links.rounds:
+        raise request.caller.refusal("add_edges", "it needs one fixed graph, but these links change by round")
+    if links.directed:
+        why = "it needs an undirected graph, but this one is directed"
+        if request.links is not None:
+            why += ": to read its links as two-way, pass --undirected (in Python, directed=False)"
+        raise request.caller.refusal("add_edges", why)
+    return links
+
+
+def _build_limits(links: Links, request: Request) -> LimitsWithFixedEdges:
+    """Return the limits of the search, or raise an error if the given graph breaks them, or cannot get connected."""
+    assert request.add_edges is not None
+    graph = links.as_one_graph()
+    edges = _edge_array(graph)
+    degree = np.bincount(edges.ravel(), minlength=links.nodes)
+    if request.max_degree is not None and degree.max() > request.max_degree:
+        name = node_labels_or_numbers(links)[int(degree.argmax())]
+        raise request.caller.refusal(
+            "max_degree", f"node {name} already has {degree.max()} links, which all stay: pass at least that number"
+        )
+    parts = nx.number_connected_components(graph)
+    if request.add_edges < parts - 1:
+        raise GraphError(
+            f"the graph has {parts} components, and connecting them takes {count(parts - 1, 'link')}: pass at least "
+            f"{request.caller.name('add_edges', str(parts - 1))}"
+        )
+    allowed = None
+    if request.allowed is not None:
+        every_pair = _with_edges(graph, request.allowed)
+        unreached = set(every_pair) - nx.node_connected_component(every_pair, 0)
+        if unreached:
+            names = node_labels_or_numbers(links)
+            raise GraphError(
+                f"{ALLOWED_PAIRS} never connect node {names[min(unreached)]} with node {names[0]}: allow more pairs"
+            )
+        allowed = nx.to_numpy_array(every_pair, range(links.nodes), dtype=np.bool_, weight=None)
+    return LimitsWithFixedEdges(
+        links.nodes,
+        max_degree=request.max_degree,
+        edges=len(edges) + request.add_edges,
+        min_edges=len(edges) or None,
+        allowed=allowed,
+        fixed_edges=edges,
+    )
+
+
+def _search(limits: LimitsWithFixedEdges, objective: str, request: Request) -> tuple[IntArray, Stopped]:
+    time_limit = request.time_limit
+    if time_limit is not None and request.optimises:
+        time_limit *= SEARCH_TIME_SHARE
+    try:
+        return learn_added_edges(
+            limits,
+            objective,
+            seed=request.seed,
+            time_limit=time_limit,
+            workers=worker_count(limits.nodes, request),
+            progress=request.caller.progress,
+        )
+    except GraphError:  # its advice is to relax limits that the user has not set
+        why = "found no links within {max_degree} that connect the graph's components: raise it"
+        raise GraphError(request.caller.fill_in_option_names(why)) from None
+
+
+def _with_edges(graph: Graph, edges: IntArray) -> Graph:
+    extended = graph.copy()
+    extended.add_edges_from((u, v) for u, v in edges.tolist() if not graph.has_edge(u, v))
+    return extended
+
+
+def _design_with(links: Links, added: IntArray, request: Request) -> Schedule:
+    """Give the graph with the added edges its weights."""
+    options = request.weight_options
+    if "time_limit" in options:  # the graphs before and after share the time that the search leaves
+        options["time_limit"] *= (1 - SEARCH_TIME_SHARE) / 2
+    extended = replace(links, graph=_with_edges(links.as_one_graph(), added))
+    return design_links(extended, with_seed(request.weights, request.seed) or DEFAULT_WEIGHTS, options)
+
+
+def _gap_and_rounds(schedule: Schedule | None) -> tuple[float, int | None]:
+    """Return the figures that `topokit.analyze` reports. None stands for a disconnected graph."""
+    if schedule is None:
+        return 0.0, None
+    report = lazy_report(schedule, schedule.name, 0, None, None)
+    return report.gap_per_round or 0.0, stated_rounds_to_agree(report)
+
+
+def _why_fewer_links(limits: LimitsWithFixedEdges, added: IntArray, request: Request) -> str:
+    if len(added) == request.add_edges:
+        return ""
+    is_open = limits.pairs & ~limits.fixed_pairs
+    is_open[*added.T] = False
+    degree = limits.fixed_pairs.sum(axis=1) + np.bincount(added.ravel(), minlength=limits.nodes)
+    has_room = degree < limits.degrees
+    further = "further " if len(added) else ""
+    if not np.triu(is_open & has_room & has_room[:, None]).any():
+        return f"no {further}pair of nodes can be linked within the limits"
+    if request.optimises:
+        return f"the search found no {further}link that raises the gap"
+    return f"the search found no {further}link that raises the gap, as a new link can lower the weights of the others"
