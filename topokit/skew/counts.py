@@ -148,6 +148,7 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
         ``.json``, or a text table with one row per node, with or without a header and node names. A table with the
         header ``node,label,count`` has one row per node and class. Totals, sizes and indices are left out with a note,
         except in a plain array or list. If a class is mistaken for such a column, begin its heading with ``class_``.
+        Beside numbered classes, any other column, such as ``seed`` or ``other``, stays a class, but gets a warning.
     header : str, optional
         The roles of a text table's columns, such as ``"node,-,count,count"`` or ``"label,node,count"``.
 

@@ -53,7 +53,9 @@ def import_object(path: str, what: str) -> Any:
     try:
         return getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError) as error:
-        reason = f"there is no file {module}" if module.endswith(".py") and isinstance(error, ImportError) else error
+        reason = str(error)
+        if module.endswith(".py") and isinstance(error, ModuleNotFoundError):
+            reason = f"there is no file {module}"
         raise InputError(f"{what} {path} cannot be imported: {reason}") from error
 
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from topokit.system import shell
 from topokit.text.tables import is_terminal
 from topokit_cli.options.spellings import (
     ListOption,
@@ -258,7 +259,7 @@ def _write_paragraphs(formatter: Any, text: str) -> None:
     if text:
         formatter.write_paragraph()
         with formatter.indentation():
-            formatter.write_text(text)
+            formatter.write_text(shell.continue_lines(text.split(" \\\n")))
 
 
 def _write_option_groups(formatter: Any, groups: dict[str, list[tuple[str, str]]]) -> None:
