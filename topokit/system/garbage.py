@@ -1,8 +1,10 @@
-"""Pause or postpone Python's garbage collector."""
+"""Pause or postpone Python's garbage collector, and return freed memory to the operating system."""
 
 from __future__ import annotations
 
+import ctypes
 import gc
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -44,3 +46,14 @@ def postpone_first_full_collection() -> None:
 
     gc.set_threshold(young, middle, FIRST_FULL_COLLECTION_THRESHOLD)
     gc.callbacks.append(restore_threshold)
+
+
+def release_freed_memory() -> None:
+    """Return to the operating system the freed memory that glibc keeps. With another C library, do nothing.
+
+    glibc keeps freed blocks of up to 32 MB for later use, but takes new memory for each larger block.
+    """
+    if sys.platform == "linux":
+        libc = ctypes.CDLL(None)
+        if hasattr(libc, "malloc_trim"):
+            libc.malloc_trim(0)

@@ -47,6 +47,13 @@ def test_the_launches_waits_and_copies_of_a_round(schedule, options, most):
         assert all(count <= limit for count, limit in zip(counts, most, strict=True)), counts
 
 
+@pytest.mark.parametrize("acid", [pytest.param(False, marks=pytest.mark.slow), True])
+def test_the_peak_memory_of_asynchronous_gossip_does_not_grow_with_the_tensors(acid):
+    calls = [(of_a_method, "pairwise:graph=complete", {"acid": acid}, 1 << 22, tensors) for tensors in (FEW, 256)]
+    for (*_, with_few), (*_, with_many) in run_ranks(in_turn, 2, calls, gpus=2):
+        assert with_many == pytest.approx(with_few, abs=0.05)
+
+
 @pytest.mark.slow
 def test_more_sharded_tensors_need_no_more_launches():
     assert run_ranks(growth_with_shards, 4, FEW, MANY, gpus=4) == [(0, 0)] * 4

@@ -14,6 +14,7 @@ from weakref import finalize
 import torch
 from torch import Tensor, nn
 
+from topokit.system.garbage import release_freed_memory
 from topokit_trainer.common.parameters.closeness import BlockSums
 from topokit_trainer.common.parameters.rows import ParameterRows, ParameterSlot, real_values
 from topokit_trainer.mixer.fingerprints import digest
@@ -53,6 +54,7 @@ class LoadedWeights:
 
         # None after the first step
         self._at_start: list[BlockSums] | None = [BlockSums.of(slot.parameter) for slot in rows.slots]
+        release_freed_memory()  # many small sums lie between the freed temporary tensors, and keep them in memory
         self._saw_gradient = False
         hook = WeakHook(self._on_gradient)
         trained = [slot.parameter for slot in rows.slots if slot.parameter.requires_grad]

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from topokit.errors import InputError
+from topokit.system.garbage import release_freed_memory
 from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.torch_private import copy_each_
 
@@ -96,6 +97,8 @@ class ParameterRows:
                     and storages[_storage_address(slot.parameter)] == 1
                 ):
                     slot.parameter.data = slot.place
+        if shares_memory:  # otherwise the old storage of many small parameters would remain as a copy of the model
+            release_freed_memory()
 
     def _add_stack(self, members: list[nn.Parameter], dtype: torch.dtype, device: torch.device) -> list[ParameterSlot]:
         step = ALIGNMENT_BYTES // dtype.itemsize
