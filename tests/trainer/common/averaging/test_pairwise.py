@@ -3,6 +3,7 @@
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from threading import Event
 
 import networkx as nx
 import numpy as np
@@ -16,6 +17,7 @@ from topokit_trainer.common.averaging.acid import AcidDynamics
 from topokit_trainer.common.averaging.node_state import NodeState
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip
 from topokit_trainer.common.ranks.peers import Peers
+from topokit_trainer.common.transport.peer_link import PeerLink
 
 from support.oracles.second_moments import Lifted
 from support.runner.async_workers import eventually
@@ -174,6 +176,104 @@ def test_an_unresponsive_neighbour_only_delays_averaging(pair, monkeypatch):
     assert torch.equal(asking.state.snapshot()[0], asking.start)
     other.gossip._answer_request = engage
     eventually(lambda: asking.gossip.averagings == 1)
+
+
+class LateAcknowledgement:
+    """Holds back the acknowledgement of one node until `release`. Its partner stops waiting for it at once."""
+
+    def __init__(self, gossip):
+        self._released = Event()
+        self._arrives = True
+        average = gossip._average_with_peer
+
+        def stalling(link, *arguments, **keywords):
+            link.send_json = lambda message: self._acknowledge(link, message)
+            link.is_stalled = True
+            average(link, *arguments, **keywords)
+
+        gossip._average_with_peer = stalling
+
+    def _acknowledge(self, link, message):
+        assert self._released.wait(60)
+        if not self._arrives:
+            raise TimeoutError
+        PeerLink.send_json(link, message)
+
+    def release(self, arrives=True):
+        self._arrives = arrives
+        self._released.set()
+
+
+@pytest.fixture
+def pending(monkeypatch):
+    """Two nodes, the first of which has a pending averaging, and the acknowledgement that it waits for."""
+    exchange = PeerLink.exchange
+
+    def impatient(link, *arguments):
+        received = exchange(link, *arguments)
+        if not hasattr(link, "is_stalled"):
+            link.connection.settimeout(0.01)
+        return received
+
+    monkeypatch.setattr(PeerLink, "exchange", impatient)
+    monkeypatch.setattr(module, "PENDING_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(pairing, "MAX_JITTER", 0.0)
+    with nodes_of(nx.complete_graph(2)) as (waiting, stalled):
+        acknowledgement = LateAcknowledgement(stalled.gossip)
+        waiting.gossip.count_step()
+        eventually(lambda: waiting.gossip._pending)
+        waiting.gossip.pause()
+        yield waiting, stalled, acknowledgement
+        acknowledgement.release()
+
+
+def test_after_a_stall_both_partners_apply_the_averaging(pending):
+    waiting, stalled, acknowledgement = pending
+    waiting.state.step(lambda x: x[0].add_(1.0))
+    acknowledgement.release()
+    waiting.gossip.stop()
+    stalled.gossip.stop()
+    assert waiting.gossip.averagings == stalled.gossip.averagings == 1
+    _, expected = by_equations(np.stack([waiting.start, stalled.start]), [[], [0, 1]], ACID)
+    np.testing.assert_allclose(waiting.state.snapshot()[0], expected[0] + 1, atol=1e-12)
+    np.testing.assert_allclose(stalled.state.snapshot()[0], expected[1], atol=1e-12)
+    total = waiting.state.midpoint()[0] + stalled.state.midpoint()[0]
+    np.testing.assert_allclose(total, waiting.start + stalled.start + 1, atol=1e-12)
+
+
+def test_if_the_stalled_partner_abandons_the_averaging_neither_applies_it(pending):
+    *nodes, acknowledgement = pending
+    acknowledgement.release(arrives=False)
+    for node in nodes:
+        node.gossip.stop()
+        assert node.gossip.averagings == 0
+        assert torch.equal(node.state.snapshot()[0], node.start)
+
+
+@pytest.mark.parametrize("end", ["discard_pending", "finish_pending", "stop"])
+def test_a_pending_averaging_that_was_given_up_is_not_applied_later(pending, end):
+    waiting, stalled, acknowledgement = pending
+    [link] = waiting.gossip._pending
+    waiting.peers.lost_after = 0.05
+    getattr(waiting.gossip, end)()
+    acknowledgement.release()
+    eventually(lambda: link.connection.fileno() == -1)
+    stalled.gossip.stop()
+    assert waiting.gossip.averagings == 0
+    assert torch.equal(waiting.state.snapshot()[0], waiting.start)
+
+
+def test_a_node_neither_asks_nor_accepts_a_rank_that_is_not_allowed(pair):
+    strict, other = (node.gossip for node in pair)
+    allowed = set()
+    strict.is_allowed = allowed.__contains__
+    strict.count_step()
+    other.count_step()
+    eventually(lambda: min(node._policy._backoff for node in (strict, other)) > 4 * pairing.MIN_BACKOFF_SECONDS)
+    assert strict.averagings == 0
+    allowed.add(1)
+    other.count_step()
+    eventually(lambda: strict.averagings)
 
 
 def test_fetch_from_copies_the_state_of_another_node(pair):

@@ -2,7 +2,7 @@
 
 import socket
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from unittest import mock
 
 import pytest
@@ -41,6 +41,7 @@ def test_exchange_swaps_the_tensors_of_both_ends(ends):
             seen = [pool.submit(end.exchange, values(seed)) for seed, end in enumerate(ends)]
             for found, other in zip(seen, (1, 0), strict=True):
                 assert all(map(torch.equal, found.result(), values(other)))
+            assert [end.receive_json() for end in ends] == [{}, {}]
 
 
 @pytest.mark.gpu
@@ -72,8 +73,38 @@ def test_exchange_fails_without_an_acknowledgement(ends, received):
     if received:  # all but the acknowledgement
         there.send(small)
     there.close()
-    with pytest.raises(OSError, match=r"closed|reset|[Pp]ipe"):
+
+    def exchange_and_confirm():
         here.exchange(small)
+        here.receive_json()
+
+    with pytest.raises(OSError, match=r"closed|reset|[Pp]ipe"):
+        exchange_and_confirm()
+
+
+def test_a_message_that_a_timeout_interrupts_arrives_on_the_detached_link(ends):
+    here, there = ends
+    there._send_all_bytes(b'{"a"')
+    here.connection.settimeout(0.05)
+    with pytest.raises(TimeoutError):
+        here.receive_json()
+    with closing(here.detach()) as detached:
+        here.close()
+        detached.connection.settimeout(60.0)
+        there._send_all_bytes(b": 1}\n{}")
+        there.close()
+        assert detached.receive_json() == {"a": 1}
+        with pytest.raises(ConnectionError, match="closed"):  # the second message is incomplete
+            detached.receive_json()
+
+
+def test_tensors_that_arrive_together_with_a_message_are_not_lost(ends):
+    here, there = ends
+    sent = [torch.arange(3.0), torch.arange(2000.0)]
+    there.send_json({})
+    there.send(sent)
+    assert here.receive_json() == {}
+    assert all(map(torch.equal, here.receive(sent), sent))
 
 
 def test_a_silent_peer_causes_a_timeout(ends):

@@ -21,6 +21,14 @@ from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.mixing.differences import add_difference, preload_difference_kernel
 
 
+def differences_on_cpu(sent: Sequence[Tensor], received: Sequence[Tensor]) -> list[Tensor]:
+    """Return `sent` minus `received`, in at least float32."""
+    differences = [values.to("cpu", accumulation_dtype(values.dtype), copy=True) for values in sent]
+    for difference, theirs in zip(differences, received, strict=True):
+        difference.sub_(theirs.cpu())
+    return differences
+
+
 class NodeState:
     """One node's parameters x and its second A²CiD² copy x~. Every method is thread-safe.
 
@@ -135,6 +143,15 @@ class NodeState:
             for x, mine, theirs, new_x in zip(pair.x, sent, received, result, strict=True):
                 add_difference(x, alpha, theirs, mine, out=new_x)
             pair.x = result
+            pair.mix(self.interval)
+
+    @torch.no_grad()
+    def average_later(self, differences: Sequence[Tensor]) -> None:
+        """Like `average`, at any later time, given the `differences_on_cpu` of the values that were exchanged."""
+        on_device = [values.to(self.device) for values in differences]
+        with self._lock_pair() as pair:
+            self._replace_x(pair.x)
+            pair.average(on_device)
             pair.mix(self.interval)
 
     @torch.no_grad()

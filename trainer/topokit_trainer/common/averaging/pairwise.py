@@ -5,6 +5,11 @@ once, and declines if it is itself asking or averaging, or has run out of credit
 waiting, and no graph can deadlock. If all neighbours decline, the node pauses, but can still be asked.
 
 Heartbeats carry each node's clock to all others. Requests carry it too, since steps may be shorter than heartbeats.
+
+An averaging keeps the mean only if both partners apply it, or neither does. So a node may abandon an exchange only
+until it has acknowledged the partner's values. If the partner stalls after that, the averaging is *pending*: the node
+keeps the difference of the two models and the connection, and goes on with its other neighbours. It applies the
+difference when the partner's acknowledgement arrives, and discards it if the connection closes or the time-out passes.
 """
 
 from __future__ import annotations
@@ -13,20 +18,23 @@ import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
+from math import inf
 from threading import Condition, Thread
 from typing import Any
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from topokit.kinds import Pairwise
-from topokit_trainer.common.averaging.node_state import NodeState
+from topokit_trainer.common.averaging.node_state import NodeState, differences_on_cpu
 from topokit_trainer.common.averaging.pairing import PairingPolicy
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.transport.peer_link import PeerLink
 
 ANSWER_TIMEOUT_SECONDS = 1.0  # seconds that a neighbour has to answer
-IDLE_TIMEOUT_SECONDS = 4.0  # an exchange is abandoned after this many seconds without traffic
+IDLE_TIMEOUT_SECONDS = 4.0  # after this many seconds without traffic, an exchange is abandoned or left pending
+PENDING_POLL_SECONDS = 0.25  # how often a pending averaging checks its deadline
 AVOID_NEIGHBOUR_SECONDS = 1.0  # after a connection breaks, that neighbour is not asked for this many seconds
 
 
@@ -45,6 +53,11 @@ class PairwiseGossip:
     """Averages a node's state with its neighbours' states, in background threads.
 
     `rates`, `rng` and `ad_psgd` are the arguments of `PairingPolicy`.
+
+    Attributes
+    ----------
+    is_allowed : callable
+        Returns whether this node may average with a rank at present. Change it only during a pause.
     """
 
     def __init__(
@@ -56,11 +69,13 @@ class PairwiseGossip:
         self._policy = PairingPolicy(rates, rng, ad_psgd=ad_psgd)  # guarded by `_condition`
         self.averagings = 0
         self.error: Exception | None = None  # the exception that ended a background thread
+        self.is_allowed: Callable[[int], bool] = lambda _: True
         self._stream = torch.cuda.Stream(state.device) if state.device.type == "cuda" else None
         self._condition = Condition()
         self.is_paused = False
         self._awaited_status: dict[str, Any] = {}  # see `resume_on_status`
         self._is_busy = False  # whether this node is asking a neighbour, or averaging with one
+        self._pending: dict[PeerLink, float] = {}  # the deadline of each pending averaging
         self._stopping = False
         self._avoid_until: dict[int, float] = {}  # the time until which each neighbour is not asked
         self._resume_at = 0.0
@@ -89,7 +104,10 @@ class PairwiseGossip:
             self._condition.notify_all()
 
     def pause(self) -> None:
-        """Wait for the current exchange to finish, and neither ask nor accept until `resume`."""
+        """Wait for the current exchange to end, and neither ask nor accept until `resume`.
+
+        Pending averagings may still be applied; see `finish_pending` and `discard_pending`.
+        """
         with self._condition:
             self.is_paused = True
             self._awaited_status = {}
@@ -107,11 +125,24 @@ class PairwiseGossip:
             self._awaited_status = status
 
     def stop(self) -> None:
-        """Stop averaging, and wait for the current exchange to finish."""
+        """Stop averaging, and wait for the current exchange and the pending averagings to end."""
         with self._condition:
             self._stopping = True
             self._condition.notify_all()
             self._condition.wait_for(lambda: not self._is_busy)
+            self.finish_pending()
+
+    def finish_pending(self) -> None:
+        """During a pause, wait for the pending averagings, but only until a silent partner would count as lost."""
+        with self._condition:
+            self._pending = dict.fromkeys(self._pending, time.monotonic() + self.peers.lost_after)
+            self._condition.wait_for(lambda: not self._pending)
+
+    def discard_pending(self) -> None:
+        """During a pause, discard the pending averagings, because the parameters are about to be replaced."""
+        with self._condition:
+            self._condition.wait_for(lambda: not self._is_busy)
+            self._pending.clear()
 
     def fetch_from(self, rank: int) -> None:
         """Replace this node's state with another node's. Raise `OSError` if that node is unreachable."""
@@ -161,11 +192,59 @@ class PairwiseGossip:
 
     def _average_with_peer(self, link: PeerLink, rank: int, *, asked: bool) -> None:
         with self.state.sending() as sent:
-            self.state.average(sent, link.exchange(sent, self.state.inbox))
+            received = link.exchange(sent, self.state.inbox)
+            try:
+                link.receive_json()
+            except TimeoutError:
+                self._leave_pending(link.detach(), differences_on_cpu(sent, received))
+            else:
+                self.state.average(sent, received)
+                self.averagings += 1
         with self._condition:
-            self.averagings += 1
             self._policy.record_averaging(rank, asked=asked)
             self._resume_at = 0.0
+
+    # Pending averagings
+
+    def _leave_pending(self, link: PeerLink, differences: list[Tensor]) -> None:
+        link.connection.settimeout(PENDING_POLL_SECONDS)
+        with self._condition:
+            self._start_thread(self._complete_pending, link, differences)  # this fails while Python exits
+            self._pending[link] = time.monotonic() + max(self.peers.timeout, self.peers.lost_after)
+
+    def _complete_pending(self, link: PeerLink, differences: list[Tensor]) -> None:
+        try:
+            if self._wait_for_acknowledgement(link) and self._reserve_for_pending(link):
+                with self._mark_free_on_exit():
+                    self.state.average_later(differences)
+                    self.averagings += 1
+        finally:
+            link.close()
+            with self._condition:
+                self._pending.pop(link, None)
+                self._condition.notify_all()
+
+    def _wait_for_acknowledgement(self, link: PeerLink) -> bool:
+        while True:
+            # The last attempt begins after the deadline, because this process may have stalled too.
+            with self._condition:
+                is_last_attempt = time.monotonic() > self._pending.get(link, -inf)
+            try:
+                link.receive_json()
+            except TimeoutError:
+                if is_last_attempt:
+                    return False
+            except OSError:  # the partner has abandoned the exchange, or has ended
+                return False
+            else:
+                return True
+
+    def _reserve_for_pending(self, link: PeerLink) -> bool:
+        """Wait until this node is free, and mark it as busy. Return False if the averaging was discarded."""
+        with self._condition:
+            self._condition.wait_for(lambda: not self._is_busy)
+            self._is_busy = link in self._pending
+            return self._is_busy
 
     # Asking
 
@@ -215,7 +294,9 @@ class PairwiseGossip:
 
     def _reachable_ranks(self) -> frozenset[int]:
         now = time.monotonic()
-        return self.peers.living() - {rank for rank, until in self._avoid_until.items() if until > now}
+        avoided = {rank for rank, until in self._avoid_until.items() if until > now}
+        neighbours = self.peers.living().intersection(self.rates)
+        return frozenset(filter(self.is_allowed, neighbours - avoided))
 
     # Answering
 
@@ -251,7 +332,7 @@ class PairwiseGossip:
         """Mark this node as busy with `rank` and return True. Return False if the node is busy or out of credit."""
         with self._condition:
             is_busy = self._is_busy or self.is_paused or self._stopping
-            if is_busy or not self._policy.accepts(rank):
+            if is_busy or not (self._policy.accepts(rank) and self.is_allowed(rank)):
                 return False
             self._is_busy = True
             return True

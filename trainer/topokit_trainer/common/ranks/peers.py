@@ -68,6 +68,8 @@ class Peers:
 
     Attributes
     ----------
+    timeout : float
+        The seconds for which this rank waits for another one, such as at the start.
     token : str
         A random string that identifies the messages of this run.
     incarnation : int
@@ -82,6 +84,7 @@ class Peers:
         self.rank = rank
         self.size = size
         self.lost_after = lost_after
+        self.timeout = timeout
         self.events: list[tuple[PeerEvent, int]] = []
         self.on_status: Callable[[dict[str, Any]], None] | None = None
         self.host = own_host()
