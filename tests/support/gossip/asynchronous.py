@@ -1,10 +1,14 @@
 """What ranks do in the tests of asynchronous gossip in a training loop."""
 
 import copy
+import ctypes
 import logging
 import os
 import signal
+import threading
 from functools import cache
+from pathlib import Path
+from time import sleep
 from unittest import mock
 
 import numpy as np
@@ -13,8 +17,9 @@ import torch.distributed as dist
 from torch import nn
 
 from topokit import as_schedule
-from topokit_trainer.common.averaging import pairwise
+from topokit_trainer.common.averaging import pairing, pairwise
 from topokit_trainer.common.ranks.run_store import open_store
+from topokit_trainer.common.transport.peer_link import PeerLink
 from topokit_trainer.gossip import GossipMixer, gossip, init_process_group
 
 from support.cases.problems import linear
@@ -23,6 +28,7 @@ from support.runner.async_workers import eventually
 
 RING = "pairwise:graph=ring,rate=1"
 SIZE = 6
+M_MMAP_THRESHOLD = -3  # a parameter of glibc's mallopt
 
 
 @cache
@@ -293,6 +299,205 @@ def rolled_back(meets):
     mixer.model.load_state_dict(zeros().state_dict())
     take(mixer, range(3))
     return mean_model(mixer)
+
+
+def spend_credit(mixer):
+    """Stand for a gradient that is long enough for the averagings that are due."""
+    with mock.patch.object(pairing, "MAX_IDLE_BACKOFFS", 6):  # stop asking soon if the neighbours have no credit
+        eventually(lambda: not mixer._group._gossip._policy.wants_to_ask)
+
+
+def meeting_in_every_step(way, steps):
+    """Return the averagings per step and the mean model. With "join", rank 3 takes no steps."""
+    mixer = GossipMixer(zeros(), ring(), acid=True)
+    with mixer.join():
+        for step in range(0 if (way, mixer.rank) == ("join", 3) else steps):
+            mixer.model.weight.data += torch.from_numpy(change(mixer.rank, step))
+            mixer.mix(measure=way in ("mix", "join"))
+            if way == "calls":
+                mixer.consensus_distance(sample=4)
+                mean_model(mixer)
+            if step:
+                spend_credit(mixer)
+            if step and way == "join":
+                dist.distributed_c10d._get_default_store().wait([f"shadowed {step}"])
+        if (way, mixer.rank) == ("join", 3):
+            _report_resumptions(mixer)
+    return mixer.averagings / steps, mean_model(mixer)
+
+
+def _report_resumptions(mixer):
+    """Tell the other ranks in the store when this rank averages again after each of their measurements."""
+    group = mixer._group
+    resume = group._gossip.resume
+
+    def resume_and_report():
+        resume()
+        dist.distributed_c10d._get_default_store().set(f"shadowed {group._meetings.count - 1}", "")
+
+    group._gossip.resume = resume_and_report
+
+
+def rolled_back_while_measuring():
+    """Ranks that measure in every step return to zero. Rank 0 loads after the others have tried to average with it."""
+    mixer = GossipMixer(zeros(), ring(), acid=True)
+    store = dist.distributed_c10d._get_default_store()
+    for _ in range(3):
+        mixer.model.weight.data += 1e6 * (1 + mixer.rank)
+        mixer.mix(measure=True)
+    is_paused = mixer._group._gossip.is_paused
+    if mixer.rank == 0:
+        store.wait([f"rolled back {rank}" for rank in (1, 2, 3)])
+    mixer.model.load_state_dict(zeros().state_dict())
+    take(mixer, range(8))
+    if mixer.rank:
+        spend_credit(mixer)
+        store.set(f"rolled back {mixer.rank}", "")
+    return is_paused, mean_model(mixer)
+
+
+def pauses_after_meetings():
+    """Return whether the averaging is paused after each of several meetings. No rank steps before all have looked."""
+    mixer = GossipMixer(zeros(), ring())
+    found = []
+
+    def look():
+        found.append(mixer._group._gossip.is_paused)
+        dist.barrier()
+
+    for _ in range(2):
+        mixer.mix(measure=True)
+        look()
+    mean_model(mixer)  # as before a checkpoint
+    look()
+    for _ in range(2):  # the script takes its steps by loading weights
+        mixer.model.load_state_dict(zeros().state_dict())
+        mixer.mix(measure=True)
+    look()
+    return found
+
+
+def with_a_long_first_step(start):
+    """Rank 1 stays in the first step of each of two loops until it has averaged. Return the steps and the mean."""
+    mixer = GossipMixer(zeros(), ring(), acid=True)
+    model = mixer.model
+    store = dist.PrefixStore(f"first step {start}", dist.distributed_c10d._get_default_store())
+    if start == "written":
+        model.weight.data += 7
+    elif start != "fresh":
+        model.load_state_dict({"weight": torch.full((1, SIZE), 7.0)})
+    if start == "resumed":
+        mixer.load_state_dict(mixer.state_dict())
+    for loop in (1, 2):
+        before = mixer.averagings
+        for _ in mixer.steps(1000 * loop):
+            if mixer.rank == 1:
+                eventually(lambda before=before: mixer.averagings > before + 5)
+                store.set(f"averaged {loop}", "")
+            take(mixer, [mixer.rounds])
+            if store.check([f"averaged {loop}"]):
+                break
+            sleep(0.1)
+        mean = mean_model(mixer)
+    return mixer.rounds, mean
+
+
+def loading_in_the_first_step():
+    """Rank 0 loads after the others have loaded, and have tried to average with it."""
+    mixer = GossipMixer(zeros(), ring(), acid=True)
+    store = dist.distributed_c10d._get_default_store()
+    next(mixer.steps(1000))
+    if mixer.rank == 0:
+        store.wait([f"loaded in the loop {rank}" for rank in (1, 2, 3)])
+    mixer.model.load_state_dict({"weight": torch.full((1, SIZE), 7.0)})
+    take(mixer, range(4))
+    if mixer.rank:
+        spend_credit(mixer)
+        store.set(f"loaded in the loop {mixer.rank}", "")
+    return mean_model(mixer)
+
+
+@mock.patch.object(pairwise, "IDLE_TIMEOUT_SECONDS", 0.5)
+def with_a_stopped_rank(moment, dtype=torch.float64, device="cpu"):
+    """Rank 1 stops its process in an exchange with rank 0, which wakes it after training on with rank 2.
+
+    Return the rank's averagings and the mean model.
+    """
+    mixer = GossipMixer(zeros(dtype, device), "pairwise:graph=star", acid=True)
+    store = dist.PrefixStore(f"stopped {moment}", dist.distributed_c10d._get_default_store())
+    stopped_process = mixer._group.world.gather(os.getpid())[1]
+    if mixer.rank == 1:
+        with _stopping_once(moment, lambda: store.set("stopping", "")):
+            take(mixer, range(3))
+            eventually(lambda: mixer.mix() and store.check(["woken"]))
+    else:
+        take(mixer, range(3))
+        eventually(lambda: mixer.mix() and store.check(["stopping"]))
+        eventually(lambda: Path(f"/proc/{stopped_process}/stat").read_text().rpartition(") ")[2][0] == "T")
+        take(mixer, range(3, 6))
+        before = mixer.averagings
+        eventually(lambda: mixer.mix() and (mixer.averagings > before + 3 or store.check(["woken"])))
+        if mixer.rank == 0:
+            os.kill(stopped_process, signal.SIGCONT)
+            store.set("woken", "")
+    mean = mean_model(mixer)
+    return mixer.averagings, mean
+
+
+def _stopping_once(moment, announce):
+    """Return a context that stops this process at a `moment` of its first exchange."""
+    exchange = PeerLink.exchange
+    has_stopped = []
+
+    def stop():
+        has_stopped.append(True)
+        announce()
+        signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)  # with os.kill, this thread could run on briefly
+
+    def acknowledge_with_a_stop(link, message):
+        if moment == "before its acknowledgement":
+            link.connection.settimeout(60)
+            link.receive_json()  # the partner has acknowledged, and can no longer abandon the exchange
+            link._unread = b"{}\n"
+            stop()
+        PeerLink.send_json(link, message)
+        if moment == "after its acknowledgement":
+            stop()
+
+    def exchange_with_a_stop(link, *arguments):
+        if not has_stopped:
+            if moment == "before its values":
+                stop()
+            link.send_json = lambda message: acknowledge_with_a_stop(link, message)
+        return exchange(link, *arguments)
+
+    return mock.patch.object(PeerLink, "exchange", exchange_with_a_stop)
+
+
+def with_a_stopped_rank_on_gpus():
+    init_process_group()
+    return with_a_stopped_rank("before its acknowledgement", torch.float32, "cuda")
+
+
+def resident_copies(tensors, values):
+    """Return the copies of the model that a new mixer keeps in resident memory."""
+
+    def resident_bytes():
+        lines = Path("/proc/self/status").read_text().splitlines()
+        return next(1024 * int(line.split()[1]) for line in lines if line.startswith("RssAnon"))
+
+    GossipMixer(zeros(), RING)  # what is loaded once
+    # As in any process that has freed a large tensor, blocks of up to 32 MB then come from the heap.
+    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 32 << 20)
+    # For float32, the mixer would also load a compiled kernel.
+    parameters = [nn.Parameter(torch.ones(values // tensors, dtype=torch.float64)) for _ in range(tensors)]
+    for parameter in parameters:
+        parameter.grad = torch.ones_like(parameter)
+    before = resident_bytes()
+    mixer = GossipMixer(parameters, RING)
+    copies = (resident_bytes() - before) / (8 * values)
+    mixer.consensus_distance(sample=1)
+    return copies
 
 
 def with_buffers():

@@ -1,5 +1,8 @@
 """Asynchronous gossip and A²CiD² in a training loop. No assertion depends on when the ranks happen to average."""
 
+import platform
+import sys
+
 import numpy as np
 import pytest
 import torch
@@ -22,6 +25,11 @@ from support.runner.workers import final_parameters
 pytestmark = pytest.mark.integration
 
 UNEVEN = (0, 5, 9, 12)
+MEETING_WAYS = ("mix", "calls", "join")
+MEETING_STEPS = 16
+STARTS = ("fresh", "loaded", "written", "resumed")
+STOP_MOMENTS = ("before its values", "before its acknowledgement", "after its acknowledgement")
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="the test reads /proc")
 
 
 def simulated_run(acid):
@@ -188,6 +196,83 @@ def test_a_rollback_is_exact_after_a_collective_call_and_warns_otherwise(found):
         assert warned == []
     for _, (warning,) in found["rolled back", False]:
         assert "call mixer.consensus_distance() on all ranks right before loading" in warning
+
+
+@pytest.fixture(scope="module")
+def resumptions():
+    """The results of four ranks in the scenarios in which a pause of the averaging must end early."""
+    calls = {("meeting", way): (ranks.meeting_in_every_step, way, MEETING_STEPS) for way in MEETING_WAYS}
+    calls |= {("first step", start): (ranks.with_a_long_first_step, start) for start in STARTS}
+    calls["rolled back"] = (caught, ranks.rolled_back_while_measuring)
+    calls["loading"] = (caught, ranks.loading_in_the_first_step)
+    calls["pauses"] = (ranks.pauses_after_meetings,)
+    return dict(zip(calls, zip(*run_ranks(in_turn, 4, list(calls.values())), strict=True), strict=True))
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("way", MEETING_WAYS)
+def test_ranks_that_meet_in_every_step_keep_the_rate_and_the_mean(resumptions, way):
+    rates, means = zip(*resumptions["meeting", way], strict=True)
+    assert 0.8 < np.mean(rates) < 1.2
+    steps = [MEETING_STEPS] * 3 + [0 if way == "join" else MEETING_STEPS]
+    np.testing.assert_allclose(means, [mean_of_changes(steps)] * 4, atol=1e-12)
+
+
+@pytest.mark.dist
+def test_a_rollback_is_exact_although_ranks_that_measure_in_every_step_do_not_pause(resumptions):
+    for (is_paused, mean), warned in resumptions["rolled back"]:
+        assert (is_paused, warned) == (False, [])
+        np.testing.assert_allclose(mean, mean_of_changes([8] * 4), atol=1e-12)
+
+
+@pytest.mark.dist
+def test_other_meetings_still_pause_the_averaging(resumptions):
+    assert resumptions["pauses"] == ([True, False, True, True],) * 4
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("start", STARTS)
+def test_a_rank_averages_during_a_long_first_step_of_a_loop_over_steps(resumptions, start):
+    steps, means = zip(*resumptions["first step", start], strict=True)
+    assert steps[1] == 2
+    loaded = 0 if start == "fresh" else 7
+    np.testing.assert_allclose(means, [loaded + mean_of_changes(steps)] * 4, atol=1e-12)
+
+
+@pytest.mark.dist
+def test_a_load_inside_the_first_step_of_a_loop_over_steps_is_exact(resumptions):
+    for mean, warned in resumptions["loading"]:
+        np.testing.assert_allclose(mean, 7 + mean_of_changes([4] * 4), atol=1e-12)
+        assert warned == []
+
+
+def check_stopped_rank(results, tolerance):
+    averagings, means = zip(*results, strict=True)
+    np.testing.assert_allclose(means, [mean_of_changes([6, 3, 6])] * 3, atol=tolerance)
+    assert averagings[0] == averagings[1] + averagings[2]  # rank 0 is the centre of the star
+
+
+@needs_linux
+@pytest.mark.dist
+@pytest.mark.parametrize("moment", STOP_MOMENTS)
+def test_a_rank_that_stalls_in_an_exchange_neither_moves_the_mean_nor_holds_up_its_partner(moment):
+    check_stopped_rank(run_ranks(ranks.with_a_stopped_rank, 3, moment), 1e-12)
+
+
+@needs_linux
+@pytest.mark.dist
+@pytest.mark.gpu
+def test_a_stall_does_not_move_the_mean_on_gpus():
+    check_stopped_rank(run_ranks(ranks.with_a_stopped_rank_on_gpus, 3, gpus=3), 1e-5)
+
+
+@pytest.mark.dist
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the test sets an option of glibc's allocator")
+@pytest.mark.parametrize("tensors", [1, 400])
+def test_a_new_mixer_fills_one_copy_however_many_tensors_the_model_has(tensors):
+    """The other two copies are allocated, but become resident only in the first averaging."""
+    for copies in run_ranks(ranks.resident_copies, 2, tensors, 8_000_000):
+        assert 0.7 < copies < 1.3
 
 
 @pytest.mark.dist

@@ -3,9 +3,14 @@
 Background threads average a private copy of the parameters (`NodeState`) with those of the neighbours. They never touch
 the model. `mix` adds the optimizer's step to that copy, and writes the copy to the model, without waiting for a peer.
 
-The threads are paused until the first step, so that no neighbour averages with weights that are about to be replaced
-by a checkpoint. They also pause from each meeting of all ranks until the next step. A rank that evaluates the
-averaged model resumes earlier: as soon as another rank trains on without having loaded weights.
+The threads are paused at the start and after each meeting of all ranks, so that the ranks can save a consistent
+checkpoint or load one. The pause ends with the rank's next step, or earlier:
+
+- when all ranks have entered a loop over `GossipMixer.steps`;
+- after a meeting, as soon as another rank trains on without having loaded weights;
+- at once, if the ranks meet in every step, because they would otherwise hardly average.
+
+A rank that has loaded weights averages only with ranks that have got past the same place, and so have loaded too.
 """
 
 from __future__ import annotations
@@ -56,7 +61,7 @@ SHARED_STEPS_ADVICE = "With `for step in mixer.steps(total):`, all ranks stop to
 UNDONE_LOAD_WARNING = (
     "weights were loaded during asynchronous gossip, so neighbours that have not loaded yet partly undo the load. To "
     "return to a checkpoint, call mixer.consensus_distance() on all ranks right before loading: it waits for all "
-    "ranks, and pauses the averaging until the next step"
+    "ranks, and a load before the next step is then exact"
 )
 
 
@@ -99,6 +104,8 @@ class AsynchronousGroup(FixedGroup):
         self._own_steps = 0  # since the mixer was created
         self._steps_when_met = 0  # the value of `_own_steps` at the last meeting
         self._last_load = 0  # and at the last step that followed a load
+        self._meetings_after_step = 0  # since the last step
+        self._meetings_after_previous_step = 0
         self._alone_before: int | None = None  # the meeting at which half of the ranks waited at the last check
         self._holds_mean = False
         self._reported: set[object] = set()
@@ -123,7 +130,15 @@ class AsynchronousGroup(FixedGroup):
 
     def share_steps(self, total: int) -> Iterator[int]:
         """Yield the number of steps that all ranks have taken together, until it reaches `total`."""
-        return self._meetings.share_steps(self.steps, total)
+        if self._own_steps == self._steps_when_met or self._gossip.is_paused:
+            self._loaded.compare_with_start()
+            self._restart_from(self._loaded.take())
+        numbers = self._meetings.share_steps(self.steps, total)
+        first = next(numbers, None)  # this waits for the other ranks, which have then loaded their weights too
+        if first is not None:
+            self._resume_averaging()  # the first step may be long, as when it compiles the model
+            yield first
+            yield from numbers
 
     def count_step(self) -> bool:
         """Count an optimizer step. A round follows every step."""
@@ -146,10 +161,11 @@ class AsynchronousGroup(FixedGroup):
             self._warn_of_undone_load()
             # Otherwise a load counts as a step, because a script may take its steps that way.
             if follows_meeting or self._gossip.is_paused:
-                self._gossip.pause()
                 self._restart_from(loaded)
         elif follows_meeting:
             self._peers.publish(continued_after=self._meetings.count)
+        self._meetings_after_previous_step = self._meetings_after_step
+        self._meetings_after_step = 0
         self._merge_model_and_state()
         self._gossip.count_step()
         self._resume_averaging()
@@ -193,6 +209,16 @@ class AsynchronousGroup(FixedGroup):
         if self._gossip.error is not None:
             raise self._gossip.error
         self._gossip.resume()
+
+    def _resume_after_meeting(self) -> None:
+        self._meetings_after_step += 1
+        meets_in_every_step = self._meetings_after_step <= self._meetings_after_previous_step
+        # If a script takes its steps by loading weights, each load would discard the averagings since the meeting.
+        loads_in_steps = self._last_load == self._own_steps
+        if meets_in_every_step and not loads_in_steps:
+            self._resume_averaging()
+        else:
+            self._gossip.resume_on_status(continued_after=self._meetings.count)
 
     # Messages for the user
 
@@ -269,7 +295,7 @@ class AsynchronousGroup(FixedGroup):
             return 0.0
         self._meet_all_ranks(Request(Purpose.MEASURE, sample))
         distance = self._measure_consensus_distance(sample)
-        self._gossip.resume_on_status(continued_after=self._meetings.count)
+        self._resume_after_meeting()
         return distance
 
     @contextmanager
@@ -277,7 +303,7 @@ class AsynchronousGroup(FixedGroup):
         """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
         self._meet_all_ranks(Request(Purpose.AVERAGE))
         with self._mean_of_all():
-            self._gossip.resume_on_status(continued_after=self._meetings.count)
+            self._resume_after_meeting()
             yield
 
     def shadow_others(self) -> None:
@@ -302,10 +328,9 @@ class AsynchronousGroup(FixedGroup):
         loaded = self._loaded.take()
         joins = request.purpose == Purpose.JOIN
         # Loaded weights must not be mixed with those that other ranks will replace. But if the ranks start from the
-        # load, then the others are paused until they have loaded too.
+        # load, then this rank averages only with those that have loaded too.
         starts_from_load = self._own_steps == self._steps_when_met and (joins or self._saved_offsets is not None)
-        if loaded is not None:
-            self._gossip.pause()
+        may_average = loaded is None or starts_from_load
         self._restart_from(loaded)
         self._merge_model_and_state()
         while True:
@@ -313,11 +338,12 @@ class AsynchronousGroup(FixedGroup):
                 for _ in self._meetings.wait_for_all():
                     if joins:
                         note_progress()
-                    if loaded is None or starts_from_load:
+                    if may_average:
                         self._resume_averaging()
                 self._gossip.pause()
-                # after this collective call, no averaging is in progress
+                # After this collective call, all exchanges have ended, and their acknowledgements have been sent.
                 first = self._meetings.choose_request(request)
+            self._gossip.finish_pending()
             self._copy_state_to_model()
             self._steps_when_met = self._own_steps
             if first.purpose == request.purpose:
@@ -327,6 +353,8 @@ class AsynchronousGroup(FixedGroup):
             else:
                 with self._mean_of_all():
                     pass
+            if may_average:  # the other ranks may meet again right after their next step
+                self._resume_averaging()
 
     def _measure_consensus_distance(self, sample: int | None) -> float:
         stacks = self._state.step_start
@@ -362,9 +390,12 @@ class AsynchronousGroup(FixedGroup):
         }
 
     def _restart_from(self, loaded: list[Tensor] | None) -> None:
-        """Set the state to weights that were loaded, plus the offsets of a checkpoint. The threads must be paused."""
+        """If weights were loaded, pause the threads, and set the state to them plus the offsets of a checkpoint."""
         if loaded is None:
             return
+        self._gossip.pause()
+        self._gossip.discard_pending()
+        self._gossip.is_allowed = self._meetings.track_progress()
         self._state.restart(loaded)
         if self._saved_offsets is None:
             return

@@ -108,6 +108,24 @@ class Meetings:
         """Return the ranks that have already come to the next meeting."""
         return sorted(rank for rank in self._others if self._reported_count(rank, "meetings") > self.count)
 
+    def track_progress(self) -> Callable[[int], bool]:
+        """Return a function that tells whether a rank has got past the place at which this rank now is.
+
+        That is so once it has taken a step since the last meeting, or has come to a further meeting or loop over steps.
+        """
+        steps = self._steps_when_met
+        meetings = self.count
+        loops = self._reported_count(self._peers.rank, "budget")
+
+        def has_progressed(rank: int) -> bool:
+            return (
+                self._reported_count(rank, "steps") > steps[rank]
+                or self._reported_count(rank, "meetings") > meetings
+                or self._reported_count(rank, "budget") > loops
+            )
+
+        return has_progressed
+
     def announce_arrival(self, place: str) -> None:
         """Tell the other ranks that this one has reached a place in the script once more."""
         self._peers.publish(**{place: self._reported_count(self._peers.rank, place) + 1})
