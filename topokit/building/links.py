@@ -36,6 +36,7 @@ from topokit.schedule.recipe import hash_of_inputs, with_recipe, without_default
 from topokit.system.garbage import garbage_collector_paused
 from topokit.system.search import make_value_reporter
 from topokit.system.sizes import TRACE_NODE_ROUNDS_LIMIT
+from topokit.text.columns import LINKS_TABLE_ADVICE
 from topokit.text.files import read_bytes
 from topokit.version import __version__
 from topokit.weights import optimal
@@ -335,7 +336,8 @@ def _note_ignored_edge_weights(graph: object, rule: str, *, is_chosen: bool) -> 
     elif rule in WEIGHTS:
         note += (
             '; pass --weights given (in Python, weights="given") to use the values as mixing weights, '
-            "--weights module:function to compute weights from them, or --links if they are latencies or bandwidths"
+            "or --weights module:function to compute weights from them; if they are latencies or bandwidths, "
+            f"{LINKS_TABLE_ADVICE}"
         )
     if not is_chosen:
         warn_of_edge_weights(note)
