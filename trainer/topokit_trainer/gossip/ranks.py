@@ -47,14 +47,16 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
     set already. The GPU's index is ``LOCAL_RANK`` modulo the number of GPUs that the process can see.
 
     If firewalls or NAT prevent some pairs of ranks from connecting, ``all_reduce``, ``all_gather``, ``broadcast`` and
-    ``barrier`` of ``torch.distributed`` are routed over the working links.
+    ``barrier`` of ``torch.distributed`` are routed over the working links. These calls then block. Other collectives
+    need a group whose ranks can all connect, created without a ``backend`` argument.
 
     Parameters
     ----------
     backend : {"auto", "gloo", "nccl"}
         The default is NCCL if each rank has a GPU of its own and all pairs of ranks can connect, and gloo otherwise.
     timeout : float, optional
-        Seconds to wait for other ranks. Default: 1800, or 600 on GPUs.
+        Seconds to wait for other ranks. Default: 1800, or 600 on GPUs. Within this time, ranks that wait for a killed
+        rank or a dead host raise an error that names it. With NCCL, the error may be NCCL's own.
 
     Raises
     ------
