@@ -13,8 +13,7 @@ import time
 from pathlib import Path
 
 import torch
-import torch.distributed as dist
-from topokit_trainer.gossip import GossipMixer
+from topokit_trainer.gossip import GossipMixer, init_process_group
 from torch import nn
 from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
@@ -80,9 +79,8 @@ def main():
     parser.add_argument("--ddp", action="store_true", help="use DDP instead of outer steps")
     options = parser.parse_args()
 
+    init_process_group()  # also chooses this rank's GPU
     device = "cuda" if torch.cuda.is_available() else "cpu"
-    if device == "cuda":  # under torchrun, each process takes another GPU
-        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count())
 
     files = sorted(path for path in options.folder.rglob("*") if path.suffix in (".txt", ".md"))
     if not files:
@@ -97,8 +95,7 @@ def main():
     model = GPT(len(characters)).to(device)
     rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
     if options.ddp:
-        dist.init_process_group("nccl" if device == "cuda" else "gloo")
-        step_model = DistributedDataParallel(model)
+        step_model = DistributedDataParallel(model) if ranks > 1 else model
     else:
         step_model = model
         mixer = GossipMixer(model, "tree-packing", every=options.every, outer="auto", compressor="int:4")
@@ -133,8 +130,6 @@ def main():
         model.load_state_dict(mixer.average_state_dict())
     if rank == 0:
         print("".join(characters[k] for k in write(model, test[:CONTEXT], 300)[CONTEXT:]))
-    if options.ddp:
-        dist.destroy_process_group()
 
 
 if __name__ == "__main__":

@@ -44,7 +44,8 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
     Lightning's ``Trainer``, or a device mesh. Without a launcher, it does nothing. The group is destroyed at exit.
 
     Under srun and mpirun, it sets torchrun's variables, such as ``RANK`` and ``LOCAL_RANK``, unless ``WORLD_SIZE`` is
-    set already. The GPU's index is ``LOCAL_RANK`` modulo the number of GPUs that the process can see.
+    set already. The GPU's index is ``LOCAL_RANK`` modulo the number of GPUs that the process can see. Unlike
+    torchrun, these launchers do not set ``OMP_NUM_THREADS``; set it if tasks share their CPUs.
 
     If firewalls or NAT prevent some pairs of ranks from connecting, ``all_reduce``, ``all_gather``, ``broadcast`` and
     ``barrier`` of ``torch.distributed`` are routed over the working links. These calls then block. Other collectives
