@@ -1,11 +1,13 @@
 """``topokit design --for training``, and the steady distance in the other commands."""
 
 import json
+import shlex
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from topokit import Schedule, design
+from topokit import Schedule, as_schedule, design
 from topokit.skew import steady_distance
 
 DESIGN = ("design", "-n", 12, "--max-degree", 2, "--for", "training")
@@ -38,6 +40,38 @@ def test_more_peers_are_suggested_only_below_the_bytes_of_an_all_reduce(screen):
     assert ["all-reduce", "reference", "1.833", "0"] in map(str.split, cheap.splitlines())  # 2 * 11 / 12
     assert ("sends 1.09 times" in dear, "raise --max-degree" in dear) == (True, False)
     assert ("times the bytes" in cheap, "raise --max-degree" in cheap) == (False, True)
+
+
+@pytest.mark.integration
+def test_the_first_lines_say_that_an_all_reduce_sends_less_and_name_a_schedule_that_sends_less_still(run, screen):
+    found = json.loads(run(*DESIGN, "--json").stdout)
+    cheap = [each for each in found["ranking"] if each["ranked"] and each["messages_per_round"] < 2 * 11 / 12]
+    assert found["best_with_fewer_bytes"]["steady_distance"] == min(each["steady_distance"] for each in cheap)
+    headline = " ".join(screen(*DESIGN).stdout.partition("\n\n")[0].split())
+    assert "1.09 times the bytes of an all-reduce" in headline
+    assert f"less than an all-reduce is {found['best_with_fewer_bytes']['name']}" in headline
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("short_searches")
+@pytest.mark.parametrize("counts", [None, [[9, 1, 0], [1, 9, 3], [5, 5, 5], [0, 2, 20]]])
+def test_the_all_reduce_in_every_second_step_has_its_distance_and_its_bytes(run, counts):
+    options = []
+    if counts is not None:
+        Path("my counts.csv").write_text("a,b,c\n" + "".join(f"{a},{b},{c}\n" for a, b, c in counts))
+        options = ["--label-counts", "my counts.csv", "--link-failures", 0.1]
+    found = json.loads(run("design", "-n", 4, "--max-degree", 1, "--for", "training", *options, "--json").stdout)
+    periodic = found["periodic_all_reduce"]
+    rounds = as_schedule([np.eye(4), np.full((4, 4), 1 / 4)])
+    assert periodic["steady_distance"] == pytest.approx(steady_distance(rounds, counts))
+    trained = json.loads(run(*shlex.split(periodic["command"])[1:], "--steps", 4, "--json").stdout)
+    assert trained["bytes_sent_per_node"] / trained["model_bytes"] / 4 == pytest.approx(periodic["models_sent"])
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("short_searches")
+def test_sparse_links_get_no_all_reduce_in_every_second_step(run):
+    assert "local-sgd" not in run("design", "path", "-n", 4, "--for", "training").stdout
 
 
 @pytest.mark.integration

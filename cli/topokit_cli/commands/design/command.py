@@ -169,10 +169,10 @@ def _note_missing_failures(
 
 def _save_and_show(answer: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]) -> None:
     schedule, ranking, form = answer.schedule, answer.ranking, options.form
-    if form.on_terminal and form.out is not None:
+    if form.out is not None and form.out != "-":
         schedule.save(form.out)  # first, so that Ctrl-C during the analysis for the answer does not lose it
     _print_result(answer, request, options, conditions)
-    _write_or_advise_saving(answer, options)
+    _write_or_advise_saving(answer, request, options)
     if form.out is not None and form.out != "-":
         if ranking is not None and request.form.for_training:
             _save_and_announce_race(cast("TrainingRecommendation", ranking), request, form.out, schedule)
@@ -205,20 +205,22 @@ def _print_result(answer: Answer, request: Request, options: DesignOptions, cond
             _advise_placing(schedule, options)
 
 
-def _write_or_advise_saving(answer: Answer, options: DesignOptions) -> None:
-    """Write the schedule, or say how to save it. On a terminal, it was already written before the answer."""
+def _write_or_advise_saving(answer: Answer, request: Request, options: DesignOptions) -> None:
+    """Print the schedule for ``-o -``, or say where it is or how to save it. A file was written before the answer."""
     schedule, ranking, form = answer.schedule, answer.ranking, options.form
     if form.on_terminal:
         if form.is_brief and has_small_matrix(schedule):
             out.note("\nSee the mixing matrix with --all.")
         else:
             out.note("")
-        if form.out is None:
-            out.advise("Save it", f"{out.command} -o schedule.json")
-        else:
+        if form.out is not None:
             out.note(f"wrote {form.out}")
-    elif form.out is not None:
+        elif ranking is None or not request.form.for_training:  # that answer already has this command
+            out.advise("Save it", f"{out.command} -o schedule.json")
+    elif form.out == "-":
         write_schedule(schedule, form.out)
+    elif form.out is not None:
+        out.note(f"wrote {form.out}")
     else:
         out.note("no file was written: add -o FILE to save the schedule")
         if ranking is not None and not ranking.on_links:
@@ -261,8 +263,10 @@ def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
     best, *others = (candidate for candidate in ranking.candidates if candidate.ranked)
     if best.schedule is None or best.schedule.trees is None:
         return
-    unsupported = "dsgd" if ranking.on_links else "dsgd or `topokit export`"  # on a graph, they export as exact rounds
-    out.note(f"trees work with the mixers, local-sgd and outer steps, but not with {unsupported}")
+    note = "This is an all-reduce along trees. It works with the mixers and local-sgd, but not with dsgd."
+    if not ranking.on_links:  # on a graph, the trees export as exact rounds
+        note += " It cannot be exported as matrices."
+    out.note(note)
     gossip = next((candidate for candidate in others if candidate.schedule is not None), None)
     if gossip is not None and ranking.on_links:
         out.note("for a gossip schedule on these links, pass --fewest rounds or --fewest messages")
