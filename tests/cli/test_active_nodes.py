@@ -225,7 +225,7 @@ def test_the_cheapest_equal_topology_is_named_with_its_command(screen):
     head = screen("active-nodes", "-n", 100, "-T", 1000).stdout.partition("\n\n")[0]
     text = " ".join(head.replace("\\\n", " ").split())
     assert "It sends 448 per step" in text
-    assert "sends only 128 messages" in text
+    assert "sends only 128 messages per step. Expect a higher loss" in text
     assert screen(*shlex.split(text.partition("topokit ")[2])).status == 0
     (team,) = Schedule.load("schedule.json").rule.teams
     assert {team.active + W.out_degree.sum() for W in team.rounds} == {128}

@@ -243,7 +243,8 @@ def recommended_inner_result(results: Sequence[ActiveNodes]) -> ActiveNodes:
 def cheapest_equal_result(results: Sequence[ActiveNodes]) -> ActiveNodes | None:
     """Return the topology and number with the fewest messages whose noise is within the tolerance of the lowest.
 
-    Return None unless they save messages over those of `recommended_inner_result`.
+    Return None unless they save messages over those of `recommended_inner_result`. Only their noise is about equal:
+    in training, the sparser topology ends at a higher loss.
     """
     chosen = recommended_inner_result(results)
     cheapest = chosen

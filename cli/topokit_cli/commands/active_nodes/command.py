@@ -126,7 +126,7 @@ def active_nodes(
     decides instead, with the others set to 1. With --search, the command trains with 1, 2, 4, ... and N active nodes,
     and with the recommended number. It picks the number with the lowest validation loss.
 
-    Among several topologies, it chooses the one with the lowest noise, and names the cheapest that is about as good.
+    Among several topologies, it chooses the one with the lowest noise, and offers a cheaper one with a higher loss.
 
     The smaller numbers train at the same time on separate nodes, so a search takes at most four runs per topology,
     learning rate and seed. With several seeds, it compares the means, and says which numbers do not differ beyond their

@@ -13,6 +13,13 @@ from topokit_cli.printing.result import Result
 if TYPE_CHECKING:
     from topokit.topologies.active_nodes import ActiveNodes
 
+# `make reproduce NAME=active` measures these figures.
+CHEAPER_TOPOLOGY_CAVEAT = "Expect a higher loss: 7 to 9 % above that of the exponential graph in our runs."
+RULE_NOTE = (
+    "topokit's rule takes the fewest active nodes that average out almost as much gradient noise as any number does. "
+    "It compares the numbers on one topology, and does not predict the loss of different topologies."
+)
+
 
 @dataclass(frozen=True)
 class PredictionResult(Result):
@@ -39,7 +46,7 @@ class PredictionResult(Result):
 
     @property
     def cheapest(self) -> ActiveNodes | None:
-        """Another topology that is predicted to train as well with fewer messages."""
+        """Another topology with fewer messages, which the rule cannot tell apart. It trains to a higher loss."""
         from topokit.topologies.active_nodes import cheapest_equal_result
 
         return None if self.bound_decides else cheapest_equal_result(self.optima)
@@ -114,7 +121,7 @@ class PredictionResult(Result):
             out.text(_describe_savings(self.chosen))
             self._print_cheapest()
         rows = [self._table_row(optimum) for optimum in self.optima]
-        out.text()
+        out.text("\nActive nodes, by topokit's rule and by the paper's worst-case bound:")
         out.table(list(rows[0]), [list(row.values()) for row in rows])
         out.text()
 
@@ -123,44 +130,45 @@ class PredictionResult(Result):
         if cheapest is None or cheapest.recommended is None:
             return
         out.text(
-            f"With {cheapest.recommended} active, {cheapest.inner} is predicted to train as well, and sends only "
-            f"{cheapest.prediction.messages:.0f} messages per step:"
+            f"For fewer bytes, {cheapest.inner} with {cheapest.recommended} active sends only "
+            f"{cheapest.prediction.messages:.0f} messages per step. {CHEAPER_TOPOLOGY_CAVEAT}"
         )
         out.text(f"  {self.design_command(cheapest.inner, cheapest.recommended)}")
 
     def _table_row(self, optimum: ActiveNodes) -> dict[str, object]:
-        row: dict[str, object] = {"topology": optimum.inner}
-        is_chosen = optimum is self.chosen
+        """Return a topology's row. The number that decides comes first, with the mark of the choice beside it."""
+        mark = "chosen" if optimum is self.chosen else ""
         if self.bound_decides:
-            row["by the bound"] = optimum.active
-            row["squared gradient"] = optimum.bound
-            row["recommended"] = optimum.recommended
-            row[""] = f"{self.active} chosen" if is_chosen else ""
-        else:
-            row["recommended"] = optimum.recommended
-            row[""] = "chosen" if is_chosen else ""  # at the end, it would seem to mark the bound's number
-            row["noise"] = round(optimum.prediction.noise, 3)
-            row["lowest"] = round(optimum.lowest_noise, 3)
-            row["messages"] = round(optimum.prediction.messages)
-            row["by the bound"] = optimum.active
-        return row
+            return {
+                "topology": optimum.inner,
+                "paper's bound": optimum.active,
+                "": mark,
+                "squared gradient": optimum.bound,
+                "topokit's rule": optimum.recommended,
+            }
+        return {
+            "topology": optimum.inner,
+            "topokit's rule": optimum.recommended,
+            "": mark,
+            "messages per step": round(optimum.prediction.messages),
+            "paper's bound": optimum.active,
+        }
 
     def note_caveats(self) -> None:
         """Say which numbers were skipped, and where the answer comes from."""
-        from topokit.topologies.active_noise import NOISE_TOLERANCE
-
         for optimum in self.optima:
             out.notes(optimum.inner, optimum.notes)
         if self.bound_decides:
             self._note_bound_caveats()
         else:
-            out.note(
-                "Noise is the share of the gradients' noise that stays in a model. topokit's rule takes the fewest "
-                f"nodes whose noise is at most {NOISE_TOLERANCE} above the lowest. Messages are per step. The paper's "
-                "bound is a worst case."
-            )
+            self._note_rule()
         if self.chosen.inner != "complete" and any(optimum.inner == "complete" for optimum in self.optima):
             out.note("The complete graph is not chosen: an all-reduce gives the same mean with fewer bytes.")
+
+    def _note_rule(self) -> None:
+        out.note(RULE_NOTE)
+        if len(self.optima) > 1:
+            out.note("The topology that can reach the lowest noise is chosen. To compare their losses, pass --search.")
 
     def _note_bound_caveats(self) -> None:
         from topokit.topologies.active_nodes import BOUND_TIE_FACTOR
