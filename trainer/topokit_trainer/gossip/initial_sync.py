@@ -132,8 +132,8 @@ def _require_same_schedule(everyone: Sequence[tuple[str, str, str]]) -> None:
             )
         if own_hash != first_hash:
             raise InputError(
-                f"rank {rank} has the schedule {name} ({own_hash}), rank 0 has {first_name} ({first_hash}); use the "
-                "same schedule on all ranks"
+                f"rank {rank} has the schedule {name}, and rank 0 has {first_name} with other links or weights; use "
+                f"the same schedule on all ranks (their hashes are {own_hash} and {first_hash})"
             )
 
 

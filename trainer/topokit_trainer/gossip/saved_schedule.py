@@ -9,6 +9,7 @@ from topokit.errors import InputError
 from topokit.kinds import Teleport
 from topokit.matrix.trace import stored_matrices
 from topokit.schedule import Schedule
+from topokit.schedule.difference import UNKNOWN_DIFFERENCE, describe_difference
 from topokit.schedule.recipe import recipe_of
 from topokit.schedule.shortened import replaced_hash, replaces
 from topokit_trainer.common.messages import warn
@@ -104,13 +105,15 @@ def require_saved_schedule(state: Mapping[str, Any], own: Schedule | None) -> Sc
     if own is None:
         if saved_hash is None:
             return None
-        raise _other_schedule_error(state, "none (None)")
+        raise _other_schedule_error(state, "none")
     schedule = _schedule_by_rule(state, own)
     if schedule is not None:
         return schedule
     schedule = _schedule_by_guess(state, own)
     if schedule is None:
-        raise _other_schedule_error(state, f"{own.name} ({own.content_hash})")
+        saved = _saved_schedule(state)
+        difference = UNKNOWN_DIFFERENCE if saved is None else describe_difference(saved, own)
+        raise _other_schedule_error(state, f"{own.name}, and {difference}")
     if schedule.has_hash(saved_hash):
         reason = Guess.UNRECORDED_REQUEST.describe("the state's run")
         warn(f"{reason}, {state['name']}; for a changed request, begin with a new mixer")
@@ -125,7 +128,7 @@ def require_saved_schedule(state: Mapping[str, Any], own: Schedule | None) -> Sc
 
 def _other_schedule_error(state: Mapping[str, Any], own_name: str) -> InputError:
     message = (
-        f"the state was saved with the schedule {state['name']} ({state['schedule']}), but this mixer has {own_name}; "
+        f"the state was saved with the schedule {state['name']}, but this mixer has {own_name}; "
         "use the schedule that the run was started with, or begin with a new mixer"
     )
     if state.get(SCHEDULE_FILE_KEY):

@@ -336,7 +336,7 @@ class Trainer:
                 f"{out} holds a run without checkpoints, which cannot be resumed; use another --out or --overwrite"
             )
         trajectory = self.config.trajectory() | {"schedule": self._original_schedule.content_hash}
-        return RunCheckpoints(out, self.world, trajectory, self.config.keep_checkpoints)
+        return RunCheckpoints(out, self.world, trajectory, self.config.keep_checkpoints, self._original_schedule)
 
     def _check_ranks_agree(self) -> None:
         """Check that all ranks have the same schedule, partition, data and first step, and adopt rank 0's engine."""

@@ -306,7 +306,7 @@ def test_a_finished_run_writes_its_model_settings_and_metrics(straight):
     [
         ({"batch_size": 5}, {}, SCHEDULE, "holds a run with batch-size 4, not 5; pass its original settings"),
         ({"steps": 9}, {}, SCHEDULE, "holds a run with steps 10, not 9"),
-        ({}, {}, design("ring", 3), "holds a run with schedule 'sha256:"),
+        ({}, {}, design("ring", 3), r"holds a run with schedule \S+, not this ring-3: they differ in the"),
         ({}, {"model": batch_norm}, SCHEDULE, "is for a different model or optimizer"),
         (
             {},

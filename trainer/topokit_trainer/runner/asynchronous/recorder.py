@@ -82,7 +82,7 @@ class Recorder:
                 self.code.require_same()
                 self.folder.code = self.code.record
             resumed = self.snapshots.prepare_folder(
-                config.trajectory() | {"schedule": schedule.content_hash}, config.overwrite, data
+                config.trajectory() | {"schedule": schedule.content_hash}, config.overwrite, data, schedule
             )
             self.folder.open(config, schedule, config.steps if resumed else 0, engine, given, schedule.nodes)
         except TopokitError as error:

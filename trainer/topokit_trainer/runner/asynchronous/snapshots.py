@@ -16,6 +16,7 @@ from typing import Any
 import torch
 
 from topokit.errors import InputError
+from topokit.schedule import Schedule
 from topokit.text.files import open_atomic_write
 from topokit_trainer.common.saved_state import RefusedTypeError
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
@@ -41,7 +42,13 @@ class Snapshots:
         self.folder = out / "marks"
         self.planned = 0
 
-    def prepare_folder(self, trajectory: dict[str, Any], overwrite: bool, data: Fingerprint | None = None) -> bool:
+    def prepare_folder(
+        self,
+        trajectory: dict[str, Any],
+        overwrite: bool,
+        data: Fingerprint | None = None,
+        schedule: Schedule | None = None,
+    ) -> bool:
         """Prepare the folder for these settings, and return whether the run resumes. Call this on one rank only."""
         make_folder(self.out)
         stored = StoredRun(self.out)
@@ -56,7 +63,7 @@ class Snapshots:
         elif header.exists():
             resumed = True
             saved = read_header(header, VERSION, ("trajectory",), "use another --out or --overwrite")
-            self.planned = require_same_settings(self.out, saved["trajectory"], trajectory)
+            self.planned = require_same_settings(self.out, saved["trajectory"], trajectory, schedule)
             require_same_as_saved(data or {}, saved.get("data", {}), self.out)
             if self.planned < trajectory["steps"]:
                 (self.out / "summary.json").unlink(missing_ok=True)

@@ -22,6 +22,8 @@ import torch
 from torch import Tensor, nn
 
 from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit.schedule.difference import UNKNOWN_DIFFERENCE, describe_difference
 from topokit.text.commands import command_line
 from topokit.text.files import open_atomic_write, parse_json, read_bytes
 from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC, arithmetic_version_of
@@ -71,14 +73,17 @@ class RunCheckpoints:
         The settings and the schedule's hash. A run only resumes from checkpoints with matching values.
     keep : int
         The number of recent checkpoints to keep.
+    schedule : Schedule
+        The schedule with that hash, which an error names.
     """
 
-    def __init__(self, out: Path, world: World, trajectory: dict[str, Any], keep: int) -> None:
+    def __init__(self, out: Path, world: World, trajectory: dict[str, Any], keep: int, schedule: Schedule) -> None:
         self.folder = out / CHECKPOINTS_FOLDER
         self._stored = StoredRun(out)
         self.world = world
         self.trajectory = trajectory
         self.keep = keep
+        self._schedule = schedule
         self.planned = trajectory["steps"]  # `progress` replaces this with the saved run's configured steps
 
     def open(self) -> None:
@@ -153,7 +158,7 @@ class RunCheckpoints:
         advice = f"remove {path} to resume from an older one"
         header = read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
         self._newest = _FoundCheckpoint(path, header, advice)
-        self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory)
+        self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory, self._schedule)
         progress = header["progress"] | {"arithmetic": arithmetic_version_of(header["progress"])}
         progress.pop("unscaled", None)
         if "link_groups" not in progress:
@@ -224,27 +229,43 @@ def read_node_states_file(file: Path, advice: str, *, mmap: bool = False) -> dic
         raise InputError(f"{file} cannot be read ({reason}); {advice}") from error
 
 
-def require_same_settings(out: Path, stored: dict[str, Any], current: dict[str, Any]) -> int:
+def require_same_settings(
+    out: Path, stored: dict[str, Any], current: dict[str, Any], schedule: Schedule | None = None
+) -> int:
     """Check that a run resumes with its original settings, and return its original number of steps.
 
-    Only the number of steps may grow. Settings missing from the stored ones count as defaults.
+    Only the number of steps may grow. Settings missing from the stored ones count as defaults. `schedule` is the
+    current one, which the error compares with the stored one.
     """
     stored = TrainConfig().trajectory() | drop_unused_slowmo_defaults(stored)
     if stored.get("schedule") != current.get("schedule"):
-        schedule = StoredRun(out).schedule()
+        stored_schedule = StoredRun(out).schedule()
         # The run may have stored a hash in the format of topokit 0.1.0.
-        if schedule is not None and schedule.has_hash(stored["schedule"]):
-            stored["schedule"] = schedule.content_hash
+        if stored_schedule is not None and stored_schedule.has_hash(stored["schedule"]):
+            stored["schedule"] = stored_schedule.content_hash
     for name, value in current.items():
         is_extension = name == "steps" and stored["steps"] < value
         if _strip_lambda_counter(stored.get(name)) != _strip_lambda_counter(value) and not is_extension:
-            cause = ", so its links, weights or nodes differ" if name == "schedule" else ""
-            advice = _advice_on_stored_schedule(out, stored, current["steps"]) if name == "schedule" else ""
+            difference = f"{stored.get(name)!r}, not {value!r}"
+            advice = ""
+            if name == "schedule":
+                difference = _describe_other_schedule(out, stored.get(name), schedule) or difference
+                advice = _advice_on_stored_schedule(out, stored, current["steps"])
             raise InputError(
-                f"{out} holds a run with {name.replace('_', '-')} {stored.get(name)!r}, not {value!r}{cause}; "
+                f"{out} holds a run with {name.replace('_', '-')} {difference}; "
                 f"pass its original settings, a different --out, or --overwrite{advice}"
             )
     return int(stored["steps"])
+
+
+def _describe_other_schedule(out: Path, stored_hash: str | None, current: Schedule | None) -> str | None:
+    """Name the stored schedule and the current one, and say how they differ."""
+    if current is None:
+        return None
+    stored = StoredRun(out).intact_schedule()
+    if stored is None or not stored.has_hash(stored_hash):
+        return f"other than this {current.name}: {UNKNOWN_DIFFERENCE}"
+    return f"{stored.name}, not this {current.name}: {describe_difference(stored, current)}"
 
 
 def _advice_on_stored_schedule(out: Path, stored: dict[str, Any], steps: int) -> str:

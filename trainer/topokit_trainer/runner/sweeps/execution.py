@@ -173,7 +173,7 @@ def _check_resumable(run: SweepRun, folder: Path) -> None:
     from topokit_trainer.runner.record.runs import read_record
 
     UserCodeHashes(run.config, run.parts, folder).require_same()
-    require_same_settings(folder, *_stored_and_current_settings(run, read_record(folder)))
+    require_same_settings(folder, *_stored_and_current_settings(run, read_record(folder)), run.schedule)
 
 
 def train_unfinished_runs(
