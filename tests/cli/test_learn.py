@@ -44,7 +44,7 @@ def test_the_best_graph_of_five_nodes_with_two_neighbours_each_is_the_ring(run):
     assert schedule.provenance["search"]["stopped"] == "bound"
     assert "learned: gap 0.5528 with laplacian weights, by " in outcome.stdout
     shown = run("analyze", "learned.json").stdout
-    assert f"stored result of the search, not checked again: {schedule.provenance['search']['summary']}" in shown
+    assert "upper bound on the gap of such graphs is 0.5528 (not rechecked)" in shown
     assert run("compare", "learned.json", "ring", "-n", 5).status == 0
 
 

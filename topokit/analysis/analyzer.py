@@ -40,7 +40,7 @@ from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.skew.steady import choose_decay, distance_cell, estimate_distance, notes_on_rounds_per_step
 from topokit.system.threads import limit_blas_threads
-from topokit.text.bounds import About
+from topokit.text.bounds import About, format_upper_bound
 from topokit.weights.optimal.recheck import check_optimality
 
 if TYPE_CHECKING:
@@ -300,8 +300,12 @@ def _notes_on_unverified_claims(schedule: Schedule, *, is_certified: bool) -> tu
         notes.append(f"these claims were not checked, because that would take too long: {unchecked}")
     if schedule.origin.optimality.summary and not is_certified:
         notes.append(f"weights, according to the file: {schedule.origin.optimality.summary}")
-    if schedule.origin.search.summary:
-        notes.append(f"stored result of the search, not checked again: {schedule.origin.search.summary}")
+    search = schedule.origin.search
+    if search.max_gap is not None:
+        bound = format_upper_bound(search.max_gap, 4)
+        notes.append(f"the search's upper bound on the gap of such graphs is {bound} (not rechecked)")
+    elif search.summary:
+        notes.append(f"the search's result (not rechecked): {search.summary}")
     return tuple(notes)
 
 

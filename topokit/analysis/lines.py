@@ -306,6 +306,8 @@ def _describe_exact_averaging(report: ReportFields) -> str | None:
         return None
     if proof.status == "false" and report.exact_after is not None:
         return f"exact after {count(report.exact_after, 'round')}, proved (not after a period: {proof.sentence()})"
+    if proof.status == "false" and proof.period == 1:  # hardly any single graph is exact, so details would distract
+        return "no"
     return replace(proof, period=report.exact_after or proof.period).sentence()
 
 

@@ -25,7 +25,7 @@ from topokit.analysis.report import (
     main_lines,
     split_off_theory_lines,
 )
-from topokit.errors import InputError, count
+from topokit.errors import InputError, count, join_with_and
 from topokit.page.command import design_command
 from topokit.pictures import caption, plot_consensus, plot_graph, plot_spectra, plot_weights
 from topokit.pictures.figures import SchedulesWithReports, with_weightings_in_labels
@@ -43,6 +43,16 @@ from topokit.weights.optimal.recheck import provenance_without_certificates
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+CLAIM_NAMES = {
+    "symmetric": "symmetry",
+    "doubly_stochastic": "the sums of rows and columns",
+    "nonnegative": "the signs of the weights",
+    "period": "the period",
+    "exact_averaging": "exact averaging",
+    "period_contraction": "the contraction per period",
+    "expected_contraction": "the expected contraction",
+    **dict.fromkeys(("chi1", "chi2", "eta", "alpha", "alpha_tilde"), "the constants of A²CiD²"),
+}
 MAX_ENTRIES = 12
 MAX_ROUNDS_DRAWN = 8  # the pictures show at most this many rounds
 MAX_ROUNDS_EXPANDED = 16  # the table of rounds is initially expanded if it has at most this many rounds
@@ -336,7 +346,8 @@ def _provenance_html(schedule: Schedule, report: Report) -> str:
         provenance["without"] = list(report.without.lost)
     parts = []
     if verified:  # their values are among the metrics
-        parts.append(f"<p>Verified: {count(len(verified), 'claim')} of the schedule about the metrics above.</p>")
+        properties = join_with_and(list(dict.fromkeys(CLAIM_NAMES[name] for name in verified)))
+        parts.append(f"<p>Checked against the schedule's rounds: {properties}.</p>")
     if schedule.unchecked:
         parts.append(
             f"<p>Not checked, because it would take too long: {escape_html(', '.join(schedule.unchecked))}.</p>"

@@ -219,7 +219,18 @@ def draw_consensus(
     if rings:
         lines.setdefault("exact", Line2D([], [], color=MUTED_COLOUR, markersize=8, **RING_MARKER_STYLE))
         CAPTIONS[axes] += " A ring on the axis marks exact averaging."
-    add_legend(axes, lines | _mark_trace_ends(axes, named, round_widths, end), owns_figure)
+    entries = {_with_graph_of_pairs(label, named.get(label)): line for label, line in lines.items()}
+    add_legend(axes, entries | _mark_trace_ends(axes, named, round_widths, end), owns_figure)
+
+
+def _with_graph_of_pairs(label: str, schedule: Schedule | None) -> str:
+    """Add the graph to the default label of a pairwise schedule, as in "pairwise-16 on ring"."""
+    if schedule is None or schedule.kind != "pairwise" or not label.startswith(schedule.name):
+        return label
+    graph = (schedule.origin.parameters or {}).get("graph")
+    if not isinstance(graph, str) or graph in label:
+        return label
+    return label.replace(schedule.name, f"{schedule.name} on {graph}", 1)
 
 
 def _relative_consensus_errors(

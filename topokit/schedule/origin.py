@@ -17,14 +17,21 @@ class Outcome:
     summary: str | None
     stopped: str | None
     amplification: float | None
+    max_gap: float | None = None  # a search's upper bound on the spectral gap of the graphs within its limits
 
     @classmethod
     def of(cls, entry: object) -> Outcome:
         """Read an entry of the provenance. If there is none, all attributes are None."""
+        max_gap = None
+        bound = _get_if_type(entry, "bound", int | float)
+        # If the search has recorded a gap, its bound is on the SLEM.
+        if _get_if_type(entry, "gap", int | float) is not None and bound is not None and 0 <= bound <= 1:
+            max_gap = 1 - bound
         return cls(
             _get_if_type(entry, "summary", str),
             _get_if_type(entry, "stopped", str),
             _get_if_type(entry, "amplification", int | float),
+            max_gap,
         )
 
 

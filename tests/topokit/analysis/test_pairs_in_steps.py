@@ -6,6 +6,7 @@ import tracemalloc
 from math import ceil, exp
 
 import pytest
+from matplotlib.legend import Legend
 
 import topokit
 from topokit import InputError, analyze, compare
@@ -155,5 +156,7 @@ def test_plots_count_steps():
     ends = {line.get_label(): line.get_ydata()[-1] for line in axes.lines}
     assert ends["pairwise-16, A²CiD²"] < 1e-3 < ends["pairwise-16"] < 0.03
     assert axes.get_xlabel() == "step (pairs on Poisson clocks)"
+    [legend] = set(axes.figure.findobj(Legend))
+    assert "pairwise-16 on ring, A²CiD²" in [text.get_text() for text in legend.get_texts()]
     (axes,) = topokit.plot_sweep(compare("pairwise", [8, 16], goal="agreement")).axes
     assert axes.lines[0].get_ydata()[-1] == 185

@@ -17,7 +17,7 @@ from topokit.schedule.origin import RECIPE_KEY
 from topokit.spectral import beta, is_symmetric
 from topokit.spectral.laplacians import without_diagonal
 from topokit.system.search import STOP_REASON_SUFFIXES
-from topokit.text.bounds import format_lower_bound
+from topokit.text.bounds import format_lower_bound, format_upper_bound
 from topokit.weights.optimal.certificate import Certificate, relative_duality_gap
 from topokit.weights.optimal.problem import WeightProblem, describe_weights
 
@@ -25,7 +25,7 @@ OPTIMALITY_KEY = "optimality"  # key of the optimality claim in a schedule's pro
 UNCERTIFIED_METHODS = ("network", "period")  # heuristic methods, whose results have no certificate
 STOP_REASON_TEXTS = {**STOP_REASON_SUFFIXES, "end": "; the solver could do no better"}
 MAX_CLAIMED_VALUE = 1e6  # larger values in a file are rejected as malformed
-MIN_WIDTH_TO_SHOW_STOP_REASON = 1e-6  # below this certificate width, the reason for stopping is not shown
+MIN_WIDTH_TO_SHOW_STOP_REASON = 1e-6  # below this certificate width, it and the reason for stopping are not shown
 CLAIM_TOLERANCE = 1e-9  # tolerance when checking constraints, bounds and claimed values
 
 
@@ -47,19 +47,20 @@ class Optimality:
     def sentence(self) -> str:
         """Describe what is proved in one sentence."""
         kind = describe_weights(directed=self.directed, nonnegative=self.objective == "fmmc", limits=self.limits)
-        lower = format_lower_bound(self.lower, 8)
         edges = "this one edge" if self.edges == 1 else f"these {self.edges} edges"
         if self.unused:
             edges += f" ({self.unused} of them unused)"
-        width_text = "0" if self.width < 1e-12 else f"{self.width:.2g}"
-        stop_reason = "" if self.width < MIN_WIDTH_TO_SHOW_STOP_REASON else STOP_REASON_TEXTS.get(self.stopped, "")
-        metric = "beta" if self.directed else "SLEM"
-        if self.lower <= 0 and self.width >= MIN_WIDTH_TO_SHOW_STOP_REASON:
-            return f"no lower bound on the {metric} was found ({self.method}){stop_reason}"
-        return (
-            f"proved: no {kind} on {edges} have a {metric} below {lower} on reliable links; "
-            f"certificate width {width_text} ({self.method}){stop_reason}"
-        )
+        if self.directed:  # 1 - beta is not their spectral gap
+            better = f"a beta below {format_lower_bound(self.lower, 4)}"
+        else:
+            better = f"a spectral gap above {format_upper_bound(1 - self.lower, 4)}"
+        proof = f"proved: no {kind} on {edges} have {better} on reliable links"
+        if self.width < MIN_WIDTH_TO_SHOW_STOP_REASON:
+            return proof
+        solver = f"({self.method}){STOP_REASON_TEXTS.get(self.stopped, '')}"
+        if self.lower <= 0:
+            return f"no lower bound on the {'beta' if self.directed else 'SLEM'} was found {solver}"
+        return f"{proof}; certificate width {self.width:.2g} {solver}"
 
 
 def provenance_without_certificates(provenance: Mapping[str, Any]) -> dict[str, Any]:

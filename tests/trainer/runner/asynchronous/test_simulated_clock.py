@@ -133,13 +133,15 @@ def test_invalid_settings_are_refused_with_a_reason():
 def test_the_constants_are_reported():
     said = []
     made(config_of("acid"), report=said.append)
-    assert "note: A2CiD2: eta 0.578563, alpha~ 0.987669, from chi_1 1.70711 and chi_2 0.4375" in said
+    [note] = (line for line in said if "A2CiD2" in line)
+    assert "agree 1.98 times as fast" in note
+    assert "eta is 0.578563, alpha~ 0.987669, chi_1 1.70711 and chi_2 0.4375" in note
     said.clear()
     made(config_of("gossip"), report=said.append)
-    assert "note: no acceleration: eta 0, alpha~ 0.5; chi_1 is 1.70711 and chi_2 0.4375" in said
+    assert "note: this run does not use A2CiD2 (the paper's chi_1 is 1.70711, and chi_2 0.4375)" in said
     said.clear()
     made(config_of("acid"), graph="complete", report=said.append)
-    assert "note: chi_1 and chi_2 are equal here: A2CiD2 has nothing to gain on this graph" in said
+    assert "note: A2CiD2 has nothing to gain on this graph, because chi_1 and chi_2 are equal" in said
 
 
 def test_a_pairwise_schedule_asks_for_asynchronous_gossip_and_learns():

@@ -119,13 +119,16 @@ class AsyncGossip(Configured):
             # Invert the formulas for eta and alpha~.
             chi1 = alpha_tilde / eta
             chi2 = 1 / (4 * alpha_tilde * eta)
-            lines.append(f"A2CiD2: eta {eta:.6g}, alpha~ {alpha_tilde:.6g}, from chi_1 {chi1:.6g} and chi_2 {chi2:.6g}")
+            lines.append(
+                f"in theory, A2CiD2 makes the nodes agree {2 * alpha_tilde:.3g} times as fast on this graph (the "
+                f"paper's eta is {eta:.6g}, alpha~ {alpha_tilde:.6g}, chi_1 {chi1:.6g} and chi_2 {chi2:.6g})"
+            )
             if alpha_tilde < 0.5 * (1 + 1e-6):
-                lines.append("chi_1 and chi_2 are equal here: A2CiD2 has nothing to gain on this graph")
+                lines.append("A2CiD2 has nothing to gain on this graph, because chi_1 and chi_2 are equal")
         elif not self.partners:
             chi1 = self.nodes.schedule.claims.chi1 or nan
             chi2 = self.nodes.schedule.claims.chi2 or nan
-            lines.append(f"no acceleration: eta 0, alpha~ 0.5; chi_1 is {chi1:.6g} and chi_2 {chi2:.6g}")
+            lines.append(f"this run does not use A2CiD2 (the paper's chi_1 is {chi1:.6g}, and chi_2 {chi2:.6g})")
         return lines
 
     def step(self, nodes: Nodes, step: int) -> None:
