@@ -17,7 +17,8 @@ HEAD = """# The command line
 This page lists every option. `topokit COMMAND --help-all` prints the same.
 
 On a terminal, a command prints its answer and the main columns, and `--all` adds the rest. Piped output is complete and
-never wrapped, and the answer goes to standard error. Set `TTY_COMPATIBLE=1` to get the terminal's form in a pipe, or `TTY_COMPATIBLE=0` for the reverse.
+never wrapped, and the answer goes to standard error.
+Set `TTY_COMPATIBLE=1` to get the terminal's form in a pipe, or `TTY_COMPATIBLE=0` for the reverse.
 """
 
 TAIL = """## JSON
