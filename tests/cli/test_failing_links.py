@@ -8,6 +8,7 @@ import pytest
 
 import topokit
 from topokit.kinds.link_losses import LinkLosses
+from topokit.network import Network
 
 pytestmark = pytest.mark.integration
 
@@ -16,10 +17,32 @@ def test_compare_answers_first_and_has_a_column_per_probability(screen):
     lines = screen(
         "compare", "euclid", "one-peer-exponential", "-n", 25, "--link-failures", "0,0.3"
     ).stdout.splitlines()
-    assert lines[0] == "If 30% of the links fail, one-peer-exponential-25 needs the fewest rounds: 29."
-    assert ["euclid-25", "1", "7", "35"] in map(str.split, lines)
+    assert lines[0] == "If 30% of the links fail, one-peer-exponential-25 needs the fewest rounds: 32."
+    assert ["euclid-25", "1", "7", "40"] in map(str.split, lines)
     assert ["one-peer-exponential-25", "0", "0.11"] in map(str.split, lines)
     assert max(map(len, lines)) <= 80
+
+
+def test_failures_do_not_look_faster_than_reliable_links():
+    options = {"network": Network.uniform(24, "1Gbit/s"), "message_bytes": "1MB"}
+    columns = ["rounds", "messages", "1000x in s"]
+    reliable = topokit.compare("ring", 24, columns=columns, **options).table()[1][0][1:]
+    table = topokit.compare("ring", 24, link_failures=[0, 0.1], columns=columns, **options)
+    without_failures, failing = (row[2:] for row in table.table()[1])
+    assert without_failures == pytest.approx(reliable)
+    assert reliable[:2] == [301, 602]
+    assert failing == pytest.approx([335, 670, reliable[2] * 335 / 301])
+    row = table.rows[1]
+    assert (row["rounds_to_agree"], row["messages_to_shrink"], row["expected_worst_case_rounds"]) == (276, 552, 335)
+    assert topokit.compare("ring", 24, link_failures=0.1, goal="agreement").answer.count("335 rounds") == 1
+
+
+def test_rounds_from_random_values_are_shown_as_a_lower_bound(screen):
+    outcome = screen("compare", "random-matching", "path", "-n", 4, "--link-failures", 0.1)
+    text = " ".join(outcome.stdout.split())
+    assert "needs the fewest rounds: at least" in text
+    assert "From the worst start, another schedule may be faster." in text
+    assert "random initial values" in " ".join(outcome.stderr.split()) + text
 
 
 def test_the_plot_has_the_probability_on_its_axis():
@@ -102,9 +125,9 @@ def test_analyze_and_design_read_each_links_rate(run, lossy, words):
 
 def test_compare_has_a_column_for_a_file_of_rates(screen, lossy):
     lines = screen("compare", "links.csv", "--link-failures", "losses.csv,0").stdout.splitlines()
-    rounds = topokit.analyze(lossy).failures.rounds
+    rounds = topokit.analyze(lossy).failures.worst_case
     assert lines[0] == f"If links as in losses.csv fail, links-3 needs {rounds} rounds."
-    assert ["links-3", "2", str(rounds), "17"] in map(str.split, lines)  # (2/3)^17 / sqrt(2) is below 1/1000
+    assert ["links-3", "2", str(rounds), "18"] in map(str.split, lines)  # (2/3)^18 is below 1/1000
 
 
 def test_a_header_for_loss_rates_needs_their_file(run):

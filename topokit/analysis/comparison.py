@@ -49,10 +49,11 @@ from topokit.analysis.table import (
     is_transient_column,
 )
 from topokit.analysis.winners import best_schedule_sentence
+from topokit.analysis.worst_start import KEYS_FROM_WORST_START, LOWER_BOUND_NOTE
 from topokit.building.find_weighting import as_weighting_list, find_weighting
 from topokit.building.named import warn_of_unused_options
 from topokit.convergence import ERROR_REDUCTION_FACTOR
-from topokit.convergence.failures import UnderFailures, convergence_under_failures
+from topokit.convergence.failures import UnderFailures, convergence_under_failures, having_worst_case, with_worst_case
 from topokit.convergence.transient import transient_iterations
 from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
 from topokit.facts import Facts
@@ -246,6 +247,7 @@ def compare(
         *_notes_on_input(rows),
         *_notes_on_pairs(rows),
         *_notes_on_failures(rows, goal),
+        *_notes_on_unknown_worst_cases(rows, chosen_columns),
         *left_out,
         *label_count_reading_notes(counts, label_counts),
     )
@@ -431,6 +433,8 @@ class _RowBuilder(NamedTuple):
             if not can_fail:  # measure the row without failures in the same way as the others
                 with prefixing_errors(name):
                     report = report.having(failures=_expected_rounds_without_failures(schedule, report))
+        if _shows_costs_to_agree(self.chosen_columns) and report.failures is not None:
+            report = report.having(failures=_with_worst_start(schedule, report, report.failures))
         if self.network is not None and self.message_bytes is not None:
             if schedule.nodes != self.network.nodes:
                 raise InputError(f"the network has {self.network.nodes} nodes, but {name} has {schedule.nodes}")
@@ -484,6 +488,17 @@ def _expected_rounds_without_failures(schedule: Schedule, report: Report) -> Und
     )
     drift = None if schedule.mixing == "row-stochastic" else 0.0
     return replace(expected, method="simulated", rounds=rounds, margin=margin, drift=drift, more_than=None)
+
+
+def _shows_costs_to_agree(chosen: Sequence[Column]) -> bool:
+    return not chosen or any(column.key in KEYS_FROM_WORST_START for column in chosen)
+
+
+def _with_worst_start(schedule: Schedule, report: Report, expected: UnderFailures) -> UnderFailures:
+    """Add the rounds from the worst initial values, which the table shows."""
+    if isinstance(schedule.rule, Failing):
+        return with_worst_case(schedule.rule, expected)
+    return having_worst_case(schedule.rule, expected, report.worst_case_rounds)
 
 
 def _rescale_transients(
@@ -557,6 +572,15 @@ def _notes_on_failures(rows: Sequence[Compared], goal: Goal | None) -> list[str]
         if failures and failures.rounds is None:
             notes.append(f"{row.schedule.name} {failures.describe_convergence()}")
     return list(dict.fromkeys(notes))
+
+
+def _notes_on_unknown_worst_cases(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:
+    if not _shows_costs_to_agree(chosen):
+        return []
+    results = [row.report.failures for row in rows if row.report and row.report.failures]
+    if any(result.rounds and result.worst_case is None for result in results):
+        return [LOWER_BOUND_NOTE]
+    return []
 
 
 def _notes_on_rough_distances(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:

@@ -8,11 +8,12 @@ from typing import get_args
 
 from topokit.analysis.fields import Goal, ReportFields, context_of, mark_like_rounds
 from topokit.analysis.pairwise import lockstep_cell_in_steps, shown_steps
+from topokit.analysis.worst_start import LOWER_BOUND_CAVEAT, cell_from_worst_start
 from topokit.errors import InputError, join_with_and
 from topokit.skew.decay_factors import append_distance_settings
 from topokit.skew.steady import DISTANCE_TIE_FACTOR, distance_cell
 from topokit.text.answers import CONSENSUS_GOAL_TEXT, describe_best, finite_means
-from topokit.text.bounds import AtMost, Inexact
+from topokit.text.bounds import AtLeast, AtMost, Inexact
 from topokit.text.tables import Mean, format_for_display
 
 AMPLIFICATION_REASON = "single rounds amplify the differences that each step adds"
@@ -35,7 +36,8 @@ def _count_to_agree(report: ReportFields, *, in_steps: bool) -> float | None:
     """Return the rounds or the steps to agree. A pairwise schedule always counts steps."""
     if report.averagings_per_step:
         return None if report.pairwise is None else shown_steps(report.pairwise)
-    count = mark_like_rounds(report, report.rounds_to_agree)
+    count: float | None = mark_like_rounds(report, report.rounds_to_agree)
+    count = cell_from_worst_start("rounds_to_agree", count, report)
     if in_steps:
         count = lockstep_cell_in_steps("rounds_to_agree", count, context_of(report).rounds_per_step)
     return count
@@ -63,7 +65,10 @@ def _best_for_agreement_sentence(reports: Mapping[str, Sequence[ReportFields]]) 
             f"{subject} {verb} the fewest {unit}s that are known to {CONSENSUS_GOAL_TEXT}: {number}. There is only an "
             f"upper bound for {join_with_and(bounded, most=3)}."
         )
-    return f"{subject} {verb} the fewest {unit}s to {CONSENSUS_GOAL_TEXT}: {number}."
+    sentence = f"{subject} {verb} the fewest {unit}s to {CONSENSUS_GOAL_TEXT}: {number}."
+    if isinstance(fewest, AtLeast):
+        return f"{sentence} {LOWER_BOUND_CAVEAT}"
+    return sentence
 
 
 def _best_for_training_sentence(reports: Mapping[str, Sequence[ReportFields]]) -> str:

@@ -57,6 +57,8 @@ STEP_KEYS = {
     "worst_case_rounds": "steps_to_agree",
     "rounds_to_agree": "steps_to_agree",
 }
+# With failures, rows and CSV count from random initial values, and add the worst ones.
+WORST_START_COLUMN = Column("expected_worst_case_rounds", "worst start", "worst start", "failures.worst_case")
 # The columns of a LaTeX table if the user selects none. Together, they fit the width of a page.
 DEFAULT_LATEX_KEYS = (
     "name",
@@ -200,6 +202,9 @@ class Comparison(PickledWithoutCaches):
     If a schedule is pairwise, these outputs count all rows in gradient steps. `rows` and CSV count rounds, which for
     pairs are single averagings, and the further keys ``gap_per_step`` and ``steps_to_agree`` have the printed numbers.
 
+    With failures, these outputs count from the worst initial values, as they do without. `rows` and CSV count from
+    random values, and the further key ``expected_worst_case_rounds`` has the printed rounds.
+
     Attributes
     ----------
     left_out : tuple of str
@@ -227,6 +232,7 @@ class Comparison(PickledWithoutCaches):
         columns = list(self.columns)
         if any(column.key == "steady_distance" for column in columns):
             columns.append(DISTANCE_ERROR_COLUMN)
+        columns += self._columns_of_worst_start
         rows = []
         for compared in self.compared:
             row = {column.key: compared.cell(column) for column in columns}
@@ -248,8 +254,16 @@ class Comparison(PickledWithoutCaches):
         return {STEP_KEYS[column.key]: column for column in self.columns if column.key in STEP_KEYS}
 
     @property
+    def _columns_of_worst_start(self) -> list[Column]:
+        shows_rounds = any(column.key in ("expected_rounds", "rounds_to_agree") for column in self.columns)
+        if shows_rounds and any(row.report and row.report.failures for row in self.compared):
+            return [WORST_START_COLUMN]
+        return []
+
+    @property
     def _exported_keys(self) -> list[str]:
-        return [*(column.key for column in self.columns), *self._columns_in_steps]
+        columns = (*self.columns, *self._columns_of_worst_start)
+        return [*(column.key for column in columns), *self._columns_in_steps]
 
     def shown(self, row: Compared, column: Column) -> Cell | Mean:
         """Return a cell as people read it, in the unit of its `heading`."""

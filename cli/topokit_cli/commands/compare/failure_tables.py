@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from operator import attrgetter
 from pathlib import Path
-from statistics import fmean
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
+from topokit.analysis.worst_start import LOWER_BOUND_CAVEAT, cell_from_worst_start
 from topokit.errors import join_with_and
 from topokit.kinds.failing import describe_failures
+from topokit.text.bounds import AtLeast, qualified_mean
 from topokit.text.tables import add_weightings_to_labels, format_for_display, is_number
 from topokit_cli.commands.compare.result import ComparisonResult
 from topokit_cli.printing.output import out
@@ -17,7 +17,7 @@ from topokit_cli.printing.output import out
 if TYPE_CHECKING:
     from topokit import Comparison, Report
 
-ROUNDS_TITLE = "Rounds to reduce the expected consensus error 1000-fold, from random values:"
+ROUNDS_TITLE = "Rounds to reduce the expected consensus error 1000-fold, from the worst start:"
 
 
 class FailureProbabilities(NamedTuple):
@@ -29,9 +29,6 @@ class FailureProbabilities(NamedTuple):
 
 ReportGrid: TypeAlias = dict[str, dict[FailureProbabilities, list["Report"]]]  # each cell has one report per seed
 MetricGetter: TypeAlias = Callable[[Any], Any]  # returns a metric of a report
-
-_get_rounds = attrgetter("failures.rounds")
-_get_seconds = attrgetter("prediction.consensus.seconds")
 
 
 class FailuresResult(ComparisonResult):
@@ -117,7 +114,10 @@ def _fastest_schedule_sentence(grid: ReportGrid, get_metric: MetricGetter, unit:
     if len(costs) == 1:
         return f"{when}, {names[0]} needs {format_for_display(lowest_cost)} {unit}."
     verb = "need" if len(names) > 1 else "needs"
-    return f"{when}, {join_with_and(names, most=3)} {verb} the fewest {unit}: {format_for_display(lowest_cost)}."
+    sentence = f"{when}, {join_with_and(names, most=3)} {verb} the fewest {unit}: {format_for_display(lowest_cost)}."
+    if isinstance(lowest_cost, AtLeast):
+        return f"{sentence} {LOWER_BOUND_CAVEAT}"
+    return sentence
 
 
 def _describe_failures(links: float | str, nodes: float) -> str:
@@ -156,15 +156,25 @@ def _summarize_seeds(reports: list[Report], get_metric: MetricGetter) -> Any:
     if len(set(values)) == 1:
         return values[0]
     if all(map(is_number, values)):
-        return fmean(values)
+        return qualified_mean(values)
     return ", ".join(dict.fromkeys(map(format_for_display, values)))
 
 
+def _get_rounds(report: Any) -> Any:
+    return cell_from_worst_start("expected_rounds", report.failures.rounds, report)
+
+
+def _get_seconds(report: Any) -> Any:
+    return cell_from_worst_start("seconds_to_shrink", report.prediction.consensus.seconds, report)
+
+
 def _rounds_cell(report: Any) -> Any:
-    failures = report.failures
-    if failures.margin or failures.rounds is None:
-        return failures.rounds_text
-    return failures.rounds
+    rounds = _get_rounds(report)
+    if rounds is None:
+        return report.failures.rounds_text
+    if report.failures.margin:
+        return f"{rounds} ± {report.failures.margin}"
+    return rounds
 
 
 def _rounded_drift(report: Any) -> Any:
