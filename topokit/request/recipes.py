@@ -35,7 +35,7 @@ def with_recipes_of_candidates(ranking: Recommendation, request: Request) -> Rec
         if candidate is ranking.best:
             hashes.insert(0, inputs)
         is_users = candidate.name in TOPOLOGIES and not is_part_of_topokit(TOPOLOGIES[candidate.name])
-        if is_users or _names_users_topology(request):  # the user may edit its code, which the request does not hold
+        if is_users or _has_unread_code(request):  # the user may edit its code, which the request does not hold
             candidates.append(candidate.edited(partial(_with_partial_requests, hashes)))
             continue
         recorded = candidate.edited(partial(_with_recipe_if_computed, hashes, is_fitted))
@@ -44,7 +44,7 @@ def with_recipes_of_candidates(ranking: Recommendation, request: Request) -> Rec
             recorded = recorded.edited(partial(_with_requests, hashes))
         candidates.append(recorded)
     reference = ranking.exact_mean
-    if reference is not None and not _names_users_topology(request):
+    if reference is not None and not _has_unread_code(request):
         reference = reference.edited(partial(_with_requests, [hash_of_inputs(inputs, "reference")]))
     return replace(ranking, candidates=tuple(candidates), exact_mean=reference)
 
@@ -52,7 +52,7 @@ def with_recipes_of_candidates(ranking: Recommendation, request: Request) -> Rec
 def with_recipe_of_answer(schedule: Schedule, request: Request) -> Schedule:
     """Record a request for a search, a placement or a guess. Rankings and optimal weights have their own recipes."""
     is_chosen = request.active == "auto" or request.learn or request.add_edges or request.renumbers
-    if is_chosen and _names_users_topology(request):
+    if is_chosen and _has_unread_code(request):
         return with_partial_requests(schedule, _hash_of_request(request))
     if request.active == "auto":
         return with_recipe(schedule, _hash_of_request(request), is_named=True, chosen=["active"])
@@ -92,15 +92,29 @@ def _names_users_topology(request: Request) -> bool:
     return request.topology is not None and not _is_built_in(":".join([request.topology, *request.parameters]))
 
 
+def _graph_from_users_code(request: Request) -> Schedule | None:
+    """Return the graph of the user's function or registered topology, if the request needs nothing else from it."""
+    if request.links is None and _names_users_topology(request):
+        return request.plain
+    return None
+
+
+def _has_unread_code(request: Request) -> bool:
+    """Return whether the user may edit a topology's code without changing the hash of the request."""
+    return _names_users_topology(request) and _graph_from_users_code(request) is None
+
+
 def _hash_of_request(request: Request) -> str | None:
     """Return the hash of a request, or None if it names the user's code or a file that it has not read."""
     if any(":" in parameter for parameter in request.parameters):  # such as graph=module:function
         return None
-    if request.links is None and _names_users_topology(request):
+    if request.links is None and _has_unread_code(request):
         return None
     # The command and Python write the same request in different ways.
     defaults = {field.name: field.default for field in fields(request)}
     options = {name: getattr(request, name) for name in defaults}
+    if request.links is None:
+        options["links"] = _graph_from_users_code(request)
     if request.message_bytes is not None:
         options["message_bytes"] = parse_size(request.message_bytes)
     if request.step_seconds is not None:

@@ -179,6 +179,19 @@ def test_a_ranking_does_not_hide_an_edit_of_a_registered_topology(options):
     assert not is_same_design(winner_with(nx.wheel_graph), winner_with(nx.complete_graph))
 
 
+def own_graph(nodes):
+    return nx.wheel_graph(nodes)
+
+
+def test_a_search_on_a_function_is_known_by_the_graph_that_it_returns():
+    def request_for(graph):
+        with patch.object(nx, "wheel_graph", graph):
+            ranking = recommend(f"{__name__}:own_graph", 5, goal="training", max_degree=1, time_limit=1)
+        return recipe_of(ranking.best.schedule).inputs[0]
+
+    assert request_for(nx.cycle_graph) == request_for(nx.cycle_graph) != request_for(nx.path_graph)
+
+
 @pytest.mark.parametrize("form", ["file", "frame"])
 def test_a_table_of_label_counts_is_known_by_its_content(form, tmp_path):
     def request_for(counts):
