@@ -308,34 +308,34 @@ def spend_credit(mixer):
 
 
 def meeting_in_every_step(way, steps):
-    """Return the averagings per step and the mean model. With "join", rank 3 takes no steps."""
+    """Return the averagings per step and the mean model."""
     mixer = GossipMixer(zeros(), ring(), acid=True)
-    with mixer.join():
-        for step in range(0 if (way, mixer.rank) == ("join", 3) else steps):
-            mixer.model.weight.data += torch.from_numpy(change(mixer.rank, step))
-            mixer.mix(measure=way in ("mix", "join"))
-            if way == "calls":
-                mixer.consensus_distance(sample=4)
-                mean_model(mixer)
-            if step:
-                spend_credit(mixer)
-            if step and way == "join":
-                dist.distributed_c10d._get_default_store().wait([f"shadowed {step}"])
-        if (way, mixer.rank) == ("join", 3):
-            _report_resumptions(mixer)
+    for step in range(steps):
+        mixer.model.weight.data += torch.from_numpy(change(mixer.rank, step))
+        mixer.mix(measure=way == "mix")
+        if way == "calls":
+            mixer.consensus_distance(sample=4)
+            mean_model(mixer)
+        if step:
+            spend_credit(mixer)
     return mixer.averagings / steps, mean_model(mixer)
 
 
-def _report_resumptions(mixer):
-    """Tell the other ranks in the store when this rank averages again after each of their measurements."""
+def waiting_while_others_measure():
+    """Rank 3 has no steps. Return whether a rank is paused each time that it begins to wait for the others."""
+    mixer = GossipMixer(zeros(), ring())
     group = mixer._group
-    resume = group._gossip.resume
+    wait_for_all = group._meetings.wait_for_all
+    found = []
 
-    def resume_and_report():
-        resume()
-        dist.distributed_c10d._get_default_store().set(f"shadowed {group._meetings.count - 1}", "")
+    def look_and_wait():
+        found.append(group._gossip.is_paused)
+        return wait_for_all()
 
-    group._gossip.resume = resume_and_report
+    with mock.patch.object(group._meetings, "wait_for_all", look_and_wait), mixer.join():
+        for _ in range(0 if mixer.rank == 3 else 3):
+            mixer.mix(measure=True)
+    return found
 
 
 def rolled_back_while_measuring():

@@ -25,7 +25,7 @@ from support.runner.workers import final_parameters
 pytestmark = pytest.mark.integration
 
 UNEVEN = (0, 5, 9, 12)
-MEETING_WAYS = ("mix", "calls", "join")
+MEETING_WAYS = ("mix", "calls")
 MEETING_STEPS = 16
 STARTS = ("fresh", "loaded", "written", "resumed")
 STOP_MOMENTS = ("before its values", "before its acknowledgement", "after its acknowledgement")
@@ -205,6 +205,7 @@ def resumptions():
     calls |= {("first step", start): (ranks.with_a_long_first_step, start) for start in STARTS}
     calls["rolled back"] = (caught, ranks.rolled_back_while_measuring)
     calls["loading"] = (caught, ranks.loading_in_the_first_step)
+    calls["waiting"] = (ranks.waiting_while_others_measure,)
     calls["pauses"] = (ranks.pauses_after_meetings,)
     return dict(zip(calls, zip(*run_ranks(in_turn, 4, list(calls.values())), strict=True), strict=True))
 
@@ -214,8 +215,12 @@ def resumptions():
 def test_ranks_that_meet_in_every_step_keep_the_rate_and_the_mean(resumptions, way):
     rates, means = zip(*resumptions["meeting", way], strict=True)
     assert 0.8 < np.mean(rates) < 1.2
-    steps = [MEETING_STEPS] * 3 + [0 if way == "join" else MEETING_STEPS]
-    np.testing.assert_allclose(means, [mean_of_changes(steps)] * 4, atol=1e-12)
+    np.testing.assert_allclose(means, [mean_of_changes([MEETING_STEPS] * 4)] * 4, atol=1e-12)
+
+
+@pytest.mark.dist
+def test_a_rank_without_steps_averages_between_the_measurements_of_the_others(resumptions):
+    assert resumptions["waiting"][3] == [True, False, False, False]
 
 
 @pytest.mark.dist

@@ -14,6 +14,11 @@
 - ``correct_drift`` and ``momentum_mixing`` unwrap the optimizers of Accelerate, Lightning and Opacus. They refuse
   ``SparseAdam``.
 - Asynchronous ranks may save at different steps. If one ends, the others train on, but have no averaged model.
+- Asynchronous averaging pauses until a rank's first step, except inside ``steps()``. It also pauses from
+  ``averaged()`` or a measurement until the next step, unless the previous step had that call too.
+- If an asynchronous rank stalls during an averaging, its partner goes on without it after four seconds, and keeps
+  another copy on the CPU to complete that averaging later. Only a stall beyond the process group's time-out, or a
+  broken connection, can move the mean of the models.
 - On given links, sums of models block, and follow a tree of those links. So do the exact outer means. The only models
   that leave the links are those of a Lightning checkpoint that ranks without the file fetch from rank 0.
 - On a CPU, the mixer keeps one copy of the parameters for each peer of a round, or three copies if ranks on the same
