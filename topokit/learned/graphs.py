@@ -341,6 +341,15 @@ class _RestartBatches:
         restarts_per_worker = math.ceil((self.restarts - 1) / self.workers)
         return max(1, min(fastest_size, restarts_per_worker))
 
+    @property
+    def _varies_slack(self) -> bool:
+        """Whether every second restart begins with narrow levels, and not with fewer edges.
+
+        With fixed edges, wide levels can lead all restarts to the same graph, as on trees. A batch shares its slack, so
+        this needs batches of one restart.
+        """
+        return self.limits.fixed_pairs is not None and self.limits.nodes > MAX_SMALL_NODES
+
     def __len__(self) -> int:
         return 1 + math.ceil((self.restarts - 1) / self.batch_size)
 
@@ -367,7 +376,7 @@ class _RestartBatches:
         for number in numbers:
             rng = np.random.default_rng([self.seed, number])
             limits = self.limits
-            if number % 2 == 1 and not limits.regular:
+            if number % 2 == 1 and not limits.regular and not self._varies_slack:
                 limits = self._limits_with_fewer_edges(rng)
             try:
                 walks.append(LocalSearch(number, random_connected_graph(limits, rng), limits, rng))
@@ -385,9 +394,8 @@ class _RestartBatches:
         start_slack = START_SLACK
         if self.limits.fixed_pairs is not None:  # later cycles gain little if most edges cannot move
             max_cycles = next(cycles for max_nodes, cycles in CYCLES_WITH_FIXED_EDGES if self.limits.nodes <= max_nodes)
-            # Wide levels can lead every restart to the same graph, as on trees, so half of them start narrow.
-            if self.limits.nodes > MAX_SMALL_NODES and walks[0].number % 4 >= 2:  # each batch has one restart
-                start_slack = 3 * END_SLACK
+        if self._varies_slack and walks[0].number % 2 == 1:
+            start_slack = 3 * END_SLACK
         for walk, state, cost in barrier_search(
             objective,
             walks,
