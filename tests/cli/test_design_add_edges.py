@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -71,3 +72,20 @@ def test_refusals(run, options, reason):
     outcome = run("design", *options, "--add-edges", 1)
     assert outcome.status in (1, 2)
     assert reason in " ".join(outcome.stderr.split())
+
+
+@pytest.mark.integration
+def test_the_summary_names_a_narrow_bottleneck_and_offers_a_command_that_runs(screen):
+    Path("my lab.csv").write_text("a,b\nb,c\nc,a\nc,d\nd,e\ne,f\nf,d\n")
+    outcome = screen("analyze", "my lab.csv")
+    assert re.search(r"bottleneck +1 link \(c - d\) joins 3 nodes to the other 3\n", outcome.stdout)
+    (command,) = re.findall("topokit (design .*--add-edges.*)", outcome.stderr)
+    assert screen(*shlex.split(command)).status == 0
+    assert "bottleneck" not in screen("analyze", "better.json").stdout
+
+
+def test_a_built_in_topology_has_its_bottleneck_only_in_the_full_report(screen):
+    outcome = screen("analyze", "ring", "-n", 24)
+    assert "bottleneck" not in outcome.stdout
+    assert "--add-edges" not in outcome.stderr
+    assert "join 12 nodes to the other 12" in " ".join(screen("analyze", "ring", "-n", 24, "--all").stdout.split())

@@ -241,7 +241,7 @@ def lazy_report(
         memory=memory,
         rounds_per_step=rounds_per_step,
     )
-    report = Report.of(metrics, name=name, optimality=optimality, trees=trees)
+    report = Report.of(metrics.with_values(labels=schedule.labels), name=name, optimality=optimality, trees=trees)
     # The disagreement assumes a gradient step before each round.
     if (
         counts is not None

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeAlias
 
 import topokit
+from topokit.analysis.bottleneck import Bottleneck
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.pairwise import qualified
@@ -110,6 +111,7 @@ class ReportFields:
     messages_to_shrink: float | None = lazy_field(default=None)
     transient: Transient | None = lazy_field(default=None)
     fiedler_value: float | None = lazy_field(default=None)
+    bottleneck: Bottleneck | None = lazy_field(default=None)
     resistance: Resistances | None = lazy_field(default=None)
     acid: AcidConstants | None = lazy_field(default=None)
     disagreement: DataDisagreement | None = None

@@ -353,9 +353,13 @@ def _describe_cut_bound(report: ReportFields) -> str | None:
 
 @report_line("bottleneck")
 def _describe_bottleneck(report: ReportFields) -> str | None:
-    """The part of the network that limits the trees, and the time that doubling its bandwidth would save."""
+    """In a graph, the split of the nodes with the fewest links per pair of nodes on different sides (sparsest cut).
+
+    Above 14 nodes, a sparser cut may exist. For trees, it is the part of the network that limits them, and the time
+    that doubling its bandwidth would save.
+    """
     bounds = _tree_bounds(report)
-    return None if bounds is None else bounds.bottleneck.sentence()
+    return _sentence_or_none(report.bottleneck if bounds is None else bounds.bottleneck)
 
 
 @report_line(

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from copy import copy
 from functools import cached_property
 from typing import Any, Self
 
+from topokit.analysis.bottleneck import Bottleneck, find_bottleneck
 from topokit.analysis.costs import CostMetrics
+from topokit.graphs.adjacency import as_csr
+from topokit.kinds import Trees
+from topokit.kinds.failing import Failing
+from topokit.node_names import Name
+from topokit.spectral import DENSE_LIMIT
+from topokit.spectral.groups import translation_group_shape
 
 
 class Metrics(CostMetrics):
@@ -40,6 +48,19 @@ class Metrics(CostMetrics):
     >>> round(Metrics(design("hypercube", 16).rule).gap_per_round, 12)
     0.4
     """
+
+    labels: Sequence[Name] | None = None  # the names of the nodes; set them with `with_values`
+
+    @cached_property
+    def bottleneck(self) -> Bottleneck | None:
+        """The sparsest cut found in a fixed undirected graph, also if its links fail. A complete graph has none."""
+        rule = self.rule.base if isinstance(self.rule, Failing) else self.rule
+        if rule.period != 1 or isinstance(rule, Trees) or self.copies > 1 or not self.connected:
+            return None
+        W = rule.round(0)
+        if self.nodes > DENSE_LIMIT and translation_group_shape(as_csr(W)) is not None:
+            return None  # the other metrics of such a graph have formulas, and take less time than an eigenvector
+        return find_bottleneck(W, self.labels)
 
     @classmethod
     def computes(cls, name: str) -> bool:

@@ -53,6 +53,10 @@ NO_DISTANCE_REASON = (
     "it is computed for synchronous rounds whose rows sum to 1, with one model per node, up to 5,000 nodes, and "
     "periods that are not very long or dense, and for pairs up to 1,024 nodes"
 )
+# These keys are left out of JSON if they are None.
+OPTIONAL_JSON_KEYS = (
+    *("disagreement", "without", "failures", "trace", "goal", "averagings_per_step", "pairwise", "bottleneck"),
+)
 # The lines of the short report.
 LABELS_BEFORE_GAP = (
     "lost nodes",
@@ -109,6 +113,10 @@ class Report(ReportFields):
         Predicted seconds, if a network was passed to the command line or to `compare`.
     trees : TreeProof or None
         For a schedule of trees: their number and depth, the lower bounds on their time, and the bottleneck.
+    bottleneck : Bottleneck or None
+        For a fixed undirected graph: the sparsest cut found, with its number of ``links``, their ``pairs`` of names,
+        and the ``nodes`` and ``other_nodes`` on its sides. It is ``proved`` up to 14 nodes. A complete graph has none,
+        nor has a large one whose slowest eigenvector would take long beside the other metrics.
     disagreement : DataDisagreement or None
         The predicted disagreement of D-SGD, if label counts were passed.
     without : NodeLoss or None
@@ -178,6 +186,7 @@ class Report(ReportFields):
         if isinstance(self._source, Metrics):
             state["_rule"] = self._source.rule
             state["_label_counts"] = self._source.label_counts
+            state["_labels"] = self._source.labels
         return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -186,7 +195,7 @@ class Report(ReportFields):
         source: Metrics | ReportContext = ReportContext(**context)
         if "_rule" in state:
             metrics = Metrics(state["_rule"], label_counts=state.get("_label_counts")).with_values(**context)
-            lazy = self.of(metrics, **known)
+            lazy = self.of(metrics.with_values(labels=state.get("_labels")), **known)
             known = unevaluated_fields(lazy)
             source = lazy._source
         for name, value in known.items():
@@ -268,7 +277,7 @@ class Report(ReportFields):
         memory = context_of(self).memory
         if memory != DEFAULT_DECAY:
             values["memory"] = memory
-        for key in ("disagreement", "without", "failures", "trace", "goal", "averagings_per_step", "pairwise"):
+        for key in OPTIONAL_JSON_KEYS:
             if values[key] is None:
                 del values[key]
         for key in ("faults", "notes", "rounds", "eigenvalues"):  # put the long lists last, for readability

@@ -44,7 +44,11 @@ NODE_MARGIN = 11  # points: the radius of the largest node, and a gap
 MIN_FONT_SIZE = 5.5  # smallest readable font size, in points
 UNUSED_LINK_STYLE: dict[str, Any] = {"color": "#BEBEBE", "linewidth": 0.55}
 FAILED_LINK_STYLE: dict[str, Any] = {"color": COLOURS[1], "linewidth": 0.9, "linestyle": (0, (1, 1))}
-MARKED_LINK_STYLE: dict[str, Any] = {"color": "#7FDDB0", "linewidth": 7.0}  # a band behind the link's own line
+# The bands behind highlighted links. A bottleneck's is wider, so that both show if it is a new link.
+MARKED_LINK_STYLES: dict[str, dict[str, Any]] = {
+    "bottleneck": {"color": "#FFB38A", "linewidth": 10.0, "zorder": 0.55},
+    "new link": {"color": "#7FDDB0", "linewidth": 7.0, "zorder": 0.6},
+}
 MAX_NAME_FONT_SIZE = 8
 NAME_PADDING = 1.5  # points around a name that should be free
 MAX_MARGIN_SHARE = 0.22  # of the side of a panel, for the names on each side of the graph
@@ -122,12 +126,12 @@ class GraphPanel:
             style = UNUSED_LINK_STYLE
         self.axes.add_collection(LineCollection(paths, zorder=0.7, **style))
 
-    def draw_marked_edges(self, pairs: IntArray) -> None:
+    def draw_marked_edges(self, pairs: IntArray, kind: str) -> None:
         """Highlight edges by a band behind them, which leaves their own colours and widths as they are."""
         if not len(pairs):
             return
         paths = curves_to_polylines(edge_bezier_curves(pairs, self.layout, self.units_per_point, self.node_diameter))
-        self.axes.add_collection(LineCollection(paths, zorder=0.6, **MARKED_LINK_STYLE))
+        self.axes.add_collection(LineCollection(paths, **MARKED_LINK_STYLES[kind]))
 
     def max_line_width(self, edges: RoundEdges, strongest: float) -> float:
         """Return the largest width, in points, that the weight `strongest` can have without crowding this panel."""
@@ -309,10 +313,9 @@ def link_legend_handles(*, unused: bool, failed: bool) -> dict[str, Line2D]:
     return handles
 
 
-def marked_link_legend_handles(labels: Iterable[str]) -> dict[str, Line2D]:
-    """Return the legend handle for highlighted links. The `labels` say why they are."""
-    label = " or ".join(dict.fromkeys(labels))
-    return {label: Line2D([], [], solid_capstyle="butt", **MARKED_LINK_STYLE)} if label else {}
+def marked_link_legend_handles(kinds: Iterable[str]) -> dict[str, Line2D]:
+    """Return the legend handle for each kind of highlighted links."""
+    return {kind: Line2D([], [], solid_capstyle="butt", **MARKED_LINK_STYLES[kind]) for kind in kinds}
 
 
 def teleportation_legend_handles(mixing: dict[str, Line2D]) -> dict[str, Line2D]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Unpack
 
 import numpy as np
 
@@ -19,6 +19,7 @@ from topokit.pictures.edges import RoundEdges, edges_of_round
 from topokit.pictures.figures import (
     CAPTIONS,
     Schedules,
+    SchedulesWithReports,
     Weights,
     add_legend,
     check_drawable_node_count,
@@ -32,17 +33,11 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 
 if TYPE_CHECKING:
+    from topokit.analysis.report import Report
     from topokit.pictures.panel import GraphPanel
 
 MAX_EDGES = 300_000  # drawing this many edges takes seconds
 MAX_NODES_WITH_NAMES = 40  # node names are shown only up to this many nodes
-
-
-class MarkedLinks(NamedTuple):
-    """Links that a picture highlights, shape (k, 2), and what its legend calls them."""
-
-    pairs: IntArray
-    label: str
 
 
 @dataclass(frozen=True)
@@ -58,7 +53,7 @@ class ScheduleDrawing:
     handovers: tuple[IntArray, ...] = ()  # for TELEPORTATION: (old, new) holder of each moved model, shape (k, 2)
     trees: tuple[TreePanel, ...] = ()  # for a schedule of trees: the panels to show instead of rounds
     on_graph: bool = False  # whether the `possible` edges are those of the user's graph
-    marked: MarkedLinks | None = None
+    marked: Mapping[str, IntArray] = field(default_factory=dict)  # the edges to highlight, by their kind
 
     def unused_edges(self, position: int) -> IntArray:
         """Return the edges of the user's graph that a round does not try to use."""
@@ -149,6 +144,8 @@ def plot_graph(
     if rounds is None and ax is None and layout == "auto" and all(map(is_long_trace, named.values())):
         return plot_activity(named, width or 7.2)
     drawings = {label: _prepare_drawing(label, each, rounds, layout, len(named)) for label, each in named.items()}
+    if isinstance(named, SchedulesWithReports):
+        drawings = {label: _with_bottleneck(drawings[label], named[label], named.reports[label]) for label in named}
     shown = {label: drawing.rounds for label, drawing in drawings.items()}
     height = max(drawing.layout.height for drawing in drawings.values())
     with round_panels(named, shown, width, ax, height) as cells:
@@ -216,7 +213,7 @@ def _legend_handles(drawings: Collection[ScheduleDrawing], widest: float) -> dic
 def _marked_link_handles(drawings: Collection[ScheduleDrawing]) -> dict[str, Any]:
     from topokit.pictures.panel import marked_link_legend_handles
 
-    return marked_link_legend_handles(drawing.marked.label for drawing in drawings if drawing.marked)
+    return marked_link_legend_handles(kind for drawing in drawings for kind in drawing.marked)
 
 
 def _all_swap_levels(drawings: Collection[ScheduleDrawing]) -> IntArray:
@@ -247,8 +244,8 @@ def _draw_nodes_and_background(panel: GraphPanel, drawing: ScheduleDrawing, posi
         panel.draw_unused_edges(drawing.planned[position])
     else:
         panel.draw_unused_edges(drawing.possible)
-    if drawing.marked:
-        panel.draw_marked_edges(_directed_as_drawn(drawing.marked.pairs, drawing.edges[position]))
+    for kind, pairs in drawing.marked.items():
+        panel.draw_marked_edges(_directed_as_drawn(pairs, drawing.edges[position]), kind)
     active = None
     if drawing.trees:
         draw_trees(panel, drawing.trees[position], float(drawing.trees[0].shares.max(initial=0)))
@@ -285,7 +282,7 @@ def _prepare_drawing(
     drawing = ScheduleDrawing(compute_layout(schedule, layout), rounds, edges, possible, on_graph=on_graph)
     added = read_stored_links(schedule.provenance, schedule.nodes, "added_links")
     if len(added):
-        drawing = replace(drawing, marked=MarkedLinks(added, "new link"))
+        drawing = replace(drawing, marked={"new link": added})
     rule = schedule.rule
     if isinstance(rule, Failing):
         return replace(drawing, planned=tuple(edges_of_round(rule.base.round(t)).pairs for t in rounds))
@@ -294,6 +291,16 @@ def _prepare_drawing(
     active = tuple(np.concatenate(rule.holders(t)) for t in rounds)
     handovers = tuple(np.column_stack((moved.source, moved.target)) for moved in map(rule.handovers, rounds))
     return replace(drawing, active=active, handovers=handovers)
+
+
+def _with_bottleneck(drawing: ScheduleDrawing, schedule: Schedule, report: Report) -> ScheduleDrawing:
+    """Highlight the links of a report's bottleneck, if they are much sparser than the graph."""
+    bottleneck = report.bottleneck
+    if bottleneck is None or not bottleneck.is_narrow or not bottleneck.pairs:
+        return drawing
+    number = {name: node for node, name in enumerate(schedule.labels or range(schedule.nodes))}
+    pairs = np.array([(number[u], number[v]) for u, v in bottleneck.pairs])
+    return replace(drawing, marked={**drawing.marked, "bottleneck": pairs})
 
 
 def _graph_caption(drawings: Sequence[ScheduleDrawing]) -> str:
@@ -317,7 +324,8 @@ def _graph_caption(drawings: Sequence[ScheduleDrawing]) -> str:
         "grey edges have failed": any(each.planned and not each.on_graph for each in drawings),
         "grey links are not used in the round": links["unused"],
         "dotted links have failed": links["failed"],
-        **{f"a green band marks each {each.marked.label}": True for each in drawings if each.marked},
+        "green bands mark the new links": any("new link" in each.marked for each in drawings),
+        "orange bands mark the bottleneck": any("bottleneck" in each.marked for each in drawings),
         "dark nodes are active": any(drawing.active for drawing in drawings),
         "orange arrows hand a model over before the mixing": any(
             len(pairs) for drawing in drawings for pairs in drawing.handovers

@@ -15,6 +15,7 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components, reverse_cuthill_mckee
+from scipy.sparse.linalg import ArpackError, LinearOperator, eigsh
 
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import GraphLike, as_csr, find_one_way_edge, largest_row_sum, sparsity_pattern
@@ -22,13 +23,16 @@ from topokit.matrix import EPS, FloatArray
 from topokit.spectral.bounds import DEFAULT_TOLERANCE, DENSE_LIMIT, FAILURE_PROBABILITY, MAX_SECONDS, Interval
 from topokit.spectral.groups import laplacian_fourier_eigenvalues, translation_group_shape
 from topokit.spectral.inertia import prove_eigenvalue_floor, try_sparse_lu
-from topokit.spectral.lanczos import ExtremeEigenvalues, LanczosSettings, WidthCheck, lanczos
+from topokit.spectral.lanczos import ExtremeEigenvalues, LanczosSettings, MatVec, WidthCheck, lanczos
 from topokit.text.frames import refuse_schedule
 
 MAX_BANDWIDTH_RATIO = 4.0  # a matrix is factorised if its bandwidth is at most this many times that of a square grid
 MAX_NODES_FOR_PROOF = 250_000  # bounds are proved up to this many nodes; factorising a grid of this size takes seconds
 # Relative distance from mu_2 at which rounding errors no longer affect the signs of the pivots.
 PIVOT_SAFETY_MARGIN = 1e-6
+EIGENVECTOR_TOLERANCE = 0.1  # the residual of a rough eigenvector, relative to its eigenvalue
+ARPACK_VECTORS = 16  # ARPACK restarts after about half as many products
+MAX_EIGENVECTOR_WORK = 3e8  # multiplications
 
 
 @dataclass(frozen=True)
@@ -253,8 +257,8 @@ def _has_small_separators(L: sparse.csr_array) -> bool:
     return bool(bandwidth <= MAX_BANDWIDTH_RATIO * np.sqrt(nodes))
 
 
-def _bound_fiedler_by_inverse(L: sparse.csr_array, largest: float, settings: LanczosSettings) -> Interval | None:
-    """Bound mu_2 by Lanczos on the inverse Laplacian. Return None if the factorisation fails."""
+def _factorized_inverse(L: sparse.csr_array) -> tuple[MatVec, int] | None:
+    """Return the product with a Laplacian's pseudoinverse and its multiplications, or None if factorising fails."""
     # Rows sum to 0, so row and column 0 are redundant. Without them, the matrix is positive definite.
     factors = try_sparse_lu(L[1:, 1:])
     if factors is None:
@@ -264,10 +268,49 @@ def _bound_fiedler_by_inverse(L: sparse.csr_array, largest: float, settings: Lan
         x = np.append(0.0, factors.solve(b[1:] - b.mean()))
         return np.asarray(x - x.mean(), dtype=np.float64)
 
+    return solve, 8 * factors.L.nnz
+
+
+def rough_fiedler_vector(L: sparse.csr_array) -> FloatArray | None:
+    """Return roughly the eigenvector of mu_2 of a connected graph's Laplacian, or None if that takes too long."""
+    nodes = L.shape[0]
+    inverse = None
+    if nodes <= MAX_NODES_FOR_PROOF and _has_small_separators(L):
+        inverse = _factorized_inverse(L)
+    if inverse is not None:
+        # The largest eigenvalues of the inverse are far apart, so a few steps suffice.
+        return _rough_eigenvector(inverse[0], nodes, which="LA", ncv=6, maxiter=10)
+    work_per_restart = ARPACK_VECTORS / 2 * (L.nnz + ARPACK_VECTORS * nodes)
+    restarts = int(MAX_EIGENVECTOR_WORK / work_per_restart)
+    if not restarts:
+        return None
+    shift = L.diagonal().max()  # moves the eigenvalue 0 of the constant vector out of the way
+    return _rough_eigenvector(
+        lambda x: L @ x + shift * x.mean(), nodes, which="SA", ncv=ARPACK_VECTORS, maxiter=restarts
+    )
+
+
+def _rough_eigenvector(apply: MatVec, nodes: int, **options: Any) -> FloatArray | None:
+    start = np.random.default_rng(0).standard_normal(nodes)
+    operator = LinearOperator((nodes, nodes), apply, dtype=np.float64)
+    try:
+        _, vectors = eigsh(operator, k=1, v0=start - start.mean(), tol=EIGENVECTOR_TOLERANCE, **options)
+    except ArpackError:  # it has not converged
+        return None
+    return np.asarray(vectors[:, 0])
+
+
+def _bound_fiedler_by_inverse(L: sparse.csr_array, largest: float, settings: LanczosSettings) -> Interval | None:
+    """Bound mu_2 by Lanczos on the inverse Laplacian. Return None if the factorisation fails."""
+    factorized = _factorized_inverse(L)
+    if factorized is None:
+        return None
+    solve, work = factorized
+
     def too_wide(_: Interval, high: Interval, tolerance: float) -> bool:
         return high.width > tolerance * high.lower
 
     spectrum_range = Interval(0.0, 1 / (EPS * largest))  # eigenvalues of L below its rounding error count as 0
-    inverse = lanczos(solve, L.shape[0], spectrum_range, too_wide, 8 * factors.L.nnz, settings).high
+    inverse = lanczos(solve, L.shape[0], spectrum_range, too_wide, work, settings).high
     error = 4 * EPS * largest
     return Interval(max(0.0, 1 / inverse.upper - error), 1 / max(inverse.lower, 1e-300) + error)

@@ -152,6 +152,8 @@ def analyze(
             schedule, label, source_options.seed, counts, memory, rounds_per_step, is_short=is_short
         )
         report = report.having(goal=goal)
+        if is_short and not _is_users_graph(variant):  # the short report would not show it
+            report = report.having(bottleneck=None)
         if form.json or html:
             out.status(f"hashing {label}")
             report = report.having(hash=schedule.content_hash)
@@ -165,6 +167,17 @@ def analyze(
     _check_requirements(reports, require, min_gap, max_contraction)
     if form.on_terminal:
         _advise_next_commands(reports, variants, source_options, has_figures=bool(plot or html))
+
+
+def _is_users_graph(designed: DesignedSchedule) -> bool:
+    """Return whether the links come from the user's file or function, and not from a built-in topology."""
+    from topokit.building.find_topology import user_function_path
+    from topokit.names import Name
+
+    content = designed.source.content
+    if isinstance(content, Name):
+        return bool(user_function_path(content.topology))
+    return designed.schedule.names.is_given
 
 
 def _compute_report(
@@ -290,6 +303,8 @@ def _advise_next_commands(
 
     if not has_figures and "-" not in source_options.sources:
         _advise_plot(reports)
+    if len(reports) == 1:
+        _advise_adding_links(reports[0], variants[0], source_options)
     if len(reports) > 1 or not _can_design_exact_mean(reports[0], source_options):
         return
     report, designed = reports[0], variants[0]
@@ -327,8 +342,27 @@ def _advise_exact_sequence(report: topokit.Report) -> None:
     out.advise("Design the exact mean for nodes that can all connect", command)
 
 
-def _advise_exact_mean_on_graph(designed: DesignedSchedule, source_options: SourceOptions) -> None:
-    """Print the command that designs the exact mean on the same graph."""
+def _advise_adding_links(report: topokit.Report, designed: DesignedSchedule, source_options: SourceOptions) -> None:
+    """Print the command that adds links, if the user's graph has a narrow bottleneck."""
+    from topokit.system.sizes import ADDED_EDGES_NODES_LIMIT
+
+    if not _is_users_graph(designed) or report.bottleneck is None or not report.bottleneck.is_narrow:
+        return
+    links = source_options.links
+    if report.nodes > ADDED_EDGES_NODES_LIMIT.most or "-" in source_options.sources or links.directed:
+        return
+    if not designed.source.is_graph or links.without:  # the command would not design for the same links
+        return
+    words = _design_command_for_graph(designed, source_options)
+    if links.directed is False:
+        words.append("--undirected")
+    if designed.weights not in (None, "given", "uniform"):
+        words += ["--weights", designed.weights]
+    out.advise("Add links", shell.join([*words, "--add-edges", "3", "-o", "better.json"]))
+
+
+def _design_command_for_graph(designed: DesignedSchedule, source_options: SourceOptions) -> list[str]:
+    """Return the first words of a design command that reads the same graph."""
     from topokit.names import Name
 
     words = ["topokit", "design", designed.source.text]
@@ -339,6 +373,12 @@ def _advise_exact_mean_on_graph(designed: DesignedSchedule, source_options: Sour
     for header in source_options.links.header:
         if header_for_table("edges", [header]):
             words += ["--header", header]
+    return words
+
+
+def _advise_exact_mean_on_graph(designed: DesignedSchedule, source_options: SourceOptions) -> None:
+    """Print the command that designs the exact mean on the same graph."""
+    words = _design_command_for_graph(designed, source_options)
     out.advise("Design the exact mean", shell.join([*words, "--for", "exact-mean", "-o", "exact-mean.json"]))
 
 
@@ -376,6 +416,8 @@ class ReportsResult(Result):
                 lines, theory = split_off_theory_lines(report)
             else:
                 lines = main_lines(report)
+                if report.bottleneck is not None and report.bottleneck.is_narrow:
+                    lines = _with_line_after_gap(lines, ("bottleneck", report.bottleneck.sentence()))
                 theory = []
             out.facts(lines)
             if theory:
@@ -388,6 +430,11 @@ class ReportsResult(Result):
                 out.text("\nSee all metrics and the mixing matrix with --all.")
             else:
                 out.text("\nSee all metrics with --all.")
+
+
+def _with_line_after_gap(lines: list[tuple[str, str]], line: tuple[str, str]) -> list[tuple[str, str]]:
+    position = next((k + 1 for k, (label, _) in enumerate(lines) if label == "spectral gap"), 0)
+    return [*lines[:position], line, *lines[position:]]
 
 
 def _check_requirements(
