@@ -143,7 +143,7 @@ def test_a_column_of_weights_is_not_both_used_and_ignored(run):
     assert "edges were ignored" in printed
 
 
-@pytest.mark.parametrize("command", ["plot -o w.svg"])
+@pytest.mark.parametrize("command", ["plot -o w.svg", "compare"])
 def test_notes_on_one_file_are_printed_once_for_all_weightings(run, command):
     Path("w.csv").write_text(WEIGHTED_EDGES)
     done = run(*command.split(), "w.csv", "--weights", "metropolis,laplacian")

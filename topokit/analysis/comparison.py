@@ -68,6 +68,7 @@ from topokit.readers.rate_matrices import is_rate_matrix_header
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.notes import labelled_notes
 from topokit.schedule.shortened import padded_to_step
 from topokit.skew import LabelCounts, LabelCountsLike
 from topokit.skew.counts import label_count_reading_notes
@@ -542,11 +543,7 @@ def _rescale_row_transient(row: Compared, sigma: float, zeta: float, *, shown: b
 
 def _notes_on_input(rows: Sequence[Compared]) -> list[str]:
     """Return the notes on how each schedule's input was read, for example that its edge weights were ignored."""
-    notes: list[str] = []
-    for row in rows:
-        if row.schedule:
-            notes += [f"{row.name}: {note}" for note in row.schedule.notes]
-    return list(dict.fromkeys(notes))
+    return labelled_notes((row.name, row.schedule) for row in rows if row.schedule)
 
 
 def _notes_on_pairs(rows: Sequence[Compared]) -> list[str]:

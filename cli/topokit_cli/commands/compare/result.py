@@ -80,7 +80,8 @@ class ComparisonResult(TableResult):
             if row.report is None:
                 continue
             for note in notes_so_far(row.report):
-                if f"{row.name}: {note}" not in self.table.left_out:
+                is_about_input = row.schedule is not None and note in row.schedule.notes  # the table has those
+                if not is_about_input and f"{row.name}: {note}" not in self.table.left_out:
                     out.note(f"{row.name}: {note}")
 
 
