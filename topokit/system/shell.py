@@ -15,9 +15,9 @@ def quote(word: str) -> str:
     """Return a word with the quotes that it needs to reach a program unchanged."""
     if not IS_WINDOWS:
         return shlex.quote(word)
-    # cmd.exe expands %NAME% even within quotes, so such signs stand outside them, and are escaped.
+    # cmd.exe expands %NAME% even within quotes, but no variable has quotes in its name.
     if word.count("%") > 1:
-        return "^%".join(_in_double_quotes(part) if part else "" for part in word.split("%"))
+        return "%".join(_in_double_quotes(part) if part else "" for part in word.split("%"))
     return word if PLAIN_WINDOWS_WORD_PATTERN.fullmatch(word) else _in_double_quotes(word)
 
 

@@ -26,6 +26,8 @@ def run_searches(restart, count, report=None, at_most=-math.inf, deadline=math.i
 @pytest.fixture
 def forked(monkeypatch):
     """Start processes that have loaded everything. The test of `learn` with workers starts them as users do."""
+    if "fork" not in multiprocessing.get_all_start_methods():
+        pytest.skip("this system cannot fork")
     context = multiprocessing.get_context("fork")
     monkeypatch.setattr(multiprocessing, "get_context", lambda method: context)
 

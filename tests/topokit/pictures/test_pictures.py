@@ -1,5 +1,6 @@
 """`topokit.pictures`: the figures show the numbers they claim to show, and are written whole."""
 
+import re
 import sys
 from functools import partial
 from itertools import pairwise
@@ -15,7 +16,7 @@ from matplotlib.text import Text
 
 import topokit
 from topokit.designer import design, design_graph, design_matrix
-from topokit.errors import InputError
+from topokit.errors import InputError, how_to_install
 from topokit.pictures import PLOTS, caption, plot_comparison, plot_consensus, plot_graph, plot_spectra
 from topokit.pictures.comparison import short_labels
 from topokit.pictures.figures import COMMON_TOPOLOGIES, topology_styles
@@ -273,7 +274,7 @@ def test_names_in_any_letters_are_drawn_as_they_are_and_formulas_are_typeset(tmp
 def test_without_matplotlib_it_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     for use in (partial(plot_graph, design("ring", 4)), partial(check_figure_suffix, "a.png")):
-        with pytest.raises(InputError, match=r'pip install -e "\.\[plot\]"'):
+        with pytest.raises(InputError, match=re.escape(how_to_install("plot"))):
             use()
 
 

@@ -19,7 +19,7 @@ WINDOWS_WORDS = {
     "R&D|<x>^(1)": '"R&D|<x>^(1)"',
     "my runs\\": '"my runs\\\\"',
     'a"b&c': '"a""b&c"',
-    "a%PATH%": '"a"^%"PATH"^%',
+    "a%PATH%": '"a"%"PATH"%',
 }
 
 

@@ -55,6 +55,7 @@ def test_on_windows_a_write_waits_for_a_reader_to_close_the_file(tmp_path, monke
     assert (tmp_path / "log").read_text() == "new"
 
 
+@pytest.mark.skipif(os.name == "nt", reason="Windows has no umask and no /dev/null")
 def test_writes_follow_symlinks_support_devices_and_respect_the_umask(tmp_path):
     (tmp_path / "link.txt").symlink_to("real.txt")
     old = os.umask(0o027)
