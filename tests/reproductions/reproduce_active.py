@@ -6,10 +6,12 @@ runs takes about an hour of one core. It needs Fashion-MNIST's files, as `topoki
 Each setting trains with the powers of two, all nodes, and the numbers that the rules choose. Each number has three
 seeds, and the learning rate whose mean validation loss beats those at sqrt(2) times more and less. The tables compare
 the mean test losses of the averaged models. The rule's constants were fixed before NEURAL and CONVEX were trained.
+Where `topokit active-nodes` chooses the topology of a setting, the cheaper topology that it offers is trained too.
 """
 
 import argparse
 import json
+from dataclasses import replace
 from functools import cache
 from math import inf, isfinite
 from pathlib import Path
@@ -21,7 +23,8 @@ from results_page import command, documented
 from training_runs import RESULTS_FOLDER, Table, rounded
 
 from topokit import optimal_active_nodes
-from topokit.topologies.active_nodes import ActiveNodes
+from topokit.topologies.active_nodes import ActiveNodes, cheapest_equal_result
+from topokit_cli.commands.active_nodes.command import DEFAULT_BOUND_TOPOLOGIES
 
 RESULTS = RESULTS_FOLDER / "active.jsonl"
 PAGE = RESULTS_FOLDER / "README.md"
@@ -52,6 +55,7 @@ CONVEX = (
     Setting("ring", 100, 1000, "logistic", "SGD", 8, 0.1),
     Setting("base-2", 200, 300, "logistic", "SGD", 4, None),
 )
+CHOSEN = tuple(setting for setting in NEURAL if setting.inner == "exponential")  # the command's choice
 FIRST_EXPONENT = -6.0  # learning rates are 2 ** exponent
 RIVAL_EXPONENTS = (-0.5, 0.0, 0.5)  # relative to the best so far
 
@@ -115,6 +119,40 @@ def train_missing(losses: Losses, setting: Setting) -> None:
         exponent = losses.best_exponent(setting, active)
 
 
+@cache
+def cheaper_offer(setting: Setting) -> ActiveNodes:
+    """Return the topology with fewer messages that `topokit active-nodes` offers beside its choice."""
+    return cheapest_equal_result([advice_for(replace(setting, inner=inner)) for inner in DEFAULT_BOUND_TOPOLOGIES])
+
+
+def train_cheaper_offer(losses: Losses, setting: Setting) -> None:
+    offer = cheaper_offer(setting)
+    cheaper = replace(setting, inner=offer.inner)
+    start = losses.best_exponent(setting, advice_for(setting).recommended)
+    while missing := losses.missing_exponents(cheaper, offer.recommended, start):
+        print(f"{cheaper}: {offer.recommended} active, rates 2^{missing}", flush=True)
+        losses.train(cheaper, offer.recommended, missing)
+
+
+def cheaper_table(losses: Losses) -> Table:
+    """Return the messages and the test loss of each chosen topology, and of the cheaper one."""
+    rows = []
+    for setting in CHOSEN:
+        chosen = advice_for(setting)
+        offer = cheaper_offer(setting)
+        chosen_loss = losses.tuned(setting, chosen.recommended)
+        cheaper_loss = losses.tuned(replace(setting, inner=offer.inner), offer.recommended)
+        rows.append(
+            [
+                f"{setting}, {chosen.recommended} active",
+                f"{offer.inner}, {offer.recommended} active",
+                f"{100 * offer.prediction.messages / chosen.prediction.messages:.0f}",
+                f"{100 * (cheaper_loss / chosen_loss - 1):.1f}",
+            ]
+        )
+    return Table(["setting", "cheaper topology", "% of the messages", "% more test loss"], rows)
+
+
 def choices(losses: Losses, setting: Setting) -> dict[str, int]:
     """Return the number of active nodes that each rule chooses."""
     advice = advice_for(setting)
@@ -163,6 +201,7 @@ def tables(losses: Losses) -> dict[str, Table]:
     return {
         "active": Table(["rule", "mean", "worst", "convex", "active"], summary),
         "active-settings": Table(["setting", "best number", "its test loss", *headings], details),
+        "active-cheaper": cheaper_table(losses),
     }
 
 
@@ -174,6 +213,8 @@ def main() -> int:
     losses = Losses(options.results)
     for setting in CALIBRATION + NEURAL + CONVEX:
         train_missing(losses, setting)
+    for setting in CHOSEN:
+        train_cheaper_offer(losses, setting)
     if options.results.resolve() == RESULTS:
         for path, text in documented(tables(losses), PAGE).items():
             path.write_text(text)

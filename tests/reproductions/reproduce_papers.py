@@ -31,7 +31,8 @@ SAME_ACCURACY = 0.5  # the averaged model gets a column if it differs from the n
 # The x-axis of each paper's figure is its budget.
 PAPERS = {"teleportation": "step", "acid": "step", "exponential": "step", "learned": "step", "squarm": "bytes"}
 PAPERS["stragglers"] = "predicted"
-EXPERIMENTS = (*PAPERS, "learned-128", "squarm-lenet")  # each has a settings file, and a table in the raw results
+# Each experiment has a settings file, and a table in the raw results.
+EXPERIMENTS = (*PAPERS, "learned-128", "squarm-lenet", "equal-bytes")
 EQUAL_RATES = (0.04, 0.08)  # the tuned rates of SQuARM-SGD's recipes on Dirichlet data
 
 

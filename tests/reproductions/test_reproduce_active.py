@@ -23,6 +23,7 @@ from reproduce_active import (
 from results_page import documented
 from torch.utils.data import TensorDataset
 
+from topokit_cli.commands.active_nodes.prediction import CHEAPER_TOPOLOGY_CAVEAT
 from topokit_trainer import train
 
 pytestmark = pytest.mark.integration
@@ -71,6 +72,11 @@ def test_the_recommendation_trains_about_as_well_as_the_best_number():
     assert fmean(percentages) <= 1.5
     assert max(percentages) <= 4
     assert active_share(STORED, "recommended") <= 50
+
+
+def test_the_cheaper_topologies_end_as_much_higher_as_the_command_says():
+    percentages = [float(row[-1]) for row in reproduce_active.cheaper_table(STORED).rows]
+    assert f"{min(percentages):.0f} to {max(percentages):.0f} %" in CHEAPER_TOPOLOGY_CAVEAT
 
 
 def test_the_tables_show_the_stored_runs():

@@ -117,6 +117,10 @@ def test_each_figure_ends_at_the_accuracies_of_its_table(paper):
         ("teleportation", "Dirichlet", "TELEPORTATION, ring", "D-SGD, ring"),
         ("teleportation", "Dirichlet", "TELEPORTATION, Base-2", "D-SGD, Base-2"),
         ("teleportation", "Dirichlet", "TELEPORTATION, Base-2", "D-SGD, random pairs"),
+        ("teleportation", "Dirichlet", "TELEPORTATION, complete", "TELEPORTATION, Base-2"),
+        ("exponential", "i.i.d., batches of 4", "all-reduce, every 2 steps", "one-peer exponential"),
+        ("exponential", "Dirichlet, batches of 4", "all-reduce, every 2 steps", "one-peer exponential"),
+        ("equal-bytes", "Dirichlet", "all-reduce, every 2 steps", "random pairs"),
         ("acid", "i.i.d.", "gossip, 2 averagings", "A²CiD², 1 averaging"),
         ("exponential", "i.i.d., batches of 4", "static exponential", "one-peer exponential"),
         ("learned", "sorted", "learned, Metropolis-Hastings", "ring lattice"),
@@ -144,6 +148,11 @@ def test_the_learned_and_the_random_graph_tie_with_equal_weights(weights):
     learned, _ = accuracy("learned", "sorted", f"learned, {weights}")
     random, _ = accuracy("learned", "sorted", f"random, {weights}")
     assert learned == pytest.approx(random, abs=0.2)
+
+
+def test_corrected_pairs_tie_with_an_all_reduce_in_every_second_step_as_design_says():
+    pairs = accuracy("equal-bytes", "Dirichlet", "random pairs, corrected")
+    assert pairs == pytest.approx(accuracy("equal-bytes", "Dirichlet", "all-reduce, every 2 steps"), abs=0.3)
 
 
 def test_at_its_own_rate_the_trigger_beats_a_longer_period_but_not_signs():
@@ -190,6 +199,7 @@ def noise_between_nodes(name):
 
 def test_the_noise_between_nodes_orders_the_graphs_with_small_batches():
     named = regimes("exponential")["i.i.d., batches of 4"]
+    del named["all-reduce, every 2 steps"]  # it mixes without a graph
     noise = {name: noise_between_nodes(method.values["schedule"][0]) for name, method in named.items()}
     loss = {name: final(stored().chosen(method), "validation_loss").mean for name, method in named.items()}
     assert sorted(named, key=noise.get) == sorted(named, key=loss.get)
