@@ -98,5 +98,5 @@ def _best_for_training_sentence(reports: Mapping[str, Sequence[ReportFields]]) -
         if not is_named_as_best and distance <= limit:
             about_as_good.append(name)
     if about_as_good:
-        text += f" About as good: {join_with_and(about_as_good, most=3)}."
+        text += f" About the same distance: {join_with_and(about_as_good, most=3)}."
     return text + left_out

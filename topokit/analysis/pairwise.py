@@ -12,7 +12,7 @@ from numpy.typing import ArrayLike
 
 from topokit.convergence.pairwise.agreement import PairwiseAgreement
 from topokit.convergence.pairwise.clocks import AcidPairs
-from topokit.errors import InputError
+from topokit.errors import InputError, count
 from topokit.kinds import Pairwise
 from topokit.matrix import FloatArray
 from topokit.text.bounds import About, AtLeast, AtMost, Inexact, map_increasing
@@ -28,10 +28,10 @@ KEYS_IN_STEPS = ("gap_per_round", *COUNTS_OF_ROUNDS, *COSTS_PER_ROUND)
 
 def steps_note(rounds_per_step: int) -> str:
     """Say what a table with pairs counts."""
-    pairs = "pairs average on Poisson clocks, as in the paper on A2CiD2, and are counted in gradient steps"
-    if rounds_per_step == 1:
-        return f"{pairs}; other schedules are counted in rounds"
-    return f"{pairs}; so are other schedules, with {rounds_per_step} rounds per step"
+    return (
+        "The table counts gradient steps. Pairs average at random times (on Poisson clocks), and other schedules have "
+        f"{count(rounds_per_step, 'round')} per step."
+    )
 
 
 def qualified(value: float, agreement: PairwiseAgreement, bound: type[Inexact] = AtMost) -> float:
