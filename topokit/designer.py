@@ -98,6 +98,11 @@ def design(
     GraphError
         If the topology does not exist for this number of nodes, or the graph cannot be given these weights.
 
+    Warns
+    -----
+    InputWarning
+        If Ctrl-C, or a notebook's interrupt, ends a search or an optimisation. Its best result so far is returned.
+
     See Also
     --------
     topokit.design_graph : Give mixing weights to a graph.
@@ -153,6 +158,7 @@ def design(
             raise InputError(f"a graph has no parameters, got {next(iter(parameters))!r}")
         schedule = design_from_facts(facts, with_seed(weights, seed), weight_options)
     failure_seed = seed if isinstance(seed, int) else 0
+    warn_if_interrupted(schedule)
     return facts.without_measured_rates().schedules_with_failures(schedule, failure_seed)[0]
 
 
@@ -260,9 +266,10 @@ def design_graph(
         inputs = Inputs.of(keywords)
         links = read_links(graph, None, weights, inputs)
         facts = read_facts(replace(links, name=name or links.name), inputs)
-        schedule = design_from_facts(facts, weights, weight_options)
+        schedule = warn_if_interrupted(design_from_facts(facts, weights, weight_options))
         return facts.without_measured_rates().schedules_with_failures(schedule)[0]
-    return design_plain_graph(graph, weights, weight_options, name).recording(**node_order_provenance(graph))
+    schedule = warn_if_interrupted(design_plain_graph(graph, weights, weight_options, name))
+    return schedule.recording(**node_order_provenance(graph))
 
 
 @checks_argument_types
@@ -308,6 +315,13 @@ def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
 def was_interrupted(schedule: Schedule) -> bool:
     """Return whether Ctrl-C interrupted the search or optimisation that produced a schedule."""
     return schedule.origin.was_stopped_by("interrupt")
+
+
+def warn_if_interrupted(schedule: Schedule) -> Schedule:
+    """Return a schedule, with a warning if Ctrl-C cut its design short."""
+    if was_interrupted(schedule):
+        warn_user(f"the design of {schedule.name} was interrupted; this is the best result so far")
+    return schedule
 
 
 def raise_if_interrupted(schedule: Schedule) -> Schedule:

@@ -19,7 +19,7 @@ from topokit.building.find_topology import (
 )
 from topokit.building.find_weighting import with_seed
 from topokit.building.named import BuiltTopology, design_named_topology
-from topokit.designer import design_from_facts, raise_if_interrupted
+from topokit.designer import design_from_facts, raise_if_interrupted, warn_if_interrupted
 from topokit.errors import GraphError, InputError
 from topokit.facts import Facts, read_facts
 from topokit.graphs.links import Links
@@ -132,7 +132,10 @@ def as_schedule(
     >>> as_schedule([[0.333] * 3] * 3).claims.exact_averaging
     True
     """
-    schedule, facts = Source.read_single(what, Inputs.of(keywords), weights).design(nodes, seed, weights)
+    source = Source.read_single(what, Inputs.of(keywords), weights)
+    schedule, facts = source.design(nodes, seed, weights)
+    if schedule is not source.content:
+        warn_if_interrupted(schedule)
     return facts.without_measured_rates().schedules_with_failures(schedule, seed or 0)[0]
 
 
