@@ -11,6 +11,7 @@ import typer
 from topokit.system.garbage import postpone_first_full_collection
 from topokit.system.own_code import has_imported_own_code, reserving_stdout
 from topokit.system.pipes import discard_output, ignoring_closed_pipes
+from topokit.system.threads import let_idle_threads_sleep
 from topokit.version import __version__
 from topokit_cli.commands.index import LazyGroup
 from topokit_cli.exit_status import BAD_INPUT, BAD_USAGE, INTERRUPTED, InterruptedWithResultError, explain_error
@@ -75,6 +76,7 @@ def root(
 def run_program() -> int:
     """Call `main` in a process that does nothing else, and can therefore spend less time on garbage collection."""
     postpone_first_full_collection()
+    let_idle_threads_sleep()
     status = main()
     _skip_collections_at_exit()
     return status

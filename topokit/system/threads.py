@@ -1,4 +1,4 @@
-"""The number of usable cores, and a limit on BLAS threads for small matrices."""
+"""The number of usable cores, how OpenMP's threads wait, and a limit on BLAS threads for small matrices."""
 
 from __future__ import annotations
 
@@ -16,6 +16,17 @@ CGROUP_ROOT = Path("/sys/fs/cgroup")
 CPU_QUOTA_FILES = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
 # Up to this many matrix rows, extra BLAS threads gain less time than they can lose waiting for each other.
 MAX_SINGLE_THREAD_ROWS = 1500
+OPENMP_WAIT_VARIABLES = {"OMP_WAIT_POLICY", "GOMP_SPINCOUNT", "KMP_BLOCKTIME", "KMP_LIBRARY"}
+
+
+def let_idle_threads_sleep() -> None:
+    """Keep OpenMP's threads from spinning while they wait, unless the user has chosen how they wait.
+
+    If another program occupies one core, a spinning thread takes the time that the thread which it waits for needs.
+    Sleeping changes no result. Call this before PyTorch is imported, because OpenMP reads its variables only once.
+    """
+    if not os.environ.keys() & OPENMP_WAIT_VARIABLES:
+        os.environ["OMP_WAIT_POLICY"] = "PASSIVE"
 
 
 def limit_blas_threads(order: int) -> AbstractContextManager[object]:
@@ -38,7 +49,7 @@ def _threadpool_controller(modules: int) -> ThreadpoolController:
 
 
 def usable_cores() -> int:
-    """Count the cores that this process may use, respecting CPU affinity and container quotas."""
+    """Count the cores that this process may use, respecting CPU affinity, container quotas and Slurm's share."""
     cores = os.cpu_count() or 1
     if hasattr(os, "sched_getaffinity"):  # not on macOS and Windows
         cores = len(os.sched_getaffinity(0))
@@ -47,4 +58,7 @@ def usable_cores() -> int:
             quota, period = (int(number) for file in files for number in (CGROUP_ROOT / file).read_text().split())
             if quota > 0:  # -1 means no quota
                 cores = min(cores, max(1, math.ceil(quota / period)))
+    slurm_cpus = os.environ.get("SLURM_CPUS_PER_TASK", "")  # not every cluster binds a task to its CPUs
+    if slurm_cpus.isdecimal():
+        cores = min(cores, max(1, int(slurm_cpus)))
     return cores
