@@ -165,6 +165,11 @@ def override_settings(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> d
 
 def require_known_option(function: str, name: str, known: Collection[str], see: str) -> None:
     """Raise `InputError` if a keyword argument of `function` is unknown. Suggest another, or else where to look."""
+    if name == "processes" and name not in known:
+        raise InputError(
+            f"{function}() has no option 'processes'; to use several processes, put the call in a script and run "
+            "`torchrun --standalone --nproc-per-node 2 script.py`, or run `topokit train` with --processes 2"
+        )
     if name not in known:
         intended = "lr" if name == "learning_rate" else name  # these two are too unlike for a close match
         hint = did_you_mean(intended, known) or f"see {see}"

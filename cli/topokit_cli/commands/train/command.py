@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import partial
@@ -123,7 +124,7 @@ class LaunchOptions:
         in_this_process = self.processes == 1 and not self.survive
         if in_this_process and not config.search_active:
             return run_schedule(run.schedule, config, report, brief=brief)
-        with TemporaryDirectory() as scratch:
+        with TemporaryDirectory() as scratch, ExitStack() as lock:
             # Ranks return their results through a folder. Without --out, it is temporary and holds no checkpoints.
             folder = config.out or Path(scratch, "run")
             if not config.out:
@@ -133,7 +134,9 @@ class LaunchOptions:
             else:
                 start_server()  # the fork server imports PyTorch in parallel with this process
                 from topokit_trainer.runner.launch.launcher import start_ranks
+                from topokit_trainer.runner.ranks.folder_lock import locking_folder
 
+                lock.enter_context(locking_folder(folder))
                 file = str(Path(scratch, "schedule.json"))
                 run.schedule.save(file)
                 if is_given_partition(config.partition):  # the ranks get only its name

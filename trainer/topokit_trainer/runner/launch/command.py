@@ -139,8 +139,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             run_schedule(source, config, report, brief=parsed.brief)
         except (TopokitError, RuntimeError) as error:
             return _report_failure(error)
-    except KeyboardInterrupt:
-        if under_torchrun and os.environ.get("RANK") == "0":
+    except KeyboardInterrupt as interruption:
+        has_advised = bool(interruption.args)  # a run that has saved says so itself
+        if under_torchrun and os.environ.get("RANK") == "0" and not has_advised:
             _print_to_stderr(f"interrupted: {how_to_resume(config)}")
         return INTERRUPTED
     return 0

@@ -22,6 +22,7 @@ from topokit_trainer.runner.checks import algorithm_for
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option, arguments_from_config
 from topokit_trainer.runner.launch.command import FAILED, INTERRUPTED, REFUSED
 from topokit_trainer.runner.launch.rank_processes import POLL_SECONDS, RankExit, RankProcesses
+from topokit_trainer.runner.ranks.folder_lock import locking_folder
 from topokit_trainer.runner.ranks.process_group import configured_device
 from topokit_trainer.runner.ranks.signals import TERMINATED, StopSignals
 from topokit_trainer.runner.record.telemetry import Reporter, append_line, how_to_resume, make_folder, write_json
@@ -71,8 +72,9 @@ def start_ranks(
         words.append("--quiet")
     if brief:
         words.append("--brief")
-    launcher = Launcher(words, processes, config, survival, say)
-    status = launcher.run()
+    with locking_folder(config.out):
+        launcher = Launcher(words, processes, config, survival, say)
+        status = launcher.run()
     # On a real clock, and after saving, rank 0 prints this advice itself.
     if status in (INTERRUPTED, TERMINATED) and not uses_real_clock(schedule, config, processes):
         if advice:
@@ -161,7 +163,7 @@ class Launcher:
             make_folder(config.out)
             if config.overwrite:
                 self._log_file.unlink(missing_ok=True)
-        self.ranks = RankProcesses(words, processes)
+        self.ranks = RankProcesses(words, processes, config.out)
 
     def run(self) -> int:
         """Start the ranks and wait for the end of the run; return the exit status."""

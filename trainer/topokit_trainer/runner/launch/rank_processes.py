@@ -24,6 +24,7 @@ from topokit_trainer.common.ranks.error_file import ERROR_FILE_VARIABLE, read_er
 from topokit_trainer.common.ranks.run_store import require_multi_rank_support
 from topokit_trainer.runner.launch.command import LAUNCHED_ENV_VAR
 from topokit_trainer.runner.launch.forked import start_program
+from topokit_trainer.runner.ranks.folder_lock import LOCKED_FOLDER_VARIABLE
 
 POLL_SECONDS = 0.05  # seconds
 # The seconds that a process gets to finish its step and save, and to exit, before a stronger signal is sent.
@@ -59,10 +60,11 @@ class RankProcesses:
         The process of each rank whose exit has not yet been reported by `exits`.
     """
 
-    def __init__(self, words: Sequence[str], size: int) -> None:
+    def __init__(self, words: Sequence[str], size: int, locked_folder: Path | None = None) -> None:
         require_multi_rank_support()
         self.words = words
         self.size = size
+        self._locked_folder = locked_folder
         self.running: dict[int, BaseProcess] = {}
         self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         self._error_files = TemporaryDirectory()
@@ -85,6 +87,8 @@ class RankProcesses:
             LAUNCHED_ENV_VAR: "1",
             "TOPOKIT_NODE": "by-rank",  # these ranks play all nodes, not that of this host
         }
+        if self._locked_folder is not None:
+            environment[LOCKED_FOLDER_VARIABLE] = str(self._locked_folder.resolve())
         environment.pop("TORCHELASTIC_RUN_ID", None)
         self.running[rank] = start_program(self.words, environment)
         return self.running[rank].pid

@@ -14,9 +14,11 @@ from stat import S_ISSOCK
 
 import torch
 import torch.distributed as dist
+from threadpoolctl import threadpool_limits
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
+from topokit.system.threads import usable_cores
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.precision import tf32
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_default_group, make_group
@@ -26,7 +28,10 @@ from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.run_store import open_store
 from topokit_trainer.common.ranks.world import World, collective
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.ranks.folder_lock import locking_folder_for_ranks
 from topokit_trainer.runner.ranks.liveness import watch_ranks
+
+THREAD_COUNT_VARIABLES = {"OMP_NUM_THREADS", "MKL_NUM_THREADS"}  # PyTorch reads these
 
 
 def configured_device(config: TrainConfig) -> torch.device:
@@ -89,7 +94,15 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
     no process group, unless a backend is requested.
 
     With ``grouped=False``, the ranks share only the store, so that each can leave and rejoin independently.
+
+    The run's folder is locked until the block ends.
     """
+    with _connect_ranks(config, grouped) as world, locking_folder_for_ranks(config.out, world):
+        yield world
+
+
+@contextmanager
+def _connect_ranks(config: TrainConfig, grouped: bool) -> Iterator[World]:
     install_error_hook()
     device = _device_of_rank(config)
     has_group = dist.is_initialized()
@@ -98,11 +111,7 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
     with ExitStack() as restore:
         if device.type == "cuda":
             restore.enter_context(torch.cuda.device(device))
-        restore.callback(torch.set_num_threads, torch.get_num_threads())
-        if config.threads is not None:
-            torch.set_num_threads(config.threads)
-        elif config.problem:  # NumPy computes the gradients, and two pools of spinning threads slow each other down
-            torch.set_num_threads(1)
+        restore.enter_context(_using_threads(config))
         if config.tf32:  # PyTorch's convolutions use it by default
             restore.enter_context(tf32(torch.backends.cuda.matmul, is_allowed=True))
         if size == 1 and not (is_launched and config.backend != "auto"):
@@ -121,6 +130,26 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
                     timeout = torch_private.timeout_of(dist.group.WORLD, device)
                 with watch_ranks(world, timeout or config.timeout_on(device.type)) as watched:
                     yield watched
+
+
+@contextmanager
+def _using_threads(config: TrainConfig) -> Iterator[None]:
+    """Set the number of threads for the duration of a run."""
+    before = torch.get_num_threads()
+    cores = usable_cores()
+    # The libraries know neither a container's quota nor Slurm's share. More threads than cores are the user's choice.
+    is_default_too_high = cores < before <= (os.cpu_count() or 1) and not os.environ.keys() & THREAD_COUNT_VARIABLES
+    with ExitStack() as restore:
+        restore.callback(torch.set_num_threads, before)
+        if is_default_too_high and config.threads is None:
+            torch.set_num_threads(cores)
+            if "OPENBLAS_NUM_THREADS" not in os.environ:
+                restore.enter_context(threadpool_limits(cores, user_api="blas"))
+        if config.threads is not None:
+            torch.set_num_threads(config.threads)
+        elif config.problem:  # NumPy computes the gradients, and two pools of spinning threads slow each other down
+            torch.set_num_threads(1)
+        yield
 
 
 @contextmanager

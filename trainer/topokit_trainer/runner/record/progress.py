@@ -1,4 +1,4 @@
-"""Show the progress of a run on the last line of the terminal."""
+"""Show the progress of a run on the last line of the terminal, or below a notebook's cell."""
 
 from __future__ import annotations
 
@@ -11,8 +11,14 @@ from topokit.text.tables import is_terminal
 from topokit_trainer.runner.record.telemetry import EvaluationLine, Reporter
 
 UPDATE_INTERVAL_SECONDS = 0.5  # seconds between two updates
+NOTEBOOK_DELAY_SECONDS = 2.0  # a shorter run leaves no output in a notebook
 # How the lines that every run prints begin.
 ROUTINE_LINE_PREFIXES = ("step ", "device: ", "gradients: ", "loss: ", "messages: ")
+
+
+def writes_to_notebook() -> bool:
+    """Return whether standard error goes to a cell of a Jupyter notebook."""
+    return any(kind.__module__ == "ipykernel.iostream" for kind in type(sys.stderr).__mro__)
 
 
 class ProgressLine:
@@ -25,12 +31,14 @@ class ProgressLine:
         self.brief = brief
         self.report = report
         self.steps = steps
-        self._is_visible = report is not None and sys.stderr.isatty()
+        is_notebook = writes_to_notebook()
+        self._is_visible = report is not None and (is_notebook or sys.stderr.isatty())
+        self._delay = NOTEBOOK_DELAY_SECONDS if is_notebook else 0.0
         self._first_step = steps
         self._first_step_time = 0.0
         self._next_update_time = 0.0
         self._width = 0  # of the text on the screen
-        if self._is_visible:
+        if self._is_visible and not is_notebook:
             self._draw("loading the data and the model")
 
     def show(self, step: int) -> None:
@@ -39,7 +47,7 @@ class ProgressLine:
         if step <= self._first_step:  # the first step includes set-up, so it is not timed
             self._first_step = step
             self._first_step_time = now
-            self._next_update_time = now
+            self._next_update_time = now + self._delay
             return
         if not self._is_visible or now < self._next_update_time:
             return

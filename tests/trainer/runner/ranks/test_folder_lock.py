@@ -1,0 +1,115 @@
+"""Only one run at a time writes to a folder."""
+
+import errno
+import fcntl
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+from filelock import FileLock
+from support.processes.ranks import error_of, mortal_ranks, run_ranks
+from support.runner.stopping import send, train_with
+
+from topokit import design
+from topokit.errors import InputError
+from topokit_cli.main import main
+from topokit_trainer import TrainConfig, train
+from topokit_trainer.runner.ranks.folder_lock import LOCK_FILE
+from topokit_trainer.runner.stored_run import StoredRun
+
+RING = design("ring", 4)
+REFUSAL = "another run is writing to"
+
+
+def settings(out, **changes):
+    return TrainConfig(**{"out": out, "steps": 4, "problem": "quadratic", "device": "cpu"} | changes)
+
+
+def contents(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.name != LOCK_FILE}
+
+
+@contextmanager
+def in_use(folder):
+    folder.mkdir(parents=True, exist_ok=True)
+    with FileLock(folder / LOCK_FILE):
+        yield
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+def test_a_second_run_is_refused_before_it_writes(tmp_path, overwrite):
+    errors = []
+
+    def start_second_run(step):
+        before = contents(tmp_path)
+        with ThreadPoolExecutor(1) as thread:
+            errors.append(
+                thread.submit(error_of, train, RING, settings(tmp_path, seed=1, overwrite=overwrite)).result()
+            )
+        assert contents(tmp_path) == before
+
+    train(RING, settings(tmp_path), on_step=start_second_run)
+    assert [error.startswith(f"{REFUSAL} {tmp_path};") for error in errors] == [True] * 4
+    assert not (tmp_path / LOCK_FILE).exists()
+
+
+def test_a_refused_run_leaves_no_folder(tmp_path):
+    with pytest.raises(InputError):
+        train(RING, settings(tmp_path / "runs" / "first", algorithm="teleportation"))
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("code", [errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP])
+def test_without_locks_a_run_continues_with_a_note(tmp_path, monkeypatch, capsys, code):
+    def refuse(*_):
+        raise OSError(code, "no locks here")
+
+    monkeypatch.setattr(fcntl, "flock", refuse)
+    train(RING, settings(tmp_path), on_step=lambda step: (tmp_path / LOCK_FILE).exists() and pytest.fail("a lock file"))
+    assert StoredRun(tmp_path).is_finished
+    assert capsys.readouterr().err.count(f"note: cannot lock {tmp_path}") == 1
+
+
+def test_readers_and_other_runs_of_a_sweep_are_not_refused(tmp_path, capsys):
+    sweep = ["train", "ring", "-n", "4", "--problem", "quadratic", "--steps", "2", "--out", str(tmp_path), "--seed"]
+    assert main([*sweep, "0,1"]) == 0
+    with in_use(tmp_path / "ring-seed0"):
+        assert main(["compare-runs", str(tmp_path)]) == 0
+        assert main([*sweep, "2,3"]) == 0
+    with in_use(tmp_path / "ring-seed4"):
+        assert main([*sweep, "4,5"]) == 1
+    assert REFUSAL in capsys.readouterr().err
+    assert [run.folder.name[-1] for run in StoredRun(tmp_path).runs_in_subfolders()] == list("01235")
+
+
+def test_the_launcher_is_refused_before_it_starts_ranks(tmp_path):
+    from topokit_trainer.runner.launch.launcher import start_ranks
+
+    RING.save(tmp_path / "ring.json")
+    config = TrainConfig(out=tmp_path / "run", on_failure="reweight")
+    with in_use(config.out), pytest.raises(InputError, match=REFUSAL):
+        start_ranks(str(tmp_path / "ring.json"), config, 2, survive=True)
+    assert contents(config.out) == {}
+
+
+@pytest.mark.integration
+@pytest.mark.dist
+@pytest.mark.parametrize(("topology", "algorithm"), [("complete", "dsgd"), ("pairwise", "async-gossip")])
+def test_all_ranks_are_refused(tmp_path, topology, algorithm):
+    config = settings(tmp_path, problem=TrainConfig.problem, algorithm=algorithm)
+    with in_use(tmp_path):
+        errors = run_ranks(error_of, 2, train, design(topology, 2), config)
+    assert [REFUSAL in error for error in errors] == [True, True]
+    assert contents(tmp_path) == {}
+
+
+@pytest.mark.integration
+@pytest.mark.dist
+def test_a_killed_run_leaves_no_lock(tmp_path):
+    config = settings(tmp_path, checkpoint_every=1)
+    with mortal_ranks(train_with, 1, RING, config, {(0, 2): partial(send, signal.SIGKILL)}) as ranks:
+        ranks.processes[0].join(120)
+        assert ranks.processes[0].exitcode == -signal.SIGKILL
+    assert train(RING, config).final["step"] == 4

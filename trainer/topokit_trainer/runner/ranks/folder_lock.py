@@ -1,0 +1,130 @@
+"""Keep a second run out of the folder of a run that is in progress.
+
+Rank 0 holds the operating system's lock on a file in the folder, or with ``--processes`` the launcher does, so that
+ranks may be restarted. The lock ends with its process. A file that a killed run has left behind means nothing.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from threading import get_ident
+from typing import Any
+
+from filelock import BaseFileLock, FileLock, Timeout
+
+from topokit.errors import InputError
+from topokit_trainer.common.messages import NoteLogger
+from topokit_trainer.common.ranks.world import ALL_RANKS_ERROR_MARK, World, using_store
+
+LOCK_FILE = ".lock"
+LOCKED_FOLDER_VARIABLE = "TOPOKIT_LOCKED_FOLDER"  # tells a rank which folder its launcher has locked
+REFUSAL_KEY = "folder in use"  # in the store: rank 0's error, or nothing
+
+_held: set[tuple[Path, int, int]] = set()  # each locked folder, with the process and the thread that hold it
+
+
+class FolderInUseError(InputError):
+    """Another run is writing to the folder."""
+
+
+@contextmanager
+def locking_folder_for_ranks(out: Path | None, world: World) -> Iterator[None]:
+    """Let rank 0 lock the folder, and raise its error on all ranks. All ranks must enter the block."""
+    own_folder = out if world.process == 0 else None
+    with ExitStack() as lock:
+        if world.backend is not None or world.store is None:
+            with world.raising_on_all_ranks():
+                lock.enter_context(locking_folder(own_folder))
+        else:  # ranks on a real clock have no process group
+            refusal = ""
+            try:
+                lock.enter_context(locking_folder(own_folder))
+            except InputError as error:
+                refusal = str(error)
+            _raise_refusal_of_rank_0(refusal, world)
+        yield
+
+
+def _raise_refusal_of_rank_0(refusal: str, world: World) -> None:
+    assert world.store is not None
+    with using_store("waiting for rank 0"):
+        if world.process == 0:
+            world.store.set(REFUSAL_KEY, refusal)
+        refusal = world.store.get(REFUSAL_KEY).decode()
+    if refusal:
+        error = InputError(refusal)
+        setattr(error, ALL_RANKS_ERROR_MARK, True)
+        raise error
+
+
+@contextmanager
+def locking_folder(out: Path | None) -> Iterator[None]:
+    """Lock a run's folder, unless this thread or its launcher already has. Raise `FolderInUseError` if another has.
+
+    A missing folder is created, and removed again if it stays empty.
+    """
+    if out is None:
+        yield
+        return
+    folder = out.resolve()
+    holder = folder, os.getpid(), get_ident()
+    if holder in _held or os.environ.get(LOCKED_FOLDER_VARIABLE) == str(folder):
+        yield
+        return
+    with ExitStack() as cleanup:
+        cleanup.callback(_remove_empty_folders, _create_folder(out))
+        if lock := _acquire(out, folder / LOCK_FILE):
+            cleanup.callback(_release, lock)
+        _held.add(holder)
+        cleanup.callback(_held.remove, holder)
+        yield
+
+
+def _acquire(out: Path, file: Path) -> BaseFileLock | None:
+    """Return the lock, or None if the file system has no locks."""
+    options: dict[str, Any] = {}
+    if "fallback_to_soft" in inspect.signature(BaseFileLock.__init__).parameters:
+        options["fallback_to_soft"] = False  # newer versions would use a file that outlives a killed run
+    lock = FileLock(file, blocking=False, **options)
+    try:
+        lock.acquire()
+    except Timeout:
+        raise FolderInUseError(
+            f"another run is writing to {out}; give each run its own --out, or wait until that run has ended"
+        ) from None
+    except (OSError, NotImplementedError) as error:
+        with suppress(OSError):
+            file.unlink()
+        reason = getattr(error, "strerror", None) or "the file system has no locks"
+        NoteLogger()(f"note: cannot lock {out} ({reason}); make sure that no other run writes to it")
+        return None
+    if not file.exists():  # the previous holder has removed the file, after this process opened it
+        lock.release()
+        return _acquire(out, file)
+    return lock
+
+
+def _release(lock: BaseFileLock) -> None:
+    with suppress(OSError):  # Windows cannot remove an open file; there, `release` removes it
+        os.unlink(lock.lock_file)
+    lock.release()
+
+
+def _create_folder(out: Path) -> list[Path]:
+    """Create a folder, and return it and its parents as far as they were missing."""
+    try:
+        missing = [folder for folder in (out, *out.parents) if not folder.exists()]
+        out.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InputError(f"cannot create the folder --out {out}: {error.strerror}") from error
+    return missing
+
+
+def _remove_empty_folders(folders: list[Path]) -> None:
+    with suppress(OSError):  # a folder holds files
+        for folder in folders:
+            folder.rmdir()
