@@ -6,7 +6,7 @@ import shutil
 import time
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import asdict, replace
 from typing import Any, TypeVar
 
@@ -59,6 +59,7 @@ from topokit_trainer.runner.nodes import Losses
 from topokit_trainer.runner.own_draws import SeededAlgorithm
 from topokit_trainer.runner.problems.default_rate import with_default_lr
 from topokit_trainer.runner.problems.loading import ProblemLike
+from topokit_trainer.runner.ranks.folder_lock import locking_folder, locking_folder_for_ranks
 from topokit_trainer.runner.ranks.process_group import describe_device, open_world
 from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
 from topokit_trainer.runner.ranks.signals import deferring_signals
@@ -72,6 +73,7 @@ from topokit_trainer.runner.record.code_hashes import UserCodeHashes, partition_
 from topokit_trainer.runner.record.estimates import FULL_TEST_SET, is_early_stop_check_due
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, predicted_contraction
 from topokit_trainer.runner.record.loadable import LoadableStateCheck
+from topokit_trainer.runner.record.progress import notebook_progress
 from topokit_trainer.runner.record.seed_draws import (
     config_for_kept_schedule,
     notes_on_kept_schedule,
@@ -80,7 +82,13 @@ from topokit_trainer.runner.record.seed_draws import (
 from topokit_trainer.runner.record.telemetry import EvaluationCallback, Metrics, Reporter, RunFolder, RunResult
 from topokit_trainer.runner.schedules import schedule_of_run
 from topokit_trainer.runner.stop_step import StopStep, signals_to_defer
-from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, SUMMARY_FILE, StoredRun, rules_of_run
+from topokit_trainer.runner.stored_run import (
+    CHECKPOINTS_FOLDER,
+    SUMMARY_FILE,
+    FolderInUseError,
+    StoredRun,
+    rules_of_run,
+)
 
 Result = TypeVar("Result")
 
@@ -92,6 +100,7 @@ def train(
     """Train with a schedule. Under a launcher, every rank calls this with the same arguments.
 
     An existing process group is used and left open. Otherwise each call creates one for the duration of its run.
+    In a notebook, a long run shows its progress, unless you pass ``report`` or ``on_step``.
 
     Parameters
     ----------
@@ -133,14 +142,15 @@ def train(
         report = parts.pop("report", None)
         with open_world(config, grouped=False) as world:
             return AsyncWorker(schedule, config, world, Overrides(**parts), report).run()
-    if config.step_time is None:
-        with open_world(config) as world:
-            return Trainer(schedule, config, world, **parts).run()
-    from topokit_trainer.runner.record.predicted import seconds_predictor  # it loads the planner
+    add_seconds = None
+    if config.step_time is not None:
+        from topokit_trainer.runner.record.predicted import seconds_predictor  # it loads the planner
 
-    add_seconds = seconds_predictor(config, schedule)
-    with open_world(config) as world:
+        add_seconds = seconds_predictor(config, schedule)
+    with open_world(config) as world, notebook_progress(config.steps, parts) as parts:
         result = Trainer(schedule, config, world, **parts).run()
+    if add_seconds is None:
+        return result
     return replace(result, metrics=add_seconds(result.metrics))
 
 
@@ -223,6 +233,7 @@ class Trainer:
         self._first_world = self.world  # before any rank is lost
         self.recovery: Recovery | None = None
         self.lost: list[dict[str, Any]] = []
+        self._lock = ExitStack()  # holds the lock on the run's folder
         self._is_copy_due = False
         self._last_step = config.steps  # a run with a target or a problem may end sooner
         self.folder = RunFolder(config.out if self.world.process == 0 else None)
@@ -362,6 +373,7 @@ class Trainer:
 
         A finished run continues if `steps` has grown. If it ended within a round, that round is not completed.
         The last checkpoint precedes the last evaluation, so a run that fails there resumes without training.
+        An unchanged design keeps its stored schedule. A learning-rate schedule keeps its length: cosine rises again.
 
         Raises
         ------
@@ -374,10 +386,11 @@ class Trainer:
         if self.config.on_failure == "reweight" and self.world.size > 1:
             self.recovery = Recovery(self.schedule, self.config, self.world, self._continue_with_survivors)
             self.nodes.recovery = self.recovery
-        with self._code.ignoring_own_changes(), self.recovery or nullcontext(), closing(self._assembly):
+        with self._lock, self._code.ignoring_own_changes(), self.recovery or nullcontext(), closing(self._assembly):
             return self._train_to_end()
 
     def _train_to_end(self) -> RunResult:
+        self._lock.enter_context(locking_folder_for_ranks(self.config.out, self.world))
         self._begin_run()
         name = self._run_collective(lambda: self.world.value_of_rank_0(uuid.uuid4().hex))
         with (
@@ -664,6 +677,8 @@ class Trainer:
         if world.process == 0 and self.world.process > 0:
             self.report = self._log_line
             self.folder.take_over(self.config.out)
+            with suppress(FolderInUseError):  # a rank that hangs still holds the lock
+                self._lock.enter_context(locking_folder(self.config.out))
         newly_lost = tuple(node for node in survivors.lost if node not in self.nodes.lost)
         self.world = self.evaluator.world = world
         if self.checkpoints:

@@ -41,6 +41,10 @@ FINGERPRINT_KEY = "fingerprint"  # its entry for the data of a run without check
 RATE_AND_SEED_SUFFIX = re.compile(r"(-lr[\d.e+-]+)?-seed\d+$")  # the end of a folder's name in a sweep
 
 
+class FolderInUseError(InputError):
+    """Another run is writing to the folder."""
+
+
 @dataclass(frozen=True)
 class StoredRun:
     """The contents of a run's folder, which may be empty or missing.

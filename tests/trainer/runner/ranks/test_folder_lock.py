@@ -9,15 +9,16 @@ from functools import partial
 
 import pytest
 from filelock import FileLock
-from support.processes.ranks import error_of, mortal_ranks, run_ranks
-from support.runner.stopping import send, train_with
 
 from topokit import design
 from topokit.errors import InputError
 from topokit_cli.main import main
-from topokit_trainer import TrainConfig, train
+from topokit_trainer import TrainConfig, Trainer, train
 from topokit_trainer.runner.ranks.folder_lock import LOCK_FILE
 from topokit_trainer.runner.stored_run import StoredRun
+
+from support.processes.ranks import error_of, mortal_ranks, run_ranks
+from support.runner.stopping import send, train_with
 
 RING = design("ring", 4)
 REFUSAL = "another run is writing to"
@@ -53,6 +54,13 @@ def test_a_second_run_is_refused_before_it_writes(tmp_path, overwrite):
     train(RING, settings(tmp_path), on_step=start_second_run)
     assert [error.startswith(f"{REFUSAL} {tmp_path};") for error in errors] == [True] * 4
     assert not (tmp_path / LOCK_FILE).exists()
+
+
+def test_a_trainer_locks_its_folder_only_while_it_runs(tmp_path):
+    trainer = Trainer(RING, settings(tmp_path))
+    with in_use(tmp_path), pytest.raises(InputError, match=REFUSAL):
+        trainer.run()
+    assert contents(tmp_path) == {}
 
 
 def test_a_refused_run_leaves_no_folder(tmp_path):

@@ -19,16 +19,13 @@ from filelock import BaseFileLock, FileLock, Timeout
 from topokit.errors import InputError
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.world import ALL_RANKS_ERROR_MARK, World, using_store
+from topokit_trainer.runner.stored_run import FolderInUseError
 
 LOCK_FILE = ".lock"
 LOCKED_FOLDER_VARIABLE = "TOPOKIT_LOCKED_FOLDER"  # tells a rank which folder its launcher has locked
 REFUSAL_KEY = "folder in use"  # in the store: rank 0's error, or nothing
 
 _held: set[tuple[Path, int, int]] = set()  # each locked folder, with the process and the thread that hold it
-
-
-class FolderInUseError(InputError):
-    """Another run is writing to the folder."""
 
 
 @contextmanager

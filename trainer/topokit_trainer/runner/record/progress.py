@@ -5,7 +5,10 @@ from __future__ import annotations
 import shutil
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from datetime import timedelta
+from typing import Any
 
 from topokit.text.tables import is_terminal
 from topokit_trainer.runner.record.telemetry import EvaluationLine, Reporter
@@ -77,3 +80,13 @@ class ProgressLine:
         """Clear the progress line."""
         if self._width:
             self._draw("")
+
+
+@contextmanager
+def notebook_progress(steps: int, parts: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the keywords of a `Trainer`. In a notebook, add an ``on_step`` that shows progress, unless they report."""
+    if not writes_to_notebook() or parts.keys() & {"report", "on_step"}:
+        yield parts
+        return
+    with closing(ProgressLine(print, steps)) as progress:
+        yield parts | {"on_step": progress.show}

@@ -230,12 +230,15 @@ class TimeLeft:
 def _write_method_file_on_exit(run: SweepRun, position: int) -> Iterator[None]:
     """Store the name of the run's method in its folder after the block, even if training is interrupted."""
     from topokit_trainer.runner.record.runs import write_method_file
-    from topokit_trainer.runner.stored_run import StoredRun
+    from topokit_trainer.runner.stored_run import FolderInUseError, StoredRun
 
+    folder = run.config.out
     try:
         yield
+    except FolderInUseError:
+        folder = None  # it belongs to another run
+        raise
     finally:
-        folder = run.config.out
         if folder is not None and StoredRun(folder).has_metrics:
             write_method_file(folder, run.method, position, run.search, run.label, run.criterion)
 
