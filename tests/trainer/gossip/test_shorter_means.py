@@ -10,9 +10,11 @@ from torch import nn
 
 from topokit import Schedule, recommend, with_failures
 from topokit.errors import InputError, InputWarning
-from topokit.schedule.shortened import padded_to_step
+from topokit.kinds import Cyclic
+from topokit.schedule.shortened import as_replacement_of, padded_to_step, replaces
 from topokit_trainer import sweep, train
 from topokit_trainer.gossip import GossipMixer
+from topokit_trainer.runner.stored_run import StoredRun
 
 from support.cases.other_results import group_on
 from support.gossip import whole_steps
@@ -85,6 +87,46 @@ def test_a_stored_sweep_continues_in_its_folders(tmp_path):
     with pytest.warns(InputWarning, match="older release"):
         sweep([mean], rounds_per_step=mean.period, seed=[0, 1, 2], steps=4, out=tmp_path, **PROBLEM)
     assert [Schedule.load(file) for file in tmp_path.glob("*/schedule.json")] == [tree] * 3
+
+
+def rounds_by_row(folder):
+    rounds = {}
+    for file in folder.glob("*/config.json"):
+        row = file.parent.name.partition("-seed")[0]
+        rounds.setdefault(row, set()).add(StoredRun(file.parent).settings_or_empty()["rounds_per_step"])
+    return rounds
+
+
+def test_stored_and_new_rivals_have_the_rounds_of_the_stored_mean(tmp_path):
+    mean, tree = mean_and_tree("factor-means")
+    options = PROBLEM | {"nodes": 6, "out": tmp_path, "steps": 2}
+    sweep([tree, "ring"], rounds_per_step=tree.period, **options)
+    as_older_release(tmp_path)
+    with pytest.warns(InputWarning, match="older release"):
+        result = sweep([mean, "ring", "star"], rounds_per_step=mean.period, seed=[0, 1], **options)
+    assert list(rounds_by_row(tmp_path).values()) == [{TREE_ROUNDS}] * 3
+    assert any(f"rounds per step are {TREE_ROUNDS} for" in note for note in result.notes)
+
+
+def test_a_rival_keeps_rounds_that_are_its_own_or_that_it_has_stored(tmp_path):
+    mean, tree = mean_and_tree("factor-means")
+    options = PROBLEM | {"nodes": 6, "out": tmp_path, "steps": 2}
+    stored = {"schedule": "ring", "rounds_per_step": mean.period}
+    sweep(methods={"mean": {"schedule": tree}, "stored": stored}, rounds_per_step=tree.period, **options)
+    as_older_release(tmp_path)
+    methods = {"mean": {"schedule": mean}, "stored": {"schedule": "ring"}, "own": stored}
+    with pytest.warns(InputWarning, match="older release"):
+        result = sweep(methods=methods, rounds_per_step=mean.period, **options)
+    assert rounds_by_row(tmp_path) == {"mean": {TREE_ROUNDS}, "stored": {mean.period}, "own": {mean.period}}
+    assert any(f"{TREE_ROUNDS} for mean, but {mean.period} for stored and own" in note for note in result.notes)
+
+
+def test_a_mean_replaces_only_a_longer_shortening_of_the_same_tree():
+    mean, tree = mean_and_tree("factor-means")
+    longer = as_replacement_of(tree, Schedule.of(Cyclic([*mean.rounds, mean.round(0)], mixing=mean.mixing)))
+    assert replaces(mean, longer)
+    assert not replaces(longer, mean)
+    assert not replaces(mean, padded_to_step(mean, TREE_ROUNDS))  # idle rounds do not count
 
 
 def test_a_new_sweep_on_the_tree_gets_another_row_for_the_shorter_mean(tmp_path):

@@ -51,6 +51,7 @@ class SweepRun:
     criterion: Criterion | None = None  # what chooses the learning rate, if a script has set it
     released_draw: Callable[[int], Schedule] | None = None  # see `ScheduleCache.released_draw`
     has_own_loss_rates: bool = False  # whether its links fail at measured rates that other rows do not share
+    shares_rounds_per_step: bool = False  # whether it takes the one value that was passed for all rows
 
     def with_kept_schedule(self, kept: Schedule) -> SweepRun:
         """Return the run with a stored result of its design."""
@@ -88,6 +89,10 @@ class MethodSweep:
     def varies(self, name: str) -> bool:
         """Return whether an option has several values."""
         return len(self.values.get(name, ())) > 1
+
+    def shares(self, name: str) -> bool:
+        """Return whether an option has one value, which does not come from this method's own table."""
+        return name not in self.own and not self.varies(name)
 
     def distinguishing_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that name a row: the swept ones, and without a label the schedule and the algorithm."""
@@ -172,6 +177,7 @@ def expand_to_runs(
         run = _make_named_run(method, options, config, schedules, shows_weights, unswept)
         has_own_loss_rates = not share_loss_rates and bool(schedules.measured_loss_rates(options))
         run = replace(run, parts=own, criterion=criterion, has_own_loss_rates=has_own_loss_rates)
+        run = replace(run, shares_rounds_per_step="rounds_per_step" in options and method.shares("rounds_per_step"))
         is_labelled = method.label or has_own_label(options["schedule"])
         # No option shows that the failures differ. Beside the user's own labels, a note of the table says so.
         if has_own_loss_rates and not is_labelled:
@@ -417,7 +423,8 @@ def place_in_sweep_folders(runs: Sequence[SweepRun], note: NoteCallback) -> list
     runs = _adopt_names_of_longer_means(runs, folder)
     placed = [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
     placed = [run.with_schedule_of_seed() for run in placed]
-    return _adopt_stored_learning_rates(_continue_stored_schedules(placed, note))
+    continued = _continue_stored_schedules(placed, note)
+    return _adopt_stored_learning_rates(_adopt_rounds_of_longer_means(placed, continued, note))
 
 
 def _adopt_names_of_longer_means(runs: Sequence[SweepRun], folder: Path) -> list[SweepRun]:
@@ -498,6 +505,40 @@ def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list
         if row in first_draws and len({each.kind for each in stored_by_row[row]}) <= 1:
             schedules[run] = seed_draws.as_draw_of(first_draws[row], schedules[run])
     return [run.with_kept_schedule(schedules[run]) for run in runs]
+
+
+def _adopt_rounds_of_longer_means(asked: list[SweepRun], runs: list[SweepRun], note: NoteCallback) -> list[SweepRun]:
+    """If a stored exact mean keeps more rounds per step than were `asked` for, give its rivals as many."""
+    kept_rounds = {
+        before.config.rounds_per_step: run.config.rounds_per_step
+        for before, run in zip(asked, runs, strict=True)
+        if before.config.rounds_per_step != run.config.rounds_per_step
+    }
+    adopted = []
+    rows_by_rounds: dict[int, dict[str, None]] = {}
+    for before, run in zip(asked, runs, strict=True):
+        longer = kept_rounds.get(before.config.rounds_per_step)
+        if longer is not None and _follows_longer_mean(run, longer):
+            run = replace(run, config=replace(run.config, rounds_per_step=longer))
+        if longer is not None:
+            rows_by_rounds.setdefault(run.config.rounds_per_step, {})[run.method] = None
+        adopted.append(run)
+    if rows_by_rounds:
+        parts = [f"{rounds} for {join_with_and(list(rows))}" for rounds, rows in rows_by_rounds.items()]
+        note(f"note: the stored exact mean is longer than today's, so the rounds per step are {', but '.join(parts)}")
+    return adopted
+
+
+def _follows_longer_mean(run: SweepRun, longer: int) -> bool:
+    """Return whether a run's row was stored with so many rounds per step, or is new and has no value of its own."""
+    from topokit_trainer.runner.stored_run import StoredRun
+
+    folder = StoredRun.to_resume(run.config.out, run.config.overwrite)
+    if folder is not None:
+        for stored in (folder, *folder.runs_of_same_row()):
+            if stored.has_settings:
+                return stored.settings_or_empty().get("rounds_per_step") == longer
+    return run.shares_rounds_per_step
 
 
 def _adopt_stored_learning_rates(runs: list[SweepRun]) -> list[SweepRun]:
