@@ -18,7 +18,7 @@ MAX_PORT = 65535
 OPEN_MPI = ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE")
 MPICH = ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS")
 # The shell of a batch script has the job's variables too, such as SLURM_NTASKS. Only srun sets those of a step.
-SLURM_STEP = ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", "SLURM_STEP_NODELIST")
+SLURM_STEP = ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID")
 
 
 class Task(NamedTuple):
@@ -41,7 +41,8 @@ def current_task() -> Task | None:
     elif _are_set(MPICH):
         task = Task("mpirun", *map(_read_number, MPICH))
     elif _are_set(SLURM_STEP) and not _is_in_interactive_step() and not _is_in_batch_script():
-        task = Task("srun", *map(_read_number, SLURM_STEP[:3]), local_size=_count_local_slurm_tasks())
+        rank, size, local_rank = map(_read_number, SLURM_STEP)
+        task = Task("srun", rank, size, local_rank, _count_local_slurm_tasks())
     else:
         return None
     return task if task.size > 1 else None
