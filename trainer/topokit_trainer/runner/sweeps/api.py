@@ -115,15 +115,8 @@ def sweep(
     >>> runs.table(["lr"])
     (['run', 'lr'], [['ring', 0.1], ['star', 0.1]])
     """
-    if minimize and maximize:
-        raise InputError("pass either minimize= or maximize=, not both")
-    metric = minimize or maximize
-    criterion = Criterion(metric, bool(maximize)) if metric else None
-    shared = _changed_settings(config) | options
-    if isinstance(options.get("batch_size"), int) and options["batch_size"] == TrainConfig.batch_size:
-        del shared["batch_size"]  # a script may forward the default, which a run may lower
-    if schedule is not None:
-        shared["schedule"] = schedule
+    criterion = _criterion_of(minimize, maximize)
+    shared = _shared_options(schedule, config, options)
     _check_methods(shared, methods or {"": {}})
     merged = merge_methods({**shared, "methods": methods}, {}, _swept_values)
     notes: list[str] = []
@@ -169,6 +162,24 @@ def sweep(
         if not any(note.endswith(f": {text}") for note in result.notes):  # the table may say it of a whole row
             result.notes.append(f"{join_with_and(names, most=3)}: {text}")
     return result
+
+
+def _criterion_of(minimize: str | None, maximize: str | None) -> Criterion | None:
+    """Return what chooses each row's learning rate, or None for the default."""
+    if minimize and maximize:
+        raise InputError("pass either minimize= or maximize=, not both")
+    metric = minimize or maximize
+    return Criterion(metric, bool(maximize)) if metric else None
+
+
+def _shared_options(schedule: Any, config: TrainConfig | None, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of all methods: the settings of `config`, overridden by the other arguments."""
+    shared = _changed_settings(config) | dict(options)
+    if isinstance(options.get("batch_size"), int) and options["batch_size"] == TrainConfig.batch_size:
+        del shared["batch_size"]  # a script may forward the default, which a run may lower
+    if schedule is not None:
+        shared["schedule"] = schedule
+    return shared
 
 
 def _train_and_collect_notes(run: SweepRun, remarks: dict[str, list[str]], log: Reporter) -> Evaluations:
