@@ -49,8 +49,9 @@
 - Each tensor's bits are rounded up to bytes, as with built-in compressors. A mixer counts only the real traffic.
 - The check calls it on random tensors. So does the tuning of the consensus step size, in float32 on the CPU. The
   trial has the model's three largest shapes, and a smaller one if the function loses more on it. It shrinks them if
-  they have more than 170,000 to a million values over all nodes, depending on its length. topokit warns if the
-  function's error changes with that size, or with the scale of the values. ``--consensus-step theory`` does not work.
+  they have more than 170,000 to 560,000 values over all nodes, depending on its length. topokit warns if the
+  function's error changes with that size or with the scale of the values, or if a larger step would keep nodes with
+  different data closer, but would not reach exact consensus. ``--consensus-step theory`` does not work.
 - A mixer refuses a state that was saved with other defaults or other arguments of a ``partial``, and warns if the
   function's error in the check has changed. A passed ``consensus_step`` replaces a different saved one, with a warning.
 - The built-in ``sign`` counts 0 as positive, unlike ``x.sign()``. ``torch.where(x < 0, -1, 1)`` repeats it.

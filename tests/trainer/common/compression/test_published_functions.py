@@ -125,13 +125,14 @@ def tuned(make, *shapes):
 
 @pytest.fixture
 def small_trials(monkeypatch):
-    """On four nodes, built-in compressors get 256 values, and functions up to about 4,000."""
+    """On four nodes, built-in compressors get 256 values, and functions up to about 2,000."""
     monkeypatch.setattr(compressed, "TRIAL_VALUE_COUNT", 1 << 10)
     monkeypatch.setattr(compressed, "MAX_TRIAL_WORK", 1 << 20)
 
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("small_trials")
+@pytest.mark.filterwarnings("ignore:.*keeps nodes with different data closer")
 def test_a_size_threshold_does_not_change_the_step_of_a_tensor_above_it():
     steps = [tuned(checked(partial(own.top_k_above, size=size), (40, 50)), (40, 50)) for size in (0, 1000)]
     assert steps[0] == steps[1] < 0.3
@@ -139,6 +140,7 @@ def test_a_size_threshold_does_not_change_the_step_of_a_tensor_above_it():
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("small_trials")
+@pytest.mark.filterwarnings("ignore:.*keeps nodes with different data closer")
 def test_a_small_tensor_that_loses_most_limits_the_step():
     def top_k_of_vectors(x):
         return own.top_k_above(x, size=0) if x.ndim == 1 else (x, 32 * x.numel())

@@ -11,10 +11,10 @@ gamma is computed from a convergence proof, or tuned in short trial runs of goss
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
-from math import inf, isclose
+from math import inf, isclose, log
 from typing import Any
 
 import numpy as np
@@ -56,6 +56,11 @@ MAX_TRIAL_WORK = 1 << 26
 # The standard deviations at which a function must contract as it does at 1. Powers of two change no rounding.
 SMALL_DEVIATIONS = (2.0**-10, 2.0**-17)
 EQUAL_OMEGA_RATIO = 0.85  # two contractions of a function count as equal if their ratio is at least this
+MIN_DRIFT_ROUNDS = 120  # the rounds of a function's trial, unless it needs more
+DRIFT_PER_ROUND = 0.1  # in such a trial, each node moves by this fraction of its random vector in every round
+AGREED_DISTANCE_RATIO = 0.01  # below this fraction of the initial consensus error, a function may stop making progress
+MIN_RATE_RATIO = 1 / 3  # a step size has stalled if gossip converges at less than this fraction of a smaller one's rate
+MAX_DISTANCE_FACTOR = 1.2  # warn if the tuned step size leaves drifting nodes this much further apart than the best one
 STEP_ADVICE = "try several values for --consensus-step (consensus_step= in Python), such as 0.03, 0.1, 0.3 and 1"
 CONVERGED_DISTANCE_RATIO = 1e-5  # below this fraction of the initial consensus error, only rounding noise is left
 DIVERGED_DISTANCE_RATIO = 10.0  # a trial stops if the consensus error grows by this factor
@@ -219,11 +224,14 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
 
     The candidates are `CANDIDATE_STEP_SIZES`. The random vectors are scaled-down versions of the model's largest
     tensors. If the compressor loses more on full-size tensors, as a low-rank compressor does, the step size is reduced
-    in proportion, as theory suggests. A user's function may act differently on other shapes, so it gets the model's
-    own shapes if the trial can afford them; see `_create_trial_of_function`.
+    in proportion, as theory suggests.
 
     A step size that is too large diverges only after about 1 / omega rounds, where omega is the compressor's
     contraction. Each trial therefore runs several times that long.
+
+    A user's function gets a trial that is closer to training. It has the model's own shapes if it can afford them, and
+    its nodes drift apart in every round, as nodes with different data do. The step size that keeps them closest is
+    reduced until gossip without that drift converges.
     """
     if not codec.segments:  # this rank's shard of the model is empty
         return 1.0
@@ -232,19 +240,41 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
         torch.set_num_threads(1)  # the trial vectors are short, so several threads would mostly wait for one another
         shapes = sorted((segment.compressor.shape for segment in codec.segments), key=torch.Size.numel)
         if isinstance(make, CompressorFunction):
-            trial = _create_trial_of_function(schedule, shapes, make, seed)
-        else:
-            trial = _create_trial(schedule, shapes[-TRIAL_TENSOR_COUNT:], make, seed)
-        remaining_distance = cache(trial.remaining_distance)
-        coarse_best = CANDIDATE_STEP_SIZES.index(
-            min(CANDIDATE_STEP_SIZES[::COARSE_SEARCH_STRIDE], key=remaining_distance)
-        )
-        nearby_steps = CANDIDATE_STEP_SIZES[
-            max(coarse_best - COARSE_SEARCH_STRIDE + 1, 0) : coarse_best + COARSE_SEARCH_STRIDE
-        ]
-        return min(nearby_steps, key=remaining_distance) * trial.scale
+            return _tuned_step_of_function(schedule, shapes, make, seed)
+        trial = _create_trial(schedule, shapes[-TRIAL_TENSOR_COUNT:], make, seed)
+        return _best_candidate(cache(trial.remaining_distance)) * trial.scale
     finally:
         torch.set_num_threads(threads)
+
+
+def _tuned_step_of_function(
+    schedule: Schedule, shapes: Sequence[torch.Size], function: CompressorFunction, seed: int
+) -> float:
+    """Return the step size for a user's function, and warn if another one may train better."""
+    trial, doubt = _create_trial_of_function(schedule, shapes, function, seed)
+    distance_with_drift = cache(trial.distance_with_drift)
+    rate = cache(trial.rate_of_convergence)
+    closest = _best_candidate(distance_with_drift)
+    step = closest
+    for smaller in reversed(CANDIDATE_STEP_SIZES[: CANDIDATE_STEP_SIZES.index(closest)]):
+        if rate(step) == inf or (rate(step) > 0 and rate(step) > MIN_RATE_RATIO * rate(smaller)):
+            break
+        step = smaller
+    if not doubt and distance_with_drift(step) > MAX_DISTANCE_FACTOR * distance_with_drift(closest):
+        doubt = (
+            f"keeps nodes with different data closer at {closest * trial.scale:.3g} than at the tuned "
+            f"{step * trial.scale:.3g}, but then does not reach exact consensus"
+        )
+    if doubt:
+        warn(f"the tuned consensus step may be far from the best one, because {function.name} {doubt}; {STEP_ADVICE}")
+    return step * trial.scale
+
+
+def _best_candidate(distance_with: Callable[[float], float]) -> float:
+    """Return the step size that gives the smallest distance, in a coarse search and then a fine one."""
+    coarse_best = CANDIDATE_STEP_SIZES.index(min(CANDIDATE_STEP_SIZES[::COARSE_SEARCH_STRIDE], key=distance_with))
+    first = max(coarse_best - COARSE_SEARCH_STRIDE + 1, 0)
+    return min(CANDIDATE_STEP_SIZES[first : coarse_best + COARSE_SEARCH_STRIDE], key=distance_with)
 
 
 def _create_trial(
@@ -263,10 +293,10 @@ def _create_trial(
 
 def _create_trial_of_function(
     schedule: Schedule, all_shapes: Sequence[torch.Size], function: CompressorFunction, seed: int
-) -> _StepSizeTrial:
+) -> tuple[_StepSizeTrial, str]:
     """Return a trial on the model's own shapes, or on scaled-down ones if that would take too long.
 
-    Warn if the trial cannot show how the function acts in training.
+    Also return why the trial may not show how the function acts in training, or an empty text.
     """
     with _explaining_failure(function):
         omega_of = {shape: function.contraction(shape) for shape in dict.fromkeys(all_shapes)}
@@ -280,7 +310,7 @@ def _create_trial_of_function(
         deviation = max(omegas_at, key=lambda deviation: sum(omegas_at[deviation]))
     full_omegas = omegas_at[deviation]
     values = schedule.nodes * _count_values(shapes)
-    rounds = np.clip(_needed_rounds(full_omegas), *TRIAL_ROUNDS_RANGE)
+    rounds = np.clip(_needed_rounds(full_omegas), MIN_DRIFT_ROUNDS, TRIAL_ROUNDS_RANGE[1])
     trial = None
     omegas = full_omegas
     if values * rounds > MAX_TRIAL_WORK:
@@ -300,9 +330,7 @@ def _create_trial_of_function(
     # No step size helps a tensor that is never sent, so it must not reduce the step of the others.
     contracting = [k for k, omega in enumerate(omegas) if omega > 0] or range(len(omegas))
     trial.adapt_to([omegas[k] for k in contracting], [full_omegas[k] for k in contracting])
-    if doubt:
-        warn(f"the tuned consensus step may be far from the best one, because {function.name} {doubt}; {STEP_ADVICE}")
-    return trial
+    return trial, doubt
 
 
 @contextmanager
@@ -401,6 +429,43 @@ class _StepSizeTrial:
         self.rounds = int(np.clip(needed_rounds, *TRIAL_ROUNDS_RANGE))
         # Reduce the step size further if the trial is too short to reveal divergence.
         self.scale = scale * min(1.0, TRIAL_ROUNDS_RANGE[1] / needed_rounds)
+
+    def _distances(self, gamma: float, rounds: int, drift: float) -> list[float]:
+        """Return the consensus error after every tenth of `rounds`, relative to that of the random vectors.
+
+        With a `drift`, the nodes start at zero, and add that fraction of their vectors in every round. The list ends
+        with inf if they diverge.
+        """
+        replicas = Replicas(self.plans, self.codec, self.engine, [torch.zeros(self.start.shape[1])], False)
+        x = torch.zeros_like(self.start) if drift else self.start.clone()
+        initial_distance = _consensus_distance(self.start)
+        distances = []
+        for t in range(1, rounds + 1):
+            x.add_(self.start, alpha=drift)
+            for block, change in replicas.exchange([x], t - 1):
+                block.add_(change, alpha=gamma)
+            if t % (rounds // 10) == 0:
+                distance = _consensus_distance(x) / initial_distance
+                if not distance < DIVERGED_DISTANCE_RATIO * (1 + t * drift):  # also true for NaN
+                    return [*distances, inf]
+                distances.append(distance)
+        return distances
+
+    def distance_with_drift(self, gamma: float) -> float:
+        """Return the consensus error of nodes that keep drifting apart, with step size `gamma`."""
+        return self._distances(gamma, max(self.rounds, MIN_DRIFT_ROUNDS), DRIFT_PER_ROUND)[-1]
+
+    def rate_of_convergence(self, gamma: float) -> float:
+        """Return the logarithm of the factor by which the error falls in the second half of the longest trial.
+
+        There is no drift. The result is inf if the nodes agree, and -inf if they diverge.
+        """
+        distances = self._distances(gamma, TRIAL_ROUNDS_RANGE[1], drift=0.0)
+        if distances[-1] < AGREED_DISTANCE_RATIO:
+            return inf
+        if distances[-1] == inf:
+            return -inf
+        return log(distances[(len(distances) - 1) // 2] / distances[-1])
 
     def remaining_distance(self, gamma: float) -> float:
         """Return the fraction of the consensus error left with step size `gamma`; inf if it does not converge."""
