@@ -36,10 +36,9 @@ def _count_to_agree(report: ReportFields, *, in_steps: bool) -> float | None:
     """Return the rounds or the steps to agree. A pairwise schedule always counts steps."""
     if report.averagings_per_step:
         return None if report.pairwise is None else shown_steps(report.pairwise)
-    count: float | None = mark_like_rounds(report, report.rounds_to_agree)
-    count = cell_from_worst_start("rounds_to_agree", count, report)
-    if in_steps:
-        count = lockstep_cell_in_steps("rounds_to_agree", count, context_of(report).rounds_per_step)
+    rounds = cell_from_worst_start("rounds_to_agree", mark_like_rounds(report, report.rounds_to_agree), report)
+    rounds_per_step = context_of(report).rounds_per_step if in_steps else 1
+    count: float | None = lockstep_cell_in_steps("rounds_to_agree", rounds, rounds_per_step)
     return count
 
 
