@@ -214,3 +214,18 @@ def test_deep_nesting_in_a_run_gets_a_short_error(run, content):
     done = run("compare-runs", "run")
     assert done.status == 1
     assert "config.json" in done.stderr
+
+
+def test_each_size_of_a_sweep_gets_its_own_network(run):
+    timing = ("--step-time", "100ms", "--bandwidth", "10Mbit/s", "--model-size", "1MB")
+    settings = ("--problem", "quadratic", "--steps", 5, "--out", "runs")
+
+    trained = run("train", "complete", "-n", "4,6", *settings, *timing)
+    assert trained.status == 0, trained.stderr
+    assert "predicted" in trained.stdout
+    rows = csv.DictReader(
+        run("compare-runs", "runs", *timing, "--csv", "--columns", "predicted_seconds").stdout.splitlines()
+    )
+    # In each step, a node sends 8 Mbit to each of the others.
+    expected = [5 * (0.1 + 0.8 * (nodes - 1)) for nodes in (4, 6)]
+    assert [float(row["predicted_seconds"]) for row in rows] == pytest.approx(expected)

@@ -75,8 +75,8 @@ def compare_runs(
     timing.check(against)
     check_figure_path(plot)
     table = read_runs(runs, labels)
-    nodes = next((run.schedule.nodes for run in table.records if run.schedule), 2)
-    table = timing.add_predicted_seconds(table, timing.network(nodes))
+    networks = timing.networks(run.schedule for run in table.records if run.schedule)
+    table = timing.add_predicted_seconds(table, networks)
     evaluations = [{"run": run.name, "finished": run.finished, **run.last()} for run in table.records]
     column_keys = None
     if columns:

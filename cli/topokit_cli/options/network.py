@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from math import inf
@@ -13,6 +13,7 @@ from topokit_cli.options.shared import HEADER, header_for_table, option, refuse
 from topokit_cli.printing.output import out
 
 if TYPE_CHECKING:
+    from topokit import Schedule
     from topokit.network import Network
     from topokit_trainer.runner.record.runs import Runs
 
@@ -228,17 +229,21 @@ class TimingOptions:
             parse_model_size(self.model_size)
             out.note(f"note: seconds are predicted for a model of {self.model_size}, but bytes are those of the run")
 
-    def network(self, nodes: int, headers: Sequence[str] = (), removed: Sequence[int | str] = ()) -> Network | None:
-        """Return the network, or None if the options describe none. `headers` are the values of ``--header``."""
+    def networks(self, schedules: Iterable[Schedule], headers: Sequence[str] = ()) -> dict[int, Network | None]:
+        """Return the network for each number of nodes, or None if there is none. `headers` are from ``--header``."""
         values: dict[str, Any] = {f.name: getattr(self, f.name, None) for f in fields(NetworkOptions)}
         values["header"] = headers
         values["model_size"] = "1MB"  # the runs know the size of their model, so any size will do here
-        return NetworkOptions(**values).read(nodes, removed)
+        networks = {}
+        for schedule in schedules:
+            if schedule.nodes not in networks:
+                networks[schedule.nodes] = NetworkOptions(**values).read(schedule.nodes, schedule.names.removed)
+        return networks
 
-    def add_predicted_seconds(self, runs: Runs, network: Network | None) -> Runs:
+    def add_predicted_seconds(self, runs: Runs, networks: Mapping[int, Network | None]) -> Runs:
         """Return the runs with their predicted seconds, if there is a step time."""
         if not self.step_time:
             return runs
         from topokit_trainer.runner.record.predicted import with_predicted_seconds
 
-        return with_predicted_seconds(runs, network, self.step_time, model_size=self.model_size, waiting=self.waiting)
+        return with_predicted_seconds(runs, networks, self.step_time, model_size=self.model_size, waiting=self.waiting)

@@ -316,10 +316,10 @@ def train(
     runs = _plan_command(context, given, race, plotted=curves.plot is not None)
     if runs[0].config.search_active and (curves.plot or form.latex or timing.step_time):
         refuse("--search-active", "it only supports --plot, --latex and a network in a sweep, such as one over seeds")
-    network = timing.network(runs[0].schedule.nodes, edges.header, runs[0].schedule.names.removed)
+    networks = timing.networks((run.schedule for run in runs), edges.header)
     if timing.step_time:
-        runs = _with_timing(runs, timing, network, launch.processes)
-    add_seconds = partial(timing.add_predicted_seconds, network=network)
+        runs = _with_timing(runs, timing, networks, launch.processes)
+    add_seconds = partial(timing.add_predicted_seconds, networks=networks)
     if race:
         _run_race(runs, launch, curves, form, add_seconds)
     elif len(runs) == 1:
@@ -384,20 +384,21 @@ def _command_line_settings(
 
 
 def _with_timing(
-    runs: Sequence[SweepRun], timing: TimingOptions, network: Network | None, processes: int
+    runs: Sequence[SweepRun], timing: TimingOptions, networks: Mapping[int, Network | None], processes: int
 ) -> list[SweepRun]:
     """Give the step time and the network to the runs that need them. Refuse a run whose seconds cannot be predicted."""
     from topokit_trainer.runner.record.predicted import require_predictable_seconds
 
-    links = as_links(network)
+    links = {nodes: as_links(network) for nodes, network in networks.items()}
     timed_runs = []
     for run in runs:
         config = run.config
+        nodes = run.schedule.nodes
         has_simulated_speeds = processes == 1 and config.speeds != TrainConfig.speeds
         # Other runs do not store them, so that their run.toml works with any network.
         if run.schedule.kind == "pairwise" or has_simulated_speeds:
-            config = replace(config, step_time=timing.step_time, links=links, model_size=timing.model_size)
-        require_predictable_seconds(run.name, config, run.schedule, network)
+            config = replace(config, step_time=timing.step_time, links=links[nodes], model_size=timing.model_size)
+        require_predictable_seconds(run.name, config, run.schedule, networks[nodes])
         timed_runs.append(replace(run, config=config))
     return timed_runs
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from copy import copy
 from dataclasses import replace
 from statistics import fmean
@@ -46,7 +46,7 @@ AnyRuns = TypeVar("AnyRuns", bound=Runs)
 
 def with_predicted_seconds(
     runs: AnyRuns,
-    network: Network | None,
+    network: Network | Mapping[int, Network | None] | None,
     step_time: str | float,
     *,
     model_size: str | float | None = None,
@@ -61,7 +61,8 @@ def with_predicted_seconds(
     Parameters
     ----------
     network, waiting
-        As in `topokit.network.seconds_per_step`. If `network` is None, messages take no time.
+        As in `topokit.network.seconds_per_step`. If `network` is None, messages take no time. For runs of several
+        sizes, pass a dict with the network for each number of nodes.
     step_time : str or float
         The compute time of a step: "10ms", or seconds.
     model_size : str or float, optional
@@ -81,10 +82,11 @@ def with_predicted_seconds(
         size = parse_size(model_size, "the size of the model", of_model=True)
 
     def add_seconds(run: Record) -> Record:
+        own_network = _network_of_run(run, network)
         if run.config.has_timed_clock:
-            _require_same_timing(run, network, compute, size)
+            _require_same_timing(run, own_network, compute, size)
             return replace(run, rows=[_add_simulated_seconds(row) for row in run.rows])
-        step_seconds = _step_seconds(run, network, compute, size, waiting)
+        step_seconds = _step_seconds(run, own_network, compute, size, waiting)
         return replace(run, rows=[_add_predicted_seconds(row, step_seconds) for row in run.rows])
 
     result = copy(runs)
@@ -95,6 +97,14 @@ def with_predicted_seconds(
         for name, seeds in runs.methods.items()
     }
     return result
+
+
+def _network_of_run(run: Record, networks: Network | Mapping[int, Network | None] | None) -> Network | None:
+    if not isinstance(networks, Mapping):
+        return networks
+    if run.schedule is None or run.schedule.nodes not in networks:
+        raise InputError(f"predicted seconds need the schedule of {run.name}, and a network with its number of nodes")
+    return networks[run.schedule.nodes]
 
 
 def seconds_predictor(config: TrainConfig, schedule: Schedule) -> Callable[[list[Metrics]], list[Metrics]]:
