@@ -30,6 +30,7 @@ Exit status:
   2    invalid usage
   3    a requested check failed
   130  interrupted
+  143  terminated
 """
 
 app = typer.Typer(

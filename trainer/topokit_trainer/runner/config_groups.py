@@ -401,5 +401,5 @@ class MachineSettings:
         0, "number of DataLoader processes per rank that read the samples of your dataset", at_least=0, changeable=True
     )
     threads: int | None = option(
-        None, "number of threads per process; default: chosen by PyTorch, or 1 for a problem", above=0, changeable=True
+        None, "number of threads per process; default: the usable cores, or 1 for a problem", above=0, changeable=True
     )
