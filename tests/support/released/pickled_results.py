@@ -19,6 +19,7 @@ import topokit_trainer
 from topokit.network import Network
 
 RUN = {"steps": 2, "gradients": "loop", "device": "cpu"}
+TIMED = {"algorithm": "async-gossip", "step_time": "100ms"}
 
 
 def ring():
@@ -52,6 +53,7 @@ RESULTS = {
     "pairwise-report": lambda: topokit.analyze(topokit.design("pairwise", 4)),
     "failing-report": lambda: topokit.analyze(topokit.with_failures(ring(), link_failures=0.25)),
     "comparison": lambda: topokit.compare(["ring", "base-2"], 4),
+    "pairwise-comparison": lambda: topokit.compare(["ring", "pairwise"], 4, goal="agreement", acid=True),
     "ranking": lambda: topokit.recommend(4, max_degree=2),
     "network-ranking": lambda: topokit.recommend(4, **slow_links()),
     "training-ranking": lambda: topokit.recommend(4, goal="training", max_degree=1),
@@ -62,6 +64,7 @@ RESULTS = {
     "config": lambda: topokit_trainer.TrainConfig(**RUN),
     "outer-step": lambda: topokit_trainer.OuterStep(),
     "run": lambda: topokit_trainer.train(ring(), topokit_trainer.TrainConfig(**RUN), **tiny_task()),
+    "timed-run": lambda: topokit_trainer.train("pairwise", nodes=4, **TIMED, **RUN, **tiny_task()),
     "sweep": lambda: topokit_trainer.sweep(["ring", "star"], nodes=4, **RUN, **tiny_task()),
 }
 
