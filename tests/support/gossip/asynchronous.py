@@ -495,6 +495,7 @@ def resident_copies(tensors, values):
         parameter.grad = torch.ones_like(parameter)
     before = resident_bytes()
     mixer = GossipMixer(parameters, RING)
+    mixer._replica.loaded.compare_with_start()  # as in the first backward pass
     copies = (resident_bytes() - before) / (8 * values)
     mixer.consensus_distance(sample=1)
     return copies

@@ -106,6 +106,7 @@ class LoadedWeights:
         unchanged = (sums.match(slot.parameter) for sums, slot in zip(self._at_start, self._rows.slots, strict=False))
         if self._stacks is not None or len(self._at_start) != len(self._rows.slots) or not all(unchanged):
             self._copy(self._rows.slots)
+        release_freed_memory()  # the temporary tensors of the sums spread over the parameters' old storage
 
     def _on_gradient(self, _: Tensor) -> None:
         if not self._saw_gradient and not self.suspended:
