@@ -229,3 +229,14 @@ def test_each_size_of_a_sweep_gets_its_own_network(run):
     # In each step, a node sends 8 Mbit to each of the others.
     expected = [5 * (0.1 + 0.8 * (nodes - 1)) for nodes in (4, 6)]
     assert [float(row["predicted_seconds"]) for row in rows] == pytest.approx(expected)
+
+
+def test_each_size_of_a_sweep_in_python_reads_the_links_file():
+    from topokit_trainer import sweep
+
+    Path("links.csv").write_text("from,to,bandwidth,latency\n*,*,10Mbit/s,0ms\n")
+    timing = {"step_time": "100ms", "links": "links.csv", "model_size": "1MB"}
+    runs = sweep("ring", nodes=[4, 6], problem="quadratic", steps=5, **timing)
+    small, large = (run.last()["predicted_seconds"] for run in runs.records)
+    assert small == pytest.approx(large)  # in a ring, each node has two links
+    assert small > 5 * 0.8

@@ -58,7 +58,7 @@ def export(
     \b
     More examples:
       topokit export random.json --to schedule --rounds 0:200 -o fixed.json
-      topokit export schedule.json --to sendrecv -o - | jq '.rounds[0].nodes[0]'
+      topokit export schedule.json --to sendrecv -o - | jq ".rounds[0].nodes[0]"
     """
     from topokit.schedule.export import FORMATS, render, with_trees_as_rounds
     from topokit.schedule.export import export as export_schedule

@@ -126,7 +126,8 @@ def sweep(
     runs = place_in_sweep_folders(runs, notes.append)
     ranks = count_ranks()
     timing = runs[0].config  # all runs have the same step time and network
-    network = load_network(timing.links, runs[0].schedule.nodes, None)
+    sizes = dict.fromkeys(run.schedule.nodes for run in runs)
+    networks = {nodes: load_network(timing.links, nodes, None) for nodes in sizes}
 
     def note_and_warn(note: str) -> None:
         notes.append(note)
@@ -135,7 +136,7 @@ def sweep(
     def check(run: SweepRun) -> None:
         check_run(run.schedule, run.config, ranks, False, None, **run.parts)
         if timing.step_time is not None:
-            require_predictable_seconds(run.name, run.config, run.schedule, network)
+            require_predictable_seconds(run.name, run.config, run.schedule, networks[run.schedule.nodes])
 
     runs = check_sweep_runs(runs, check, note_and_warn)
 
@@ -154,8 +155,8 @@ def sweep(
     )
     result = SweepResult([record_of_run(run, rows) for run, rows in evaluations.items()])
     if timing.step_time is not None:
-        result = with_predicted_seconds(result, network, timing.step_time, model_size=timing.model_size)
-        if network is None:
+        result = with_predicted_seconds(result, networks, timing.step_time, model_size=timing.model_size)
+        if timing.links is None:
             notes.append(NO_NETWORK_NOTE)
     result.notes += dict.fromkeys(note.removeprefix("note: ") for note in notes)
     for text, names in remarks.items():
