@@ -1,5 +1,6 @@
 """The search for rounds on given links, against enumeration, finite differences and closed forms."""
 
+import time
 from dataclasses import replace
 from itertools import product
 
@@ -84,6 +85,7 @@ def test_objective_and_gradient_match_enumeration_with_several_rounds_per_step(l
 
 @pytest.mark.parametrize("peers", [1, 3])
 def test_if_no_evaluation_ends_in_time_the_search_returns_its_start(peers, monkeypatch):
+    monkeypatch.setattr("time.monotonic", time.perf_counter)  # on Windows, the former ticks only every 16 ms
     monkeypatch.setattr(search_module, "GRACE_SECONDS", -1)
     monkeypatch.setattr(PeriodEvaluation, "_compute_bias_response", lambda self: pytest.fail("the evaluation went on"))
     assert learn_rounds(steady_distance_objective(5, HOUSE, None), peers, time_limit=1e-9).origin.was_stopped_by("time")

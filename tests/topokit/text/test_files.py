@@ -71,7 +71,8 @@ def test_writes_follow_symlinks_support_devices_and_respect_the_umask(tmp_path):
 
 def test_errors_for_paths_that_are_not_files(tmp_path):
     (tmp_path / "file").write_text("")
-    for name, message in ((".", "it is a folder"), ("file/a", "a part of the path is a file"), ("no/a", "not exist")):
+    below_file = "not exist" if os.name == "nt" else "a part of the path is a file"
+    for name, message in ((".", "it is a folder"), ("file/a", below_file), ("no/a", "not exist")):
         with pytest.raises(InputError, match=f"cannot write .*{message}"):
             write_text(tmp_path / name, "x")
     for path, message in ((tmp_path, "it is a folder, not a file"), ("a\0b.json", "null")):

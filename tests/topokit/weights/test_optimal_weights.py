@@ -1,6 +1,7 @@
 """Optimal weights: every method against known optima, a general solver, and all that the answer says of itself."""
 
 import base64
+import re
 import sys
 import warnings
 from itertools import islice
@@ -11,7 +12,7 @@ import numpy as np
 import pytest
 
 from topokit.designer import design, design_graph
-from topokit.errors import ConvergenceError, GraphError, InputError, ScheduleError
+from topokit.errors import ConvergenceError, GraphError, InputError, ScheduleError, how_to_install
 from topokit.schedule import Schedule
 from topokit.topologies import hypercube_graph, torus_graph
 from topokit.weights.optimal import Certificate, first_order, optimal_weights, weight_problem
@@ -357,5 +358,5 @@ def test_weights_of_a_whole_period():
 
 def test_the_sdp_reports_that_cvxpy_is_missing(monkeypatch):
     monkeypatch.setitem(sys.modules, "cvxpy", None)
-    with pytest.raises(InputError, match=r'needs cvxpy; run pip install -e "\.\[sdp\]"'):
+    with pytest.raises(InputError, match=re.escape(f"needs cvxpy; {how_to_install('sdp')}")):
         optimal_weights(nx.path_graph(4), method="sdp")
