@@ -55,7 +55,7 @@ class Bottleneck:
         if self.links <= MAX_NAMED_LINKS:
             links += f" ({join_with_and([f'{u} - {v}' for u, v in self.pairs], MAX_NAMED_LINKS)})"
         verb = "joins" if self.links == 1 else "join"
-        text = f"{links} {verb} {count(self.nodes, 'node')} to the other {self.other_nodes:,}"
+        text = f"{links} {verb} {count(self.nodes, 'node')} to the other {self.other_nodes}"
         return text if self.proved else f"{text}; the sparsest cut found"
 
 

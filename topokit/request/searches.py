@@ -109,8 +109,6 @@ def _build_limits(request: Request) -> Limits:
         if is_weighted(graph) and not request.has_own_weighting:
             caller.note(f"{caller.origin('graph')}: {EDGE_VALUES_IGNORED_NOTE}")
         allowed = [(min(pair), max(pair)) for pair in graph.edges if pair[0] != pair[1]]
-        why = f"{{learn}} only removes links from the {len(allowed):,} given links; to add some, pass {{add_edges}}"
-        caller.note(caller.fill_in_option_names(why))
     spellings = {limit: caller.name(limit) for limit in ("max_degree", *request.edge_limits)}
     given: dict[str, Any] = {
         "spellings": spellings | {"allowed": caller.name("graph")},
@@ -128,6 +126,9 @@ def _build_limits(request: Request) -> Limits:
         hosts = None if per_host is None else np.arange(nodes) // per_host
         limits = NamedLimits(nodes, hosts=hosts, **given)
     limits.require()
+    if allowed is not None:
+        why = f"only removes links from the {len(allowed):,} given links; to add some, pass {caller.name('add_edges')}"
+        caller.note(f"{caller.name('learn')} {why}")
     return limits
 
 

@@ -15,7 +15,7 @@ from math import exp, hypot, log, pi, sqrt
 from typing import NamedTuple
 
 import numpy as np
-from scipy.linalg import eigvalsh_tridiagonal
+from scipy.linalg import eigh_tridiagonal, eigvalsh_tridiagonal
 
 from topokit.matrix import EPS, FloatArray
 from topokit.spectral.bounds import DEFAULT_TOLERANCE, FAILURE_PROBABILITY, MAX_SECONDS, Interval
@@ -89,6 +89,36 @@ def lanczos(
         for end in (low, high)
     )
     return ExtremeEigenvalues(low, high, len(steps))
+
+
+def smallest_eigenvector(apply: MatVec, nodes: int, tolerance: float, max_steps: int) -> FloatArray | None:
+    """Return the eigenvector of a symmetric operator's smallest eigenvalue, or None if it needs over `max_steps` steps.
+
+    The residual is at most `tolerance` times the eigenvalue. ARPACK does not suit this job: it first multiplies the
+    start vector by the operator, and so overlooks an eigenvalue that is far closer to 0 than all others.
+    """
+    coefficients = islice(_lanczos_steps(apply, nodes, seed=0), max_steps)
+    steps: list[tuple[float, float, float]] = []
+    while batch := list(islice(coefficients, max(6, len(steps) // 8))):
+        steps += batch
+        alpha, beta, _ = np.array(steps).T
+        values, vectors = eigh_tridiagonal(alpha, beta[:-1], select="i", select_range=(0, 0))
+        if beta[-1] * abs(vectors[-1, 0]) <= tolerance * abs(values[0]):
+            return _combine_lanczos_vectors(apply, nodes, vectors[:, 0])
+    return None
+
+
+def _combine_lanczos_vectors(apply: MatVec, nodes: int, weights: FloatArray) -> FloatArray:
+    """Return the weighted sum of the iteration's vectors. Repeating the iteration saves the memory for all of them."""
+    total = np.zeros(nodes)
+    remaining_weights = iter(weights)
+
+    def add_and_apply(vector: FloatArray) -> FloatArray:
+        total[:] += next(remaining_weights) * vector
+        return apply(vector)
+
+    list(islice(_lanczos_steps(add_and_apply, nodes, seed=0), len(weights)))
+    return total
 
 
 def _lanczos_steps(apply: MatVec, nodes: int, seed: int) -> Iterator[tuple[float, float, float]]:

@@ -15,7 +15,6 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components, reverse_cuthill_mckee
-from scipy.sparse.linalg import ArpackError, LinearOperator, eigsh
 
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import GraphLike, as_csr, find_one_way_edge, largest_row_sum, sparsity_pattern
@@ -23,15 +22,22 @@ from topokit.matrix import EPS, FloatArray
 from topokit.spectral.bounds import DEFAULT_TOLERANCE, DENSE_LIMIT, FAILURE_PROBABILITY, MAX_SECONDS, Interval
 from topokit.spectral.groups import laplacian_fourier_eigenvalues, translation_group_shape
 from topokit.spectral.inertia import prove_eigenvalue_floor, try_sparse_lu
-from topokit.spectral.lanczos import ExtremeEigenvalues, LanczosSettings, MatVec, WidthCheck, lanczos
+from topokit.spectral.lanczos import (
+    ExtremeEigenvalues,
+    LanczosSettings,
+    MatVec,
+    WidthCheck,
+    lanczos,
+    smallest_eigenvector,
+)
 from topokit.text.frames import refuse_schedule
 
 MAX_BANDWIDTH_RATIO = 4.0  # a matrix is factorised if its bandwidth is at most this many times that of a square grid
 MAX_NODES_FOR_PROOF = 250_000  # bounds are proved up to this many nodes; factorising a grid of this size takes seconds
 # Relative distance from mu_2 at which rounding errors no longer affect the signs of the pivots.
 PIVOT_SAFETY_MARGIN = 1e-6
-EIGENVECTOR_TOLERANCE = 0.1  # the residual of a rough eigenvector, relative to its eigenvalue
-ARPACK_VECTORS = 16  # ARPACK restarts after about half as many products
+EIGENVECTOR_TOLERANCE = 0.05  # the residual of a rough eigenvector, relative to its eigenvalue
+MAX_INVERSE_STEPS = 40  # the largest eigenvalues of the inverse are far apart, so far fewer usually suffice
 MAX_EIGENVECTOR_WORK = 3e8  # multiplications
 
 
@@ -278,26 +284,11 @@ def rough_fiedler_vector(L: sparse.csr_array) -> FloatArray | None:
     if nodes <= MAX_NODES_FOR_PROOF and _has_small_separators(L):
         inverse = _factorized_inverse(L)
     if inverse is not None:
-        # The largest eigenvalues of the inverse are far apart, so a few steps suffice.
-        return _rough_eigenvector(inverse[0], nodes, which="LA", ncv=6, maxiter=10)
-    work_per_restart = ARPACK_VECTORS / 2 * (L.nnz + ARPACK_VECTORS * nodes)
-    restarts = int(MAX_EIGENVECTOR_WORK / work_per_restart)
-    if not restarts:
-        return None
-    shift = L.diagonal().max()  # moves the eigenvalue 0 of the constant vector out of the way
-    return _rough_eigenvector(
-        lambda x: L @ x + shift * x.mean(), nodes, which="SA", ncv=ARPACK_VECTORS, maxiter=restarts
-    )
-
-
-def _rough_eigenvector(apply: MatVec, nodes: int, **options: Any) -> FloatArray | None:
-    start = np.random.default_rng(0).standard_normal(nodes)
-    operator = LinearOperator((nodes, nodes), apply, dtype=np.float64)
-    try:
-        _, vectors = eigsh(operator, k=1, v0=start - start.mean(), tol=EIGENVECTOR_TOLERANCE, **options)
-    except ArpackError:  # it has not converged
-        return None
-    return np.asarray(vectors[:, 0])
+        solve, _ = inverse
+        return smallest_eigenvector(lambda x: -solve(x), nodes, EIGENVECTOR_TOLERANCE, MAX_INVERSE_STEPS)
+    max_steps = int(MAX_EIGENVECTOR_WORK / (L.nnz + 8 * nodes))
+    shift = L.diagonal().mean()  # moves the eigenvalue 0 of the constant vector to the middle of the spectrum
+    return smallest_eigenvector(lambda x: L @ x + shift * x.mean(), nodes, EIGENVECTOR_TOLERANCE, max_steps)
 
 
 def _bound_fiedler_by_inverse(L: sparse.csr_array, largest: float, settings: LanczosSettings) -> Interval | None:
