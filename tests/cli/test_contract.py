@@ -81,6 +81,8 @@ NEED_NO_RATES = {
     *("as_schedule", "design", "design_graph", "topokit design", "topokit export"),
     *("beta", "slem", "fiedler_value", "prove_exact_averaging", "plot_graph", "plot_weights"),
 }
+# Loss rates could change its result, but its new links have none. It has a test of its own.
+WARN_OF_RATES = {"add_edges"}
 
 
 def case(entry, kind):
@@ -93,7 +95,7 @@ CASES = [
     case(entry, kind)
     for entry in ENTRIES
     for kind in (FILES if entry in COMMANDS else OBJECTS if entry == "design_graph" else OBJECTS + FILES)
-    if not (kind is saved_with_rates and entry in REFUSE_SAVED)
+    if not (kind is saved_with_rates and entry in REFUSE_SAVED) and entry not in WARN_OF_RATES
 ]
 
 
@@ -162,7 +164,15 @@ def test_label_counts_go_to_the_nodes_of_their_names(ask, entry, kind):
     assert ask(entry, kind, shuffled).numbers == first
 
 
-@pytest.mark.parametrize("entry", sorted(REFUSE_SAVED & set(FUNCTIONS)))
+@pytest.mark.parametrize("kind", [graph, table])
+def test_added_links_warn_of_loss_rates_and_skip_removed_nodes(ask, kind):
+    first = ask("add_edges", kind, WORLD)
+    assert UNUSED_RATES_WARNING in first.notes
+    larger = World((*WORLD.links, ("bonn", "rome")), (*WORLD.losses, 0.3), without="rome")
+    assert ask("add_edges", kind, larger).numbers == first.numbers
+
+
+@pytest.mark.parametrize("entry", sorted(REFUSE_SAVED & set(FUNCTIONS) | WARN_OF_RATES))
 def test_failures_that_cannot_be_used_are_refused(ask, entry):
     with pytest.raises(topokit.InputError):
         ask(entry, saved_with_rates, WORLD)

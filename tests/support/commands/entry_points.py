@@ -32,6 +32,7 @@ TAKES_NO_GRAPH = {
 ENTRIES = sorted({*COMMANDS, *FUNCTIONS} - TAKES_NO_GRAPH)
 RUN = {"steps": 2, "batch_size": 2, "gradients": "loop"}
 REQUIRED = {
+    "add_edges": {"count": 1},
     "simulate_consensus": {"steps": 5},
     "plot_consensus": {"rounds": 3},
     "train": RUN,
@@ -56,6 +57,8 @@ def numbers_of(result):
         return str([getattr(part, get)() for part in parts for get in getters if hasattr(part, get)])
     if isinstance(result, topokit.Schedule):
         return result.content_hash
+    if isinstance(result, topokit.AddedEdges):
+        return result.schedule.content_hash
     if isinstance(result, topokit.Recommendation):
         return [(each.rounds, each.steady_distance) for each in result.candidates]
     if isinstance(result, topokit.Comparison | topokit.Report):
