@@ -168,7 +168,7 @@ class PredictionResult(Result):
     def _note_rule(self) -> None:
         out.note(RULE_NOTE)
         if len(self.optima) > 1:
-            out.note("The topology that can reach the lowest noise is chosen. To compare their losses, pass --search.")
+            out.note("The topology with the lowest noise is chosen. To compare losses, name some, and add --search.")
 
     def _note_bound_caveats(self) -> None:
         from topokit.topologies.active_nodes import BOUND_TIE_FACTOR
