@@ -60,6 +60,8 @@ def read_bytes(path: str | Path) -> bytes:
     try:
         return Path(path).read_bytes()
     except OSError as error:
+        if os.path.isdir(path):  # Windows would say that permission is denied
+            raise InputError(f"cannot read {path}: it is a folder, not a file") from None
         raise InputError(f"cannot read {path}: {_describe_os_error(error)}") from None
     except ValueError as error:
         raise InputError(f"cannot read {str(path)!r}: {error}") from None
