@@ -19,6 +19,7 @@ from topokit.graphs.provenance import added_link_provenance, graph_provenance
 from topokit.graphs.strays import node_labels_or_numbers
 from topokit.inputs import Inputs
 from topokit.learned.added_edges import LimitsWithFixedEdges, learn_added_edges
+from topokit.learned.moves import EdgeListGraph
 from topokit.matrix import Graph, IntArray
 from topokit.network import Network
 from topokit.network.columns import NO_MEASUREMENT_MESSAGE
@@ -196,7 +197,7 @@ def _build_limits(links: Links, request: Request) -> LimitsWithFixedEdges:
             raise GraphError(
                 f"{ALLOWED_PAIRS} never connect node {names[min(unreached)]} with node {names[0]}: allow more pairs"
             )
-        allowed = nx.to_numpy_array(every_pair, range(links.nodes), dtype=np.bool_, weight=None)
+        allowed = EdgeListGraph(links.nodes, _edge_array(every_pair)).adjacency
     return LimitsWithFixedEdges(
         links.nodes,
         max_degree=request.max_degree,

@@ -34,13 +34,13 @@ class AddedLinksResult(Result):
 
     def print_report(self) -> None:
         """Print the new links, and the gap and the rounds before and after."""
-        out.text(self._headline())
+        out.text(self.headline())
         for label, text in self._facts():
             out.text(f"{label}: {text}")
 
     def print_answer(self, everything: bool) -> None:
         """Print the same for a terminal. `everything` adds the analysis of the new graph."""
-        out.answer(f"{self._headline()}\n")
+        out.answer(f"{self.headline()}\n")
         out.facts(self._facts())
         if everything:
             out.text()
@@ -48,9 +48,17 @@ class AddedLinksResult(Result):
         else:
             note_negative_weights([(self.schedule.name, self.schedule)])
 
-    def _headline(self) -> str:
+    @property
+    def report_has_headline(self) -> bool:
+        """True, because the report begins with it."""
+        return True
+
+    def headline(self) -> str:
+        """Return the number of new links, and the gap before and after."""
         links = self.links
-        name = self.schedule.name
+        name = links.schedule.name
+        if self.schedule.kind == "failures":  # they were added after the search
+            name += " on reliable links"
         after = format_number(links.gap_after)
         if not links.added:
             return f"No link was added to {name}, whose spectral gap stays {after}."
