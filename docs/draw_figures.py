@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 
 import generate_gallery
 
-from topokit import design, recommend
+from topokit import add_edges, design, recommend
 from topokit.learned import Limits, graph_schedule, learn, learn_sequence, sequence_schedule
 from topokit.pictures import plot_consensus, plot_graph, plot_spectra, save_figure
 from topokit.pictures.style import SCREEN_DPI
@@ -34,6 +34,14 @@ def draw_readme() -> None:
     with TemporaryDirectory() as folder, chdir(folder):
         run_command("design", "learned:degree=3", "-n", "16", "-o", "learned.json")
         run_command("plot", "ring", "grid", "learned.json", "-n", "16", "--spectra", "-o", FIGURES / "spectra.png")
+
+
+def draw_added_links() -> None:
+    """Draw the example of own-topology.md."""
+    with TemporaryDirectory() as folder, chdir(folder):
+        Path("lab.csv").write_text("source,target\na,b\nb,c\nc,a\nc,d\nd,e\ne,f\nf,d\nf,g\ng,h\n")
+        schedule = add_edges("lab.csv", 2).schedule
+    save_figure(plot_graph(schedule, width=3.6), FIGURES / "added-links.png", SCREEN_DPI)
 
 
 def draw_papers() -> None:
@@ -62,6 +70,7 @@ def main() -> None:
     """Draw them all."""
     FIGURES.mkdir(exist_ok=True)
     draw_readme()
+    draw_added_links()
     draw_papers()
     names = ("ring", "torus", "exponential", "one-peer-exponential")
     save_figure(plot_consensus({name: design(name, 64) for name in names}), FIGURES / "consensus.png", SCREEN_DPI)
