@@ -97,7 +97,7 @@ class RunsResult(TableResult):
         copies: dict[object, list[str]] = {}
         for name, seeds in self.runs.methods.items():
             copies.setdefault(_key_without_topology(seeds) or name, []).append(name)
-        seeds_by_label = {}
+        seeds_by_label: dict[str, Sequence[Record]] = {}
         for names in copies.values():
             labels = [self.runs.labels[name] for name in names]
             label = _shared_part(labels)
