@@ -21,13 +21,13 @@ from statistics import geometric_mean
 from link_steps import FASHION, MNIST_ADAMW, MOST_STEPS, Entry, generated, label_shares, mean_steps
 from results_file import ResultsFile
 from results_page import write_pages
-from training_runs import DOCS, RESULTS_FOLDER, Table, rounded
+from training_runs import RESULTS_FOLDER, Table, rounded
 
 from topokit import design, recommend
 from topokit.network import Network, without_hosts
 from topokit.network.names import node_names
 
-PAGE = DOCS / "results.md"
+PAGE = RESULTS_FOLDER / "README.md"
 RESULTS = RESULTS_FOLDER / "link-seconds.jsonl"
 SEEDS = 3
 TASKS = {"Fashion-MNIST, SGD": FASHION, "MNIST, AdamW": MNIST_ADAMW}
@@ -135,7 +135,7 @@ def results(record: dict) -> Iterator[tuple[str, float, str, list[float]]]:
 
 
 def tables() -> dict[str, Table]:
-    """Return the manual's table, which has one row per case, and one with all races."""
+    """Return a table with one row per case, and one with all races."""
     cases, details = [], []
     for record in stored():
         name, advice, found = record["case"], record["advice"], list(results(record))

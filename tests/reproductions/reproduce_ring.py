@@ -1,7 +1,7 @@
 """A published benchmark: LeNet-5 on Fashion-MNIST, on a ring of 16 nodes with different labels.
 
 ``make reproduce NAME=ring`` trains the runs that results/ring.jsonl lacks, and writes the table into
-docs/results.md. Delete that file to repeat all runs, which takes about nine hours of one core. An interrupted run
+results/README.md. Delete that file to repeat all runs, which takes about nine hours of one core. An interrupted run
 resumes from its checkpoint. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
 
 Each row's learning rate is chosen on the first seed, in runs of a tenth of the steps that never see the test set: it is
@@ -17,10 +17,10 @@ from pathlib import Path
 
 from results_page import command, documented
 from ring_runs import METHODS, MODEL_BYTES, VALIDATION, perform, run_of
-from training_runs import DOCS, RESULTS_FOLDER, Result, Results, Run, Spread, Table, perform_all
+from training_runs import RESULTS_FOLDER, Result, Results, Run, Spread, Table, perform_all
 
 RESULTS = RESULTS_FOLDER / "ring.jsonl"
-PAGE = DOCS / "results.md"
+PAGE = RESULTS_FOLDER / "README.md"
 SEEDS, ALPHAS = (0, 1, 2), (0.1, 0.01)
 ROWS = (("advised", 0.01), ("advised", 0.1), *((method, 0.01) for method in METHODS if method != "advised"))
 SCORE = "node_accuracy_mean"

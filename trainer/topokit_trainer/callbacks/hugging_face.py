@@ -44,7 +44,7 @@ class GossipCallback(TrainerCallback):
 
     Each rank computes steps on its own batches, and then averages its parameters with those of its peers. The Trainer
     evaluates and saves the averaged model, which every rank has after training. Each rank adds a file with its own
-    state to every checkpoint, so that a run resumes exactly. docs/callbacks.md lists the logged metrics.
+    state to every checkpoint, so that a run resumes exactly.
 
     During training, DistributedDataParallel synchronizes nothing. Losses are means over the tokens of their own rank
     (``average_tokens_across_devices`` is off), because counting all tokens would make the ranks wait for each other.
@@ -74,6 +74,15 @@ class GossipCallback(TrainerCallback):
 
     Notes
     -----
+    The callback adds these metrics to the training log:
+
+    - ``gossip_waited`` and ``gossip_bytes_sent``: the seconds that rank 0 has waited, and the bytes that it has sent,
+      since the last entry.
+    - ``consensus_distance``: on fixed ranks, the estimated consensus error, unless gradients are averaged.
+    - ``gossip_skipped``: with ``trigger=``, the fraction of its messages that rank 0 has skipped.
+    - ``gossip_sites``: across sites, the number of sites in the round.
+    - ``gossip_share``: with ``split_batch=True``, this site's or rank's fraction of the batch.
+
     On fixed ranks, each rank's state is in ``gossip_state_RANK.pt``, which ``save_only_model=True`` leaves out. To
     resume without a shared disk, keep each machine's ``--node-rank``.
 

@@ -27,7 +27,7 @@ class GossipCallback(Callback):
 
     Each rank computes steps on its own batches, and then averages its parameters with those of its peers. The Trainer
     validates and saves the averaged model, which every rank has after training. Checkpoints also contain each rank's
-    own state, so that a run resumes exactly. docs/callbacks.md lists the metrics, which are logged every
+    own state, so that a run resumes exactly. The callback for Hugging Face lists the metrics, which are logged every
     ``log_every_n_steps`` steps.
 
     Use ``strategy="ddp"``. During training, the strategy holds the bare module instead of DistributedDataParallel.
