@@ -72,7 +72,7 @@ def test_diverging_weights_are_named_first(run, screen):
     nx.to_pandas_edgelist(graph).to_csv("radios.csv", index=False)
     shown = " ".join(screen("--quiet", "design", "radios.csv", "--weights", "fdla", "-o", "a.json").stdout.split())
     assert shown.startswith("Warning: at the links' loss rates, the weights fdla diverge; use the weights metropolis")
-    assert "on reliable links; certificate" in shown
+    assert "on reliable links" in shown.partition("proved: ")[2]
     assert "fdla diverge" in topokit.analyze("a.json").notes[0]
 
 
