@@ -201,7 +201,7 @@ def test_schedule_files(name, tmp_path):
 def test_a_certificate_is_checked_again():
     report = analyze(Schedule.load(RELEASED / "schedules" / "certificate.json"))
     assert report.optimality.sentence().startswith(
-        "proved: no symmetric weights on these 12 edges have a spectral gap above 0.3075"
+        "proved: no symmetric weights on these 12 edges have a SLEM below 0.6925"
     )
 
 

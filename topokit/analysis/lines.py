@@ -239,7 +239,7 @@ def _describe_beta_of_each_round(report: ReportFields) -> str | None:
 @report_line("optimal weights")
 def _describe_optimality(report: ReportFields) -> str | None:
     """What the certificate in the file proves about the weights. The certificate is verified again here."""
-    return _sentence_or_none(report.optimality)
+    return None if report.optimality is None else report.optimality.sentence(as_gap=True)
 
 
 @report_line("bounds")

@@ -44,22 +44,22 @@ class Optimality:
     stopped: str
     directed: bool = False
 
-    def sentence(self) -> str:
-        """Describe what is proved in one sentence."""
+    def sentence(self, *, as_gap: bool = False) -> str:
+        """Describe what is proved in one sentence. `as_gap` states a SLEM as a spectral gap, with fewer digits."""
         kind = describe_weights(directed=self.directed, nonnegative=self.objective == "fmmc", limits=self.limits)
         edges = "this one edge" if self.edges == 1 else f"these {self.edges} edges"
         if self.unused:
             edges += f" ({self.unused} of them unused)"
-        if self.directed:  # 1 - beta is not their spectral gap
-            better = f"a beta below {format_lower_bound(self.lower, 4)}"
-        else:
+        metric = "beta" if self.directed else "SLEM"
+        better = f"a {metric} below {format_lower_bound(self.lower, 8)}"
+        if as_gap and not self.directed:  # 1 - beta is not the spectral gap
             better = f"a spectral gap above {format_upper_bound(1 - self.lower, 4)}"
         proof = f"proved: no {kind} on {edges} have {better} on reliable links"
         if self.width < MIN_WIDTH_TO_SHOW_STOP_REASON:
             return proof
         solver = f"({self.method}){STOP_REASON_TEXTS.get(self.stopped, '')}"
         if self.lower <= 0:
-            return f"no lower bound on the {'beta' if self.directed else 'SLEM'} was found {solver}"
+            return f"no lower bound on the {metric} was found {solver}"
         return f"{proof}; certificate width {self.width:.2g} {solver}"
 
 

@@ -138,7 +138,7 @@ def _optimization_details(schedule: Schedule) -> dict[str, str]:
         bound = format_lower_bound(schedule.origin.tree_bound or 0, 4)
         details["predicted"] = f"{seconds:.4g} s; the lower bound for trees that use each edge both ways is {bound} s"
     proof = check_optimality(schedule)
-    optimality = schedule.origin.optimality.summary if proof is None else proof.sentence()
+    optimality = schedule.origin.optimality.summary if proof is None else proof.sentence(as_gap=True)
     if optimality:
         details["optimal weights"] = optimality
     if schedule.origin.search.summary:
