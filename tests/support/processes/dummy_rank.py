@@ -44,7 +44,7 @@ def launch(folder: Path, size: int) -> int:
     from topokit_trainer.runner.launch.launcher import Launcher, SurvivalPolicy
 
     forked.PRELOADED = forked.PRELOADED[:1]  # these ranks do not need PyTorch
-    rank_processes.GRACE_SECONDS = dict.fromkeys(rank_processes.GRACE_SECONDS, 0.5)
+    rank_processes.GRACE_SECONDS |= {"follow": 0.5, "exit": 0.5}  # the time to save stays long
     return Launcher([__file__, str(folder)], size, TrainConfig(out=folder), SurvivalPolicy(restarts=1), print).run()
 
 

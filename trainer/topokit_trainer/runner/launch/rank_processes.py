@@ -27,8 +27,8 @@ from topokit_trainer.runner.launch.forked import start_program
 from topokit_trainer.runner.ranks.folder_lock import LOCKED_FOLDER_VARIABLE
 
 POLL_SECONDS = 0.05  # seconds
-# The seconds that a process gets to finish its step and save, and to exit, before a stronger signal is sent.
-GRACE_SECONDS = {"save": 600.0, "exit": 3.0}
+# The seconds before a stronger signal is sent: to finish a step and save, to follow a rank that has ended, and to exit.
+GRACE_SECONDS = {"save": 600.0, "follow": 10.0, "exit": 3.0}
 
 
 class RankExit(NamedTuple):
@@ -122,22 +122,33 @@ class RankProcesses:
 
     def save_and_end(self, number: int) -> None:
         """Send SIGINT or SIGTERM, and stop the ranks that have not saved and exited after a long grace period."""
-        self._signal_and_wait(number, GRACE_SECONDS["save"])
+        self._send(number)
+        if number == signal.SIGINT:
+            # Before training, a rank may wait inside PyTorch for one that has ended, and never notice SIGINT.
+            self._wait_for_exits(1, GRACE_SECONDS["save"])
+            self._wait_for_exits(len(self.running), GRACE_SECONDS["follow"])
+        else:
+            self._wait_for_exits(len(self.running), GRACE_SECONDS["save"])
         self.end()
 
     def end(self) -> None:
         """Stop all ranks: send SIGTERM, and SIGKILL after a short grace period."""
-        self._signal_and_wait(signal.SIGTERM, GRACE_SECONDS["exit"])
+        self._send(signal.SIGTERM)
+        self._wait_for_exits(len(self.running), GRACE_SECONDS["exit"])
         self.kill(self.running)
 
-    def _signal_and_wait(self, number: int, seconds: float) -> None:
+    def _send(self, number: int) -> None:
         for process in self.running.values():
             with suppress(ProcessLookupError):
                 if process.pid and process.is_alive():
                     os.kill(process.pid, number)
         self.kill(self.stopped())  # suspended processes only respond to SIGKILL
+
+    def _wait_for_exits(self, count: int, seconds: float) -> None:
+        """Wait until `count` of the running ranks have exited, or all, but at most so many seconds."""
+        remaining = max(len(self.running) - count, 0)
         limit = time.monotonic() + seconds
-        while any(process.is_alive() for process in self.running.values()) and time.monotonic() < limit:
+        while sum(process.is_alive() for process in self.running.values()) > remaining and time.monotonic() < limit:
             time.sleep(POLL_SECONDS)
 
     def close(self) -> None:
