@@ -73,6 +73,14 @@ def test_the_tasks_of_the_module_are_one_run(tmp_path):
 
 
 @pytest.mark.integration
+def test_the_tasks_of_one_run_may_name_their_own_nodes(tmp_path):
+    words = "complete -n 2 --steps 4 --problem quadratic --out run --node {rank}"
+    results = run_tasks(srun, 2, programs.run_module, tmp_path, words)
+    assert [status for status, _, _ in results] == [0, 0]
+    assert results[0][2].startswith("the 2 tasks of srun form one process group\n")
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("folder", "options", "difference"),
     [

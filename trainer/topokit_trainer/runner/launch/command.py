@@ -155,6 +155,7 @@ def _join_tasks_of_same_run(
 
     settings = {option_flag(name): repr(getattr(parsed, name)) for name in SCHEDULE_OPTIONS if name != "schedule"}
     settings |= {option_flag(name): repr(getattr(config, name)) for name in SETTING_TYPES}
+    del settings["--node"]  # each rank of a run names another one
     settings["the schedule"] = schedule
     if config.out:
         settings["--out"] = os.path.realpath(config.out)
