@@ -320,7 +320,7 @@ def was_interrupted(schedule: Schedule) -> bool:
 def warn_if_interrupted(schedule: Schedule) -> Schedule:
     """Return a schedule, with a warning if Ctrl-C cut its design short."""
     if was_interrupted(schedule):
-        warn_user(f"the design of {schedule.name} was interrupted; this is the best result so far")
+        warn_user(f"the design of {schedule.name} was interrupted; this is the best result so far", every_time=True)
     return schedule
 
 

@@ -68,14 +68,21 @@ class InputWarning(UserWarning):
     """Input was used in a way that the caller should check, such as rows that were matched with nodes by position."""
 
 
-def warn_user(message: str, category: type[Warning] = InputWarning) -> None:
-    """Warn at the user's line, because Python shows a warning only once for each line. Ignore an empty message."""
-    if message:
-        modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe()))
-        level = next(
-            (level for level, module in enumerate(modules, 1) if not module.startswith(INTERNAL_MODULE_PREFIXES)), 1
-        )
-        warnings.warn(message, category, stacklevel=level)
+def warn_user(message: str, category: type[Warning] = InputWarning, *, every_time: bool = False) -> None:
+    """Warn at the user's line. Ignore an empty message.
+
+    Python shows a warning only once for each line, unless `every_time` is true.
+    """
+    if not message:
+        return
+    stack = walk_stack(sys._getframe())
+    places = [(frame.f_code.co_filename, line, frame.f_globals.get("__name__", "")) for frame, line in stack]
+    modules = (module for _, _, module in places)
+    depth = next((depth for depth, module in enumerate(modules) if not module.startswith(INTERNAL_MODULE_PREFIXES)), 0)
+    if every_time:
+        warnings.warn_explicit(message, category, *places[depth])
+    else:
+        warnings.warn(message, category, stacklevel=depth + 1)
 
 
 @contextmanager

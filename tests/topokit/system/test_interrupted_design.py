@@ -1,5 +1,7 @@
 """A design that is interrupted returns its best result so far, and warns."""
 
+import warnings
+
 import networkx as nx
 import pytest
 
@@ -39,3 +41,18 @@ def test_an_interrupted_design_warns_once_at_the_users_line(call):
         schedule = call()
     assert [warning.filename for warning in caught] == [__file__]
     assert as_schedule(schedule).origin.was_stopped_by("interrupt")  # using the result does not warn again
+
+
+def test_a_line_that_is_interrupted_again_warns_again(monkeypatch):
+    offer = Search.offer
+
+    def offer_and_interrupt(self, solution, cost):
+        offer(self, solution, cost)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Search, "offer", offer_and_interrupt)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("default")  # Python's own rule, which shows a warning once for each line
+        for _ in range(3):
+            design("grid", 12, weights="fdla")
+    assert ["was interrupted" in str(warning.message) for warning in caught] == [True] * 3
