@@ -18,6 +18,7 @@ from topokit_trainer.runner.ranks.folder_lock import LOCK_FILE
 from topokit_trainer.runner.stored_run import StoredRun
 
 from support.processes.ranks import error_of, mortal_ranks, run_ranks
+from support.runner.async_workers import eventually, whole_lines
 from support.runner.stopping import send, train_with
 
 RING = design("ring", 4)
@@ -121,3 +122,21 @@ def test_a_killed_run_leaves_no_lock(tmp_path):
         ranks.processes[0].join(120)
         assert ranks.processes[0].exitcode == -signal.SIGKILL
     assert train(RING, config).final["step"] == 4
+
+
+@pytest.mark.integration
+@pytest.mark.dist
+def test_on_a_real_clock_the_folder_stays_locked_while_rank_0_dies_and_restarts(tmp_path):
+    config = settings(tmp_path, problem=TrainConfig.problem, steps=10**6, eval_every=20, lost_after=60)
+
+    def has_event(kind):
+        return any(event["kind"] == kind for path in tmp_path.glob("ranks/*.jsonl") for event in whole_lines(path))
+
+    with mortal_ranks(train, 2, design("pairwise", 2), config) as ranks:
+        eventually(lambda: len(StoredRun(tmp_path).metrics()) >= 2, 120)
+        ranks.signal(0, signal.SIGKILL)
+        eventually(lambda: has_event("lost"), 120)
+        assert REFUSAL in error_of(train, RING, settings(tmp_path))
+        ranks.start(0)
+        eventually(lambda: has_event("rejoined") or not ranks.processes[0].is_alive(), 120)
+        assert has_event("rejoined")

@@ -13,7 +13,7 @@ from __future__ import annotations
 import signal
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any, cast
 
@@ -38,6 +38,7 @@ from topokit_trainer.runner.checks import algorithm_for, resolve_auto_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.pace import slowdown_for_rank
+from topokit_trainer.runner.ranks.folder_lock import locking_folder
 from topokit_trainer.runner.ranks.process_group import describe_device
 from topokit_trainer.runner.ranks.signals import StoppedBySignal, deferring_signals, report_stop
 from topokit_trainer.runner.record.checkpoint import notes_on_more_steps
@@ -50,6 +51,7 @@ from topokit_trainer.runner.record.telemetry import (
     advice_after_interruption,
     evaluation_callbacks,
 )
+from topokit_trainer.runner.stored_run import FolderInUseError
 
 POLL_SECONDS = 0.2  # seconds between checks on the other ranks while idle
 RENUMBERED_RANKS_NOTE = "each rank plays its own node; the log and the files of this run call the rank of node k rank k"
@@ -159,6 +161,7 @@ class AsyncWorker:
         self.averagings = 0
         self._known_gradients = 0  # the total number of gradients of all ranks, as far as this rank knows
         self._summary_checked_at = 0.0  # the time at which this rank last checked for summary.json
+        self._lock = ExitStack()  # holds the lock on the run's folder, if this rank has taken it over
 
     def run(self, finish: Callable[[Path], None] | None = None) -> RunResult:
         """Join the other ranks and train. The rank that writes the summary then calls ``finish`` with the folder."""
@@ -181,6 +184,7 @@ class AsyncWorker:
         self.peers = Peers(self.rank, self.world.size, store, lost_after=config.lost_after, timeout=timeout)
         with (
             deferring_signals(signal.SIGINT, signal.SIGTERM) as self.signals,
+            self._lock,
             self.code.ignoring_own_changes(),
             closing(self._assembly),
             closing(self.peers),
@@ -299,7 +303,15 @@ class AsyncWorker:
         while self.peers.events:
             kind, rank = self.peers.events.pop(0)
             if kind != "left" or self.peers.status_of(rank).get("phase") not in ("trained", "done"):
+                if kind in ("lost", "left"):
+                    self._take_over_lock()
                 self._log_event(kind, rank, gradients=self.counts[rank])
+
+    def _take_over_lock(self) -> None:
+        """Lock the folder if this rank now leads the run, because the rank that has ended may have held the lock."""
+        if is_leader(self.peers) and self.signals.received is None:
+            with suppress(FolderInUseError):  # another rank of this run holds it
+                self._lock.enter_context(locking_folder(self.out))
 
     def _report_if_few_averagings(self) -> None:
         """Report if there were far fewer averagings than requested; gradients never wait for averagings."""

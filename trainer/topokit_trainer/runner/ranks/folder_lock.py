@@ -1,7 +1,8 @@
 """Keep a second run out of the folder of a run that is in progress.
 
 Rank 0 holds the operating system's lock on a file in the folder, or with ``--processes`` the launcher does, so that
-ranks may be restarted. The lock ends with its process. A file that a killed run has left behind means nothing.
+ranks may be restarted. The lock ends with its process; if the run goes on, the lowest living rank takes the lock.
+A file that a killed run has left behind means nothing.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from threading import get_ident
 from typing import Any
 
 from filelock import BaseFileLock, FileLock, Timeout
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
 from topokit_trainer.common.messages import NoteLogger
@@ -41,9 +43,17 @@ def locking_folder_for_ranks(out: Path | None, world: World) -> Iterator[None]:
             try:
                 lock.enter_context(locking_folder(own_folder))
             except InputError as error:
-                refusal = str(error)
+                # If rank 0 has been restarted, another rank of its own run holds the lock.
+                if not (isinstance(error, FolderInUseError) and _has_begun(world.store)):
+                    refusal = str(error)
             _raise_refusal_of_rank_0(refusal, world)
         yield
+
+
+def _has_begun(store: Store) -> bool:
+    """Return whether rank 0 of this run has locked the folder before."""
+    with using_store("joining the run"):
+        return store.check([REFUSAL_KEY]) and not store.get(REFUSAL_KEY)
 
 
 def _raise_refusal_of_rank_0(refusal: str, world: World) -> None:
