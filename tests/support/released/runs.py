@@ -20,6 +20,7 @@ import sys
 import tarfile
 import time
 import warnings
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -30,8 +31,8 @@ from topokit.network import Network
 from topokit_trainer import TrainConfig, train
 
 RELEASED = Path(__file__).resolve().parents[2] / "data" / "released"
-RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced", "beedcdc", "805568e", "53790fec"]
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = RELEASES
+RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced", "beedcdc", "805568e", "53790fec", "0ff35776"]
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH = RELEASES
 STEPS = 24
 
 
@@ -68,6 +69,15 @@ def layers():
 
 def weights_of(model):
     return nn.utils.parameters_to_vector(model.parameters()).tolist()
+
+
+def signs(x):
+    return x.sign() * x.abs().mean(), x.numel() + 32
+
+
+def random_entries(x, generator, share=0.5):
+    is_sent = torch.rand(x.shape, generator=generator) < share
+    return x * is_sent, 32 * int(is_sent.sum())
 
 
 # Schedule files, links files and invitations
@@ -129,6 +139,7 @@ OUTER = {"local_steps": 4}
 INT4 = {"local_steps": 4, "outer_compressor": "int:4"}
 UNEQUAL_PARTS = [list(range(*ends)) for ends in [(0, 5), (5, 15), (15, 35), (35, 60)]]
 SPARSE = "sparse:0.25"
+TIMED = {"clock": "timed", "step_time": "100ms"}
 STREAMED = {"local_steps": 6, "fragments": 2, "outer_overlap": 2}  # an exchange is under way when a checkpoint is due
 
 # name: first release, processes, topology, nodes, settings. The name begins with that of the algorithm.
@@ -175,6 +186,12 @@ RUNS = {
     "dsgd,drift": (SEVENTH, 1, "one-peer-exponential", 6, {"correct_drift": True, "rounds_per_step": 2}),
     "dsgd,int8": (SEVENTH, 1, "ring", 4, {"message_dtype": "int8", "dtype": "float64"}),
     "dsgd,samples": (SEVENTH, 1, "ring", 4, {"partition": UNEQUAL_PARTS, "node_weights": "samples"}),
+    "async-gossip,timed": (EIGHTH, 1, "pairwise", 4, TIMED | {"speeds": "1,2:2,3:0.5"}),
+    "async-gossip,timed,acid": (EIGHTH, 1, "pairwise", 4, TIMED | {"acid": True, "momentum": 0.9}),
+    "ad-psgd,timed": (EIGHTH, 1, "pairwise", 4, TIMED),
+    "choco-sgd,function": (EIGHTH, 1, "ring", 4, {"compressor": signs}),
+    "choco-sgd,partial": (EIGHTH, 1, "ring", 4, {"compressor": partial(random_entries, share=0.3)}),
+    "squarm-sgd,function": (EIGHTH, 1, "ring", 4, {"compressor": signs, "momentum": 0.9}),
 }
 
 
@@ -261,6 +278,8 @@ MIXERS = {
     "drift": (SEVENTH, 4, "ring", {"correct_drift": True, "rounds_per_step": 2}, None),
     "int8,layers": (SEVENTH, 3, "ring", {"message_dtype": "int8"}, None),
     "quasi-global": (SEVENTH, 4, "ring", {"momentum_mixing": "quasi-global"}, None),
+    "function,layers": (EIGHTH, 3, "ring", {"compressor": signs}, None),
+    "partial,layers": (EIGHTH, 3, "ring", {"compressor": partial(random_entries, share=0.3)}, None),
 }
 
 
