@@ -58,7 +58,10 @@ class RunSettings:
         changeable=True,
     )
     checkpoint_every: int = option(
-        50, "checkpoint interval in steps; 0 disables checkpoints", at_least=0, changeable=True
+        50,
+        "checkpoint interval in steps; with 0, only Ctrl-C or SIGTERM saves one, and only in a single process",
+        at_least=0,
+        changeable=True,
     )
     keep_checkpoints: int = option(2, "number of recent checkpoints to keep", at_least=1, changeable=True)
 
