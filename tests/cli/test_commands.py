@@ -61,7 +61,8 @@ def test_require_exact_passes_exact_schedules_and_gives_a_counterexample_for_oth
         outcome = run("analyze", "s.json", "--require", "exact")
         assert outcome.status == status
     assert "contraction             0.2091 per period" in outcome.stdout  # the results are printed all the same
-    assert outcome.stderr.startswith("error: one-peer-exponential-12: not exact after 4 rounds: node 0 holds 1/8")
+    _headline, error = outcome.stderr.splitlines()
+    assert error.startswith("error: one-peer-exponential-12: not exact after 4 rounds: node 0 holds 1/8")
 
 
 def test_require_exact_computes_no_further_metrics_to_say_why_it_is_not_known(run, monkeypatch):
@@ -84,7 +85,7 @@ def test_require_exact_computes_no_further_metrics_to_say_why_it_is_not_known(ru
     ],
 )
 def test_failed_checks_report_the_actual_value(run, check, message):
-    outcome = run("analyze", "-", *check, stdin=design("one-peer-exponential", 12).dumps())
+    outcome = run("--quiet", "analyze", "-", *check, stdin=design("one-peer-exponential", 12).dumps())
     assert outcome.status == (0 if message is None else 3)
     assert outcome.stderr == ("" if message is None else f"error: one-peer-exponential-12: {message}\n")
 
@@ -98,7 +99,7 @@ def test_analyze_takes_several_files_a_seed_and_a_network(run):
     assert one["prediction"]["round"]["seconds"] == pytest.approx(2.001)
     text = run("analyze", "a.json", *NETWORK).stdout
     assert f"seconds                 2.001 per round, {2.001 * one['rounds_to_shrink']['worst_case']:.4g} to" in text
-    outcome = run("analyze", "a.json", "b.json", "--require", "exact", "--min-gap", "0.3")
+    outcome = run("--quiet", "analyze", "a.json", "b.json", "--require", "exact", "--min-gap", "0.3")
     named = [line.split(":")[0].strip() for line in outcome.stderr.splitlines()]
     assert named == ["error", "ring-8 (a.json)", "ring-8 (b.json)", "ring-8 (b.json)"]
 
@@ -107,7 +108,8 @@ def test_analyze_writes_a_page(run, tmp_path, monkeypatch):
     leave_unpainted(monkeypatch)
     design("ring", 4).save("ring.json")
     outcome = run("analyze", "ring.json", "--html", "report.html")
-    assert (outcome.status, outcome.stderr) == (0, "wrote report.html\n")
+    _headline, *notes = outcome.stderr.splitlines()
+    assert (outcome.status, notes) == (0, ["wrote report.html"])
     assert "ring-4" in (tmp_path / "report.html").read_text(encoding="utf-8")
 
 

@@ -45,7 +45,9 @@ MATHEMATICAL = re.compile(
 # The first describes the unweighted graph, and the second compares weightings to choose one.
 TAKE_NO_WEIGHTS = {"fiedler_value", "recommend"}
 BOUNDS = ["optimal_active_nodes", "topokit active-nodes"]
-CROSSED = [*sorted(set(ENTRIES) - TAKE_NO_WEIGHTS), *BOUNDS]
+# It weighs a larger graph than the one that it gets. test_add_edges.py checks those weights.
+CHANGE_THE_GRAPH = {"add_edges"}
+CROSSED = [*sorted(set(ENTRIES) - TAKE_NO_WEIGHTS - CHANGE_THE_GRAPH), *BOUNDS]
 
 
 class Part(NamedTuple):

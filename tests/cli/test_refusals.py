@@ -105,7 +105,7 @@ REFUSED = """
 2 | train ring -n 4 --seeds 3 | --seed 0,1,2
 2 | train teleportation -n 6 --active 2 | teleportation:active=
 2 | analyze ring.json --quiet | topokit --quiet analyze
-3 | analyze drawn.json --require exact | exact averaging is not known: random rounds have no period
+3 | --quiet analyze drawn.json --require exact | exact averaging is not known: random rounds have no period
 1 | compare ring.json -n 9 | ring.json has 10 nodes, but --nodes asks for 9
 1 | compare rings -n 9 | did you mean 'ring'?
 1 | compare ring.json:degree=3 | ring.json is a file, and files have no parameters

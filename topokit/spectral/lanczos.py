@@ -104,7 +104,7 @@ def smallest_eigenvector(apply: MatVec, nodes: int, tolerance: float, max_steps:
         alpha, beta, _ = np.array(steps).T
         values, vectors = eigh_tridiagonal(alpha, beta[:-1], select="i", select_range=(0, 0))
         if beta[-1] * abs(vectors[-1, 0]) <= tolerance * abs(values[0]):
-            return _combine_lanczos_vectors(apply, nodes, vectors[:, 0])
+            return _combine_lanczos_vectors(apply, nodes, vectors[:, 0].astype(np.float64))
     return None
 
 

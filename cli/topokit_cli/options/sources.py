@@ -269,6 +269,11 @@ def write_schedule(schedule: topokit.Schedule, target: str | None) -> None:
         out.data(schedule.dumps())
     elif target is not None:
         schedule.save(target)
+
+
+def note_written_file(target: str | None) -> None:
+    """Name the file that `write_schedule` has written, if any."""
+    if target not in (None, "-"):
         out.note(f"wrote {target}")
 
 

@@ -136,16 +136,17 @@ def _validate_text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
         value = import_path_of(value)
     if not isinstance(value, str):
         raise InputError(f"{name} must be text, got {value!r}")
+    text = value
     if rules["own"] or name == "--compressor":  # both spellings of a function are stored alike
-        value = with_module_name(value, name)
-    is_import_path = rules["own"] and all(value.partition(":"))
-    if rules["known"] and value not in rules["known"] and not is_import_path:
-        raise InputError(_unknown_name_message(name, value, rules))
+        text = with_module_name(text, name)
+    is_import_path = rules["own"] and all(text.partition(":"))
+    if rules["known"] and text not in rules["known"] and not is_import_path:
+        raise InputError(_unknown_name_message(name, text, rules))
     if rules["read"]:
-        parsed = rules["read"](value)
+        parsed = rules["read"](text)
         if isinstance(parsed, float):  # 1, "1" and "1.0" are stored alike
             return repr(parsed)
-    return value
+    return text
 
 
 def _unknown_name_message(name: str, value: str, rules: Mapping[str, Any]) -> str:

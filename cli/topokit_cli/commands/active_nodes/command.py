@@ -21,6 +21,7 @@ from topokit_cli.options.sources import (
     check_figure_path,
     check_schedule_path,
     name_or_file,
+    note_written_file,
     write_figure,
     write_schedule,
 )
@@ -263,6 +264,7 @@ def _save_schedule(
         schedule = with_recipe_of_prediction(schedule, request.inner_names, {**options, **predicted_from})
     out.note(f"Saving {reason}: TELEPORTATION with {count(active, 'active node')} on {inner}.")
     write_schedule(schedule, request.form.out)
+    note_written_file(request.form.out)
 
 
 def _design_command(request: ActiveNodesOptions, inner: str, active: int) -> str:

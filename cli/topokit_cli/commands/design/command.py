@@ -31,6 +31,7 @@ from topokit_cli.options.shared import refuse
 from topokit_cli.options.sources import (
     check_figure_path,
     check_schedule_path,
+    note_written_file,
     write_figure,
     write_schedule,
 )
@@ -169,8 +170,8 @@ def _note_missing_failures(
 
 def _save_and_show(answer: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]) -> None:
     schedule, ranking, form = answer.schedule, answer.ranking, options.form
-    if form.out is not None and form.out != "-":
-        schedule.save(form.out)  # first, so that Ctrl-C during the analysis for the answer does not lose it
+    if form.out != "-":
+        write_schedule(schedule, form.out)  # first, so that Ctrl-C during the analysis does not lose it
     _print_result(answer, request, options, conditions)
     _write_or_advise_saving(answer, request, options)
     if form.out is not None and form.out != "-":
@@ -214,13 +215,13 @@ def _write_or_advise_saving(answer: Answer, request: Request, options: DesignOpt
         else:
             out.note("")
         if form.out is not None:
-            out.note(f"wrote {form.out}")
+            note_written_file(form.out)
         elif ranking is None or not request.form.for_training:  # that answer already has this command
             out.advise("Save it", f"{out.command} -o schedule.json")
     elif form.out == "-":
         write_schedule(schedule, form.out)
     elif form.out is not None:
-        out.note(f"wrote {form.out}")
+        note_written_file(form.out)
     else:
         out.note("no file was written: add -o FILE to save the schedule")
         if ranking is not None and not ranking.on_links:

@@ -13,7 +13,7 @@ from topokit_cli.commands.plan.instructions import ranks_by_host
 from topokit_cli.commands.plan.options import PlanOptions
 from topokit_cli.commands.plan.result import PlansResult
 from topokit_cli.options.shared import refuse
-from topokit_cli.options.sources import check_schedule_path, write_schedule
+from topokit_cli.options.sources import check_schedule_path, note_written_file, write_schedule
 from topokit_cli.printing.output import out
 from topokit_cli.printing.schedules import format_node_numbers
 from topokit_trainer.runner.option_values import parse_speeds
@@ -52,6 +52,7 @@ def plan(options: PlanOptions) -> None:
     if notes and form.on_terminal:  # there, the answer comes first
         out.note("\n".join(["", *notes]))
     write_schedule(plans.best.schedule, form.out)
+    note_written_file(form.out)
 
 
 def _note_assumptions(plans: Plans, options: PlanOptions, note: Callable[[str], None]) -> None:
