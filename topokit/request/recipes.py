@@ -7,7 +7,7 @@ from dataclasses import fields, replace
 from functools import partial
 from typing import Any
 
-from topokit.building.find_topology import nested_topology_families
+from topokit.building.find_topology import nested_topology_families, user_function_path
 from topokit.network.quantities import parse_seconds, parse_size
 from topokit.registry import TOPOLOGIES
 from topokit.request.model import Request
@@ -94,9 +94,13 @@ def _names_users_topology(request: Request) -> bool:
 
 def _graph_from_users_code(request: Request) -> Schedule | None:
     """Return the graph of the user's function or registered topology, if the request needs nothing else from it."""
-    if request.links is None and _names_users_topology(request):
-        return request.plain
-    return None
+    if request.links is not None or not _names_users_topology(request):
+        return None
+    is_function = request.topology is not None and user_function_path(request.topology)
+    # The request names the rule for the weights, so the graph with its default weights says all the rest.
+    if is_function and request.weights is not None and (request.renumbers or request.add_edges):
+        return request.named()
+    return request.plain
 
 
 def _has_unread_code(request: Request) -> bool:

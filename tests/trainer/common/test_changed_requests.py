@@ -15,6 +15,7 @@ from topokit.building.recipes import COMPUTED_TOPOLOGIES
 from topokit.errors import InputError
 from topokit.registry import TOPOLOGIES, topology
 from topokit.request import Request
+from topokit.request.recommender import answer
 from topokit.schedule.recipe import hash_of_inputs, recipe_of, without_recipe
 from topokit.weights.optimal import optimal_weights
 from topokit_cli.main import main
@@ -190,6 +191,17 @@ def test_a_search_on_a_function_is_known_by_the_graph_that_it_returns():
         return recipe_of(ranking.best.schedule).inputs[0]
 
     assert request_for(nx.cycle_graph) == request_for(nx.cycle_graph) != request_for(nx.path_graph)
+
+
+@pytest.mark.parametrize("options", [{"place": True, "label_counts": COUNTS}, {"add_edges": 1}])
+def test_a_search_on_a_function_with_chosen_weights_is_known_by_its_graph_and_weights(options):
+    def request_for(graph, weights="laplacian"):
+        with patch.object(nx, "wheel_graph", graph):
+            request = Request.of(f"{__name__}:own_graph", len(COUNTS), weights=weights, **options)
+            return recipe_of(answer(request).schedule).inputs[0]
+
+    assert request_for(nx.cycle_graph) == request_for(nx.cycle_graph) != request_for(nx.path_graph)
+    assert request_for(nx.path_graph) != request_for(nx.path_graph, "metropolis-hastings")
 
 
 @pytest.mark.parametrize("form", ["file", "frame"])
