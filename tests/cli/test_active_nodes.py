@@ -226,6 +226,7 @@ def test_the_cheapest_equal_topology_is_named_with_its_command(screen):
     text = " ".join(head.replace("\\\n", " ").split())
     assert "It sends 448 per step" in text
     assert "sends only 128 messages per step. Expect a higher loss" in text
+    assert "topologies with one peer per round ended" in text  # the offer may be one that we never trained
     assert screen(*shlex.split(text.partition("topokit ")[2])).status == 0
     (team,) = Schedule.load("schedule.json").rule.teams
     assert {team.active + W.out_degree.sum() for W in team.rounds} == {128}

@@ -14,7 +14,9 @@ if TYPE_CHECKING:
     from topokit.topologies.active_nodes import ActiveNodes
 
 # `make reproduce NAME=active` measures these figures.
-CHEAPER_TOPOLOGY_CAVEAT = "Expect a higher loss: 7 to 9 % above that of the exponential graph in our runs."
+CHEAPER_TOPOLOGY_CAVEAT = (
+    "Expect a higher loss: in our runs, topologies with one peer per round ended 7 to 9 % above the exponential graph."
+)
 RULE_NOTE = (
     "topokit's rule takes the fewest active nodes that average out almost as much gradient noise as any number does. "
     "It compares the numbers on one topology, and does not predict the loss of different topologies."
