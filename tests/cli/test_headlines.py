@@ -38,6 +38,13 @@ def test_a_log_of_both_streams_has_the_headline_once(start):
     assert log.count("Recommended: ") == 1
 
 
+@pytest.mark.integration
+def test_a_log_of_both_streams_names_the_fastest_schedule_with_failures_once(start):
+    command = ["compare", "ring", "star", "-n", "8", "--link-failures", "0.1", "--for", "agreement"]
+    log, _ = start(*command, stderr=subprocess.STDOUT).communicate(timeout=120)
+    assert log.count("the fewest rounds") == 1
+
+
 def test_copies_of_one_all_reduce_do_not_share_the_lead(run):
     sweep = run(
         "train", "ring", "star", "-n", 4, "--algorithm", "allreduce,local-sgd", "--local-steps", 4, "--steps", 8

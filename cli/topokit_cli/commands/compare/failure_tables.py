@@ -43,8 +43,8 @@ class FailuresResult(ComparisonResult):
 
     @property
     def report_has_headline(self) -> bool:
-        """False, because the report does not name the fastest schedule with the most failures."""
-        return False
+        """Whether the goal is agreement. The report then begins with the fastest schedule, in other words."""
+        return self.table.goal == "agreement"
 
     @property
     def _is_on_network(self) -> bool:
