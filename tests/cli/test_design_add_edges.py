@@ -35,6 +35,14 @@ def test_a_links_file_lists_the_allowed_pairs(run, text):
     assert json.loads(outcome.stdout)["added"] == [["a", "d"]]
 
 
+def test_the_notes_on_the_file_advise_no_option_that_is_refused(run):
+    Path("weighted.csv").write_text("source,target,weight\na,b,3\nb,c,1\nc,d,2\n")
+    notes = " ".join(run("design", "weighted.csv", "--add-edges", 1).stderr.split())
+    assert "read as an undirected edge list" in notes
+    assert "the values on the graph's edges were ignored" in notes
+    assert not re.search("--directed|--weights given|--links", notes)
+
+
 def test_a_ring_gets_no_single_link_and_the_reason(run):
     outcome = run("design", "ring", "-n", 24, "--add-edges", 1)
     assert "No link was added" in outcome.stdout

@@ -7,6 +7,8 @@ from typing import Any, Unpack
 
 import networkx as nx
 
+from topokit.errors import InputError
+from topokit.graphs.edge_weights import warn_if_weighted
 from topokit.inputs import Keywords, check_input_keywords
 from topokit.names import ScheduleLike
 from topokit.node_names import canonical_name
@@ -20,10 +22,10 @@ from topokit.system.search import Tell
 
 
 class _AddEdgesCaller(Caller):
-    """Names the options as the parameters of `add_edges`."""
+    """Names the value of ``--add-edges`` as the parameter ``count``. Without a value, it is the function itself."""
 
     def name(self, option: str, value: str = "") -> str:
-        return super().name("count" if option == "add_edges" else option, value)
+        return super().name("count" if option == "add_edges" and value else option, value)
 
 
 @checks_argument_types
@@ -54,7 +56,8 @@ def add_edges(
         Number of nodes. Required for the name of a topology.
     weights : str or function, default "laplacian"
         The rule for the weights, as in `topokit.design`. The search maximizes the gap with ``"laplacian"``,
-        ``"metropolis-hastings"`` or optimal weights. For other rules, it uses Laplacian weights.
+        ``"metropolis-hastings"`` or optimal weights. For other rules, it uses Laplacian weights. Your own function
+        gets the new links without attributes.
     max_degree : int, optional
         Maximum number of links of each node, including the given ones.
     allowed : list of pairs, networkx.Graph, Network, str or Path, optional
@@ -100,6 +103,8 @@ def add_edges(
     >>> result.added, result.rounds_before, result.rounds_after
     ([('a', 'e')], 33, 9)
     """
+    if count < 1:
+        raise InputError(f"count must be at least 1, got {count}")
     request = Request.of(
         graph,
         nodes,
@@ -114,6 +119,8 @@ def add_edges(
     )
     if allowed is not None:
         request = with_allowed_pairs(request, allowed)
+    if weights is None and request.links is not None:
+        warn_if_weighted(request.links.graph, "add_edges")
     result = answer(request)
     assert result.added is not None
     added = result.added.added

@@ -142,8 +142,6 @@ class Request(
                 f"max_degree must be at least 1, got {self.max_degree}: a node that sends nothing cannot reach "
                 "consensus"
             )
-        if self.add_edges is not None and self.add_edges < 1:
-            raise InputError(f"{self.caller.name('add_edges')} must be at least 1, got {self.add_edges}")
         if self.goal not in (None, *get_args(Goal)):
             raise InputError("the argument 'goal' must be 'agreement', 'training' or 'exact-mean'")
         if self.fewest not in (None, *get_args(Fewest)):

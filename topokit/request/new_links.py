@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+from collections.abc import Sized
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -29,12 +31,15 @@ from topokit.request.links import as_links, links_in_schedule
 from topokit.request.model import SEARCH_TIME_SHARE, Request
 from topokit.request.searches import OBJECTIVE_BY_WEIGHTS, worker_count
 from topokit.schedule import Schedule
+from topokit.schedule.notes import without_advice
 from topokit.system.search import STOP_REASON_SUFFIXES, Stopped
 from topokit.text.answers import format_number
 
 DEFAULT_WEIGHTS = "laplacian"  # as for other learned graphs
 ALLOWED_PAIRS = "the allowed pairs"
 MAX_LINKS_IN_SENTENCE = 12
+# The notes on a graph's file advise these options, which are refused beside --add-edges, or have another meaning.
+UNSUITABLE_OPTION_PATTERN = re.compile("--(directed|weights|links)")
 
 
 @dataclass(frozen=True)
@@ -97,6 +102,8 @@ def with_allowed_pairs(request: Request, allowed: Any, **network_options: Any) -
                 raise
     if isinstance(allowed, Network):
         pairs = _linked_pairs(allowed, request.node_names)
+    elif isinstance(allowed, Sized) and len(allowed) == 0:
+        pairs = np.zeros((0, 2), dtype=np.int64)
     else:
         links = as_links(allowed, None, Inputs(directed=False))
         nodes = np.array(request.node_names.find(node_labels_or_numbers(links), ALLOWED_PAIRS))
@@ -150,7 +157,8 @@ def design_added_edges(request: Request) -> AddedEdges:
         search=search, **graph_provenance(graph, with_links=True), **added_link_provenance(added)
     )
     for note in schedule.notes:
-        request.caller.note(f"{request.topology or request.caller.origin('graph')}: {note}")
+        statement = without_advice(note, UNSUITABLE_OPTION_PATTERN) or note
+        request.caller.note(f"{request.topology or request.caller.origin('graph')}: {statement}")
     return replace(result, schedule=schedule)
 
 

@@ -19,12 +19,17 @@ def without_reading_notes(saved: Schedule) -> Schedule:
     """Drop the notes that would seem to describe a schedule's file, and the advice that needs its graph's file."""
     notes = []
     for note in saved.notes:
-        clauses = list(takewhile(lambda clause: not READING_OPTION_PATTERN.search(clause), note.split("; ")))
-        if clauses and not note.startswith(READING_NOTE_PREFIXES):
-            notes.append("; ".join(clauses))
+        statement = without_advice(note, READING_OPTION_PATTERN)
+        if statement and not note.startswith(READING_NOTE_PREFIXES):
+            notes.append(statement)
     if tuple(notes) == saved.notes:
         return saved
     return saved.recording(notes=notes)
+
+
+def without_advice(note: str, options: re.Pattern[str]) -> str:
+    """Cut a note before its first clause that names one of these options."""
+    return "; ".join(takewhile(lambda clause: not options.search(clause), note.split("; ")))
 
 
 def labelled_notes(schedules: Iterable[tuple[str, Schedule]]) -> list[str]:

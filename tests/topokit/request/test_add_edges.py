@@ -8,6 +8,7 @@ import pytest
 
 import topokit
 from topokit import GraphError, InputError, add_edges
+from topokit.errors import EdgeWeightsWarning
 from topokit.learned.placement.renumbering import renumbered
 from topokit.network import Network
 
@@ -155,6 +156,19 @@ def test_a_short_time_limit_still_gives_a_result():
     assert result.gap_after >= result.gap_before
 
 
+def test_without_allowed_pairs_no_link_is_added():
+    result = add_edges(LAB, 1, allowed=[])
+    assert result.added == []
+    assert "no pair of nodes can be linked" in result.why_fewer
+
+
+def test_ignored_values_on_the_edges_get_a_warning():
+    graph = nx.path_graph(4)
+    nx.set_edge_attributes(graph, 2.5, "weight")
+    with pytest.warns(EdgeWeightsWarning, match="add_edges ignores"):
+        assert add_edges(graph, 1).added == [(0, 3)]
+
+
 TRIANGLES = nx.disjoint_union_all([nx.cycle_graph(3)] * 3)
 
 
@@ -163,7 +177,8 @@ TRIANGLES = nx.disjoint_union_all([nx.cycle_graph(3)] * 3)
     [
         (LAB, 0, {}, InputError, "count must be at least 1"),
         (nx.cycle_graph(4, nx.DiGraph), 1, {}, InputError, "this one is directed"),
-        ("exponential", 1, {"nodes": 8}, InputError, "this one is directed"),
+        ("exponential", 1, {"nodes": 8}, InputError, "^add_edges: .* this one is directed"),
+        (LAB, 1, {"weights": "uniform"}, InputError, "which add_edges does not keep"),
         ([nx.path_graph(3), nx.cycle_graph(3)], 1, {}, InputError, "change by round"),
         ("one-peer-exponential", 1, {"nodes": 8}, InputError, "change by round"),
         (LAB, 1, {"max_degree": 2}, InputError, "node a already has 3 links"),
