@@ -53,7 +53,7 @@
   function's error changes with that size or with the scale of the values, or if a larger step would keep nodes with
   different data closer, but would not reach exact consensus. ``--consensus-step theory`` does not work.
 - A mixer refuses a state that was saved with other defaults or other arguments of a ``partial``, and warns if the
-  function's error in the check has changed. A passed ``consensus_step`` replaces a different saved one, with a warning.
+  function's error in the check has changed. It keeps the saved consensus step, and warns if you pass another one.
 - The built-in ``sign`` counts 0 as positive, unlike ``x.sign()``. ``torch.where(x < 0, -1, 1)`` repeats it.
 - Results with NaN or Inf are replaced by zeros. On a GPU, finding them waits for the device.
 

@@ -87,8 +87,8 @@ class GossipMixer(Mixer[FixedGroup]):
         outer steps diloco, isoloco, gossip-isoloco and average. Compressed gossip without outer steps also accepts a
         function of a tensor that returns what the receiver gets, and its bits; see `topokit_trainer.gossip`.
     consensus_step : float, optional
-        The consensus step size of compressed rounds (CHOCO-SGD's gamma). By default, it is tuned in a short trial,
-        and a loaded state brings its own. A value that you pass also holds after loading, with a warning if it differs.
+        The consensus step size of compressed rounds (CHOCO-SGD's gamma). By default, it is tuned in a short trial.
+        Loading a state restores the saved step size, with a warning if you have passed another one.
     trigger : str, optional
         The event trigger of SQuARM-SGD, as in ``topokit train --trigger``: ``"constant:C"``,
         ``"step:C,INCREMENT,EVERY[,UNTIL]"`` or ``"power:C,EXPONENT"``. A rank sends one byte instead of its message,

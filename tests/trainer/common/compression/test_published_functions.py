@@ -235,7 +235,7 @@ def test_mixers_on_two_ranks():
         _, (warning,) = result["edited"]
         assert "gives other results than when the state was saved" in warning
         step, (warning,) = result["other step"]
-        assert step == 0.125
-        assert "saved with the consensus step 0.75" in warning
+        assert step == 0.75
+        assert "its saved consensus step 0.75, not with consensus_step=0.125" in warning
         assert ["uses rank 0's 0.25" in warning for warning in result["step by rank"]] == [True] * rank
         assert result["zeros"] == [[0] * 4, pytest.approx([1] * 4)]

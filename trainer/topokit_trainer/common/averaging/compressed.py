@@ -109,7 +109,7 @@ class CompressedRounds:
         self._stores_float32 = wide
         self._triggered = triggered
         is_first = engine.world.rank == 0
-        passed_step = consensus_step
+        self._passed_step = None if consensus_step is None else float(consensus_step)
         with engine.world.raising_on_all_ranks():  # a user's function may fail on one rank only
             self._make_compressor = compressor_for_rows(compressor, rows, warns=is_first)
             self.restart(rows)
@@ -118,11 +118,10 @@ class CompressedRounds:
         self._in_sync = in_sync
         if is_first and (name := name_of_function(compressor)):
             logger.info(f"ranks send the results of the compressor {name} as full tensors, so it saves no traffic")
-        gamma, self._is_step_passed = engine.world.value_of_rank_0((consensus_step, passed_step is not None))
-        self.gamma = float(gamma)
-        if passed_step is not None and float(passed_step) != self.gamma:
+        self.gamma = float(engine.world.value_of_rank_0(consensus_step))
+        if self._passed_step not in (None, self.gamma):
             warn(
-                f"rank {engine.world.process} has consensus_step={passed_step}, but uses rank 0's {self.gamma:g}, "
+                f"rank {engine.world.process} has consensus_step={consensus_step}, but uses rank 0's {self.gamma:g}, "
                 "because different steps would change the mean of the models; pass the same value on all ranks"
             )
 
@@ -189,14 +188,13 @@ class CompressedRounds:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state. In the next round, each rank sends its public estimates to its peers.
 
-        The saved consensus step size replaces a tuned one, but not one that the user has passed.
+        The run keeps its saved consensus step size, with a warning if the user has passed another one.
         """
-        if not self._is_step_passed:
-            self.gamma = state["gamma"]
-        elif self.gamma != state["gamma"]:
+        self.gamma = state["gamma"]
+        if self._passed_step not in (None, self.gamma):
             warn(
-                f"the state was saved with the consensus step {state['gamma']:g}, and the run resumes with "
-                f"consensus_step={self.gamma:g}; omit that argument to keep the saved step"
+                f"the run resumes with its saved consensus step {self.gamma}, not with consensus_step="
+                f"{self._passed_step}; to change the step, load only the model and start a new mixer"
             )
         if isinstance(self._make_compressor, CompressorFunction):
             self._make_compressor.warn_if_changed(state.get("errors of function", {}))

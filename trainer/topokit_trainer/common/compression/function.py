@@ -211,7 +211,7 @@ class CompressorFunction:
                 warn(
                     f"{self.name} gives other results than when the state was saved: |x - C(x)|^2 / |x|^2 was "
                     f"{saved:.3g} and is {error:.3g} for {tensors}. The saved consensus step may make the ranks "
-                    "diverge; use the function of the saved run, or pass consensus_step="
+                    "diverge; use the function of the saved run, or load only the model and start a new mixer"
                 )
                 return
 
