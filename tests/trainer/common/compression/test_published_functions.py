@@ -63,6 +63,16 @@ def test_a_bucket_of_zeros_does_not_hold_back_the_others(function):
     assert bits == 3 * (6 * 4 + 32)
 
 
+def test_a_function_that_fails_only_if_all_values_are_zero_keeps_its_other_results():
+    def signs_of_unit_vector(x):
+        unit = x / x.norm()
+        return torch.where(unit < 0, -1, 1) * unit.abs().mean() * x.norm(), x.numel() + 32
+
+    factory = checked(signs_of_unit_vector, (4,))
+    assert factory.compress(torch.tensor([0.0, -4, 0, 0]), seed=0)[0].tolist() == [1, -1, 1, 1]
+    assert factory.compress(torch.zeros(4), seed=0)[0].tolist() == [0] * 4
+
+
 def test_a_function_that_accepts_zeros_gets_them():
     factory = checked(lambda x: (x, x.count_nonzero()), (3,))
     assert factory.compress(torch.tensor([0.0, 1, 0]), seed=0)[1] == 1

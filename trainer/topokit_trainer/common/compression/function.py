@@ -49,7 +49,8 @@ class CompressorFunction:
         self._takes_generator = self._check_signature()
         self._uses_global_generators = False
         self._has_warned = False
-        self._fails_on_zeros = False
+        self._fails_on_all_zeros = False
+        self._fails_on_some_zeros = False
         self.is_random = self._takes_generator
         self.checked_errors: dict[str, float] = {}
 
@@ -77,13 +78,14 @@ class CompressorFunction:
     def compress(self, x: Tensor, seed: int) -> tuple[Tensor, float]:
         """Return the function's validated result for `x`, and its bits.
 
-        Many functions divide by the norm of a tensor, or of each block. If `check` has seen the function fail on zeros,
-        it gets tiny numbers in their place, and its result is zero there.
+        Many functions divide by the norm of a tensor, or of each block. Where `check` has seen the function fail on
+        zeros, it gets tiny numbers in their place, and its result is zero there.
         """
-        if self._fails_on_zeros:
+        if self._fails_on_all_zeros or self._fails_on_some_zeros:
             tiny = _tiny_number(x.dtype)
             is_zero = x.abs() < tiny
-            if is_zero.any():
+            would_fail = is_zero.any() if self._fails_on_some_zeros else is_zero.all()
+            if would_fail:
                 # They are random, because a function may also divide by the range of the values.
                 generator = torch.Generator(x.device).manual_seed(0)
                 substitutes = x.new_empty(x.shape).uniform_(tiny, 8 * tiny, generator=generator)
@@ -135,7 +137,8 @@ class CompressorFunction:
             if generator_states(device) != before:
                 self._uses_global_generators = self.is_random = True
             # A function with state is not tried on zeros, because it might keep a NaN.
-            self._fails_on_zeros = has_state or not all(self._accepts_zeros(shape, dtype) for shape, dtype in tried)
+            self._fails_on_all_zeros = has_state or not all(self._accepts_zeros(*kind, first=0) for kind in tried)
+            self._fails_on_some_zeros = has_state or not all(self._accepts_zeros(*kind, first=1) for kind in tried)
         if has_state:
             self.checked_errors.clear()  # they depend on the earlier calls
         if warns and any(faults):
@@ -157,18 +160,15 @@ class CompressorFunction:
             values, _ = self.compress(x, seed=0)
         return values.to(torch.float32, copy=True)
 
-    def _accepts_zeros(self, shape: torch.Size, dtype: torch.dtype) -> bool:
-        """Return whether the results are finite for a tensor of zeros, and for one with a single other value."""
+    def _accepts_zeros(self, shape: torch.Size, dtype: torch.dtype, first: float) -> bool:
+        """Return whether the result is finite for a tensor that has the value `first`, and then only zeros."""
         x = torch.zeros(shape, dtype=dtype, device="cpu")  # on a GPU, a failed assertion would end all further work
-        for first_value in (0, 1):
-            x.view(-1)[0] = first_value
-            try:
-                values, _ = self._call(x, seed=0)
-            except Exception:
-                return False
-            if not values.isfinite().all():
-                return False
-        return True
+        x.view(-1)[0] = first
+        try:
+            values, _ = self._call(x, seed=0)
+        except Exception:
+            return False
+        return bool(values.isfinite().all())
 
     def _describe_missing_contraction(self, shape: torch.Size, dtype: torch.dtype, device: torch.device) -> str:
         for scale in (1.0, SMALL_SCALE):
