@@ -178,6 +178,17 @@ def test_only_a_function_that_depends_on_the_size_warns_of_tensors_that_are_too_
         tuned(checked(partial(own.top_k_above, size=1000), (100, 100)), (100, 100))
 
 
+def test_only_a_random_function_is_tried_again_on_a_large_tensor_of_which_it_sent_nothing():
+    shape = torch.Size((300, 300))
+    calls = []
+    threshold = checked(lambda x: calls.append(x.shape) or own.fixed_threshold(x), shape)
+    calls.clear()
+    assert threshold.contraction(shape, 1e-6) == 0
+    assert len(calls) == 1
+    rarely = checked(lambda x, generator: (x * (generator.initial_seed() % 5 == 0), 1), shape)
+    assert rarely.contraction(shape) == pytest.approx(0.2, abs=0.01)
+
+
 def with_clipped_norm(x):
     return x / x.norm().clamp(min=1), 32 * x.numel()
 

@@ -42,6 +42,7 @@ from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.common.transport.exchange import Exchange
 
 CANDIDATE_STEP_SIZES = tuple(float(f"{step:.3g}") for step in np.logspace(-3, 0, 19))
+HALFWAY_FACTOR = 10 ** (1 / 12)  # this leads from a candidate halfway to the next one
 COARSE_SEARCH_STRIDE = 3  # every third step size is tried first, and then the neighbours of the best one
 TRIAL_ROUNDS_RANGE = (60, 400)  # the minimum and maximum number of rounds in a trial of one step size
 TRIAL_LENGTH_FACTOR = 4  # a trial runs this many times 1 / omega rounds, clamped to TRIAL_ROUNDS_RANGE
@@ -229,7 +230,7 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
 
     A user's function gets a trial that is closer to training. It has the model's own shapes if it can afford them, and
     its nodes drift apart in every round, as nodes with different data do. The step size that keeps them closest is
-    reduced until gossip without that drift converges.
+    reduced until gossip without that drift converges. It may lie halfway between two candidates.
     """
     if not codec.segments:  # this rank's shard of the model is empty
         return 1.0
@@ -252,9 +253,12 @@ def _tuned_step_of_function(
     trial, doubt = _create_trial_of_function(schedule, shapes, function, seed)
     distance_with_drift = cache(trial.distance_with_drift)
     rate = cache(trial.rate_of_convergence)
-    closest = _best_candidate(distance_with_drift)
+    candidate = _best_candidate(distance_with_drift)
+    # The best step size is close to the one at which the nodes diverge, so the next candidate is often too large.
+    between = [float(f"{candidate * factor:.3g}") for factor in (1 / HALFWAY_FACTOR, HALFWAY_FACTOR)]
+    closest = min([candidate, *(step for step in between if step < 1)], key=distance_with_drift)
     step = closest
-    for smaller in reversed(CANDIDATE_STEP_SIZES[: CANDIDATE_STEP_SIZES.index(closest)]):
+    for smaller in reversed([size for size in CANDIDATE_STEP_SIZES if size < closest]):
         if rate(step) == inf or (rate(step) > 0 and rate(step) > MIN_RATE_RATIO * rate(smaller)):
             break
         step = smaller

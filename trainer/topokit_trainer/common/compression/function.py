@@ -49,6 +49,7 @@ class CompressorFunction:
         self._takes_generator = self._check_signature()
         self._uses_global_generators = False
         self._has_warned = False
+        self._has_state = False
         self._fails_on_all_zeros = False
         self._fails_on_some_zeros = False
         self.is_random = self._takes_generator
@@ -139,6 +140,7 @@ class CompressorFunction:
             # A function with state is not tried on zeros, because it might keep a NaN.
             self._fails_on_all_zeros = has_state or not all(self._accepts_zeros(*kind, first=0) for kind in tried)
             self._fails_on_some_zeros = has_state or not all(self._accepts_zeros(*kind, first=1) for kind in tried)
+        self._has_state = has_state
         if has_state:
             self.checked_errors.clear()  # they depend on the earlier calls
         if warns and any(faults):
@@ -184,7 +186,14 @@ class CompressorFunction:
         return ""
 
     def _relative_error(
-        self, shape: torch.Size, dtype: torch.dtype, device: torch.device, scale: float, min_values: int
+        self,
+        shape: torch.Size,
+        dtype: torch.dtype,
+        device: torch.device,
+        scale: float,
+        min_values: int,
+        *,
+        may_be_random: bool = True,
     ) -> float:
         """Estimate E ||x - C(x)||^2 / E ||x||^2 for Gaussian tensors with the standard deviation `scale`."""
         generator = torch.Generator().manual_seed(0)
@@ -194,14 +203,16 @@ class CompressorFunction:
             values, _ = self.compress(x, seed=sample)
             squared_error += float((x - values).float().square_().sum())
             squared_norm += float(x.float().square_().sum())
-            if squared_error < squared_norm and sample * shape.numel() >= min_values:
+            needs_another_try = may_be_random and not squared_error < squared_norm  # it may drop whole tensors
+            if sample * shape.numel() >= min_values and not needs_another_try:
                 break
         return squared_error / squared_norm
 
     @torch.no_grad()
     def contraction(self, shape: torch.Size, scale: float = 1.0) -> float:
         """Measure omega, 1 - E ||x - C(x)||^2 / E ||x||^2, on Gaussian float32 tensors on the CPU."""
-        return 1 - self._relative_error(shape, torch.float32, CPU, scale, MEASURED_VALUES)
+        may_be_random = self.is_random or self._has_state
+        return 1 - self._relative_error(shape, torch.float32, CPU, scale, MEASURED_VALUES, may_be_random=may_be_random)
 
     def warn_if_changed(self, saved_errors: dict[str, float]) -> None:
         """Warn if the `checked_errors` of a saved run show that it had another function."""
