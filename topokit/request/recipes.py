@@ -38,7 +38,9 @@ def with_recipes_of_candidates(ranking: Recommendation, request: Request) -> Rec
         if is_users or _has_unread_code(request):  # the user may edit its code, which the request does not hold
             candidates.append(candidate.edited(partial(_with_partial_requests, hashes)))
             continue
-        recorded = candidate.edited(partial(_with_recipe_if_computed, hashes, is_fitted))
+        recorded = candidate
+        if not _names_users_topology(request):  # otherwise, stored runs know only the candidate's own recipe
+            recorded = candidate.edited(partial(_with_recipe_if_computed, hashes, is_fitted))
         # The ranking chose its winner, and searches chose the rounds on a named graph.
         if candidate is ranking.best or not request.form.is_free:
             recorded = recorded.edited(partial(_with_requests, hashes))
@@ -54,6 +56,8 @@ def with_recipe_of_answer(schedule: Schedule, request: Request) -> Schedule:
     is_chosen = request.active == "auto" or request.learn or request.add_edges or request.renumbers
     if is_chosen and _has_unread_code(request):
         return with_partial_requests(schedule, _hash_of_request(request))
+    if is_chosen and _names_users_topology(request):  # stored runs know only the recipe that the search recorded
+        return with_further_requests(schedule, _hash_of_request(request))
     if request.active == "auto":
         return with_recipe(schedule, _hash_of_request(request), is_named=True, chosen=["active"])
     if request.learn or request.add_edges or request.renumbers:

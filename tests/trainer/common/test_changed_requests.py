@@ -188,7 +188,7 @@ def test_a_search_on_a_function_is_known_by_the_graph_that_it_returns():
     def request_for(graph):
         with patch.object(nx, "wheel_graph", graph):
             ranking = recommend(f"{__name__}:own_graph", 5, goal="training", max_degree=1, time_limit=1)
-        return recipe_of(ranking.best.schedule).inputs[0]
+        return recipe_of(ranking.best.schedule).inputs[-1]
 
     assert request_for(nx.cycle_graph) == request_for(nx.cycle_graph) != request_for(nx.path_graph)
 
@@ -198,10 +198,22 @@ def test_a_search_on_a_function_with_chosen_weights_is_known_by_its_graph_and_we
     def request_for(graph, weights="laplacian"):
         with patch.object(nx, "wheel_graph", graph):
             request = Request.of(f"{__name__}:own_graph", len(COUNTS), weights=weights, **options)
-            return recipe_of(answer(request).schedule).inputs[0]
+            return recipe_of(answer(request).schedule).inputs[-1]
 
     assert request_for(nx.cycle_graph) == request_for(nx.cycle_graph) != request_for(nx.path_graph)
     assert request_for(nx.path_graph) != request_for(nx.path_graph, "metropolis-hastings")
+
+
+@pytest.mark.parametrize("options", [{"place": True, "label_counts": COUNTS}, {"goal": "agreement", **ON_NETWORK}])
+def test_a_request_on_a_function_keeps_the_hashes_of_its_search(options):
+    """Runs of 0.14.0 have stored only those."""
+
+    def hashes():
+        return set(recipe_of(answer(Request.of(f"{__name__}:own_graph", len(COUNTS), **options)).schedule).inputs)
+
+    with patch("topokit.request.recipes._hash_of_request", return_value=None):
+        of_search = hashes()
+    assert of_search < hashes()
 
 
 @pytest.mark.parametrize("form", ["file", "frame"])
