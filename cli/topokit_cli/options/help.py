@@ -43,7 +43,7 @@ SHORT_HELPS = {
     "design": ShortHelp(
         (
             *("nodes", "topology", "active", "graph", "max_degree", "goal", "weights"),
-            *("learn", "period", "edges", "everything", "out"),
+            *("learn", "period", "edges", "add_edges", "everything", "out"),
         ),
         "each goal, the solvers and searches, networks, failures and label counts",
     ),

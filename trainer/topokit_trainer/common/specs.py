@@ -175,6 +175,12 @@ def parse_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ..
             "the compressed gossip of GossipMixer, without outer steps, trees or a split batch; use a built-in "
             "compressor, such as 'int:4'"
         )
+    path, _, parameters = str(text).rpartition(":")
+    if "=" in parameters and name_of_function(path):
+        raise InputError(
+            f"{option} cannot pass {parameters} to a function; give its parameters default values, or name a "
+            "functools.partial of it"
+        )
     equivalent = COMPRESSOR_OF_DTYPE.get(str(text).removeprefix("torch."))
     if equivalent:
         raise InputError(f"{option} {text!r} is the name of a dtype; the compressor is written {equivalent!r}")

@@ -123,7 +123,7 @@ class PredictionResult(Result):
             out.text(_describe_savings(self.chosen))
             self._print_cheapest()
         rows = [self._table_row(optimum) for optimum in self.optima]
-        out.text("\nActive nodes, by topokit's rule and by the paper's worst-case bound:")
+        out.text("Active nodes, by topokit's rule and by the paper's worst-case bound:")
         out.table(list(rows[0]), [list(row.values()) for row in rows])
         out.text()
 
@@ -138,20 +138,20 @@ class PredictionResult(Result):
         out.text(f"  {self.design_command(cheapest.inner, cheapest.recommended)}")
 
     def _table_row(self, optimum: ActiveNodes) -> dict[str, object]:
-        """Return a topology's row. The number that decides comes first, with the mark of the choice beside it."""
-        mark = "chosen" if optimum is self.chosen else ""
+        """Return a topology's row. The number that decides comes first."""
+        is_chosen = optimum is self.chosen
         if self.bound_decides:
             return {
                 "topology": optimum.inner,
                 "paper's bound": optimum.active,
-                "": mark,
                 "squared gradient": optimum.bound,
                 "topokit's rule": optimum.recommended,
+                "": f"the bound's {self.active} is chosen" if is_chosen else "",
             }
         return {
             "topology": optimum.inner,
             "topokit's rule": optimum.recommended,
-            "": mark,
+            "": "chosen" if is_chosen else "",  # at the end, it would seem to mark the bound's number
             "messages per step": round(optimum.prediction.messages),
             "paper's bound": optimum.active,
         }

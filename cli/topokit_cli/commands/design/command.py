@@ -89,6 +89,7 @@ def design(options: DesignOptions) -> None:
     --time-limit, the best result so far is kept. With --label-counts, --learn and --place design for the nodes' data.
 
     With --add-edges, it keeps all links of an undirected graph, and adds those that raise its spectral gap the most.
+    --links may list the allowed pairs. As with --learn, the default weights are Laplacian.
 
     To compare gossip with DDP and outer steps on your network, run `topokit plan`.
 

@@ -108,8 +108,7 @@ class DesignOptions:
     add_edges: int | None = option(
         None,
         "--add-edges",
-        "Instead of --learn, keep all links of the graph, and add at most K for the largest spectral gap. --links may "
-        "list the allowed pairs.",
+        "Keep all links of the graph, and add at most K for the largest spectral gap.",
         "K",
         min=1,
     )

@@ -38,7 +38,8 @@ EXACT_WITH_ADAM_ADVICE = (
     "With Adam and different labels, average the gradients instead: use DDP, or topokit_trainer.ddp."
 )
 CORRECTED_PAIRS_NOTE = (
-    "The distance ignores the drift correction, with which random pairs trained about as well on Fashion-MNIST."
+    "The distance ignores the drift correction. With it, random pairs trained about as well as this all-reduce on "
+    "Fashion-MNIST."
 )
 DRIFT_CORRECTION_NOTE = "The distance is for plain steps; the ranking also counts the drift correction."
 SEVERAL_ROUNDS_ADVICE = (
@@ -181,7 +182,7 @@ class TrainingResult(Result):
         rounds = count(self.ranking.rounds_per_step, "round")
         out.text(
             f"Gossip needs only {rounds} per step, and no wait for all nodes: choose it if latency or slow nodes "
-            "delay your steps."
+            "delay your steps. `topokit plan` predicts the times on your network."
         )
         without_failures = " without failures" if any(self.request.failures) else ""
         out.text(

@@ -119,6 +119,11 @@ def test_other_methods_say_where_functions_work(create):
         create()
 
 
+def test_parameters_after_a_function_are_refused_with_advice():
+    with pytest.raises(InputError, match=r"cannot pass levels=256 to a function; .* functools\.partial"):
+        TrainConfig(algorithm="choco-sgd", compressor="mine:qsgd:levels=256")
+
+
 def test_the_theory_needs_a_built_in_compressor():
     with pytest.raises(InputError, match="proven contraction"):
         case_of("choco-sgd", compressor=own.signs, consensus_step="theory")
