@@ -441,7 +441,7 @@ class _StepSizeTrial:
         replicas = Replicas(self.plans, self.codec, self.engine, [torch.zeros(self.start.shape[1])], False)
         x = torch.zeros_like(self.start) if drift else self.start.clone()
         initial_distance = _consensus_distance(self.start)
-        distances = []
+        distances: list[float] = []
         for t in range(1, rounds + 1):
             x.add_(self.start, alpha=drift)
             for block, change in replicas.exchange([x], t - 1):

@@ -298,7 +298,7 @@ def _comparable_value(value: Any) -> Any:
     if value is None or isinstance(value, bool):
         return value
     if isinstance(value, Real):
-        return int(value) if float(value).is_integer() else float(value)
+        return round(value) if float(value).is_integer() else float(value)
     if isinstance(value, str | torch.dtype):
         return str(value)
     if isinstance(value, tuple):
