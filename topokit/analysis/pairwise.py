@@ -80,9 +80,13 @@ def cell_in_steps(key: str, value: Any, report: Any) -> Any:
     return value
 
 
-def lockstep_cell_in_steps(key: str, value: Any, rounds_per_step: int) -> Any:
+def lockstep_cell_in_steps(key: str, value: Any, rounds_per_step: int, period: int | None = None) -> Any:
     """Convert the value of a column from rounds to steps, for a schedule with a fixed number of rounds per step."""
-    if value is None or rounds_per_step == 1:
+    if value is None:
+        return None
+    if key == "contraction":  # of a period, or of one random round
+        return map_increasing(lambda factor: factor ** (rounds_per_step / (period or 1)), value)
+    if rounds_per_step == 1:
         return value
     if key == "gap_per_round":
         return map_increasing(lambda gap: 1 - (1 - gap) ** rounds_per_step, value)
@@ -101,6 +105,8 @@ def heading_with_unit(key: str, heading: str, unit: Literal["round", "step"]) ->
     >>> [heading_with_unit("worst_case_rounds", heading, "step") for heading in ("rounds, worst", "1000x, worst")]
     ['steps, worst', '1000x, worst (steps)']
     """
+    if key == "contraction" and unit == "step":  # otherwise, it is that of a period
+        return f"{heading}/step"
     if key not in KEYS_IN_STEPS:
         return heading
     if "round" in heading:

@@ -160,3 +160,12 @@ def test_plots_count_steps():
     assert "pairwise-16 on ring, A²CiD²" in [text.get_text() for text in legend.get_texts()]
     (axes,) = topokit.plot_sweep(compare("pairwise", [8, 16], goal="agreement")).axes
     assert axes.lines[0].get_ydata()[-1] == 185
+
+
+def test_the_contraction_beside_pairs_is_that_of_a_step():
+    table = compare(["ring", "pairwise"], 12, rounds_per_step=3)
+    (column,) = (column for column in table.columns if column.key == "contraction")
+    slem_of_ring = (1 + 3**0.5) / 3  # 2 cos(2 pi / 12) is the root of 3
+    assert table.heading(column) == "contraction/step"
+    assert table.shown(table.compared[0], column) == pytest.approx(slem_of_ring**3)
+    assert table.rows[0]["contraction"] == pytest.approx(slem_of_ring)
