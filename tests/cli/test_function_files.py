@@ -87,6 +87,9 @@ def test_the_advice_for_another_file_works(run, monkeypatch, file):
     if file.startswith(".."):
         monkeypatch.chdir("code")
         Path("mine.py").unlink()
+    # Other tests leave modules of this name behind, and the advice would then be to rename the file.
+    monkeypatch.delitem(sys.modules, "mine", raising=False)
+    sys.path[:] = [folder for folder in sys.path if not Path(folder, "mine.py").exists()]
     error = run("design", "grid", "-n", 4, "--weights", f"{file}:lazy").stderr
     setting, function = re.search(r"run `(.*)`, and pass (\S+)", error).groups()
     command = shell.join([sys.executable, "-m", "topokit_cli", "design", "grid", "-n", "4", "--weights", function])

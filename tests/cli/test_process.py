@@ -19,7 +19,7 @@ HEAVY = {"cvxpy", "matplotlib", "networkx", "numpy", "pandas", "scipy", "sklearn
 def test_a_schedule_comes_through_a_pipe_and_the_exit_status_is_that_of_the_check(start, monkeypatch):
     monkeypatch.setenv("PYTHONIOENCODING", "ascii")
     schedule = Schedule.cyclic(design("ring", 4).rounds, provenance={"topology": "r\u00edng"})
-    process = start("analyze", "-", "--require", "exact", stdin=subprocess.PIPE)
+    process = start("--quiet", "analyze", "-", "--require", "exact", stdin=subprocess.PIPE)
     stdout, stderr = process.communicate(schedule.dumps(), timeout=60)
     assert process.returncode == 3
     assert "r\\xedng-4" in stdout

@@ -30,6 +30,8 @@ from topokit import design
 from topokit.network import Network
 from topokit_trainer import TrainConfig, train
 
+from support.released.compressors import random_entries, signs
+
 RELEASED = Path(__file__).resolve().parents[2] / "data" / "released"
 RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced", "beedcdc", "805568e", "53790fec", "0ff35776"]
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH = RELEASES
@@ -69,15 +71,6 @@ def layers():
 
 def weights_of(model):
     return nn.utils.parameters_to_vector(model.parameters()).tolist()
-
-
-def signs(x):
-    return x.sign() * x.abs().mean(), x.numel() + 32
-
-
-def random_entries(x, generator, share=0.5):
-    is_sent = torch.rand(x.shape, generator=generator) < share
-    return x * is_sent, 32 * int(is_sent.sum())
 
 
 # Schedule files, links files and invitations

@@ -446,7 +446,7 @@ class _StepSizeTrial:
             x.add_(self.start, alpha=drift)
             for block, change in replicas.exchange([x], t - 1):
                 block.add_(change, alpha=gamma)
-            if t % (rounds // 10) == 0:
+            if t % max(1, rounds // 10) == 0:
                 distance = _consensus_distance(x) / initial_distance
                 if not distance < DIVERGED_DISTANCE_RATIO * (1 + t * drift):  # also true for NaN
                     return [*distances, inf]
