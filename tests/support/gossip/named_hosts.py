@@ -35,7 +35,7 @@ HOSTS = ["rome", "oslo", "lima", "bonn"]  # no two consecutive ranks have a link
 GRAPH = nx.path_graph(NODES)
 LINKS = set(map(frozenset, GRAPH.edges))
 WIDTH = 300
-MANY = 40_000  # bytes; more than the ranks' small talk, and less than a compressed model
+MANY = 50_000  # bytes; more than the ranks' small talk, and less than a compressed model
 TASK = {"steps": 6, "batch_size": 8, "gradients": "loop", "dtype": "float64", "partition": "dirichlet"}
 METHODS = {
     "plain": ("path", {}),
