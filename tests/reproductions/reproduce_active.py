@@ -10,7 +10,6 @@ Where `topokit active-nodes` chooses the topology of a setting, the cheaper topo
 """
 
 import argparse
-import json
 from dataclasses import replace
 from functools import cache
 from math import inf, isfinite
@@ -19,6 +18,7 @@ from statistics import fmean
 
 import torch
 from active_runs import Setting, final_losses
+from results_file import ResultsFile, add_results_option
 from results_page import command, documented
 from training_runs import RESULTS_FOLDER, Table, rounded
 
@@ -64,13 +64,12 @@ class Losses:
     """The stored runs: for a setting, a number of active nodes and a rate, the final losses of all seeds."""
 
     def __init__(self, path: Path) -> None:
-        self.path = path
-        self.rows = [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+        self.file = ResultsFile(path)
 
     def by_exponent(self, setting: Setting, active: int, part: str) -> dict[float, float]:
         """Return the mean loss of the seeds at each rate. It is infinite if a seed has diverged."""
         key = (str(setting), active)
-        rows = [row for row in self.rows if (row["setting"], row["active"]) == key]
+        rows = [row for row in self.file.records if (row["setting"], row["active"]) == key]
         return {row["log2_lr"]: inf if None in row[part] else fmean(row[part]) for row in rows}
 
     def best_exponent(self, setting: Setting, active: int, default: float = FIRST_EXPONENT) -> float:
@@ -92,9 +91,7 @@ class Losses:
             row = {"setting": str(setting), "active": active, "log2_lr": exponent}
             for part, values in zip(("validation", "test"), losses.T, strict=True):
                 row[part] = [rounded(value) if isfinite(value) else None for value in values]
-            self.rows.append(row)
-            with self.path.open("a") as file:
-                print(json.dumps(row), file=file)
+            self.file.append(row)
 
 
 @cache
@@ -207,7 +204,7 @@ def tables(losses: Losses) -> dict[str, Table]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--results", type=Path, default=RESULTS, help="another file leaves the manual unchanged")
+    add_results_option(parser, RESULTS)
     options = parser.parse_args()
     torch.set_flush_denormal(True)  # the momentum of inactive units would otherwise slow every step
     losses = Losses(options.results)
@@ -215,7 +212,7 @@ def main() -> int:
         train_missing(losses, setting)
     for setting in CHOSEN:
         train_cheaper_offer(losses, setting)
-    if options.results.resolve() == RESULTS:
+    if options.results == RESULTS:
         for path, text in documented(tables(losses), PAGE).items():
             path.write_text(text)
     print(tables(losses)["active"].markdown)

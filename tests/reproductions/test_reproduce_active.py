@@ -58,7 +58,7 @@ def test_rates_are_tuned_on_validation_data_and_no_run_is_repeated(tmp_path, mon
         losses = Losses(tmp_path / "active.jsonl")
         train_missing(losses, setting)
     assert [losses.tuned(setting, active) for active in (1, 2, 4)] == [1 / 64, 2 / 64, 4 / 64]
-    assert len(losses.rows) == 3 + 5 + 5
+    assert len(losses.file.records) == 3 + 5 + 5
 
 
 def test_every_number_has_a_tuned_rate():

@@ -85,12 +85,7 @@ def barrier_search(
     numbers of edges.
     """
     batch = GraphBatch.of(*(walk.start for walk in walks))
-    # Moves between two evaluations of the spectrum. Optimal weights take milliseconds, so they get more moves.
-    steps = max(1, batch.nodes // 48) if objective.has_fixed_weights else 4
-    fixed_pairs = walks[0].limits.fixed_pairs
-    if fixed_pairs is not None:  # a few moves replace all other edges, and only the graph after them is evaluated
-        movable_edges = walks[0].limits.most_edges - int(fixed_pairs.sum()) // 2
-        steps = min(steps, max(1, movable_edges // 3))
+    steps = _moves_between_evaluations(objective, walks[0], batch.nodes)
     start_temperature = max(
         END_TEMPERATURE, START_TEMPERATURE * min(1.0, (MAX_NODES_AT_FULL_TEMPERATURE / batch.nodes) ** 2)
     )
@@ -124,6 +119,18 @@ def barrier_search(
         running = [index for index, walk in enumerate(walks) if walk.cycles_without_gain < cycles]
         walks = [walks[index] for index in running]
         batch = GraphBatch(batch.adjacency[running])
+
+
+def _moves_between_evaluations(objective: GraphObjective, walk: LocalSearch, nodes: int) -> int:
+    """Return the number of moves between two evaluations of the spectrum."""
+    # Optimal weights take milliseconds, so they get more moves.
+    steps = max(1, nodes // 48) if objective.has_fixed_weights else 4
+    fixed_pairs = walk.limits.fixed_pairs
+    if fixed_pairs is None:
+        return steps
+    # A few moves replace all other edges, and only the graph after them is evaluated.
+    movable_edges = walk.limits.most_edges - int(fixed_pairs.sum()) // 2
+    return min(steps, max(1, movable_edges // 3))
 
 
 def _take_annealing_steps(

@@ -166,14 +166,7 @@ def expand_to_runs(
     differences = _unswept_differences(combinations, uneven_options, schedules)
     for (method, options), unswept in zip(combinations, differences, strict=True):
         own = passed_objects(options, parts)
-        settings = {name: value for name, value in options.items() if name not in own}
-        if "problem" in own:
-            settings["problem"] = USER_PROBLEM_NAME
-        if validate and not options.get("problem"):
-            settings["validate"] = True
-        config = config_from_arguments(settings)
-        if plotted and "eval_every" not in options:
-            config = replace(config, eval_every=_eval_interval_for_plots(config))
+        config = _config_of_run(options, own, validate=validate, plotted=plotted)
         run = _make_named_run(method, options, config, schedules, shows_weights, unswept)
         has_own_loss_rates = not share_loss_rates and bool(schedules.measured_loss_rates(options))
         run = replace(run, parts=own, criterion=criterion, has_own_loss_rates=has_own_loss_rates)
@@ -187,6 +180,19 @@ def expand_to_runs(
         # Combinations that differed only in an ignored option become one run.
         _refuse_name_clash(runs.setdefault(run.name, run), run)
     return list(runs.values())
+
+
+def _config_of_run(options: Mapping[str, Any], own: Collection[str], *, validate: bool, plotted: bool) -> TrainConfig:
+    """Return the settings of one combination, without the options in `own`, whose values are the user's objects."""
+    settings = {name: value for name, value in options.items() if name not in own}
+    if "problem" in own:
+        settings["problem"] = USER_PROBLEM_NAME
+    if validate and not options.get("problem"):
+        settings["validate"] = True
+    config = config_from_arguments(settings)
+    if plotted and "eval_every" not in options:
+        return replace(config, eval_every=_eval_interval_for_plots(config))
+    return config
 
 
 def _needs_validation(combinations: Sequence[Combination], criterion: Criterion | None) -> bool:
