@@ -7,6 +7,7 @@ file under two roundings.
 import json
 import os
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -265,7 +266,8 @@ def test_an_elastic_log_replays(stored, release, name, tmp_path):
 @pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.parametrize("release", releases_from(THIRD))
-def test_the_command_replays_an_elastic_log(stored, release, capsys):
+def test_the_command_replays_an_elastic_log(stored, release, capsys, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)  # the script imports `support`
     log = stored[release] / "elastic" / "exact"
     assert main(["replay", str(log), "--", runs.__file__, "exact"]) == 0
     assert "the parameters of all sites match the log" in capsys.readouterr().out
