@@ -14,8 +14,9 @@ from support.processes.launched import python
 pytestmark = pytest.mark.integration
 
 HIDDEN = """
-import os, signal, socket, sys
+import functools, os, signal, socket, sys
 import matplotlib.pyplot, torch  # whose own way to other systems is not what is tried here
+socket.socketpair = functools.partial(socket.socketpair, socket.AF_UNIX)  # Windows has it, without that family
 for module, names in (
     (signal, ("pthread_sigmask", "SIGKILL", "SIGSTOP", "SIGHUP", "SIGCHLD", "alarm", "setitimer")),
     (socket, ("MSG_DONTWAIT", "AF_UNIX")),
