@@ -123,6 +123,8 @@ class PredictionResult(Result):
             out.text(_describe_savings(self.chosen))
             self._print_cheapest()
         rows = [self._table_row(optimum) for optimum in self.optima]
+        if out.terminal:  # in a pipe, scripts rely on the line numbers of the rows
+            out.text()
         out.text("Active nodes, by topokit's rule and by the paper's worst-case bound:")
         out.table(list(rows[0]), [list(row.values()) for row in rows])
         out.text()
