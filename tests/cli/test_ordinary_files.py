@@ -74,6 +74,16 @@ def test_an_odd_column_beside_numbered_classes_stays_with_a_warning():
     assert np.array_equal(as_label_counts(file, header=header).counts, COUNTS)
 
 
+def test_an_odd_column_beside_numbered_nodes_stays_with_a_warning():
+    nodes = {f"site_{k}": row for k, row in enumerate(COUNTS)}
+    labels = {"label": ["class_0", "class_1", "class_2", "other"]}  # a row cannot be a setting, so it gets no warning
+    file = write_columns(labels | nodes | {"seed": [42] * 4})
+    with pytest.warns(InputWarning, match="other nodes of the label counts, seed is not numbered") as warned:
+        assert as_label_counts(file).names == (*nodes, "seed")
+    assert np.array_equal(as_label_counts(file, header=advised_header(warned[0].message)).counts, COUNTS)
+    assert as_label_counts(write_columns(labels | nodes | {"node_hub": [42] * 4})).nodes == 7
+
+
 def test_the_warning_is_printed_once_and_not_for_a_declared_class(run):
     arguments = ("analyze", "ring", "-n", 6, "--label-counts", "counts.csv")
     write_columns(NODES | CLASSES | SEED)

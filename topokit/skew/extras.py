@@ -35,6 +35,7 @@ COUNT_WORDS = {"n", "num", "number", "count"}
 DATASET_WORDS = {"train", "test", "val", "data", "dataset", "sample", "classes", "labels"}
 FILLER_WORDS = {"of", "all", "grand", "row", "per", "local", "client", "node", "class", "label"}
 INDEX_HEADING_PATTERN = re.compile(r"unnamed: \d+|#|([a-z]+[\W_])?(c?id|idx|index)")
+AXIS_MEANINGS = {"column": "class", "row": "node"}
 DATA_HEADING_PREFIXES = {"column": re.compile("class|label"), "row": re.compile("node|client")}
 
 
@@ -56,22 +57,31 @@ def drop_totals_and_indices(raw: RawLabelCounts) -> RawLabelCounts:
     ['the column Menge was left out, because it is the sum of the others']
     """
     raw = _drop_all_suspected_extras(raw)
-    odd_places = _find_odd_headings(raw.classes)
-    header_advice = _advise_header(_remove_places(raw, odd_places, "column"))
+    # The columns of a transposed file are the rows of the counts.
+    axis, headings = ("row", raw.names or ()) if _is_transposed(raw) else ("column", raw.classes)
+    odd_places = _find_odd_headings(headings, axis)
+    header_advice = _advise_header(_remove_places(raw, odd_places, axis))
     if raw.doubt:
         raise InputError(raw.doubt + header_advice)
     if not odd_places:
         return raw
-    headings = join_with_and([raw.classes[place][:40] for place in odd_places], most=4)
+    odd_headings = join_with_and([headings[place][:40] for place in odd_places], most=4)
+    meaning = AXIS_MEANINGS[axis]
+    others = "nodes" if axis == "row" else "classes"
     note = (
-        f"unlike the other classes of the label counts, {headings} {'is' if len(odd_places) == 1 else 'are'} not "
-        f"numbered; if a column is a class, begin its name with class_; otherwise remove it{header_advice}"
+        f"unlike the other {others} of the label counts, {odd_headings} {'is' if len(odd_places) == 1 else 'are'} not "
+        f"numbered; if a column is a {meaning}, begin its name with {meaning}_; otherwise remove it{header_advice}"
     )
     warn_user(note)
     return raw._replace(notes=[*raw.notes, note])
 
 
-def _find_odd_headings(headings: Sequence[str]) -> list[int]:
+def _is_transposed(raw: RawLabelCounts) -> bool:
+    """Return whether the user's file has one row per class."""
+    return any(column.role == "label" for column in raw.columns)
+
+
+def _find_odd_headings(headings: Sequence[str], axis: str) -> list[int]:
     """Find the headings such as "seed" beside class_0 and class_1. They stay, because "other" would be a class."""
     stem = _common_heading_prefix(headings)
     if stem is None:
@@ -79,7 +89,7 @@ def _find_odd_headings(headings: Sequence[str]) -> list[int]:
     return [
         place
         for place, heading in enumerate(headings)
-        if _strip_trailing_number(heading) != stem and not DATA_HEADING_PREFIXES["column"].match(heading.casefold())
+        if _strip_trailing_number(heading) != stem and not DATA_HEADING_PREFIXES[axis].match(heading.casefold())
     ]
 
 
@@ -122,7 +132,7 @@ def _drop_suspected_extras(
     """
     headings = raw.classes if axis == "column" else raw.names or ()
     doubt = raw.doubt
-    meaning = {"column": "class", "row": "node"}[axis]
+    meaning = AXIS_MEANINGS[axis]
     places, notes = [], list(raw.notes)
     for place, why, evidence in findings:
         heading = headings[place] if headings else ""
@@ -156,8 +166,7 @@ def _remove_places(
     if not places:
         return raw
     columns = list(raw.columns)
-    is_transposed = any(column.role == "label" for column in columns)
-    if is_transposed != (axis == "row"):
+    if _is_transposed(raw) != (axis == "row"):
         columns = []  # a header cannot leave out a row of the table
     count_columns = [k for k, column in enumerate(columns) if column.role == "count"]
     for place, k in enumerate(count_columns):
