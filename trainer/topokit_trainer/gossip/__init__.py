@@ -13,7 +13,8 @@
   ``mixer.rounds``. With Adam, a GPU keeps another copy for the second moment, and AMSGrad's maximum stays local.
 - ``correct_drift`` and ``momentum_mixing`` unwrap the optimizers of Accelerate, Lightning and Opacus. They refuse
   ``SparseAdam``.
-- Asynchronous ranks may save at different steps. If one ends, the others train on, but have no averaged model.
+- Asynchronous ranks may save at different steps, so their checkpoints may hold only one side of an averaging. If a rank
+  ends, the others train on, but have no averaged model.
 - Asynchronous averaging pauses until a rank's first step, except inside ``steps()``. It also pauses from
   ``averaged()`` or a measurement until the next step, unless the previous step had that call too.
 - If an asynchronous rank stalls during an averaging, its partner goes on without it after four seconds, and keeps

@@ -3,8 +3,8 @@
 Background threads average a private copy of the parameters (`NodeState`) with those of the neighbours. They never touch
 the model. `mix` adds the optimizer's step to that copy, and writes the copy to the model, without waiting for a peer.
 
-The threads are paused at the start and after each meeting of all ranks, so that the ranks can save a consistent
-checkpoint or load one. The pause ends with the rank's next step, or earlier:
+The threads are paused at the start and after each meeting of all ranks, so that no neighbour averages with weights that
+are about to be replaced by a checkpoint. The pause ends with the rank's next step, or earlier:
 
 - when all ranks have entered a loop over `GossipMixer.steps`;
 - after a meeting, as soon as another rank trains on without having loaded weights;
