@@ -72,6 +72,16 @@ def test_a_second_ctrl_c_does_not_wait_for_the_step(tmp_path):
     assert saved_steps(config) == []
 
 
+@pytest.mark.parametrize("variable", ["TORCHELASTIC_RESTART_COUNT", "OMPI_COMM_WORLD_RANK", "PMI_RANK"])
+def test_a_signal_that_a_launcher_forwards_is_not_a_second_one(tmp_path, monkeypatch, variable):
+    monkeypatch.setenv(variable, "0")
+    monkeypatch.setattr("topokit_trainer.runner.ranks.signals.FORWARDED_REPEAT_SECONDS", 600)  # for a busy machine
+    config = settings(tmp_path)
+    with pytest.raises(KeyboardInterrupt):
+        train(RING, config, on_step=lambda step: send(SIGINT, SIGINT, pause=0.2))
+    assert saved_steps(config) == [1]
+
+
 @on_ranks
 @pytest.mark.parametrize(
     ("schedule", "size", "signalled", "changes"),

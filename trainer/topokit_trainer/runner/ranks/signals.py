@@ -17,13 +17,15 @@ from threading import Thread, current_thread, main_thread
 from typing import Any, NoReturn
 
 from topokit_trainer.common.messages import NoteLogger
+from topokit_trainer.common.ranks.launchers import MPICH, OPEN_MPI
 from topokit_trainer.common.ranks.world import CollectiveFailedError, is_lost_contact
 
 TERMINATED = 128 + signal.SIGTERM  # the exit status that a shell shows
 # One request to stop can arrive twice. A signal that repeats the first within these seconds is not a second one.
 REPEAT_SECONDS = 0.1  # `timeout` signals its child, and then the child's process group
 FORWARDED_REPEAT_SECONDS = 2.0  # Slurm signals all processes of a job, and a launcher forwards its signal to the ranks
-FORWARDING_LAUNCHER_VARIABLE = "TORCHELASTIC_RESTART_COUNT"  # torchrun and --processes set it
+# These variables show such a launcher: torchrun or --processes, Open MPI's mpirun, and MPICH's.
+FORWARDING_LAUNCHER_VARIABLES = ("TORCHELASTIC_RESTART_COUNT", OPEN_MPI[0], MPICH[0])
 
 
 class StopSignals:
@@ -44,7 +46,7 @@ class StopSignals:
         self._has_handled_one = False
         self._previous_handlers: dict[int, Any] = {}
         self._repeat_seconds = REPEAT_SECONDS
-        if FORWARDING_LAUNCHER_VARIABLE in os.environ:
+        if any(name in os.environ for name in FORWARDING_LAUNCHER_VARIABLES):
             self._repeat_seconds = FORWARDED_REPEAT_SECONDS
 
     def __enter__(self) -> StopSignals:
