@@ -236,6 +236,7 @@ def test_an_edge_list_is_told_that_it_is_no_links_file(text):
 
 
 @pytest.mark.filterwarnings("ignore:.* without a reverse:topokit.errors.InputWarning")
+@pytest.mark.filterwarnings("ignore:.* not numbered:topokit.errors.InputWarning")
 @pytest.mark.parametrize("cases", [300, pytest.param(5000, marks=pytest.mark.slow)])
 def test_any_cells_and_roles_are_read_or_refused_in_one_line(file, cases):
     random = Random(0)
