@@ -80,12 +80,16 @@ def cell_in_steps(key: str, value: Any, report: Any) -> Any:
     return value
 
 
-def lockstep_cell_in_steps(key: str, value: Any, rounds_per_step: int, period: int | None = None) -> Any:
-    """Convert the value of a column from rounds to steps, for a schedule with a fixed number of rounds per step."""
+def lockstep_cell_in_steps(key: str, value: Any, rounds_per_step: int, report: Any = None) -> Any:
+    """Convert the value of a column from rounds to steps, for a schedule with a fixed number of rounds per step.
+
+    Only the contraction needs the `report`.
+    """
     if value is None:
         return None
-    if key == "contraction":  # of a period, or of one random round
-        return map_increasing(lambda factor: factor ** (rounds_per_step / (period or 1)), value)
+    if key == "contraction":  # the value is that of a period, which may be too small for its root to be accurate
+        per_round = report.contraction_per_round
+        return None if per_round is None else per_round**rounds_per_step
     if rounds_per_step == 1:
         return value
     if key == "gap_per_round":

@@ -461,7 +461,7 @@ def key_metrics_as_text(report: Report, *, in_steps: bool = False) -> dict[str, 
         heading = column.title or column.heading
         cell = column.shown(report)
         if in_steps and not report.averagings_per_step:
-            cell = lockstep_cell_in_steps(column.key, cell, context.rounds_per_step, report.period)
+            cell = lockstep_cell_in_steps(column.key, cell, context.rounds_per_step, report)
         if in_steps or report.averagings_per_step:
             heading = heading_with_unit(column.key, heading, "step")
         cells[heading] = cell

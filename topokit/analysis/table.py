@@ -270,7 +270,7 @@ class Comparison(PickledWithoutCaches):
         cell = row.shown(column)
         # The cells of pairs are in steps already, and an all-reduce runs once per step.
         if self.has_pairs and row.report and not row.report.averagings_per_step:
-            cell = lockstep_cell_in_steps(column.key, cell, self.rounds_per_step, row.report.period)
+            cell = lockstep_cell_in_steps(column.key, cell, self.rounds_per_step, row.report)
         return cell
 
     def heading(self, column: Column, *, latex: bool = False) -> str:

@@ -5,6 +5,7 @@ import pickle
 import tracemalloc
 from math import ceil, exp
 
+import numpy as np
 import pytest
 from matplotlib.legend import Legend
 
@@ -169,3 +170,13 @@ def test_the_contraction_beside_pairs_is_that_of_a_step():
     assert table.heading(column) == "contraction/step"
     assert table.shown(table.compared[0], column) == pytest.approx(slem_of_ring**3)
     assert table.rows[0]["contraction"] == pytest.approx(slem_of_ring)
+
+
+def test_the_contraction_of_a_step_is_not_the_root_of_a_rounding_error():
+    ring = np.roll(np.eye(8), 1, 0) + np.roll(np.eye(8), -1, 0)
+    laplacian = 2 * np.eye(8) - ring
+    exact = [np.eye(8) - laplacian / (2 - 2 * np.cos(np.pi * k / 4)) for k in range(1, 5)]  # one eigenvalue a round
+    table = compare([topokit.as_schedule(exact), topokit.design("pairwise", 8)], columns=["contraction"])
+    (column,) = (column for column in table.columns if column.key == "contraction")
+    (row,) = (row for row in table.compared if row.report and row.report.period == 4)
+    assert table.shown(row, column) == 0
