@@ -81,7 +81,7 @@ def test_an_odd_column_beside_numbered_nodes_stays_with_a_warning():
     with pytest.warns(InputWarning, match="other nodes of the label counts, seed is not numbered") as warned:
         assert as_label_counts(file).names == (*nodes, "seed")
     assert np.array_equal(as_label_counts(file, header=advised_header(warned[0].message)).counts, COUNTS)
-    assert as_label_counts(write_columns(labels | nodes | {"node_hub": [42] * 4})).nodes == 7
+    assert as_label_counts(write_columns(labels | nodes | {"server": [40, 2, 9, 30]})).nodes == 7
 
 
 def test_the_warning_is_printed_once_and_not_for_a_declared_class(run):

@@ -35,7 +35,6 @@ COUNT_WORDS = {"n", "num", "number", "count"}
 DATASET_WORDS = {"train", "test", "val", "data", "dataset", "sample", "classes", "labels"}
 FILLER_WORDS = {"of", "all", "grand", "row", "per", "local", "client", "node", "class", "label"}
 INDEX_HEADING_PATTERN = re.compile(r"unnamed: \d+|#|([a-z]+[\W_])?(c?id|idx|index)")
-AXIS_MEANINGS = {"column": "class", "row": "node"}
 DATA_HEADING_PREFIXES = {"column": re.compile("class|label"), "row": re.compile("node|client")}
 
 
@@ -60,17 +59,20 @@ def drop_totals_and_indices(raw: RawLabelCounts) -> RawLabelCounts:
     # The columns of a transposed file are the rows of the counts.
     axis, headings = ("row", raw.names or ()) if _is_transposed(raw) else ("column", raw.classes)
     odd_places = _find_odd_headings(headings, axis)
+    if axis == "row":  # a node may well be called "server", but a setting is the same for all classes
+        odd_places = [place for place in odd_places if not np.ptp(raw.counts[place])]
     header_advice = _advise_header(_remove_places(raw, odd_places, axis))
     if raw.doubt:
         raise InputError(raw.doubt + header_advice)
     if not odd_places:
         return raw
     odd_headings = join_with_and([headings[place][:40] for place in odd_places], most=4)
-    meaning = AXIS_MEANINGS[axis]
-    others = "nodes" if axis == "row" else "classes"
+    others, advice = "classes", "if a column is a class, begin its name with class_; otherwise remove it"
+    if axis == "row":  # with another name, a node would no longer match that of the graph
+        others, advice = "nodes", "if a column is no node, remove it"
     note = (
         f"unlike the other {others} of the label counts, {odd_headings} {'is' if len(odd_places) == 1 else 'are'} not "
-        f"numbered; if a column is a {meaning}, begin its name with {meaning}_; otherwise remove it{header_advice}"
+        f"numbered; {advice}{header_advice}"
     )
     warn_user(note)
     return raw._replace(notes=[*raw.notes, note])
@@ -132,7 +134,7 @@ def _drop_suspected_extras(
     """
     headings = raw.classes if axis == "column" else raw.names or ()
     doubt = raw.doubt
-    meaning = AXIS_MEANINGS[axis]
+    meaning = {"column": "class", "row": "node"}[axis]
     places, notes = [], list(raw.notes)
     for place, why, evidence in findings:
         heading = headings[place] if headings else ""
