@@ -6,6 +6,7 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 
 import pytest
 from filelock import FileLock
@@ -140,3 +141,24 @@ def test_on_a_real_clock_the_folder_stays_locked_while_rank_0_dies_and_restarts(
         ranks.start(0)
         eventually(lambda: has_event("rejoined") or not ranks.processes[0].is_alive(), 120)
         assert has_event("rejoined")
+
+
+@pytest.mark.slow
+@pytest.mark.timed
+@pytest.mark.dist
+@pytest.mark.skipif(not Path("/proc/locks").exists(), reason="needs Linux's list of locks")
+def test_on_a_real_clock_the_lock_is_taken_over_although_rank_0_was_lost_before_it_ended(tmp_path):
+    config = settings(tmp_path, problem=TrainConfig.problem, steps=10**6, eval_every=20, lost_after=2)
+
+    def times_lost():
+        events = [event for path in tmp_path.glob("ranks/*.jsonl") for event in whole_lines(path)]
+        return sum(event["kind"] == "lost" for event in events)
+
+    with mortal_ranks(train, 2, design("pairwise", 2), config) as ranks:
+        eventually(lambda: len(StoredRun(tmp_path).metrics()) >= 2, 120)
+        ranks.signal(0, signal.SIGSTOP)
+        eventually(times_lost, 120)
+        ranks.signal(0, signal.SIGKILL)
+        # Trying the lock here could keep rank 1 from taking it.
+        eventually(lambda: str(ranks.processes[1].pid) in Path("/proc/locks").read_text().split(), 120)
+        assert REFUSAL in error_of(train, RING, settings(tmp_path))

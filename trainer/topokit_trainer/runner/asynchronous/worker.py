@@ -13,7 +13,7 @@ from __future__ import annotations
 import signal
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, cast
 
@@ -54,6 +54,7 @@ from topokit_trainer.runner.record.telemetry import (
 from topokit_trainer.runner.stored_run import FolderInUseError
 
 POLL_SECONDS = 0.2  # seconds between checks on the other ranks while idle
+LOCK_RETRY_SECONDS = 1.0
 RENUMBERED_RANKS_NOTE = "each rank plays its own node; the log and the files of this run call the rank of node k rank k"
 
 
@@ -162,6 +163,7 @@ class AsyncWorker:
         self._known_gradients = 0  # the total number of gradients of all ranks, as far as this rank knows
         self._summary_checked_at = 0.0  # the time at which this rank last checked for summary.json
         self._lock = ExitStack()  # holds the lock on the run's folder, if this rank has taken it over
+        self._next_lock_attempt: float | None = None  # a time, while this rank may have to take over the lock
 
     def run(self, finish: Callable[[Path], None] | None = None) -> RunResult:
         """Join the other ranks and train. The rank that writes the summary then calls ``finish`` with the folder."""
@@ -304,14 +306,22 @@ class AsyncWorker:
             kind, rank = self.peers.events.pop(0)
             if kind != "left" or self.peers.status_of(rank).get("phase") not in ("trained", "done"):
                 if kind in ("lost", "left"):
+                    self._next_lock_attempt = time.monotonic()
                     self._take_over_lock()
                 self._log_event(kind, rank, gradients=self.counts[rank])
+        self._take_over_lock()
 
     def _take_over_lock(self) -> None:
         """Lock the folder if this rank now leads the run, because the rank that has ended may have held the lock."""
-        if is_leader(self.peers) and self.signals.received is None:
-            with suppress(FolderInUseError):  # another rank of this run holds it
-                self._lock.enter_context(locking_folder(self.out))
+        if self._next_lock_attempt is None or time.monotonic() < self._next_lock_attempt:
+            return
+        self._next_lock_attempt = None
+        if not is_leader(self.peers) or self.signals.received is not None:
+            return
+        try:
+            self._lock.enter_context(locking_folder(self.out))
+        except FolderInUseError:  # another rank of this run holds it, and may be about to exit
+            self._next_lock_attempt = time.monotonic() + LOCK_RETRY_SECONDS
 
     def _report_if_few_averagings(self) -> None:
         """Report if there were far fewer averagings than requested; gradients never wait for averagings."""
