@@ -33,6 +33,10 @@ def rank(folder: Path) -> int:
                 time.sleep(0.01)
     except KeyboardInterrupt:
         note(folder, "SIGINT")
+        if (saves := folder / f"saves-{os.environ['RANK']}").exists():  # it holds the seconds that the step still takes
+            time.sleep(float(saves.read_text()))
+            (folder / "marks" / "stopped").mkdir(parents=True, exist_ok=True)
+            note(folder, "saved")
         return 130
     (folder / "summary.json").write_text(json.dumps({"finished": True, "step": 10}))
     return 0

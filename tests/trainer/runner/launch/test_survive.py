@@ -175,6 +175,18 @@ def test_ranks_end_with_their_launcher(tmp_path, number):
         assert [lines(tmp_path, rank) for rank in range(3)] == heard
 
 
+@pytest.mark.slow
+@LINUX
+def test_after_ctrl_c_a_slow_rank_may_save_long_after_the_first(tmp_path):
+    for rank, seconds in enumerate(["0", "3"]):
+        (tmp_path / f"saves-{rank}").write_text(seconds)
+    parent = start_program([dummy_rank.__file__, str(tmp_path), "2"], os.environ)
+    eventually(lambda: all("started" in lines(tmp_path, rank) for rank in range(2)))
+    os.kill(parent.pid, signal.SIGINT)
+    parent.join(60)
+    assert [lines(tmp_path, rank) for rank in range(2)] == [["started", "SIGINT", "saved"]] * 2
+
+
 def lives(pid):
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"

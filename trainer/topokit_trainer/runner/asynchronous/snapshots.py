@@ -101,6 +101,13 @@ class Snapshots:
         """Return whether a rank has a snapshot at exactly this step."""
         return self._snapshot_path(rank, step).exists()
 
+    def time_of_last_stop(self) -> int | None:
+        """Return when the snapshots of stopped ranks last changed, or None if there are none."""
+        try:
+            return (self.folder / "stopped").stat().st_mtime_ns
+        except OSError:
+            return None
+
     def newest(self, rank: int) -> Snapshot | None:
         """Return a rank's newest snapshot, or None if there is none."""
         path: Path | None = self._snapshot_path(rank, None)

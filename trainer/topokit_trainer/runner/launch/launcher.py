@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from topokit.errors import InputError, TopokitError, join_with_and
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.node_split import NodeSplit
+from topokit_trainer.runner.asynchronous.snapshots import Snapshots
 from topokit_trainer.runner.asynchronous.worker import check_real_clock, uses_real_clock
 from topokit_trainer.runner.checks import algorithm_for
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option, arguments_from_config
@@ -168,6 +169,7 @@ class Launcher:
     def run(self) -> int:
         """Start the ranks and wait for the end of the run; return the exit status."""
         signals = StopSignals(signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        earlier_stop = self._time_of_last_stop()
         with closing(self.ranks), suppress(KeyboardInterrupt), signals:  # a second Ctrl-C kills the ranks
             while signals.received is None:
                 status = self._supervise_ranks()
@@ -175,7 +177,8 @@ class Launcher:
                     return status
                 time.sleep(POLL_SECONDS)
             checkpoints = self._checkpoints()
-            self.ranks.save_and_end(signal.SIGTERM if signals.received == signal.SIGTERM else signal.SIGINT)
+            number = signal.SIGTERM if signals.received == signal.SIGTERM else signal.SIGINT
+            self.ranks.save_and_end(number, lambda: self._time_of_last_stop() not in (None, earlier_stop))
             self.has_saved_on_signal = self._checkpoints() != checkpoints
         self._log_event("interrupted")
         return TERMINATED if signals.received == signal.SIGTERM else INTERRUPTED
@@ -204,6 +207,9 @@ class Launcher:
 
     def _checkpoints(self) -> list[Path]:
         return StoredRun(self.config.out).checkpoints() if self.config.out else []
+
+    def _time_of_last_stop(self) -> int | None:
+        return Snapshots(self.config.out).time_of_last_stop() if self.config.out else None
 
     def _start_due_ranks(self) -> None:
         if self._finish_time is not None:

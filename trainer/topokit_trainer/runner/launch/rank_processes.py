@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -120,15 +120,19 @@ class RankProcesses:
         for rank in ranks:
             self.running[rank].kill()
 
-    def save_and_end(self, number: int) -> None:
-        """Send SIGINT or SIGTERM, and stop the ranks that have not saved and exited after a long grace period."""
+    def save_and_end(self, number: int, one_has_saved_alone: Callable[[], bool]) -> None:
+        """Send SIGINT or SIGTERM, and stop the ranks that have not saved and exited after a long grace period.
+
+        `one_has_saved_alone` tells whether a rank has saved without waiting for the others, as on a real clock.
+        """
         self._send(number)
+        grace = "save"
         if number == signal.SIGINT:
             # Before training, a rank may wait inside PyTorch for one that has ended, and never notice SIGINT.
             self._wait_for_exits(1, GRACE_SECONDS["save"])
-            self._wait_for_exits(len(self.running), GRACE_SECONDS["follow"])
-        else:
-            self._wait_for_exits(len(self.running), GRACE_SECONDS["save"])
+            if not one_has_saved_alone():
+                grace = "follow"
+        self._wait_for_exits(len(self.running), GRACE_SECONDS[grace])
         self.end()
 
     def end(self) -> None:
