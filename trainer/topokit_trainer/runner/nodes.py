@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, cast
@@ -307,8 +307,11 @@ class Nodes(RoundEngine):
                 plan.mix_(tensor)
             return
 
+        # After a loss, some ranks repeat this round from within the next step, which sets `measure` anew.
+        measuring = self._measuring_contraction if self.measure else nullcontext
+
         def exchange_and_mix() -> None:
-            with self.measured(), self.start_rounded(self.plans(round_number), tensors, self.roundings) as under_way:
+            with measuring(), self.start_rounded(self.plans(round_number), tensors, self.roundings) as under_way:
                 under_way.add_to(tensors)
 
         self.run_round(exchange_and_mix, tensors)
@@ -415,10 +418,14 @@ class Nodes(RoundEngine):
     @contextmanager
     def measured(self) -> Iterator[None]:
         """If `measure` is set, record how much the round inside this block shrinks the consensus error."""
-        before = self._consensus_distance(self.parameters) if self.measure else None
+        with self._measuring_contraction() if self.measure else nullcontext():
+            yield
+
+    @contextmanager
+    def _measuring_contraction(self) -> Iterator[None]:
+        before = self._consensus_distance(self.parameters)
         yield
-        if before is not None:
-            self._record_contraction(before, self._consensus_distance(self.parameters))
+        self._record_contraction(before, self._consensus_distance(self.parameters))
 
     def start_mixing(self, round_number: int) -> Overlap:
         """Start a round with the current parameters. Gradients can be computed while its messages are in flight."""

@@ -75,6 +75,14 @@ def test_ranks_with_different_numbers_of_nodes_recover(rank, lost):
 
 
 @pytest.mark.slow
+def test_a_loss_just_before_the_round_that_measures_the_contraction_is_survived():
+    """The lost rank's neighbours repeat round 8 from within its step, and the others from within the next one."""
+    settings = SETTINGS | {"steps": 20, "eval_every": 10}
+    with mortal_ranks(train_and_note, 5, "ring", 5, settings, [(0, 8, "before", KILL)], timeout=120) as group:
+        results = group.results(1, 2, 3, 4)
+    assert check_rounds(design("ring", 5), results) == 3
+
+
 def test_a_rank_that_hangs_is_waited_for_and_then_left_behind():
     settings = SETTINGS | {"lost_after": 1.0, "timeout": 3.0}
     with mortal_ranks(train_and_note, 3, "ring", 3, settings, [(1, 7, "sent", STOP)], timeout=40) as group:
