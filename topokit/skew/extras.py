@@ -59,7 +59,7 @@ def drop_totals_and_indices(raw: RawLabelCounts) -> RawLabelCounts:
     # The columns of a transposed file are the rows of the counts.
     axis, headings = ("row", raw.names or ()) if _is_transposed(raw) else ("column", raw.classes)
     odd_places = _find_odd_headings(headings, axis)
-    if axis == "row":  # a node may well be called "server", but a setting is the same for all classes
+    if axis == "row":  # "server" may be a node, but a column such as "seed" has one value for all classes
         odd_places = [place for place in odd_places if not np.ptp(raw.counts[place])]
     header_advice = _advise_header(_remove_places(raw, odd_places, axis))
     if raw.doubt:
@@ -69,7 +69,7 @@ def drop_totals_and_indices(raw: RawLabelCounts) -> RawLabelCounts:
     odd_headings = join_with_and([headings[place][:40] for place in odd_places], most=4)
     others, advice = "classes", "if a column is a class, begin its name with class_; otherwise remove it"
     if axis == "row":  # with another name, a node would no longer match that of the graph
-        others, advice = "nodes", "if a column is no node, remove it"
+        others, advice = "nodes", "if a column is not a node, remove it"
     note = (
         f"unlike the other {others} of the label counts, {odd_headings} {'is' if len(odd_places) == 1 else 'are'} not "
         f"numbered; {advice}{header_advice}"

@@ -70,7 +70,7 @@ def test_runs_reach_their_accuracy_and_report_their_metrics(tmp_path, size, opti
     assert [row["step"] for row in rows] == [0, 30, 60, 90, 120]
     assert all(result["metrics"] == rows for result in results)
     assert rows[-1]["accuracy"] > 0.8  # 0.06 at the start; how far it gets depends on when averagings come
-    assert rows[-1]["node_accuracy_worst"] > 0.5  # every node learns; the last steps leave it between 0.6 and 0.9
+    assert rows[-1]["node_accuracy_worst"] > 0.7
     assert rows[-1]["living"] == size
     assert rows[0]["consensus_distance"] == 0
     assert rows[-1]["averagings_per_gradient"] == pytest.approx(averagings, rel=0.25 if averagings < 2 else 0.1)

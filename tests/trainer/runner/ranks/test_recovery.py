@@ -83,6 +83,7 @@ def test_a_loss_just_before_the_round_that_measures_the_contraction_is_survived(
     assert check_rounds(design("ring", 5), results) == 3
 
 
+@pytest.mark.slow
 def test_a_rank_that_hangs_is_waited_for_and_then_left_behind():
     settings = SETTINGS | {"lost_after": 1.0, "timeout": 3.0}
     with mortal_ranks(train_and_note, 3, "ring", 3, settings, [(1, 7, "sent", STOP)], timeout=40) as group:
