@@ -97,3 +97,42 @@ def test_a_built_in_topology_has_its_bottleneck_only_in_the_full_report(screen):
     assert "bottleneck" not in outcome.stdout
     assert "--add-edges" not in outcome.stderr
     assert "join 12 nodes to the other 12" in " ".join(screen("analyze", "ring", "-n", 24, "--all").stdout.split())
+
+
+TWO_TRIANGLES = ["a,b", "b,c", "c,a", "c,d", "d,e", "e,f", "f,d"]
+
+
+def write_triangles(column, value):
+    rows = [f"{link},{value}\n" for link in TWO_TRIANGLES]
+    Path("lab.csv").write_text("".join([f"source,target,{column}\n", *rows]))
+
+
+def assert_advice_starts_from_the_report(screen, run, *arguments):
+    (command,) = re.findall(
+        "topokit (design .*--add-edges.*)", screen("analyze", *arguments).stderr.replace("\\\n", "")
+    )
+    outcome = run(*shlex.split(command), "--json")
+    assert "reliable links" not in outcome.stderr
+    report = json.loads(run("analyze", *arguments, "--json").stdout)
+    assert json.loads(outcome.stdout)["gap_before"] == pytest.approx(report["gap_per_round"], abs=1e-6)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("options", [[], ["--weights", "laplacian"], ["--weights", "max-degree"]])
+def test_the_advised_command_keeps_the_weights_of_the_report(screen, run, options):
+    write_triangles("loss", 0.1)
+    assert_advice_starts_from_the_report(screen, run, "lab.csv", "--link-failures", 0, *options)
+
+
+@pytest.mark.integration
+def test_uniform_weights_are_advised_as_the_equal_metropolis_weights(screen, run):
+    Path("ring.csv").write_text("".join(f"n{k},n{(k + 1) % 20}\n" for k in range(20)))
+    assert_advice_starts_from_the_report(screen, run, "ring.csv", "--weights", "uniform")
+
+
+@pytest.mark.parametrize(("column", "options"), [("loss", []), ("weight", ["--weights", "given"])])
+def test_no_command_is_advised_that_would_drop_losses_or_given_weights(screen, column, options):
+    write_triangles(column, 0.25)
+    outcome = screen("analyze", "lab.csv", *options)
+    assert "bottleneck" in outcome.stdout
+    assert "--add-edges" not in outcome.stderr

@@ -343,7 +343,7 @@ def _advise_exact_sequence(report: topokit.Report) -> None:
 
 
 def _advise_adding_links(report: topokit.Report, designed: DesignedSchedule, source_options: SourceOptions) -> None:
-    """Print the command that adds links, if the user's graph has a narrow bottleneck."""
+    """Print the command that adds links with the same weights, if the user's graph has a narrow bottleneck."""
     from topokit.system.sizes import ADDED_EDGES_NODES_LIMIT
 
     if not _is_users_graph(designed) or report.bottleneck is None or not report.bottleneck.is_narrow:
@@ -353,12 +353,19 @@ def _advise_adding_links(report: topokit.Report, designed: DesignedSchedule, sou
         return
     if not designed.source.is_graph or links.without:  # the command would not design for the same links
         return
+    weights = designed.weights or designed.schedule.origin.weights
+    if weights in (None, "given") or designed.schedule.kind == "failures":
+        return  # the command has no given weights for new links, and it assumes reliable links
+    if weights in ("metropolis-hastings", "uniform"):  # these are equal on a regular graph, which new links change
+        weights = "metropolis"
     words = _design_command_for_graph(designed, source_options)
     if links.directed is False:
         words.append("--undirected")
-    if designed.weights not in (None, "given", "uniform"):
-        words += ["--weights", designed.weights]
-    out.advise("Add links", shell.join([*words, "--add-edges", "3", "-o", "better.json"]))
+    if designed.facts.links is not None and designed.facts.links.losses:
+        words += ["--link-failures", "0"]
+    # The command's default is Laplacian weights, with which training can diverge where the analysed weights train.
+    words += ["--weights", weights, "--add-edges", "3", "-o", "better.json"]
+    out.advise("Add links", shell.join(words))
 
 
 def _design_command_for_graph(designed: DesignedSchedule, source_options: SourceOptions) -> list[str]:
