@@ -6,12 +6,16 @@ import signal
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from topokit_trainer import Trainer
+from topokit_trainer import Trainer, train
+from topokit_trainer.runner.ranks.folder_lock import locking_folder
 from topokit_trainer.runner.ranks.process_group import open_world
+
+from support.processes.ranks import error_of
 
 
 def train_with(schedule, config, actions, log=None, make_data=None):
@@ -67,3 +71,25 @@ def end_a_forked_child():
     time.sleep(0.5)
     os.kill(child, signal.SIGTERM)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGTERM
+
+
+def fork_and_die(file):
+    """Kill this process. Its child writes its own ID to the file once it is an orphan, and lives on."""
+    parent = os.getpid()
+    if os.fork():
+        os.kill(parent, signal.SIGKILL)
+    while os.getppid() == parent:
+        time.sleep(0.01)
+    file.write_text(f"{os.getpid()}\n")
+    time.sleep(120)
+    os._exit(0)
+
+
+def second_run_after_a_child_has_left(schedule, config):
+    """Return the error of a run in a locked folder, after a forked child has run the lock's cleanup."""
+    with locking_folder(config.out):
+        if child := os.fork():
+            os.waitpid(child, 0)
+            with ThreadPoolExecutor(1) as thread:
+                return thread.submit(error_of, train, schedule, config).result()
+    os._exit(0)

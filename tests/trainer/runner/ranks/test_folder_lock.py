@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -20,7 +21,7 @@ from topokit_trainer.runner.stored_run import StoredRun
 
 from support.processes.ranks import error_of, mortal_ranks, run_ranks
 from support.runner.async_workers import eventually, whole_lines
-from support.runner.stopping import send, train_with
+from support.runner.stopping import fork_and_die, second_run_after_a_child_has_left, send, train_with
 
 RING = design("ring", 4)
 REFUSAL = "another run is writing to"
@@ -63,6 +64,11 @@ def test_a_trainer_locks_its_folder_only_while_it_runs(tmp_path):
     with in_use(tmp_path), pytest.raises(InputError, match=REFUSAL):
         trainer.run()
     assert contents(tmp_path) == {}
+
+
+def test_a_program_can_guard_the_folder_with_a_lock_of_its_own(tmp_path):
+    with FileLock(tmp_path / ".lock"):
+        assert train(RING, settings(tmp_path)).final["step"] == 4
 
 
 def test_a_refused_run_leaves_no_folder(tmp_path):
@@ -123,6 +129,25 @@ def test_a_killed_run_leaves_no_lock(tmp_path):
         ranks.processes[0].join(120)
         assert ranks.processes[0].exitcode == -signal.SIGKILL
     assert train(RING, config).final["step"] == 4
+
+
+@pytest.mark.integration
+@pytest.mark.dist
+def test_the_forked_child_of_a_killed_run_does_not_keep_its_lock(tmp_path):
+    config = settings(tmp_path / "run", checkpoint_every=1)
+    with mortal_ranks(train_with, 1, RING, config, {(0, 2): partial(fork_and_die, tmp_path / "child")}):
+        eventually(lambda: whole_lines(tmp_path / "child"), 120)
+        (child,) = whole_lines(tmp_path / "child")
+        try:
+            assert train(RING, config).final["step"] == 4
+        finally:
+            os.kill(child, signal.SIGKILL)
+
+
+@pytest.mark.integration
+@pytest.mark.dist
+def test_a_forked_child_that_leaves_the_block_does_not_unlock_the_folder(tmp_path):
+    assert REFUSAL in run_ranks(second_run_after_a_child_has_left, 1, RING, settings(tmp_path))[0]
 
 
 @pytest.mark.integration
