@@ -1,7 +1,7 @@
 """Topologies designed for the data, against the usual ones and STL-FW, on Fashion-MNIST with LeNet.
 
 Each method's learning rate is tuned on the first seed, for the reported accuracy: it is doubled or halved until neither
-helps. The script trains the runs that the results file lacks, and writes the table of docs/results.md.
+helps. The script trains the runs that the results file lacks, and writes the table of results/README.md.
 """
 
 import argparse
@@ -14,7 +14,7 @@ import numpy as np
 from results_file import ResultsFile, add_results_option, tune_rate
 from results_page import command, write_pages
 from scipy.optimize import linear_sum_assignment
-from training_runs import DOCS, RESULTS_FOLDER, Spread, Table
+from training_runs import RESULTS_FOLDER, Spread, Table
 
 from topokit import as_schedule
 from topokit.skew import data_disagreement
@@ -22,7 +22,7 @@ from topokit_trainer import TrainConfig, train
 from topokit_trainer.runner.for_data import design_schedule_for_data, label_counts
 from topokit_trainer.runner.local.data import load_data
 
-PAGE = DOCS / "results.md"
+PAGE = RESULTS_FOLDER / "README.md"
 RESULTS = RESULTS_FOLDER / "labels.jsonl"
 NODES, SEEDS = 64, (0, 1, 2)
 SETTINGS = {

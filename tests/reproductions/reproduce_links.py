@@ -1,7 +1,7 @@
 """Training on given links: the recommended rounds against other gossip, local steps and the exact mean.
 
 ``make reproduce NAME=links`` trains the runs that results/links.jsonl lacks, and writes a table and a figure for
-docs/results.md, and all details into tests/reproductions/results. Delete that file to repeat all runs,
+results/README.md, and all details into CSV files beside it. Delete that file to repeat all runs,
 which takes about four hours. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
 
 Validation images choose every rate and setting. The tables and the figure show the losses on other images.
@@ -45,11 +45,11 @@ from link_runs import (
 from matplotlib.figure import Figure
 from reproduce_ways import Runs, scaled
 from results_page import documented
-from training_runs import DOCS, FIGURES, Results, Run, Spread, Table
+from training_runs import FIGURES, RESULTS_FOLDER, Results, Run, Spread, Table
 
 from topokit.pictures.style import figure_style, save_figure
 
-PAGE = DOCS / "results.md"
+PAGE = RESULTS_FOLDER / "README.md"
 SEEDS, HALVINGS = 3, 2
 UNTRAINED = log(10)  # a run with a higher loss has diverged
 SKEWED = [name for name, setting in SETTINGS.items() if setting.shares is not equal]

@@ -1,6 +1,6 @@
 """The families side by side: degree, period, contraction and rounds of each, at several numbers of nodes.
 
-``make reproduce NAME=topologies`` computes the tables, and writes them into docs/topologies.md, docs/results.md and
+``make reproduce NAME=topologies`` computes the tables, and writes them into docs/topologies.md and
 tests/reproductions/results. For the table of losses, it trains the runs that
 results/topologies.jsonl lacks. Delete that file to repeat them all, which takes about 40 minutes. The three seeds of a
 setting train on the same draw of each random topology. The table of losses needs Fashion-MNIST.
@@ -12,8 +12,7 @@ from functools import cache
 from pathlib import Path
 
 from reproduce_ways import Runs
-from results_page import PAGE as RESULTS_PAGE
-from results_page import documented
+from results_page import RAW_PAGE, documented
 from topology_measures import gain_on_digits, loss_figure, training_tables
 from topology_runs import RESULTS, perform
 from training_runs import DOCS, FIGURES, Results, Table
@@ -127,7 +126,7 @@ def main() -> None:
     if options.quick:
         return
     runs = Runs(Results(RESULTS), perform)
-    write_tables({"equistatic": equistatic(), **training_tables(runs)}, RESULTS_PAGE)
+    write_tables({"equistatic": equistatic(), **training_tables(runs)}, RAW_PAGE)
     save_figure(loss_figure(runs), FIGURES / "loss-against-measures.png", SCREEN_DPI)
     print(f"On sorted digits with three peers, --for training lowers the loss by {gain_on_digits(runs):.0%}.")
 

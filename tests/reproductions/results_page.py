@@ -15,6 +15,7 @@ from topokit.errors import InputError
 from topokit.pictures.style import figure_style, save_figure
 
 PAGE = DOCS / "results.md"
+RAW_PAGE = RESULTS_FOLDER / "README.md"
 FOLDERS = {"MNIST": "folder that holds the files in MNIST format", "TEXT": "folder that holds text files"}
 
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from reproduce_ways import Runs
-from results_page import PAGE, documented
+from results_page import RAW_PAGE, documented
 from topology_measures import gain_on_digits, held_out, table_of
 from topology_runs import FITTED, HELD_OUT, RESULTS, perform
 from training_runs import Results
@@ -15,7 +15,7 @@ STORED = Runs(Results(RESULTS), lambda run: pytest.fail(f"this run is not stored
 @pytest.mark.slow
 def test_the_manual_shows_the_stored_runs():
     table = table_of([setting.summary for setting in held_out(STORED)])
-    assert documented({"training": table}, PAGE) == {PAGE: PAGE.read_text()}
+    assert documented({"training": table}, RAW_PAGE) == {RAW_PAGE: RAW_PAGE.read_text()}
 
 
 @pytest.mark.integration
