@@ -48,10 +48,11 @@ GAP_SHADE_STRENGTH = 0.22  # the share of a schedule's colour in the shade of it
 MAX_TICK_HALF_LENGTH = 0.36  # in row heights: half the length of the longest tick
 GAP_STRIP_HEIGHT = 0.12  # in row heights: a gap that is shaded below the ticks
 CIRCLE_ROW_HEIGHT = 2.6  # in row heights: a row with a unit circle
-MIN_HEIGHT_OF_ALL_CIRCLES = 4.5  # in row heights, so that a single circle is larger
+MIN_HEIGHT_OF_ALL_CIRCLES = 4.5  # in row heights, so that a single circle is larger if there are no other rows
 # Moduli within this fraction of the spectral gap count as the SLEM, because optimal weights tie only approximately.
 SLEM_TIE_TOLERANCE = 1e-4
-MIN_GAP_INCHES_FOR_ARROW = 0.6  # a gap has room for an arrow if its product with the width in inches exceeds this
+MIN_GAP_INCHES_FOR_ARROW = 0.29  # a wider gap has room for an arrow
+AXIS_MARGIN = 1.03  # the common axis extends to this multiple of the largest modulus
 ROW_INCHES = 0.52  # row height in inches, for wide figures
 NARROW_ROW_INCHES = 0.26
 LONG_LABEL_CHARACTERS = 20  # in a narrow figure, more characters may need three lines, and so higher rows
@@ -80,6 +81,29 @@ class SpectrumRow(NamedTuple):
         """The spectral gap as tables show it, which is per step for a pairwise schedule."""
         gap = THEORY_COLUMNS["gap_per_round"].shown(self.report)
         return gap if is_number(gap) else None
+
+
+class HorizontalLayout(NamedTuple):
+    """Where the common axis lies. Unit circles have another scale, so they get a column at its left."""
+
+    left_edge: float
+    axis_start: float
+    axis_end: float
+
+    @classmethod
+    def of(cls, shown: list[SpectrumOfPeriod]) -> HorizontalLayout:
+        """Make room for the values and the circles. If all rows show moduli, omit the negative half of the axis."""
+        end = AXIS_MARGIN * max([1.0, *(np.abs(each.values).max(initial=0.0) for each in shown)])
+        if not any(each.has_circle for each in shown):
+            return cls(-end, -end, end)
+        if all(each.has_circle for each in shown):
+            return cls(-end, 0, end)
+        return cls(-2.2 * end, -end, end)
+
+    @property
+    def share_of_circles(self) -> float:
+        """The fraction of the width that the column of circles takes."""
+        return (self.axis_start - self.left_edge) / (self.axis_end - self.left_edge)
 
 
 Spectra = Mapping[str, SpectrumRow]
@@ -120,7 +144,7 @@ def plot_spectra(
         the mean is omitted. The spectral gap is shaded, and the legend at the end of the row gives its value. For a
         period of k rounds, each modulus is replaced by its k-th root, so that all rows are per round. If the
         eigenvalues are complex, or a directed graph is not normal, they are dots in a unit circle at the left of the
-        row, and the ticks show their moduli. Eigenvalues that rounding errors move visibly are omitted.
+        axis, and the ticks show their moduli. Eigenvalues that rounding errors move visibly are omitted.
         For random rounds and failures, dotted ticks show the roots of the eigenvalues of E[W^T (I - J) W]. With
         failures, they describe one period, which can be slower than the long run; the gap is then shaded below them.
         The same holds for a pairwise schedule, whose row is per gradient step.
@@ -224,8 +248,9 @@ def _tick_positions(row: SpectrumRow) -> np.ndarray[Any, Any]:
 
 
 def _row_heights(spectra: Spectra) -> list[float]:
-    circles = sum(map(_has_circle, spectra.values()))
-    circle_height = max(CIRCLE_ROW_HEIGHT, MIN_HEIGHT_OF_ALL_CIRCLES / max(circles, 1))
+    circle_height = CIRCLE_ROW_HEIGHT
+    if all(map(_has_circle, spectra.values())):
+        circle_height = max(circle_height, MIN_HEIGHT_OF_ALL_CIRCLES / len(spectra))
     return [circle_height if _has_circle(row) else 1 for row in spectra.values()]
 
 
@@ -253,25 +278,27 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
         remark_lines = 3
         # The labels take some of the width, and a gap can fill the right half of the rest.
         remark_width = min(0.38 * width, width / 2 - 0.65)
-    shown: list[SpectrumOfPeriod] = []
+    shown = [row.spectrum for row in spectra.values() if not isinstance(row.spectrum, str)]
+    layout = HorizontalLayout.of(shown)
+    axes.set_xlim(layout.left_edge, layout.axis_end)
+    remark_start = layout.left_edge / AXIS_MARGIN
     heights = np.array(_row_heights(spectra))
     middles = heights / 2 - heights.cumsum()
     for y, height, row in zip(middles, heights, spectra.values(), strict=True):
-        axes.axhline(y, color=FAINT_COLOUR, linewidth=0.8, zorder=0.5)
+        line_start = layout.share_of_circles if _has_circle(row) else 0
+        axes.axhline(y, xmin=line_start, color=FAINT_COLOUR, linewidth=0.8, zorder=0.5)
         if words := wrap_text(_row_annotation(row), remark_width, remark_size, remark_lines):
             white_box = {"facecolor": "white", "linewidth": 0, "pad": 1}
-            axes.text(-1, y, words, va="center", color=MUTED_COLOUR, fontsize=remark_size, bbox=white_box)
+            axes.text(remark_start, y, words, va="center", color=MUTED_COLOUR, fontsize=remark_size, bbox=white_box)
         if not isinstance(row.spectrum, str):
             _draw_ticks(axes, y, _tick_positions(row), row.colour, dotted=row.spectrum.is_random)
             if row.spectrum.has_circle:
-                plane = _add_complex_plane(axes, y, height, remark_size)
+                plane = _add_complex_plane(axes, y, layout.share_of_circles, height, remark_size)
                 _draw_unit_circle(plane, row.spectrum.values, row.report.gap_per_round, row.colour)
-            shown.append(row.spectrum)
         if (gap := row.gap) is not None:
             _mark_gap(axes, y, row, gap)
             text = format_number(gap).replace("at least", "≥").replace("about", "≈")
             _add_gap_legend(axes, y, row.colour, text, size)
-    x_limit = 1.03 * max([1.0, *(np.abs(each.values).max(initial=0.0) for each in shown)])
     periodic = any(each.period > 1 for each in shown)
     heading = "spectral gap"
     if any(row.report.averagings_per_step for row in spectra.values()):
@@ -279,18 +306,18 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     elif periodic or len(shown) < len(spectra):
         heading += "\nper round"
     axes.text(1.02, 1, heading, fontsize=size, linespacing=1, va="bottom", transform=axes.transAxes)
-    axes.set(xlim=(-x_limit, x_limit), ylim=(-heights.sum(), 0))
+    axes.set_ylim(-heights.sum(), 0)
     labels = [wrap_schedule_label(label, max(width / 3.5, size / 9), size, 3) for label in spectra]
     axes.set_yticks(middles, labels, fontsize=size, linespacing=1)
     axes.tick_params(axis="y", length=0)
     axes.grid(axis="y", visible=False)
     axes.spines["left"].set_visible(False)
-    _label_x_axis(axes, shown, x_limit, periodic)
+    _label_x_axis(axes, shown, layout, periodic)
     CAPTIONS[axes] = _spectra_caption(shown, has_strip=any(map(_has_ticks_beyond_gap, spectra.values())))
 
 
-def _label_x_axis(axes: Axes, shown: list[SpectrumOfPeriod], x_limit: float, periodic: bool) -> None:
-    """Name the quantities that the rows show. If all are moduli, omit the negative half of the axis."""
+def _label_x_axis(axes: Axes, shown: list[SpectrumOfPeriod], layout: HorizontalLayout, periodic: bool) -> None:
+    """Name the quantities that the rows show, and end the axis before the column of circles."""
     axes.set_xticks([-1, -0.5, 0, 0.5, 1], ["-1", "-0.5", "0", "0.5", "1"])
     quantities = ["eigenvalue"]
     if any(each.has_circle for each in shown):
@@ -300,13 +327,15 @@ def _label_x_axis(axes: Axes, shown: list[SpectrumOfPeriod], x_limit: float, per
     xlabel = quantities.pop()
     if quantities:
         xlabel = f"{', '.join(quantities)} or {xlabel}"
-    if shown and all(each.has_circle for each in shown):
+    if layout.axis_start == 0:
         xlabel = "modulus of the eigenvalue"
         axes.set_xticks([0, 0.5, 1], ["0", "0.5", "1"])
-        axes.spines["bottom"].set_bounds(0, x_limit)
     if periodic:
         xlabel += ", per round"
-    axes.set_xlabel(xlabel)
+    if layout.share_of_circles:  # the middle of the axis is then nearer to the figure's edge
+        xlabel = wrap_text(xlabel, 0.85 * axes.bbox.width / axes.figure.dpi, font_size(axes), 2)
+    axes.set_xlabel(xlabel, x=(1 + layout.share_of_circles) / 2)
+    axes.spines["bottom"].set_bounds(layout.axis_start, layout.axis_end)
 
 
 def _row_annotation(row: SpectrumRow) -> str:
@@ -355,7 +384,9 @@ def _mark_gap(axes: Axes, y: float, row: SpectrumRow, gap: float) -> None:
     ticks = _tick_positions(row)
     if (ticks[_has_largest_modulus(ticks)] < 0).any():
         axes.add_patch(Rectangle((-1, bottom), gap, 2 * MAX_TICK_HALF_LENGTH, **shade))
-    if gap * axes.bbox.width / axes.figure.dpi > MIN_GAP_INCHES_FOR_ARROW:
+    left_edge, right_edge = axes.get_xlim()
+    gap_inches = gap / (right_edge - left_edge) * axes.bbox.width / axes.figure.dpi
+    if gap_inches > MIN_GAP_INCHES_FOR_ARROW:
         arrow = {"arrowstyle": "<->", "color": row.colour, "linewidth": 0.9, "shrinkA": 1, "shrinkB": 1}
         axes.annotate("", (1, y), (radius, y), arrowprops=arrow)
 
@@ -382,15 +413,10 @@ def _count_distinct(values: np.ndarray[Any, Any]) -> tuple[np.ndarray[Any, Any],
     return np.unique(np.round(values / EQUALITY_TOLERANCE) * EQUALITY_TOLERANCE, return_counts=True)
 
 
-def _add_complex_plane(axes: Axes, y: float, height: float, size: float) -> Axes:
-    """Add square axes in the left half of a row, which moduli leave empty. They stay square in any figure."""
-    from matplotlib.patches import Rectangle
-
-    # This covers the grid of the common axis, whose scale does not apply to the circle.
-    corner = (0, y - height / 2)
-    cover: dict[str, Any] = {"facecolor": axes.get_facecolor(), "linewidth": 0, "zorder": 2}
-    axes.add_patch(Rectangle(corner, 0.49, height, transform=axes.get_yaxis_transform(), **cover))
-    plane = axes.inset_axes((0.05, y - 0.47 * height, 0.39, 0.94 * height), transform=axes.get_yaxis_transform())
+def _add_complex_plane(axes: Axes, y: float, width: float, height: float, size: float) -> Axes:
+    """Add square axes at the left end of a row, within the fraction `width` of it. They stay square in any figure."""
+    bounds = (0.14 * width, y - 0.47 * height, 0.72 * width, 0.94 * height)
+    plane = axes.inset_axes(bounds, transform=axes.get_yaxis_transform())
     plane.set_aspect("equal")
     plane.set_axis_off()
     plane.plot([-1, 1, np.nan, 0, 0], [0, 0, np.nan, -1, 1], color=MUTED_COLOUR, linewidth=0.4)

@@ -31,6 +31,20 @@ def test_the_circle_is_round_in_axes_of_any_shape(inches):
     np.testing.assert_allclose(plane.collections[0].get_offsets(), [[0, 0], [1 / 3, 0]], atol=1e-7)
 
 
+@pytest.mark.parametrize("width", [3.3, 7.2])
+@pytest.mark.parametrize("others", [[], ["ring", "base-2", "random-matching"]])
+def test_no_circle_stands_above_the_common_axis(others, width):
+    figure = plot_spectra(["exponential", "one-peer-exponential", *others], 12, width=width)
+    figure.draw_without_rendering()
+    (axes,) = figure.axes
+    axis = axes.spines["bottom"].get_window_extent()
+    first_tick, _ = axes.transData.transform((min(axes.get_xticks()), 0))
+    assert len(axes.child_axes) == 2
+    for plane in axes.child_axes:
+        assert plane.patches[0].get_window_extent().x1 < min(axis.x0, first_tick)
+    assert axes.xaxis.label.get_window_extent().x1 <= figure.bbox.x1
+
+
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_no_mark_lies_in_the_shaded_gap(name):
     (axes,) = plot_spectra(SCHEDULES[name]()).axes
