@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from base64 import b64encode
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -12,7 +11,7 @@ from html import escape
 from importlib.resources import files
 from pathlib import Path
 from string import Template
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from topokit.analysis.comparison import names_with_incomparable_transients
 from topokit.analysis.figures import FIGURES
@@ -27,6 +26,7 @@ from topokit.analysis.report import (
 )
 from topokit.errors import InputError, count, join_with_and
 from topokit.page.command import design_command
+from topokit.page.provenance import provenance_rows
 from topokit.pictures import caption, plot_consensus, plot_graph, plot_spectra, plot_weights
 from topokit.pictures.figures import SchedulesWithReports, with_weightings_in_labels
 from topokit.pictures.round_panels import is_long_trace, representative_rounds
@@ -38,7 +38,6 @@ from topokit.text.commands import command_line
 from topokit.text.files import write_text
 from topokit.text.tables import format_for_display, make_labels_unique, weightings_differ
 from topokit.version import __version__
-from topokit.weights.optimal.recheck import provenance_without_certificates
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -57,7 +56,6 @@ MAX_ENTRIES = 12
 MAX_ROUNDS_DRAWN = 8  # the pictures show at most this many rounds
 MAX_ROUNDS_EXPANDED = 16  # the table of rounds is initially expanded if it has at most this many rounds
 MAX_ROUNDS_LISTED = 500
-MAX_VALUE_CHARACTERS = 600  # longer values are truncated to this many characters
 FIGURE_WIDTH_INCHES = 4.3  # figure width in inches, at which 10-point text is 10 pixels high on a phone
 MAX_SVG_BYTES = 400_000  # an SVG of more bytes than this is replaced by a PNG
 NO_VALUE = "–"
@@ -317,7 +315,9 @@ def _rounds_table(report: Report) -> str:
     keys = [key for key in rounds[0] if any(each[key] is not None for each in rounds)]
     names = [ROUND_COLUMN_HEADINGS.get(key, key.replace("_", " ")) for key in keys]
     listed_rounds = rounds[:MAX_ROUNDS_LISTED]
-    rows = [[str(t), *(escape_html(format_value(each[key])) for key in keys)] for t, each in enumerate(listed_rounds)]
+    rows = [
+        [str(t), *(escape_html(format_for_display(each[key])) for key in keys)] for t, each in enumerate(listed_rounds)
+    ]
     content = html_table(["round", *map(escape_html, names)], rows, f"Rounds of {report.name}")
     if len(listed_rounds) < len(rounds):
         content += f"<p>The first {len(listed_rounds)} of {len(rounds)} rounds.</p>"
@@ -327,23 +327,8 @@ def _rounds_table(report: Report) -> str:
     )
 
 
-def _provenance_without_repeats(schedule: Schedule) -> dict[str, Any]:
-    """Return a schedule's provenance without what the pictures and the metrics show."""
-    provenance = provenance_without_certificates(schedule.provenance)
-    for key in ("positions", "graph_links", "optimality"):
-        provenance.pop(key, None)
-    results = ("summary", "value", "gap", "period", "contraction", "exact", "seconds", "bound", "bound_name")
-    for part in ("search", "packing"):
-        if isinstance(provenance.get(part), Mapping):
-            provenance[part] = {key: value for key, value in provenance[part].items() if key not in results}
-    return provenance
-
-
 def _provenance_html(schedule: Schedule, report: Report) -> str:
     verified = [name for name in schedule.claims.to_dict() if name not in schedule.unchecked]
-    provenance = _provenance_without_repeats(schedule)
-    if report.without is not None and report.without.is_repaired:  # the provenance has only their former ranks
-        provenance["without"] = list(report.without.lost)
     parts = []
     if verified:  # their values are among the metrics
         properties = join_with_and(list(dict.fromkeys(CLAIM_NAMES[name] for name in verified)))
@@ -352,8 +337,9 @@ def _provenance_html(schedule: Schedule, report: Report) -> str:
         parts.append(
             f"<p>Not checked, because it would take too long: {escape_html(', '.join(schedule.unchecked))}.</p>"
         )
+    provenance = [(escape_html(label), escape_html(text)) for label, text in provenance_rows(schedule, report)]
     if provenance:
-        parts.append(mapping_table(provenance, "Provenance"))
+        parts.append(fact_table(provenance, "Provenance"))
     if report.hash is not None:
         parts.append(f'<p>Content hash: <code class="hash">{escape_html(report.hash)}</code></p>')
     if (command := design_command(schedule)) is not None:
@@ -380,28 +366,6 @@ def escape_html(value: object) -> str:
     return escape(shown, quote=True)
 
 
-def format_value(value: Any) -> str:
-    """Format a value for display: four significant digits, yes or no for booleans, and a dash for None."""
-    if isinstance(value, Mapping):
-        shown = ", ".join(f"{key} = {format_value(each)}" for key, each in value.items()) or "none"
-    elif isinstance(value, list | tuple):
-        shown = json.dumps(_round_floats(value), ensure_ascii=False, default=str)
-    else:
-        shown = format_for_display(value)
-    if len(shown) > MAX_VALUE_CHARACTERS:
-        return shown[:MAX_VALUE_CHARACTERS] + " ..."
-    return shown
-
-
-def _round_floats(value: Any) -> Any:
-    """Round all floats in nested lists and mappings for display."""
-    if isinstance(value, Mapping):
-        return {key: _round_floats(each) for key, each in value.items()}
-    if isinstance(value, list | tuple):
-        return [_round_floats(each) for each in value]
-    return float(format_for_display(value)) if isinstance(value, float) else value
-
-
 def glossary_anchor(term: str) -> str:
     """Return the HTML id of a term's entry in the glossary."""
     return "term-" + "".join(c if c.isalnum() else "-" for c in term.lower())
@@ -425,11 +389,3 @@ def fact_table(facts: Iterable[tuple[str, str]], caption: str) -> str:
     """Return a table of labels and texts with line wrapping. Both must already be HTML."""
     body = "".join(f'<tr><th scope="row">{label}</th><td>{value}</td></tr>\n' for label, value in facts)
     return f'<table class="facts"><caption>{escape_html(caption)}</caption>\n<tbody>{body}</tbody></table>'
-
-
-def mapping_table(values: Mapping[str, Any], caption: str) -> str:
-    """Return an HTML table of a mapping's keys and values. Both are escaped, because they come from a file."""
-    facts = (
-        (escape_html(str(key).replace("_", " ")), escape_html(format_value(value))) for key, value in values.items()
-    )
-    return fact_table(facts, caption)

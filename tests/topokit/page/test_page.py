@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from matplotlib.collections import EllipseCollection
 
-from topokit import analyze
+from topokit import __version__, add_edges, analyze, as_schedule
 from topokit.analysis.report import answer
 from topokit.designer import design, design_graph
 from topokit.errors import InputError
@@ -149,6 +149,34 @@ def test_each_metric_is_stated_once_and_rounded(name, options):
     assert "SLEM" not in labels  # the line of the gap has it
     assert not re.search("(slem|gap|summary) =", provenance)
     assert not re.search(r"\.\d{9}", html)
+
+
+def provenance_on_page(schedule):
+    html = page_without_pictures(PageEntry(schedule, analyze(schedule)))
+    table = html.partition("<caption>Provenance")[2].partition("</table>")[0]
+    return dict(re.findall('<th scope="row">(.*?)</th><td>(.*?)</td>', table)), html
+
+
+def test_the_provenance_of_a_table_is_in_words(tmp_path):
+    path = tmp_path / "lab.csv"
+    path.write_text("source,target,room\na,b,x\nb,c,y\nc,d,z\n", encoding="utf-8")
+    rows, html = provenance_on_page(as_schedule(path))
+    assert rows == {
+        "topology": "lab",
+        "node names": "a, b, c, d",
+        "weights": "metropolis-hastings",
+        "version of topokit": __version__,
+    }
+    assert html.count("columns used: source, target; ignored: room") == 1
+
+
+def test_the_provenance_of_a_search_is_in_words():
+    rows, _ = provenance_on_page(add_edges(nx.path_graph("abcd"), 1).schedule)
+    assert rows["added links"] == "a - d"
+    assert rows["the search stopped"] == "after its last step"
+    rows, _ = provenance_on_page(design("learned:degree=3", 8))
+    assert rows["parameters"] == "degree=3, seed=0"
+    assert not set("[]{}") & set("".join(rows.values()))
 
 
 def test_rounding_hides_no_fault_and_changes_no_name():
