@@ -88,8 +88,9 @@ def test_training_leaves_out_what_amplifies_or_has_no_distance():
 @pytest.mark.parametrize("command", ["analyze", "compare"])
 def test_all_groups_the_other_measures_under_theory(screen, command):
     practice, theory = screen(command, "ring", "-n", 12, "--all").stdout.split("Theory:")
-    assert "steady" in practice
-    assert "steady" not in theory
+    distance = "steady" if command == "analyze" else "distance"
+    assert distance in practice
+    assert distance not in theory
     for measure in ("neighbours", "transient", "contraction"):
         assert measure in theory
         assert measure not in practice

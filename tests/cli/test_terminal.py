@@ -59,7 +59,9 @@ def test_every_command_shows_the_same_gap(screen, line):
 @pytest.mark.parametrize("line", ["analyze ring -n 12", "compare ring base-3 -n 12", "list topologies"])
 def test_all_flag_shows_everything_in_the_piped_output(run, screen, line):
     piped = run(*line.split()).stdout
-    assert set(piped.split()) <= set(screen(*line.split(), "--all").stdout.split())
+    headings_of_pipes = {"degree", "gap/round", "worst", "steady"}  # of `compare`; see `test_compare_headings.py`
+    missing = set(piped.split()) - set(screen(*line.split(), "--all").stdout.split())
+    assert missing == (headings_of_pipes if line.startswith("compare") else set())
     assert run(*line.split(), "--all").stdout == piped
 
 

@@ -70,7 +70,7 @@ DEFAULT_LATEX_KEYS = (
     "seconds_to_shrink",
 )
 MAX_LATEX_TABLE_CHARACTERS = 90  # the width of a page
-# The columns of the short table on a terminal, in their order, and their headings there.
+# The columns of the short table, in their order, and the headings that they have in all tables on a terminal.
 SHORT_HEADINGS = {
     "name": "schedule",
     "gap_per_round": "spectral gap",

@@ -122,25 +122,29 @@ def compare(
     1000-fold at each probability, and how far the mean drifts.
 
     \b
-    Columns (empty ones are hidden):
-      peers, degree    maximum out-degree in a round
+    Columns (empty ones are hidden; in brackets, their headings in a pipe):
+      peers            maximum out-degree in a round (degree)
       period           rounds per period; empty for random schedules
-      gap/round        spectral gap: the long-run rate per round at which the
-                       worst consensus error shrinks; 1 for exact schedules;
-                       random rounds can be faster
+      spectral gap     fraction of the worst consensus error that a round
+                       removes: for one matrix, in the long run; for a sequence,
+                       on average until the error is 1000 times smaller; 1 for
+                       exact schedules; random rounds can be faster (gap/round)
       contraction      worst-case factor on the consensus error per period; for
                        random schedules, the root-mean-square factor per round
       exact            whether a period averages exactly, and if that is proved
       eff. neighbours  number of nodes whose gradient noise a node effectively
                        averages, if the noise persists for 100 rounds
-      steady distance  how far apart the nodes' models stay in training, from 0
-                       (complete graph) to 1 (no communication)
-      rounds           rounds to reduce the consensus error 1000-fold; --all
-                       shows '1000x, worst' and '1000x, simulated'
-      messages         what the busiest node sends in these rounds
+      distance         how far apart the nodes' models stay in training, from 0
+                       on a complete graph to 1 without communication (steady
+                       distance)
+      rounds           rounds to reduce the consensus error 1000-fold from the
+                       worst initial values (1000x, worst); '1000x, simulated'
+                       starts from random values
+      messages         what the busiest node sends in the rounds (1000x, messages)
       messages/node    mean per node and round, as is bytes/node
       s/round          predicted seconds per round
       seconds          predicted seconds to reduce the consensus error 1000-fold
+                       (1000x in s)
       transient        iterations until D-SGD reaches its linear speed-up, with
                        i.i.d. and non-i.i.d. data; values of single rounds are
                        not comparable with those of periods

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
@@ -11,7 +12,7 @@ from topokit.errors import join_with_and
 from topokit.kinds.failing import describe_failures
 from topokit.text.bounds import AtLeast, qualified_mean
 from topokit.text.tables import add_weightings_to_labels, format_for_display, is_number
-from topokit_cli.commands.compare.result import ComparisonResult
+from topokit_cli.commands.compare.result import ComparisonResult, with_terminal_headings
 from topokit_cli.printing.output import out
 
 if TYPE_CHECKING:
@@ -53,7 +54,7 @@ class FailuresResult(ComparisonResult):
     def print_answer(self, everything: bool) -> None:
         """Print which schedule is fastest with the most failures, and then the rounds, the seconds and the drift."""
         if everything:
-            self.print_report()
+            replace(self, table=with_terminal_headings(self.table)).print_report()
             return
         grid = _group_reports(self.table)
         reports = [row.report for row in self.table.compared if row.report is not None]

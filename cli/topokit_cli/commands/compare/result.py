@@ -10,6 +10,7 @@ from topokit_cli.printing.result import TableResult
 from topokit_cli.printing.schedules import COSTS_LEGEND, DISTANCE_LEGEND, note_negative_weights
 
 if TYPE_CHECKING:
+    from topokit.analysis.figures import Column
     from topokit.analysis.table import Comparison
 
 MAX_LATEX_COLUMNS = 8  # the most columns of a LaTeX table that fit on a page
@@ -63,7 +64,7 @@ class ComparisonResult(TableResult):
         if self.table.answer:
             out.answer(f"{self.table.answer}\n")
         if self.table.selected:
-            out.table(*self.table.table(), keys=3 if self.is_sweep else 1)
+            out.table(*with_terminal_headings(self.table).table(), keys=3 if self.is_sweep else 1)
         elif everything:
             _show_all_columns(self.table)
         else:
@@ -85,21 +86,23 @@ class ComparisonResult(TableResult):
                     out.note(f"{row.name}: {note}")
 
 
-def _show_all_columns(table: Comparison) -> None:
-    from topokit.analysis.report import THEORY_COLUMNS
-
-    theory = tuple(column for column in table.columns if column.key in THEORY_COLUMNS)
-    others = tuple(column for column in table.columns if column not in theory)
-    out.table(*replace(table, columns=others).table())
-    if theory:
-        out.text("\nTheory:")
-        out.table(*replace(table, columns=(table.columns[0], *theory)).table())
-
-
-def _show_main_columns(table: Comparison) -> None:
-    from topokit.analysis.figures import Column
+def with_terminal_headings(table: Comparison) -> Comparison:
+    """Return the table with the headings that its columns have in every table on a terminal."""
     from topokit.analysis.table import SHORT_HEADINGS
     from topokit.skew.decay_factors import append_distance_settings
+
+    distance = append_distance_settings(SHORT_HEADINGS["steady_distance"], table.memory, table.rounds_per_step)
+    headings = SHORT_HEADINGS | {"steady_distance": distance}
+    if {"worst_case_rounds", "rounds_to_agree"} <= {column.key for column in table.columns}:
+        del headings["worst_case_rounds"]  # two columns must not share a heading
+    columns = [replace(column, heading=headings.get(column.key, column.heading)) for column in table.columns]
+    return replace(table, columns=tuple(columns))
+
+
+def _split_off_main_columns(table: Comparison) -> tuple[list[Column], list[Column]]:
+    """Return the columns of the short table, and those that --all adds."""
+    from topokit.analysis.figures import Column
+    from topokit.analysis.table import SHORT_HEADINGS
 
     columns = {column.key: column for column in table.columns}
     if table.goal == "agreement" or "expected_rounds" not in columns:
@@ -107,24 +110,41 @@ def _show_main_columns(table: Comparison) -> None:
         rounds = Column("worst_case_rounds", "rounds", "rounds", "rounds_to_agree", marked="_rounds_cell")
         if any(row.cell(rounds) is not None for row in table.compared):
             columns[rounds.key] = rounds
-    hidden = {"rounds_to_agree"}
-    if "seconds_to_shrink" in columns:  # 80 characters have no room for all
-        hidden.add("gap_per_round" if table.goal == "training" else "steady_distance")
-    headings = SHORT_HEADINGS | {
-        "steady_distance": append_distance_settings("distance", table.memory, table.rounds_per_step)
-    }
-    is_per_step = table.rounds_per_step > 1 and table.goal == "training"
-    if is_per_step:
-        hidden = set(headings) - {"name", "steady_distance", "max_degree", "conditions"}
-        headings |= {"messages_per_step": "messages/step", "seconds_per_step": "s/step"}
-    main_columns = []
-    for key, heading in headings.items():
-        if key in columns and key not in hidden:
-            main_columns.append(replace(columns[key], heading=heading))
+    columns.pop("rounds_to_agree", None)  # it would repeat that column
+    main_keys = list(SHORT_HEADINGS)
+    if _counts_per_step(table):
+        main_keys = ["name", "steady_distance", "max_degree", "conditions", "messages_per_step", "seconds_per_step"]
+    elif "seconds_to_shrink" in columns:  # 80 characters have no room for all
+        main_keys.remove("gap_per_round" if table.goal == "training" else "steady_distance")
+    renamed = with_terminal_headings(replace(table, columns=tuple(columns.values())))
+    other_columns = {column.key: column for column in renamed.columns}
+    main_columns = [other_columns.pop(key) for key in main_keys if key in other_columns]
+    return main_columns, list(other_columns.values())
+
+
+def _counts_per_step(table: Comparison) -> bool:
+    return table.rounds_per_step > 1 and table.goal == "training"
+
+
+def _show_all_columns(table: Comparison) -> None:
+    """Print the short table's columns first, and then the others."""
+    from topokit.analysis.report import THEORY_COLUMNS
+
+    main_columns, other_columns = _split_off_main_columns(table)
+    theory = [column for column in other_columns if column.key in THEORY_COLUMNS]
+    practice = [column for column in other_columns if column.key not in THEORY_COLUMNS]
+    out.table(*replace(table, columns=(*main_columns, *practice)).table())
+    if theory:
+        out.text("\nTheory:")
+        out.table(*replace(table, columns=(main_columns[0], *theory)).table())
+
+
+def _show_main_columns(table: Comparison) -> None:
+    main_columns, other_columns = _split_off_main_columns(table)
     out.table(*replace(table, columns=tuple(main_columns)).table())
     out.text()
-    if not is_per_step:
+    if not _counts_per_step(table):
         out.text(COSTS_LEGEND.replace("Rounds", "Steps") if table.has_pairs else COSTS_LEGEND)
     if any(column.key == "steady_distance" for column in main_columns):
         out.text(DISTANCE_LEGEND)
-    out.text(f"See {len(table.columns) - len(main_columns)} more columns with --all.")
+    out.text(f"See {len(other_columns)} more columns with --all.")
