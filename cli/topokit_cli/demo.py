@@ -39,7 +39,7 @@ def _first_example_parts(training: str, nodes: int, processes: int) -> DemoParts
     """Return the parts of the demo that design, analyse, plot and train, as README's first example does."""
     return {
         f"Design. Search for a graph of {nodes} nodes with three peers each, and a large spectral gap. The gap is the "
-        "fraction of the nodes' differences that a round of gossip removes in the long run.": [
+        "fraction of the nodes' differences that each round of gossip removes at least.": [
             f"design learned:degree=3 -n {nodes} -o learned.json",
         ],
         "Analyse the graph, and plot its eigenvalues beside those of a ring and a grid.": [

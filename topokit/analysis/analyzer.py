@@ -315,13 +315,15 @@ def spectral_gap(
 ) -> float:
     """Return the spectral gap per round, `Report.gap_per_round`. For one matrix, that is 1 - SLEM.
 
-    For a sequence, it is 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T), where J computes the exact mean, and T counts the
-    rounds of the whole periods that reduce the consensus error 1000-fold. It is therefore 1 for every schedule that
-    averages exactly, although a single round may remove nothing. If the SLEM of a doubly stochastic matrix cannot be
-    computed even roughly, this rate is returned with a warning, because it is a lower bound on 1 - SLEM.
+    For a sequence, it is the mean rate until the consensus error is 1000 times smaller:
+    1 - ||W^(T-1) ... W^(0) - J||_2^(1/T). Here J computes the exact mean, and T is the smallest multiple of the period
+    that reduces the error 1000-fold. The gap is therefore 1 for every schedule that averages exactly, although a single
+    round may remove nothing. The long-run rate can be higher, so the sequence ``[W, W]`` can have a smaller gap than a
+    directed matrix W; compare their rounds instead. If the SLEM of a doubly stochastic matrix cannot be computed even
+    roughly, the mean rate is returned with a warning, because it is a lower bound on 1 - SLEM.
 
-    If links or nodes fail, the gap is 1 - ||E[P^T (I - J) P]||_2^(1/(2T)), where P is the product of the T rounds of
-    the whole periods that reduce the expected error 1000-fold from random values. It is near the long-run rate.
+    If links or nodes fail, the gap is 1 - ||E[P^T (I - J) P]||_2^(1/(2T)), where P is the product of T rounds, and T
+    is the smallest multiple of the period that reduces the expected error 1000-fold from random values.
 
     Other random rounds use the root of the expected squared error after one round. With two copies of the model, the
     error is that of the first copy after one period. If only the rows or only the columns sum to 1, as in push-sum, the
@@ -329,7 +331,7 @@ def spectral_gap(
     schedules, and random rounds that are not doubly stochastic have no gap.
 
     Random rounds can be faster in the long run than their gap says. A round of a pairwise schedule is one averaging;
-    `Report.pairwise` has the long-run gap per step, which tables and plots show.
+    `Report.pairwise` has the mean rate per step until the error is 1000 times smaller, which tables and plots show.
 
     Parameters
     ----------

@@ -173,13 +173,14 @@ def _describe_trace(report: ReportFields) -> str | None:
 def _describe_gap(report: ReportFields) -> str | None:
     """How fast the nodes agree, from 0 (never) to 1 (exactly, after one or more rounds).
 
-    It is the fraction of the consensus error that a round removes in the long run. For one matrix W, it is 1 - SLEM,
-    where the SLEM is the second largest eigenvalue modulus of W. If W is symmetric, every round removes that much. In
-    other schedules, a single round may remove nothing. For random rounds, it is what each round is expected to remove
-    at least. Pairwise schedules also have the mean rate per step, until the error is 1000 times smaller.
+    For one matrix W, it is the fraction of the consensus error that a round removes in the long run: 1 - SLEM, where
+    the SLEM is the second largest eigenvalue modulus of W. If W is symmetric, every round removes at least that much.
+    For a sequence of rounds, it is the mean rate until the error is 1000 times smaller, and a single round may remove
+    nothing. Only push-sum sequences have their long-run rate. For random rounds, it is what each round is expected to
+    remove at least. Pairwise schedules also have the mean rate per step, until the error is 1000 times smaller.
     """
     if report.pairwise is not None:
-        text = f"{format_number(shown_gap_per_step(report.pairwise))} per step in the long run"
+        text = f"{format_number(shown_gap_per_step(report.pairwise))} per step on average"
         if report.gap_per_round is not None:
             text += f", {report.gap_per_round:.4g} in the worst round"
         return f"{text}, in expectation"

@@ -304,9 +304,9 @@ class RateMetrics(StructureMetrics):
     def gap_per_round(self) -> float | None:
         """The spectral gap, which every command and plot shows. For one matrix, it is 1 - SLEM.
 
-        For several, it is 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T), where T covers the whole periods that reduce the error
-        1000-fold. If the product of a period is normal, any number of periods gives the same gap. Random rounds, two
-        copies and push-sum have 1 - `contraction_per_round`.
+        For several, it is 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T), where T is the smallest multiple of the period
+        that reduces the error 1000-fold. If the product of a period is normal, any number of periods gives the same
+        gap. Random rounds, two copies and push-sum have 1 - `contraction_per_round`.
         """
         if isinstance(self.rule, Failing) and self.failures is not None:
             return self._compute_or_note("the spectral gap", gap_under_failures, self.rule, self.failures)

@@ -98,8 +98,8 @@ def analyze(
 
     The report has the spectral gap and the rounds until the nodes agree, and it proves or refutes exact averaging. For
     one symmetric matrix, the spectral gap is the fraction of the consensus error that a round removes in the worst
-    case. For other schedules, it is that rate per round in the long run. It is 1 for every schedule that averages
-    exactly, although a single round may remove nothing.
+    case. For a directed matrix, it is that rate in the long run. For a sequence, it is the mean rate until the error is
+    1000 times smaller. It is 1 for every schedule that averages exactly, although a single round may remove nothing.
 
     The analysis also bounds the spectrum, and predicts how the consensus error affects training. With a network
     (--bandwidth or --links), it predicts seconds. The first sentence states the rounds to agree, or with --for
