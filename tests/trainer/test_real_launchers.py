@@ -179,6 +179,44 @@ def test_an_interactive_shell_is_alone_and_can_start_tasks(run, tmp_path):
     assert results(tmp_path) == [["n1", 1, 0.0], ["n1", 2, 11.0], ["n1", 2, 11.0]]
 
 
+@pytest.mark.skipif(not shutil.which("script"), reason="needs util-linux's script for a terminal")
+def test_under_pty_a_wrapper_script_is_warned_and_with_exec_it_joins(run, tmp_path):
+    (tmp_path / "alone.sh").write_text("[ -t 0 ] || exit 0\nsetsid --wait python mix.py 0\ntrue\n")
+    (tmp_path / "joins.sh").write_text("exec python mix.py 10\n")
+    launch = "script --quiet --return --command 'srun -n 2 -w n1 --pty bash {}' /dev/null"
+    assert "start Python with exec" in run(launch.format("alone.sh"))
+    run(launch.format("joins.sh"))
+    assert results(tmp_path) == [["n1", 1, 0.0], ["n1", 2, 11.0], ["n1", 2, 11.0]]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        ("srun", "srun python mix.py 10", [[2, 11.0]] * 2),
+        ("srun", "WORLD_SIZE=2 MASTER_PORT=29511 srun python mix.py 10", [[2, 11.0]] * 2),
+        ("srun", "python mix.py 10", [[1, 10.0]]),
+        ("srun", "torchrun --standalone --nproc-per-node 2 mix.py 10", [[2, 11.0]] * 2),
+        pytest.param("mpirun.mpich", "mpirun.mpich python mix.py 10", [[2, 11.0]] * 2, marks=needs_mpich),
+        pytest.param("mpirun.mpich", "python mix.py 10", [[1, 10.0]], marks=needs_mpich),
+        pytest.param("mpirun.openmpi", "srun python mix.py 10", [[2, 11.0]] * 2, marks=needs_open_mpi),
+    ],
+)
+def test_a_job_that_a_task_submits_has_its_own_ranks(run, tmp_path, first, second, expected):
+    submit = f"if mixer.rank == 0: os.system('sbatch --wait -N 2 --wrap \"{second}\"')\n"
+    (tmp_path / "submit.py").write_text(MIX + submit)
+    run(f"sbatch --wait -N 2 --wrap '{first} python submit.py 0'")
+    assert sorted(result[1:] for result in results(tmp_path)) == sorted([[2, 1.0]] * 2 + expected)
+
+
+@needs_mpich
+def test_a_launcher_that_cannot_be_joined_names_variables_that_work(run, tmp_path):
+    launch = "mpirun.mpich -pmi-port -n 2"
+    assert run(f"{launch} python mix.py 0").count("train separate models") == 1
+    variables = "RANK=$PMI_ID WORLD_SIZE=2 LOCAL_RANK=$PMI_ID MASTER_ADDR=login MASTER_PORT=29512"
+    run(f"{launch} bash -c '{variables} python mix.py 10'")
+    assert results(tmp_path) == [["login", 1, 0.0]] * 2 + [["login", 2, 11.0]] * 2
+
+
 def test_lightning_joins_the_tasks_itself(run, tmp_path):
     pytest.importorskip("lightning")
     (tmp_path / "fit.py").write_text(LIGHTNING)
@@ -231,3 +269,19 @@ def test_a_job_that_reaches_its_time_limit_and_is_submitted_again_ends_like_one_
     assert f"resuming after step {step}\n" in run("sbatch --wait --output=second.log job.sh resumed; cat second.log")
     run("sbatch --wait job.sh whole")
     assert_same_weights(tmp_path / "resumed" / "averaged-model.pt", tmp_path / "whole" / "averaged-model.pt")
+
+
+@pytest.mark.parametrize(("prefix", "saves"), [("srun", True), ("exec", True), ("", False)])
+def test_a_command_in_a_batch_script_saves_only_after_srun_or_exec(run, tmp_path, prefix, saves):
+    (tmp_path / "mine.py").write_text(SLOW_MODEL)
+    (tmp_path / "slow").touch()
+    options = "--model mine:model --gradients loop --steps 1000 --eval-every 1000 --checkpoint-every 1000"
+    (tmp_path / "job.sh").write_text(f"#!/bin/bash\n{prefix} topokit train ring -n 4 {options} --out run\n")
+    run(
+        "job=$(sbatch --parsable --output=log job.sh)\n"
+        'until [ -s run/metrics.csv ] || [ -z "$(squeue --noheader --job $job)" ]; do sleep 1; done\n'
+        "sleep 20; scancel $job\n"  # it signals a job as the time limit does
+        'while [ -n "$(squeue --noheader --job $job)" ]; do sleep 1; done'
+    )
+    assert (tmp_path / "run" / "metrics.csv").exists()
+    assert bool(list(tmp_path.glob("run/checkpoints/step-*"))) == saves

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -16,6 +15,7 @@ from topokit_cli.exit_status import BAD_INPUT
 from topokit_cli.options.shared import JSON, option, refuse
 from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
+from topokit_trainer.common.ranks.exported import given, given_ranks
 from topokit_trainer.common.ranks.launchers import current_task
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.settings import option_flag
@@ -83,7 +83,7 @@ def measure(
         from topokit_trainer.common.ranks.rendezvous import join_tasks
 
         join_tasks(_parse_duration(timeout, "--timeout"), out.note)
-    is_rank_zero = os.environ.get("RANK", "0") == "0"
+    is_rank_zero = given("RANK") in (None, "0")
     try:
         from topokit_trainer.runner.launch.step_cost import measure_step
         from topokit_trainer.runner.ranks.measure import MeasureSettings, run_measurement
@@ -104,7 +104,7 @@ def measure(
                 step_settings.setdefault("lr", 0.003)
             config = TrainConfig(model=model, device=device, algorithm="dsgd", **step_settings)
             measure_step_cost = partial(measure_step, config, noise_seconds=settings.timeout / 2)
-        if measure_step_cost is not None and int(os.environ.get("WORLD_SIZE", "1")) < 2:
+        if measure_step_cost is not None and given_ranks() < 2:
             with open_world(TrainConfig(device=device)) as world:
                 cost = measure_step_cost(world)
             if json:

@@ -41,8 +41,9 @@ SlurmdSpoolDir={folder}/spool-%n
 SlurmctldPidFile={folder}/controller.pid
 SlurmdPidFile={folder}/%n.pid
 MailProg=/bin/true
-# No cgroups, so that the cluster changes nothing outside its namespaces.
-ProctrackType=proctrack/linuxproc
+# No cgroups, so that the cluster changes nothing outside its namespaces. Like cgroups, pgid kills the rest of a step
+# when its task has ended.
+ProctrackType=proctrack/pgid
 TaskPlugin=task/none
 # Jobs share the nodes, and start without delay.
 SelectType=select/cons_tres

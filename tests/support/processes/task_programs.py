@@ -39,6 +39,24 @@ def mix_in_own_group(rank, file):
     return mixed_weight(3.0 * rank), "WORLD_SIZE" in os.environ
 
 
+def join_again(rank, file):
+    """Return a mixer's result, whether the script's own group and environment have stayed, and the warnings."""
+    dist.init_process_group("gloo", init_method=f"file://{file}", rank=1 - rank, world_size=2)
+    before = dist.group.WORLD, dict(os.environ)
+    _, warnings = caught(lambda: [init_process_group(backend) for backend in ("auto", "gloo", "nccl")])
+    return mixed_weight(3.0 * rank), (dist.group.WORLD, dict(os.environ)) == before, warnings
+
+
+def train_with_variables(rank, variables):
+    """Return the bytes that the ranks of the run have sent to each other."""
+    os.environ.update(variables)
+    return train("ring", nodes=4, steps=2, problem="quadratic").final["bytes_on_the_wire"]
+
+
+def warnings_of_two_mixers(rank):
+    return caught(lambda: (init_process_group(), mixed_weight(0.0), mixed_weight(0.0)))[1]
+
+
 def mix_in_two_launches(rank, job, difference):
     """Be a task of one of two launches, which start at the same time, and must share the same few ports."""
     launch, own_rank = divmod(rank, 2)

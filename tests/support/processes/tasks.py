@@ -4,13 +4,14 @@ The variables were recorded from Slurm 22.05, Open MPI 4.1 and MPICH 4.0. Those 
 their hosts are left out.
 """
 
+import multiprocessing
 import os
 from uuid import uuid4
 
 from support.processes.ranks import run_ranks
 
 TORCHRUN = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
-LAUNCHER_PREFIXES = ("SLURM", "OMPI_", "PMI", "MPI_", "TORCHELASTIC_")
+LAUNCHER_PREFIXES = ("SLURM", "OMPI_", "PMI", "MPI_", "FLUX_", "PALS_", "TORCHELASTIC_", "TOPOKIT_EXPORTED")
 
 
 def batch_shell(size, job="2"):
@@ -68,6 +69,11 @@ def mpich(rank, size, job=""):  # it gives the job no name
     }
 
 
+def cray(rank, size, job=""):
+    """Return variables like those of Cray's mpiexec. They were not recorded from a real one."""
+    return {"PALS_APID": job, "PALS_RANKID": str(rank), "PMI_RANK": str(rank), "PMI_SIZE": str(size)}
+
+
 LAUNCHERS = [srun, open_mpi, mpich]
 
 
@@ -88,6 +94,7 @@ def as_task(launcher, job, function, *arguments):
     """Turn this rank into a task, and call a function with its rank."""
     rank = int(os.environ["RANK"])
     use_variables(launcher(rank, int(os.environ["WORLD_SIZE"]), job))
+    multiprocessing.parent_process = lambda: None  # a launcher's task is no child of `multiprocessing`
     if launcher is mpich:  # the ranks of all tests have the same parent
         os.getppid = lambda: 10**9 + int(job)
     return function(rank, *arguments)

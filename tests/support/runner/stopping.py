@@ -12,8 +12,11 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 from topokit_trainer import Trainer, train
+from topokit_trainer.runner import loop
 from topokit_trainer.runner.ranks.folder_lock import locking_folder
 from topokit_trainer.runner.ranks.process_group import open_world
+from topokit_trainer.runner.ranks.stalls import StallLimit
+from topokit_trainer.runner.record.checkpoint import RunCheckpoints
 
 from support.processes.ranks import error_of
 
@@ -36,6 +39,27 @@ def train_with(schedule, config, actions, log=None, make_data=None):
         except KeyboardInterrupt as interruption:
             return str(interruption)
     return torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
+
+
+def train_impatiently(schedule, config, actions, log, slow_checkpoint=None):
+    """Train with a short stall limit. The checkpoint of the step `slow_checkpoint` gets SIGTERM, and outlasts it."""
+    loop.ALONE_SECONDS = 3.0
+    save = RunCheckpoints.save
+
+    def save_slowly(checkpoints, nodes, progress, model):
+        if progress.step == slow_checkpoint:
+            (limit,) = limits
+            send(signal.SIGTERM, then_sleep=limit.seconds + 1)
+        save(checkpoints, nodes, progress, model)
+
+    def make_limit(minimum):
+        limits.append(StallLimit(minimum))
+        return limits[-1]
+
+    limits = []
+    loop.StallLimit = make_limit
+    RunCheckpoints.save = save_slowly
+    return train_with(schedule, config, actions, log)
 
 
 def send(*numbers, pause=0.0, then_sleep=0.0):

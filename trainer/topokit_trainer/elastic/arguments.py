@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from topokit.errors import InputError
+from topokit_trainer.common.ranks.exported import given_ranks
 from topokit_trainer.elastic.quorum.reports import NAME
 from topokit_trainer.elastic.transfers import encoding
 
@@ -27,7 +28,7 @@ def check_arguments(model: Any, state: Sequence[Any], seconds: float | None, tim
         raise InputError(
             f"timeout must be at least 0.5, and the argument 'seconds' must be above 0; got {timeout} and {seconds}"
         )
-    if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
+    if given_ranks() > 1 and not dist.is_initialized():
         raise InputError(
             "the ranks that one launcher starts form one site and must train one model together: apply DDP or "
             "fully_shard before you create the mixer"

@@ -7,6 +7,7 @@ import sys
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from threading import Event, Thread
 from typing import Any
 
@@ -22,10 +23,12 @@ from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.assignment import NODE_ENV_VARIABLE
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.parameters.rows import mixing_device
+from topokit_trainer.common.ranks import exported
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_default_group, make_group
 from topokit_trainer.common.ranks.error_file import install_error_hook
+from topokit_trainer.common.ranks.launchers import warning_on_separate_tasks
 from topokit_trainer.common.ranks.rendezvous import join_tasks
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.world import World
@@ -41,11 +44,17 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
     """Create the default process group under torchrun, srun or mpirun, and choose this rank's GPU.
 
     Call it before you move the model to the GPU, and before anything else creates the group: ``TrainingArguments``,
-    Lightning's ``Trainer``, or a device mesh. Without a launcher, it does nothing. The group is destroyed at exit.
+    Lightning's ``Trainer``, or a device mesh. The group is destroyed at exit. Without a launcher, or if a group exists
+    already, as under Ray Train, the call does nothing.
 
     Under srun and mpirun, it sets torchrun's variables, such as ``RANK`` and ``LOCAL_RANK``, unless ``WORLD_SIZE`` is
-    set already. The GPU's index is ``LOCAL_RANK`` modulo the number of GPUs that the process can see. Unlike
-    torchrun, these launchers do not set ``OMP_NUM_THREADS``; set it if tasks share their CPUs.
+    set already. A ``WORLD_SIZE`` without ``RANK`` may equal the number of tasks. The GPU's index is ``LOCAL_RANK``
+    modulo the number of GPUs that the process can see. Unlike torchrun, these launchers do not set
+    ``OMP_NUM_THREADS``; set it if tasks share their CPUs.
+
+    The variables stay set, and ``TOPOKIT_EXPORTED`` records them. In a task's children, and in a job that it submits,
+    topokit ignores those that still have the recorded values. If such a job sets ``RANK`` itself, and starts as many
+    ranks without torchrun, unset ``TOPOKIT_EXPORTED`` in its script.
 
     If firewalls or NAT prevent some pairs of ranks from connecting, ``all_reduce``, ``all_gather``, ``broadcast`` and
     ``barrier`` of ``torch.distributed`` are routed over the working links. These calls then block. Other collectives
@@ -62,7 +71,7 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
     Raises
     ------
     InputError
-        If a process group already exists, or if some rank cannot be reached even through other ranks.
+        If some rank cannot be reached even through other ranks.
 
     Examples
     --------
@@ -73,15 +82,17 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
     if timeout is not None and not (isinstance(timeout, int | float) and 0 < timeout < float("inf")):
         raise InputError(f"timeout must be a number of seconds above 0; got {timeout!r}")
     if dist.is_initialized():
-        raise InputError(
-            "there is a process group already; call init_process_group() once, at the start of the script, before "
-            "TrainingArguments, a Trainer or a device mesh"
-        )
+        _warn_of_other_backend(backend)
+        return
     join_launcher(torch.device("cuda" if torch.cuda.is_available() else "cpu"), timeout)
     if count_ranks() == 1:
+        exported.remove_inherited()
         return
     if "RANK" not in os.environ:  # this happens in the processes that Lightning launches itself
-        raise InputError("WORLD_SIZE is set, and RANK is not; start the script with torchrun")
+        raise InputError(
+            "WORLD_SIZE is set, and RANK is not; start the script with torchrun. Under srun or mpirun, unset "
+            "WORLD_SIZE, or make it the number of tasks"
+        )
     device = torch.device("cpu")
     if torch.cuda.is_available():
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
@@ -90,9 +101,22 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
         _create_process_group(device, backend, timeout)
 
 
+def _warn_of_other_backend(asked: str) -> None:
+    backends = sorted(set(backends_of(None).values()))
+    if asked != "auto" and asked not in backends:
+        warn(f"the backend {asked!r} is not used, because a process group with {' and '.join(backends)} exists already")
+
+
+@cache  # a script may create several mixers
+def _warn_once(text: str) -> None:
+    warn(text)
+
+
 def join_launcher(place: torch.device, timeout: float | None = None) -> None:
     """Under srun or mpirun, make the tasks the ranks of one run. `place` is the model's device."""
     join_tasks(timeout or DEFAULT_TIMEOUTS[mixing_device(place).type], lambda line: logger.info(f"topokit: {line}"))
+    if not dist.is_initialized() and count_ranks() == 1 and (text := warning_on_separate_tasks()):
+        _warn_once(text)
 
 
 def _create_process_group(device: torch.device, backend: str = "auto", timeout: float | None = None) -> None:

@@ -63,6 +63,7 @@ from topokit_trainer.runner.ranks.folder_lock import locking_folder, locking_fol
 from topokit_trainer.runner.ranks.process_group import describe_device, open_world
 from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
 from topokit_trainer.runner.ranks.signals import deferring_signals
+from topokit_trainer.runner.ranks.stalls import ALONE_SECONDS, StallLimit
 from topokit_trainer.runner.record import telemetry
 from topokit_trainer.runner.record.checkpoint import (
     RunCheckpoints,
@@ -234,6 +235,7 @@ class Trainer:
         self.recovery: Recovery | None = None
         self.lost: list[dict[str, Any]] = []
         self._lock = ExitStack()  # holds the lock on the run's folder
+        self._stall_limit = StallLimit(ALONE_SECONDS if world.size == 1 else config.timeout_on(world.device.type))
         self._is_copy_due = False
         self._last_step = config.steps  # a run with a target or a problem may end sooner
         self.folder = RunFolder(config.out if self.world.process == 0 else None)
@@ -381,7 +383,13 @@ class Trainer:
             On SIGINT, after all ranks have finished and saved the current step (with AWC, the current round). SIGTERM
             saves too, and then ends the process. Several ranks save only if ``checkpoint_every`` is positive, and with
             ``on_failure="reweight"`` only if all get the signal. A second signal takes effect at once. A signal for
-            which the program has its own handler is left to that handler.
+            which the program has its own handler is left to that handler, and the run does not save by itself.
+
+        Notes
+        -----
+        After SIGTERM, a process that is stuck ends without saving. It counts as stuck if a step or an evaluation takes
+        twice as long as the longest so far, and at least 30 seconds, or ``timeout`` on several ranks. Writing a
+        checkpoint may take any time.
         """
         if self.config.on_failure == "reweight" and self.world.size > 1:
             self.recovery = Recovery(self.schedule, self.config, self.world, self._continue_with_survivors)
@@ -391,14 +399,17 @@ class Trainer:
 
     def _train_to_end(self) -> RunResult:
         self._lock.enter_context(locking_folder_for_ranks(self.config.out, self.world))
+        self._stall_limit.restart()
         self._begin_run()
+        self._stall_limit.record_progress()
         name = self._run_collective(lambda: self.world.value_of_rank_0(uuid.uuid4().hex))
         with (
-            deferring_signals(*signals_to_defer(self.config, self.world)) as signals,
+            deferring_signals(*signals_to_defer(self.config, self.world), stall_limit=self._stall_limit) as signals,
             StopStep(signals, self._first_world, self.config, self.progress.step, name) as stop,
         ):
             self._take_steps(stop)
-            self._run_collective(self._save_results)
+            with self._stall_limit.saving():
+                self._run_collective(self._save_results)
         final_metrics = self.folder.rows[-1]
         notes = notes_on_missing_traffic(final_metrics, self.schedule, self.config)
         notes += notes_on_averaging_rate(final_metrics, self.schedule, self.config)
@@ -412,6 +423,7 @@ class Trainer:
         checkpoint_due = False  # stays true until no exchange is in flight, so that saving is possible
         while self.progress.step < self._last_step:
             self._step()
+            self._stall_limit.record_progress()
             if self.progress.step == self._last_step:
                 checkpoint_due = False  # it was saved before the evaluation
             elif self._is_due(self.progress.step, self.config.checkpoint_every):
@@ -533,9 +545,11 @@ class Trainer:
 
     @contextmanager
     def _timer_paused(self) -> Iterator[None]:
-        """Exclude the time spent in this block from the training time."""
+        """Exclude the time spent in this block from the training time, and from the duration of its step."""
         self.progress.seconds += synchronized_time() - self._timer_start
+        self._stall_limit.record_progress()
         yield
+        self._stall_limit.record_progress()
         self._timer_start = synchronized_time()
 
     def _is_due(self, step: int, every: int) -> bool:
@@ -635,7 +649,9 @@ class Trainer:
         return predicted_contraction(matrix)
 
     def _save_checkpoint(self) -> None:
-        if self.checkpoints:
+        if not self.checkpoints:
+            return
+        with self._stall_limit.saving():
             self._wait_for_idle_ranks("save")
             self._state_check.check_present_state()
             self.checkpoints.save(self.nodes, self.progress, self._averaged_model())

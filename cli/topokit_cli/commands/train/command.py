@@ -49,6 +49,7 @@ from topokit_cli.printing.output import out
 from topokit_cli.printing.race import RaceResult, choose_race_metric
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.runs import RunsResult
+from topokit_trainer.common.ranks.exported import given_ranks
 from topokit_trainer.common.ranks.launchers import current_task
 from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig
 from topokit_trainer.runner.config_file import (
@@ -360,7 +361,7 @@ def _refuse_ineffective_options(context: typer.Context, launch: LaunchOptions, c
 def _note_separate_tasks() -> None:
     """Say once that the tasks of srun or mpirun do not train together."""
     task = current_task()
-    if task is not None and task.rank == 0:
+    if task is not None and task.rank == 0 and given_ranks() == 1:
         out.note(
             f"note: each of the {task.size} tasks of {task.launcher} is a separate run; to make them the ranks of one "
             "run, replace `topokit train` with `python -m topokit_trainer`"

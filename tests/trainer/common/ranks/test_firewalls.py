@@ -80,7 +80,7 @@ def path_of_four():
 def test_the_collectives_of_a_script_keep_to_the_links(path_of_four):
     assert connected_pairs([found["ends"] for found in path_of_four]) == {(0, 1), (1, 2), (2, 3)}
     for found in path_of_four:
-        assert "a process group already" in found["again"]
+        assert not found["again"]  # a second call leaves the group as it is
         assert found["kept receives"] <= 2
         results = dict(found["collectives"])
         assert "is not supported in a process group with pairs" in results.pop("refused")

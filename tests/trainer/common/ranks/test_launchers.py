@@ -6,16 +6,27 @@ from unittest import mock
 import pytest
 
 from topokit.errors import InputError
-from topokit_trainer.common.ranks.launchers import Task, current_task, given_port, launch_name, possible_hosts
+from topokit_trainer.common.ranks import ancestors
+from topokit_trainer.common.ranks.exported import given_ranks, remove_inherited
+from topokit_trainer.common.ranks.launchers import (
+    Task,
+    current_task,
+    given_port,
+    launch_name,
+    possible_hosts,
+    set_torchrun_variables,
+    warning_on_separate_tasks,
+)
 
-from support.processes.tasks import LAUNCHERS, batch_shell, mpich, open_mpi, srun, use_variables
+from support.processes.tasks import LAUNCHERS, TORCHRUN, batch_shell, mpich, open_mpi, srun, use_variables
 
 TWO_NODES = {"SLURM_JOB_NODELIST": "n[1-3]", "SLURM_STEP_NODELIST": "n[2-3]", "SLURM_STEP_NUM_NODES": "2"}
 
 
 @pytest.fixture(autouse=True)
 def own_environment():
-    with mock.patch.dict(os.environ):
+    # The terminal on which pytest may run is not the task's.
+    with mock.patch.dict(os.environ), mock.patch.object(ancestors, "has_terminal", return_value=False):
         yield
 
 
@@ -95,3 +106,119 @@ def test_only_a_command_that_is_typed_after_srun_pty_is_alone(has_terminal, is_s
     variables = srun(0, 4) | {"SLURM_PTY_PORT": "35063", "SLURM_TASK_PID": str(process)}
     with mock.patch("os.open", side_effect=None if has_terminal else OSError), mock.patch("os.close"):
         assert (task_with(variables) is not None) == is_task
+
+
+@pytest.mark.parametrize(
+    ("command", "has_terminal", "warns"),
+    [
+        (["/bin/bash"], True, False),
+        (["-zsh", "-i"], False, False),  # a notebook's kernel, or a command under setsid
+        (["/bin/bash", "train.sh"], True, True),
+        (["bash", "-c", "cd work; python train.py; echo done"], True, True),
+        (["uv", "run", "train.py"], False, True),
+    ],
+)
+def test_under_srun_pty_a_process_that_was_not_typed_says_that_it_is_alone(monkeypatch, command, has_terminal, warns):
+    monkeypatch.delattr("sys.ps1", raising=False)
+    monkeypatch.setattr(ancestors, "has_terminal", lambda _: True)
+    monkeypatch.setattr(ancestors, "command_of", lambda _: command)
+    variables = srun(0, 4) | {"SLURM_PTY_PORT": "35063", "SLURM_TASK_PID": str(os.getppid())}
+    with mock.patch("os.open", side_effect=None if has_terminal else OSError), mock.patch("os.close"):
+        assert task_with(variables) is None
+        assert ("trains alone" in warning_on_separate_tasks()) == warns
+
+
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_a_child_of_multiprocessing_is_no_task(monkeypatch, launcher):
+    monkeypatch.setattr("multiprocessing.parent_process", object)
+    assert task_with(launcher(0, 2)) is None
+    assert "a child of one of the 2 tasks" in warning_on_separate_tasks()
+
+
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_a_world_size_without_a_rank_may_be_the_number_of_tasks(launcher):
+    assert task_with(launcher(1, 2) | {"WORLD_SIZE": "2"}).rank == 1
+    assert task_with(launcher(1, 2) | {"WORLD_SIZE": "2", "RANK": "0"}) is None
+
+
+@pytest.mark.parametrize(
+    ("rank_variable", "size_variable"),
+    [("PMI_RANK", "PMI_SIZE"), ("FLUX_TASK_RANK", "FLUX_JOB_SIZE"), ("PMI_ID", "UNKNOWN"), ("PALS_RANKID", "UNKNOWN")],
+)
+def test_one_task_of_another_launcher_names_the_variables_to_set(rank_variable, size_variable):
+    def warnings_of(size, **more):
+        texts = []
+        for rank in range(size):
+            assert task_with({rank_variable: str(rank), size_variable: str(size), **more}) is None
+            texts.append(warning_on_separate_tasks())
+        return list(filter(None, texts))
+
+    (text,) = warnings_of(3)
+    assert f"RANK=${rank_variable}, WORLD_SIZE" in text
+    assert warnings_of(1) == []
+    assert warnings_of(3, WORLD_SIZE="1") == []
+
+
+def inherited_from(variables):
+    """Return the environment that a task passes on after it has joined its group, and act as another process."""
+    task = task_with(variables)
+    with mock.patch("os.getpid", return_value=os.getpid() + 1):
+        set_torchrun_variables(task, os.environ.get("MASTER_ADDR", "n1"), given_port() or 40001)
+    return dict(os.environ)
+
+
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_a_task_that_has_joined_is_a_rank_and_its_children_are_alone(launcher):
+    set_torchrun_variables(task_with(launcher(1, 2)), "n1", 40001)
+    assert (current_task(), given_ranks(), given_port()) == (None, 2, 40001)
+    assert task_with(inherited_from(launcher(0, 2))) is None
+    assert (given_ranks(), warning_on_separate_tasks()) == (1, "")
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("exports", [(), ("MASTER_PORT",), ("WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")])
+@pytest.mark.parametrize("has_exported_before", [False, True])
+def test_the_tasks_of_the_next_job_have_their_own_ranks_and_port(size, exports, has_exported_before):
+    first = {"WORLD_SIZE": "2", "MASTER_ADDR": "n1", "MASTER_PORT": "29500"}
+    second = {"WORLD_SIZE": str(size), "MASTER_ADDR": "n2", "MASTER_PORT": "29501"}
+    inherited = inherited_from(srun(0, 2) | {name: first[name] for name in exports if has_exported_before})
+    for rank in range(size):
+        task = task_with(inherited | srun(rank, size, "3") | {name: second[name] for name in exports})
+        assert (task.rank, task.size) == (rank, size)
+        assert given_port() == (29501 if exports else None)
+        assert possible_hosts(task) == ["n2" if "MASTER_ADDR" in exports else "127.0.0.1"]
+
+
+def test_the_next_job_keeps_the_port_that_the_user_had_set():
+    task_with(inherited_from(srun(0, 2) | {"MASTER_PORT": "29500"}) | srun(1, 2, "3"))
+    assert given_port() == 29500
+
+
+def test_a_next_job_of_one_task_is_alone():
+    assert task_with(inherited_from(srun(1, 2)) | srun(0, 1, "3")) is None
+    assert given_ranks() == 1
+    remove_inherited()
+    assert not os.environ.keys() & TORCHRUN
+
+
+@pytest.mark.parametrize(
+    ("tasks", "variables", "ranks"),
+    [
+        (2, {"WORLD_SIZE": "1"}, 1),
+        (2, {"RANK": "0", "WORLD_SIZE": "2", "TORCHELASTIC_RESTART_COUNT": "0"}, 2),
+        (2, {"RANK": "0", "WORLD_SIZE": "8"}, 8),
+        (1, {"RANK": "0", "WORLD_SIZE": "2", "MASTER_PORT": "29500"}, 2),
+    ],
+    ids=["apart", "torchrun", "more ranks", "a loop in the shell"],
+)
+def test_in_the_next_job_the_variables_of_the_user_and_of_torchrun_win(tasks, variables, ranks):
+    assert task_with(inherited_from(srun(0, 2)) | srun(0, tasks, "3") | variables) is None
+    assert given_ranks() == ranks
+
+
+@pytest.mark.parametrize("launcher", [open_mpi, mpich])
+def test_a_slurm_job_does_not_take_the_rank_of_the_mpirun_that_has_submitted_it(monkeypatch, launcher):
+    monkeypatch.setattr(ancestors, "first_environment", lambda _: launcher(0, 2))
+    assert task_with(launcher(0, 2) | srun(2, 3))[:3] == ("srun", 2, 3)
+    assert task_with(launcher(0, 2) | batch_shell(3)) is None
+    assert warning_on_separate_tasks() == ""

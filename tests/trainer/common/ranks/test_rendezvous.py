@@ -8,7 +8,7 @@ import torch
 from topokit_trainer.runner.stored_run import read_metrics
 
 from support.processes import task_programs as programs
-from support.processes.tasks import LAUNCHERS, mpich, new_job, open_mpi, run_tasks, srun
+from support.processes.tasks import LAUNCHERS, cray, mpich, new_job, open_mpi, run_tasks, srun
 
 pytestmark = pytest.mark.dist
 
@@ -31,6 +31,28 @@ def test_a_world_size_of_one_keeps_the_tasks_apart():
 def test_an_existing_group_is_used(tmp_path):
     results = run_tasks(srun, 2, programs.mix_in_own_group, tmp_path / "store")
     assert results == [((1, 2, 1.5), False), ((0, 2, 1.5), False)]
+
+
+@pytest.mark.integration
+def test_init_process_group_leaves_an_existing_group_as_it_is(tmp_path):
+    for rank, (mixed, is_same, warnings) in enumerate(run_tasks(srun, 2, programs.join_again, tmp_path / "store")):
+        assert (mixed, is_same) == ((1 - rank, 2, 1.5), True)
+        assert warnings == ["the backend 'nccl' is not used, because a process group with gloo exists already"]
+
+
+@pytest.mark.integration
+def test_an_exported_world_size_joins_the_tasks_of_a_mixer_and_of_a_run():
+    results = run_tasks(srun, 2, programs.mix, {"WORLD_SIZE": "2"})
+    assert [result for result, _ in results] == [(0, 2, 1.5), (1, 2, 1.5)]
+    first, second = run_tasks(srun, 2, programs.train_with_variables, {"WORLD_SIZE": "2"})
+    assert first == second > 0
+
+
+@pytest.mark.integration
+def test_under_another_launcher_one_task_warns_once():
+    first, second = run_tasks(cray, 2, programs.warnings_of_two_mixers)
+    assert (len(first), second) == (1, [])
+    assert "train separate models" in first[0]
 
 
 def test_init_process_group_sets_the_variables_of_torchrun_with_the_given_port():

@@ -1,5 +1,6 @@
 """SIGTERM and Ctrl-C save the current step, in one process and on several ranks."""
 
+import asyncio
 import signal
 import time
 from dataclasses import replace
@@ -56,6 +57,22 @@ def test_a_handler_of_the_program_stays_in_charge(tmp_path, number):
         signal.signal(number, before)
     assert heard == [number]
     assert result.final["step"] == 6
+
+
+def test_ctrl_c_stops_and_saves_inside_asyncio(tmp_path):
+    config = settings(tmp_path)
+
+    async def main():
+        assert signal.getsignal(SIGINT) is not signal.default_int_handler
+        train(RING, config, on_step=lambda step: step == 3 and send(SIGINT))
+
+    before = signal.signal(SIGINT, signal.default_int_handler)  # asyncio replaces only this one
+    try:
+        with pytest.raises(KeyboardInterrupt, match="after step 3: saved"):
+            asyncio.run(main())
+    finally:
+        signal.signal(SIGINT, before)
+    assert saved_steps(config) == [3]
 
 
 def test_a_run_restores_the_handlers(tmp_path):

@@ -13,6 +13,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.ranks.exported import given_ranks
 from topokit_trainer.common.ranks.firewalls import Reachability, probe_connections
 from topokit_trainer.common.ranks.interfaces import (
     GLOO_INTERFACE_VARIABLE,
@@ -37,7 +38,7 @@ def count_ranks() -> int:
     """Return the number of ranks, from the program's process group or from the launcher's environment."""
     if dist.is_initialized():
         return dist.get_world_size()
-    return int(os.environ.get("WORLD_SIZE", "1"))
+    return given_ranks()
 
 
 def destroy_default_group() -> None:

@@ -2,23 +2,36 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import re
 import sys
-from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple
 
 from topokit.errors import InputError
+from topokit_trainer.common.ranks import ancestors, exported
 
 LOOPBACK = "127.0.0.1"
 MAX_PORT = 65535
+JOIN_TIMEOUT_SECONDS = 600.0  # for the tasks of srun or mpirun to start, which may load PyTorch from a busy disk
 
 # The variables for a task's rank, the number of tasks, and the same two on its host.
 OPEN_MPI = ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE")
 MPICH = ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS")
 # The shell of a batch script has the job's variables too, such as SLURM_NTASKS. Only srun sets those of a step.
 SLURM_STEP = ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID")
+# The variables for the rank and, if there is one, for the number of tasks, of launchers whose tasks are not joined.
+OTHER_LAUNCHERS = (
+    ("PMI_RANK", "PMI_SIZE"),  # Cray's mpiexec and Flux
+    ("FLUX_TASK_RANK", "FLUX_JOB_SIZE"),
+    ("MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),  # MVAPICH's mpirun_rsh
+    ("PALS_RANKID", ""),  # Cray's mpiexec without PMI
+    ("ALPS_APP_PE", ""),  # Cray's aprun
+    ("PMI_ID", ""),  # MPICH's mpirun -pmi-port
+    ("PMIX_RANK", ""),  # jsrun and prun
+)
+SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "csh", "tcsh", "fish")
+APART_ADVICE = "If each task should run by itself, set WORLD_SIZE=1"
 
 
 class Task(NamedTuple):
@@ -32,37 +45,95 @@ class Task(NamedTuple):
 
 
 def current_task() -> Task | None:
-    """Return this process's task, or None if it is alone or ``WORLD_SIZE`` is set."""
-    if "WORLD_SIZE" in os.environ:
+    """Return this process's task, or None if it is alone, or if the user or torchrun has set its rank."""
+    task = _launched_task()
+    if task is None or _is_child_of_task():
         return None
+    if task.launcher == "srun" and _is_in_interactive_step():
+        return None
+    return task
+
+
+def _launched_task() -> Task | None:
+    """Return the task to which this process belongs, if there are several, and the variables leave them to join."""
     # mpirun comes first, because it starts its own helpers with srun, and the tasks inherit their variables.
-    if _are_set(OPEN_MPI):
+    if _are_from_launcher(OPEN_MPI):
         task = Task("mpirun", *map(_read_number, OPEN_MPI))
-    elif _are_set(MPICH):
+    elif _are_from_launcher(MPICH):
         task = Task("mpirun", *map(_read_number, MPICH))
-    elif _are_set(SLURM_STEP) and not _is_in_interactive_step() and not _is_in_batch_script():
+    elif _are_set(SLURM_STEP) and not _is_in_batch_script():
         rank, size, local_rank = map(_read_number, SLURM_STEP)
         task = Task("srun", rank, size, local_rank, _count_local_slurm_tasks())
     else:
         return None
+    given_size = exported.given("WORLD_SIZE")
+    # In a job that a task has submitted, one task cannot tell whether its RANK is new, and all must decide alike.
+    has_rank = "RANK" in os.environ and not exported.is_inherited()
+    if given_size is not None and (has_rank or given_size != str(task.size)):
+        return None
     return task if task.size > 1 else None
+
+
+def warning_on_separate_tasks() -> str:
+    """Say why tasks that the user may have meant as one group are separate, for a process without `current_task`.
+
+    Only one task of a launch gets this text. For all other processes, it is empty.
+    """
+    if exported.given("WORLD_SIZE") is not None or exported.is_child_of_rank():
+        return ""
+    task = _launched_task()
+    if task is None:
+        return _warning_on_other_launcher()
+    if task.rank != 0 or (task.launcher == "srun" and _is_in_interactive_step() and _is_typed()):
+        return ""
+    if _is_child_of_task():
+        return (
+            f"this process trains alone, because it is a child of one of the {task.size} tasks of {task.launcher}. To "
+            f"train one model, let {task.launcher} start every rank, or create a process group in the children. "
+            f"{APART_ADVICE}"
+        )
+    return (
+        "this process trains alone, and not with the other tasks of srun, because another program has started it "
+        f"under --pty. To train one model, omit --pty, or start Python with exec. {APART_ADVICE}"
+    )
+
+
+def _warning_on_other_launcher() -> str:
+    for rank_variable, size_variable in OTHER_LAUNCHERS:
+        names = (rank_variable, size_variable) if size_variable else (rank_variable,)
+        if not _are_from_launcher(names):
+            continue
+        rank = os.environ[rank_variable]
+        # If the launcher does not tell the size, the existence of task 1 shows that there are several.
+        is_reporter = (rank == "0" and os.environ[size_variable] != "1") if size_variable else rank == "1"
+        if not is_reporter:
+            return ""
+        size = f"=${size_variable}" if size_variable else ""
+        return (
+            "the tasks of this launcher train separate models, because topokit cannot join them. To train one, set "
+            f"RANK=${rank_variable}, WORLD_SIZE{size}, LOCAL_RANK, MASTER_ADDR and MASTER_PORT in each task. "
+            f"{APART_ADVICE}"
+        )
+    return ""
 
 
 def set_torchrun_variables(task: Task, host: str, port: int) -> None:
     """Make this process a rank of the group whose store is at `host` and `port`."""
-    os.environ.update(
-        RANK=str(task.rank),
-        WORLD_SIZE=str(task.size),
-        LOCAL_RANK=str(task.local_rank),
-        LOCAL_WORLD_SIZE=str(task.local_size),
-        MASTER_ADDR=host,
-        MASTER_PORT=str(port),
+    exported.export(
+        {
+            "RANK": str(task.rank),
+            "WORLD_SIZE": str(task.size),
+            "LOCAL_RANK": str(task.local_rank),
+            "LOCAL_WORLD_SIZE": str(task.local_size),
+            "MASTER_ADDR": host,
+            "MASTER_PORT": str(port),
+        }
     )
 
 
 def given_port() -> int | None:
     """Return the port that the user has chosen, if any."""
-    if not os.environ.get("MASTER_PORT"):
+    if not exported.given("MASTER_PORT"):
         return None
     port = _read_number("MASTER_PORT")
     if port > MAX_PORT:
@@ -72,7 +143,7 @@ def given_port() -> int | None:
 
 def possible_hosts(task: Task) -> list[str]:
     """Return the hosts on which task 0 may run. It is usually on the first."""
-    if address := os.environ.get("MASTER_ADDR"):
+    if address := exported.given("MASTER_ADDR"):
         return [address]
     if task.local_size == task.size:
         return [LOOPBACK]
@@ -144,41 +215,65 @@ def _count_local_slurm_tasks() -> int:
     return counts[_read_number("SLURM_NODEID")]
 
 
+def _are_from_launcher(names: tuple[str, ...]) -> bool:
+    """Return whether these variables are set, and not only inherited from a task that has submitted this Slurm job."""
+    if not _are_set(names):
+        return False
+    from_slurm = ancestors.first_environment(_slurm_task_process())
+    if any(from_slurm.get(name) != os.environ.get(name) for name in (*names, "PMIX_NAMESPACE")):
+        return True
+    # MPICH gives a launch no name, so its helper may have set the very values that it has inherited.
+    return any(_is_mpich_helper(process) for process in ancestors.ancestors())
+
+
+def _is_mpich_helper(process: int) -> bool:
+    program, *_ = ancestors.command_of(process) or [""]
+    return program.endswith("pmi_proxy")
+
+
+def _is_child_of_task() -> bool:
+    return multiprocessing.parent_process() is not None or exported.is_child_of_rank()
+
+
+def _slurm_task_process() -> int:
+    """Return the ID of the process that Slurm has started as the task or as the batch script, or 0."""
+    text = os.environ.get("SLURM_TASK_PID", "")
+    return int(text) if text.isdecimal() else 0
+
+
 def _is_in_interactive_step() -> bool:
-    """Return whether the user has typed this command after ``srun --pty``, so that no other task runs it."""
+    """Return whether this process was started from within ``srun --pty``, so that no other task need run it."""
     if "SLURM_PTY_PORT" not in os.environ:
         return False
-    is_started_by_srun = os.environ.get("SLURM_TASK_PID") == str(os.getpid())
-    if is_started_by_srun and not hasattr(sys, "ps1"):  # Python's own prompt has this attribute
+    if _slurm_task_process() == os.getpid() and not hasattr(sys, "ps1"):  # Python's own prompt has this attribute
         return False
-    # The tasks of a further srun inherit SLURM_PTY_PORT from the shell, but not its terminal.
+    # The tasks of a further srun inherit SLURM_PTY_PORT from the shell, but not its terminal. A notebook's kernel has
+    # no terminal of its own.
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY))
     except OSError:
-        return False
+        return ancestors.has_terminal(_slurm_task_process())
     return True
+
+
+def _is_typed() -> bool:
+    """Return whether this process is Python's prompt or a notebook's kernel, or the task is a shell's prompt."""
+    if hasattr(sys, "ps1"):  # IPython sets it too
+        return True
+    program, *arguments = ancestors.command_of(_slurm_task_process()) or [""]
+    return os.path.basename(program).lstrip("-") in SHELLS and all(word.startswith("-") for word in arguments)
 
 
 def _is_in_batch_script() -> bool:
     """Return whether the step's variables are only inherited, from the step in which sbatch was called."""
-    try:
-        daemon = _parent_of(int(os.environ["SLURM_TASK_PID"]))
-        title = Path(f"/proc/{daemon}/cmdline").read_bytes()
-    except (KeyError, ValueError, OSError):
-        return False
-    return title.startswith(b"slurmstepd") and b".batch]" in title  # as in "slurmstepd: [4711.batch]"
+    title = " ".join(ancestors.command_of(ancestors.parent_of(_slurm_task_process())))
+    return title.startswith("slurmstepd") and ".batch]" in title  # as in "slurmstepd: [4711.batch]"
 
 
 def _mpirun_process() -> int:
     """Return the ID of the process that has started this host's tasks, even if a shell script lies in between."""
     rank_variable = OPEN_MPI[0] if _are_set(OPEN_MPI) else MPICH[0]
-    process = os.getppid()
-    with suppress(OSError):  # only Linux has these files
-        while f"\0{rank_variable}=".encode() in b"\0" + Path(f"/proc/{process}/environ").read_bytes():
-            process = _parent_of(process)
-    return process
-
-
-def _parent_of(process: int) -> int:
-    after_name = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2]
-    return int(after_name.split()[1])
+    for process in ancestors.ancestors():
+        if rank_variable not in ancestors.first_environment(process) or _is_mpich_helper(process):
+            return process
+    return 0

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from topokit.errors import TopokitError, join_with_and
-from topokit_trainer.common.ranks import launchers
-from topokit_trainer.common.ranks.launchers import Task
+from topokit_trainer.common.ranks import exported, launchers
+from topokit_trainer.common.ranks.launchers import APART_ADVICE, Task
 from topokit_trainer.common.ranks.run_store import host_store, require_multi_rank_support
 from topokit_trainer.common.ranks.waits import format_ranks
 
@@ -30,18 +30,20 @@ PATIENCE = 10.0  # seconds, after which a task says for whom it waits
 REPLY_SECONDS = 2.0  # for a connection and its first message; a task that misses them calls again
 POLL_SECONDS = 0.1
 MAX_MESSAGE_BYTES = 2**20
-APART_ADVICE = "If each task should run by itself, set WORLD_SIZE=1"
 
 
 def join_tasks(timeout: float, report: Callable[[str], None], settings: Mapping[str, str] | None = None) -> None:
     """Under srun or mpirun, wait for all tasks, and set torchrun's variables. Otherwise, do nothing.
 
-    An existing process group or ``WORLD_SIZE`` takes precedence. Tasks whose `settings` differ remain separate.
+    An existing process group takes precedence, and so does ``WORLD_SIZE``, unless it is the number of tasks and
+    ``RANK`` is missing. Without ``WORLD_SIZE``, tasks whose `settings` differ remain separate.
     """
     task = None if dist.is_initialized() else launchers.current_task()
     if task is None:
         return
     require_multi_rank_support()
+    if exported.given("WORLD_SIZE"):
+        settings = None
     hosts = launchers.possible_hosts(task)
     name = launchers.launch_name(task)
     meeting = _Meeting(task, name, hosts, _ports_of(name), timeout, report)

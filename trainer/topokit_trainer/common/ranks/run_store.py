@@ -66,7 +66,7 @@ def launcher_store(timeout: float) -> TCPStore:
     if missing := [name for name in ("RANK", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ]:
         raise InputError(
             f"several ranks need {', '.join(missing)} in the environment as well as WORLD_SIZE; start the script with "
-            "torchrun, which sets them"
+            "torchrun, which sets them. Under srun or mpirun, unset WORLD_SIZE, or make it the number of tasks"
         )
     host = os.environ["MASTER_ADDR"]
     port = int(os.environ["MASTER_PORT"])

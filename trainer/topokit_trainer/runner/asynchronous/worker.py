@@ -41,6 +41,7 @@ from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.ranks.folder_lock import locking_folder
 from topokit_trainer.runner.ranks.process_group import describe_device
 from topokit_trainer.runner.ranks.signals import StoppedBySignal, deferring_signals, report_stop
+from topokit_trainer.runner.ranks.stalls import StallLimit
 from topokit_trainer.runner.record.checkpoint import notes_on_more_steps
 from topokit_trainer.runner.record.code_hashes import UserCodeHashes
 from topokit_trainer.runner.record.loadable import LoadableStateCheck, warn_of_unloadable_model
@@ -184,8 +185,9 @@ class AsyncWorker:
             self.averagings = saved["averagings"]
         timeout = config.timeout_on(self.world.device.type)
         self.peers = Peers(self.rank, self.world.size, store, lost_after=config.lost_after, timeout=timeout)
+        self._stall_limit = StallLimit(timeout)
         with (
-            deferring_signals(signal.SIGINT, signal.SIGTERM) as self.signals,
+            deferring_signals(signal.SIGINT, signal.SIGTERM, stall_limit=self._stall_limit) as self.signals,
             self._lock,
             self.code.ignoring_own_changes(),
             closing(self._assembly),
@@ -278,7 +280,8 @@ class AsyncWorker:
             self._log_peer_events()
             self.evaluations.poll()
             if is_leader(self.peers) and self.evaluations.is_complete:
-                self._write_results()
+                with self._stall_limit.saving():
+                    self._write_results()
                 self.peers.publish(phase="done")
                 return True
             self.peers.wait(lambda: bool(self.signals.received) or self._any_rank_in_phase("done"), POLL_SECONDS)
@@ -347,12 +350,18 @@ class AsyncWorker:
             due = done - done % self.config.eval_every
         if due > self.step:
             if due == self.config.steps:  # the last evaluation is the longest; if it fails, the run resumes from here
-                self.snapshots.write(self.rank, None, self._make_snapshot(evaluate=False))
+                self._write_snapshot(None, evaluate=False)
             self.step = due
-            self.snapshots.write(self.rank, due, self._make_snapshot())
+            self._write_snapshot(due)
             self.peers.publish(step=due)
 
-    def _make_snapshot(self, evaluate: bool = True) -> Snapshot:
+    def _write_snapshot(self, step: int | None, evaluate: bool = True) -> None:
+        snapshot = self._make_snapshot(evaluate)
+        self._stall_limit.record_progress()
+        with self._stall_limit.saving():
+            self.snapshots.write(self.rank, step, snapshot)
+
+    def _make_snapshot(self, evaluate: bool) -> Snapshot:
         averagings = self.averagings + self.gossip.averagings
         self.seconds = self.seconds + time.perf_counter() - self._started
         self._started = time.perf_counter()
@@ -383,11 +392,12 @@ class AsyncWorker:
 
     def _stop_if_signalled(self) -> None:
         """Save a snapshot and leave `deferring_signals`, if this process has received SIGINT or SIGTERM."""
+        self._stall_limit.record_progress()
         number = self.signals.received
         if number is None:
             return
         self.gossip.stop()
-        self.snapshots.write(self.rank, None, self._make_snapshot())
+        self._write_snapshot(None)
         self.peers.publish(phase="stopped")
         text = f"after {self.learner.count} gradients: {advice_after_interruption(self.config)}"
         if self.rank == 0:

@@ -16,7 +16,8 @@ from topokit.errors import InputError, InputWarning, TopokitError
 from topokit.names import as_schedule, is_name
 from topokit.network.losses import MEASURED_FAILURES_NOTE
 from topokit.schedule import Schedule
-from topokit_trainer.common.ranks.launchers import current_task
+from topokit_trainer.common.ranks import exported
+from topokit_trainer.common.ranks.launchers import JOIN_TIMEOUT_SECONDS, current_task, warning_on_separate_tasks
 from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig, add_arguments, config_from_arguments
 from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, is_settings_file, override_settings, read_run_settings
 from topokit_trainer.runner.launch.forked import exit_when_parent_exits
@@ -32,8 +33,6 @@ INTERRUPTED = 130
 
 LAUNCHED_ENV_VAR = "TOPOKIT_LAUNCHED"  # this environment variable tells a rank that the launcher will report its errors
 ERROR_DELAY_SECONDS = 2.0  # seconds that a launcher needs to notice that a rank has exited, and to stop the others
-
-JOIN_TIMEOUT_SECONDS = 600.0  # for the tasks of srun or mpirun to start, which may load PyTorch from a busy disk
 
 
 def run_schedule(
@@ -133,6 +132,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             report = None if parsed.quiet else _print_to_stderr
             if current_task() is not None:
                 _join_tasks_of_same_run(schedule, parsed, config, report)
+            elif report and (warning := warning_on_separate_tasks()):
+                report(f"note: {warning}")
             source = _schedule_from_options(schedule, parsed, config)
             if report and isinstance(source, Schedule):
                 _print_schedule_notes(schedule, source)
@@ -194,7 +195,7 @@ def _parse_number_or_path(text: str) -> float | str:
 
 def _print_schedule_notes(name: str, schedule: Schedule) -> None:
     """Print the schedule's notes on rank 0, unless a launcher has printed them."""
-    if os.environ.get("RANK", "0") != "0" or LAUNCHED_ENV_VAR in os.environ:
+    if exported.given("RANK") not in (None, "0") or LAUNCHED_ENV_VAR in os.environ:
         return
     notes = [schedule.origin.warning, *schedule.notes]
     if schedule.origin.loss_rates == "applied":
@@ -217,7 +218,7 @@ def _report_failure(error: Exception) -> int:
         if not is_lost_contact(error):
             raise error
         error = TopokitError(f"a rank was lost, or did not respond within --timeout ({backend_error_reason(error)})")
-    rank = int(os.environ.get("RANK", "0"))
+    rank = int(exported.given("RANK") or "0")
     refused = isinstance(error, InputError)
     if not refused and "RANK" in os.environ:
         # If another rank has died, this pause lets the launcher report that rank as the cause.

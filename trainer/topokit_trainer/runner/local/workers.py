@@ -13,6 +13,9 @@ import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
+from multiprocessing.connection import Connection, wait
+from multiprocessing.util import Finalize
 from threading import Thread
 from typing import Any
 
@@ -21,6 +24,7 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from topokit.errors import InputError
 from topokit.system.garbage import garbage_collector_paused
+from topokit_trainer.runner.ranks import fork_signals
 
 Task = Callable[[Any], Any]  # it is pickled, and called in a worker
 
@@ -41,18 +45,22 @@ class Workers:
         }
         self._loader: DataLoader[Any] | None = None
         self._results: Iterator[Any] = iter(())
+        self._stop: Callable[[], object] = lambda: None
 
     def start(self, tasks: Iterable[Task]) -> None:
         """Drop the earlier tasks, and begin with these. Iterate over this object for their results, in order."""
         self.stream.tasks = tasks
         if self._loader is None:
+            reader, writer = multiprocessing.Pipe(duplex=False)
+            # This also runs at the exit, before `multiprocessing` sends SIGTERM to the workers and waits for them.
+            self._stop = Finalize(self, _stop_workers, (reader, writer), exitpriority=0)
             self._loader = DataLoader(
                 self._runner,
                 batch_size=None,
                 sampler=self.stream,
                 collate_fn=tuple,
                 num_workers=self.count,
-                worker_init_fn=self._runner.prepare,
+                worker_init_fn=partial(self._runner.prepare, reader),
                 persistent_workers=True,
                 **self._options,
             )
@@ -73,6 +81,7 @@ class Workers:
         self.stream.tasks = ()
         self._loader = None
         self._results = iter(())
+        self._stop()  # the loader has ended its workers, unless one is stuck
 
 
 def _multiprocessing_start_method() -> str | None:
@@ -85,20 +94,33 @@ def _multiprocessing_start_method() -> str | None:
     return "fork" if sys.platform == "linux" else None
 
 
-def _accept_sigterm_only_from_parent() -> None:
-    """Let a worker outlive the SIGTERM that Slurm or torchrun sends to all processes, until the run has saved."""
-    if sys.platform != "linux":  # only there does a signal tell its sender
+def _outlive_sigterm(stop: Connection) -> None:
+    """Let a worker outlive the SIGTERM that Slurm or torchrun sends to all processes, until the run has saved.
+
+    Its parent ends it through `stop` instead. The signal is handled, because programs that the dataset starts would
+    inherit one that is blocked or ignored.
+    """
+    if sys.platform == "win32":  # there, a process is terminated without a signal
         return
 
-    def wait_for_parent() -> None:
+    def restore_default() -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    def exit_when_told() -> None:
         parent = multiprocessing.parent_process()
         assert parent is not None
-        while signal.sigwaitinfo([signal.SIGTERM]).si_pid != parent.pid:
-            pass
+        wait([stop, parent.sentinel])  # no worker reads the message, so all of them see it
         os._exit(0)
 
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-    Thread(target=wait_for_parent, daemon=True).start()
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    signal.siginterrupt(signal.SIGTERM, False)  # a library's read that is in progress continues
+    fork_signals.restorers.append(restore_default)
+    Thread(target=exit_when_told, daemon=True).start()
+
+
+def _stop_workers(reader: Connection, writer: Connection) -> None:
+    with reader, writer:
+        writer.send(None)
 
 
 class _TaskSampler:
@@ -124,9 +146,9 @@ class _TaskDataset(Dataset[Any]):
         except InputError as error:  # a DataLoader would put a traceback into the message
             return None, str(error)
 
-    def prepare(self, worker: int) -> None:
+    def prepare(self, stop: Connection, worker: int) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # after Ctrl-C, the run still needs the batches of its round
-        _accept_sigterm_only_from_parent()
+        _outlive_sigterm(stop)
         # A forked worker inherits garbage, but no threads. Destroying an object that joins its threads, such as a
         # TCPStore, would crash or hang.
         gc.freeze()

@@ -25,6 +25,7 @@ from topokit.network import Host, Link, Network, Site, message_seconds
 from topokit.network.parts import RESERVED_HOST_NAMES
 from topokit.network.sites import find_sites
 from topokit_trainer.common.batches import group_by
+from topokit_trainer.common.ranks.exported import given_ranks
 from topokit_trainer.common.ranks.world import CollectiveFailedError, PeerLostError, World, backend_error_reason
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.ranks.probes import MIN_ROUND_TRIPS_PER_MESSAGE, Flow, LinkTiming, NetworkProbes
@@ -116,7 +117,7 @@ def run_measurement(
     step: Callable[[World], StepCost] | None = None,
 ) -> Measurement:
     """Join the launcher's ranks, measure a training step and the network, and write the links file on rank 0."""
-    if int(os.environ.get("WORLD_SIZE", "1")) < 2:
+    if given_ranks() < 2:
         raise InputError(
             "measuring a network needs several ranks, but this process is alone; start it with srun or mpirun, or "
             "on every machine as: "

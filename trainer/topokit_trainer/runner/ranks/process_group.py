@@ -20,10 +20,14 @@ from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-
 from topokit.errors import InputError
 from topokit.system.threads import usable_cores
 from topokit_trainer.common import torch_private
+from topokit_trainer.common.messages import logger
 from topokit_trainer.common.precision import tf32
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_default_group, make_group
 from topokit_trainer.common.ranks.error_file import install_error_hook
+from topokit_trainer.common.ranks.exported import given
 from topokit_trainer.common.ranks.interfaces import check_interface
+from topokit_trainer.common.ranks.launchers import JOIN_TIMEOUT_SECONDS
+from topokit_trainer.common.ranks.rendezvous import join_tasks
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.run_store import open_store
 from topokit_trainer.common.ranks.world import World, collective
@@ -107,7 +111,9 @@ def _connect_ranks(config: TrainConfig, grouped: bool) -> Iterator[World]:
     device = _device_of_rank(config)
     has_group = dist.is_initialized()
     size = count_ranks()
-    is_launched = has_group or ("RANK" in os.environ and "MASTER_ADDR" in os.environ)
+    if size > 1:  # a batch script may export WORLD_SIZE, and leave the ranks to srun
+        join_tasks(config.timeout or JOIN_TIMEOUT_SECONDS, logger.info)
+    is_launched = has_group or (given("RANK") is not None and given("MASTER_ADDR") is not None)
     with ExitStack() as restore:
         if device.type == "cuda":
             restore.enter_context(torch.cuda.device(device))
@@ -214,6 +220,12 @@ def _open_existing_store(timeout: float) -> Store:
     return PrefixStore(f"topokit {run[0]}", store)
 
 
+def duplicate_socket(descriptor: int) -> socket.socket:
+    """Return a second handle of a socket that other code owns, without changing that socket. Linux only."""
+    # Without this flag, Python applies `socket.setdefaulttimeout`, which makes the owner's socket non-blocking too.
+    return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(descriptor))
+
+
 def tcp_connections(besides: Collection[int] = ()) -> frozenset[int]:
     """Return the file descriptors of this process's TCP connections, skipping the ports in `besides`. Linux only."""
     descriptors = set()
@@ -221,8 +233,9 @@ def tcp_connections(besides: Collection[int] = ()) -> frozenset[int]:
         with suppress(OSError):
             if not S_ISSOCK(os.fstat(descriptor).st_mode):
                 continue
-            with socket.socket(fileno=os.dup(descriptor)) as connection:
-                tcp = connection.type == socket.SOCK_STREAM and connection.family in (socket.AF_INET, socket.AF_INET6)
+            with duplicate_socket(descriptor) as connection:
+                is_stream = connection.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM
+                tcp = is_stream and connection.family in (socket.AF_INET, socket.AF_INET6)
                 if tcp and connection.getpeername()[1] not in besides and connection.getsockname()[1] not in besides:
                     descriptors.add(descriptor)
     return frozenset(descriptors)

@@ -13,7 +13,6 @@ store for the new process group.
 
 from __future__ import annotations
 
-import os
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -36,7 +35,7 @@ from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective, is_lost_contact
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.ranks.agreement import AgreedGroup, SurvivorAgreement
-from topokit_trainer.runner.ranks.process_group import tcp_connections
+from topokit_trainer.runner.ranks.process_group import duplicate_socket, tcp_connections
 
 Result = TypeVar("Result")
 
@@ -190,7 +189,7 @@ class Recovery:
     def _shut_down_connections(self) -> None:
         """Shut down the process group's sockets. This ends gloo's wait for a hung rank, which PyTorch cannot abort."""
         for descriptor in self._connections:
-            with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as connection:
+            with suppress(OSError), duplicate_socket(descriptor) as connection:
                 connection.shutdown(socket.SHUT_RDWR)
         self._connections = frozenset()
 

@@ -13,12 +13,15 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from threading import Thread, current_thread, main_thread
+from functools import partial
+from threading import Event, Thread, current_thread, main_thread
 from typing import Any, NoReturn
 
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.launchers import MPICH, OPEN_MPI
 from topokit_trainer.common.ranks.world import CollectiveFailedError, is_lost_contact
+from topokit_trainer.runner.ranks import fork_signals
+from topokit_trainer.runner.ranks.stalls import StallLimit
 
 TERMINATED = 128 + signal.SIGTERM  # the exit status that a shell shows
 # One request to stop can arrive twice. A signal that repeats the first within these seconds is not a second one.
@@ -26,12 +29,16 @@ REPEAT_SECONDS = 0.1  # `timeout` signals its child, and then the child's proces
 FORWARDED_REPEAT_SECONDS = 2.0  # Slurm signals all processes of a job, and a launcher forwards its signal to the ranks
 # These variables show such a launcher: torchrun or --processes, Open MPI's mpirun, and MPICH's.
 FORWARDING_LAUNCHER_VARIABLES = ("TORCHELASTIC_RESTART_COUNT", OPEN_MPI[0], MPICH[0])
+# asyncio.run, and a notebook's cell with `await`, handle SIGINT only to cancel their task at its next `await`.
+EVENT_LOOP_MODULES = ("asyncio.runners", "ipykernel.ipkernel")
+NOTE_SECONDS = 1.0  # for the last note of a process that is stuck
 
 
 class StopSignals:
     """A context that catches signals, except those that the program handles itself. It needs the main thread.
 
-    A second signal is not deferred: SIGINT raises `KeyboardInterrupt`, and any other ends the process.
+    A second signal is not deferred: SIGINT raises `KeyboardInterrupt`, and any other ends the process. With a
+    `stall_limit`, one SIGTERM also ends a process that is stuck.
 
     Attributes
     ----------
@@ -39,9 +46,11 @@ class StopSignals:
         The first signal that has arrived.
     """
 
-    def __init__(self, *numbers: int) -> None:
+    def __init__(self, *numbers: int, stall_limit: StallLimit | None = None) -> None:
         self.received: int | None = None
         self._numbers = numbers
+        self._stall_limit = stall_limit
+        self._has_exited = Event()
         self._received_at = 0.0
         self._has_handled_one = False
         self._previous_handlers: dict[int, Any] = {}
@@ -54,25 +63,27 @@ class StopSignals:
         if not numbers or current_thread() is not main_thread():
             return self
         self._reader, self._writer = socket.socketpair()
+        self._reader.setblocking(True)  # whatever the program has passed to socket.setdefaulttimeout
         self._writer.setblocking(False)
         self._previous_wakeup = signal.set_wakeup_fd(self._writer.fileno())
         self._thread = Thread(target=self._read_signals, args=(numbers,), name="topokit signals", daemon=True)
         self._thread.start()
         self._previous_handlers = {number: signal.signal(number, self._handle) for number in numbers}
-        _active.append(self)
+        fork_signals.restorers.append(self._restore_handlers)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self not in _active:
+        if self._restore_handlers not in fork_signals.restorers:  # no handler was replaced, or this is a forked child
             return
+        self._has_exited.set()
         self._restore_handlers()
+        fork_signals.restorers.remove(self._restore_handlers)
         self._writer.send(b"\0")  # ends the thread
         self._thread.join()
         self._writer.close()
         self._reader.close()
 
     def _restore_handlers(self) -> None:
-        _active.remove(self)
         signal.set_wakeup_fd(self._previous_wakeup)
         for number, handler in self._previous_handlers.items():
             if signal.getsignal(number) == self._handle:  # otherwise the program has installed its own meanwhile
@@ -94,7 +105,18 @@ class StopSignals:
             self._record(number)
             if number != signal.SIGINT and has_read_one and not self._is_repeat(number):
                 os._exit(128 + number)
+            if number == signal.SIGTERM and not has_read_one and self._stall_limit is not None:
+                Thread(target=self._end_if_stuck, args=(self._stall_limit,), name="topokit stalls", daemon=True).start()
             has_read_one = True
+
+    def _end_if_stuck(self, limit: StallLimit) -> None:
+        if not limit.wait_for_stall(self._has_exited):
+            return
+        note = f"note: terminated without saving, because the run has made no progress for {limit.seconds:.0f} s"
+        writer = Thread(target=_log_and_flush, args=(note,), daemon=True)  # the run may be stuck in writing to the log
+        writer.start()
+        writer.join(NOTE_SECONDS)
+        os._exit(TERMINATED)
 
     def _record(self, number: int) -> None:
         if self.received is None:
@@ -116,22 +138,13 @@ class StopSignals:
 
 def _is_handled_by_program(number: int) -> bool:
     handler = signal.getsignal(number)
-    if number == signal.SIGINT:  # a shell starts its background jobs with SIGINT ignored, which is no choice of theirs
-        return handler not in (signal.default_int_handler, signal.SIG_DFL, signal.SIG_IGN)
-    return handler != signal.SIG_DFL
-
-
-_active: list[StopSignals] = []
-
-
-def _restore_handlers_in_child() -> None:
-    """Give a forked child the usual handlers. Otherwise `multiprocessing` could not end it, but would stop the run."""
-    while _active:
-        _active[-1]._restore_handlers()
-
-
-if hasattr(os, "register_at_fork"):  # Windows does not fork
-    os.register_at_fork(after_in_child=_restore_handlers_in_child)
+    if number != signal.SIGINT:
+        return handler != signal.SIG_DFL
+    function = handler.func if isinstance(handler, partial) else handler
+    if getattr(function, "__module__", None) in EVENT_LOOP_MODULES:
+        return False
+    # A shell starts its background jobs with SIGINT ignored, which is no choice of theirs.
+    return handler not in (signal.default_int_handler, signal.SIG_DFL, signal.SIG_IGN)
 
 
 class StoppedBySignal(BaseException):
@@ -139,9 +152,9 @@ class StoppedBySignal(BaseException):
 
 
 @contextmanager
-def deferring_signals(*numbers: int) -> Iterator[StopSignals]:
+def deferring_signals(*numbers: int, stall_limit: StallLimit) -> Iterator[StopSignals]:
     """Defer SIGINT or SIGTERM to the end of the block. Then raise `KeyboardInterrupt`, or terminate the process."""
-    signals = StopSignals(*numbers)
+    signals = StopSignals(*numbers, stall_limit=stall_limit)
     message = ""
     try:
         with signals:
@@ -169,9 +182,18 @@ def report_stop(number: int, text: str, report: Callable[[str], None]) -> None:
         NoteLogger()(f"note: terminated {text}")
 
 
-def _terminate() -> NoReturn:
+def _log_and_flush(note: str) -> None:
+    NoteLogger()(note)
+    _flush_output()
+
+
+def _flush_output() -> None:
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError, AttributeError):  # it is closed or missing
             stream.flush()
+
+
+def _terminate() -> NoReturn:
+    _flush_output()
     signal.raise_signal(signal.SIGTERM)
     raise SystemExit(TERMINATED)  # the first process of a container ignores signals without a handler
