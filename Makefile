@@ -55,7 +55,7 @@ docs: .venv/ready
 	$(BIN)/zensical build --clean --strict
 
 clean:
-	rm -rf .venv .venv-floors .venv-oldest .venv-oldest-torch .venv-newest .venv-peers .cache build dist demo demo-text *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-floors .venv-trainer-floors .venv-oldest .venv-oldest-torch .venv-newest .venv-peers .cache build dist demo demo-text *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 
 # Benchmarks and reproductions
 
@@ -89,7 +89,7 @@ reproduce: .venv/ready
 
 # The parts of the test commands
 
-.PHONY: types all-types core unit integrations rounding hashes floors oldest oldest-torch newest slow timed
+.PHONY: types all-types core unit integrations rounding hashes floors core-floors trainer-floors oldest oldest-torch newest slow timed
 
 # mypy has a low priority, so that it uses the time in which tests wait. The callbacks need their libraries' types.
 types: .venv/test
@@ -106,8 +106,8 @@ DURATIONS = --durations 10 --junitxml build/durations/$@.xml
 WORKERS ?= 3
 PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(DURATIONS)
 IN_PARALLEL = $(BIN)/pytest $(PARALLEL)
-core unit integrations rounding floors oldest oldest-torch newest slow timed: export OMP_NUM_THREADS = 1
-core unit integrations rounding floors oldest oldest-torch newest slow timed: export PYTHONDONTWRITEBYTECODE =
+core unit integrations rounding core-floors trainer-floors oldest oldest-torch newest slow timed: export OMP_NUM_THREADS = 1
+core unit integrations rounding core-floors trainer-floors oldest oldest-torch newest slow timed: export PYTHONDONTWRITEBYTECODE =
 # These tests rarely wait, so a third worker would only repeat the imports.
 core unit: WORKERS = 2
 unit: .venv/test
@@ -143,14 +143,23 @@ hashes:
 		else echo "hashes: skipped $$python, which is not installed; PYTHONS takes the paths of interpreters"; fi; \
 	done; exit $${status:-0}
 
-# Runs the commands that need no PyTorch with the oldest dependencies that pyproject.toml allows.
-# Those versions have no wheels for Python 3.13; FLOOR_PYTHON=python3.11 selects an older interpreter.
+# Runs topokit with the oldest dependencies that pyproject.toml allows. Those versions have no wheels for Python 3.13.
+floors: core-floors trainer-floors
+
+# The commands that need no PyTorch. FLOOR_PYTHON=python3.11 selects an older interpreter.
 FLOOR_PYTHON ?= $(PYTHON)
-floors: export PYTHONPATH = $(CURDIR):$(CURDIR)/trainer:$(CURDIR)/cli
-floors:
+core-floors trainer-floors: export PYTHONPATH = $(CURDIR):$(CURDIR)/trainer:$(CURDIR)/cli
+core-floors:
 	@if $(FLOOR_PYTHON) -c 'import sys; sys.exit(sys.version_info >= (3, 13))'; then \
-		$(MAKE) .venv-floors/ready && .venv-floors/bin/python tests/support/commands/at_floors.py; \
-	else echo "floors: skipped, since they need Python 3.11 or 3.12; set FLOOR_PYTHON"; fi
+		$(MAKE) .venv-floors/ready && .venv-floors/bin/python tests/support/commands/at_floors.py core; \
+	else echo "core-floors: skipped, since they need Python 3.11 or 3.12; set FLOOR_PYTHON"; fi
+
+# Training, with the PyTorch of .venv. Two versions of numba would overwrite each other's compiled kernels.
+trainer-floors: export NUMBA_CACHE_DIR = $(CURDIR)/.venv-trainer-floors/numba
+trainer-floors: .venv/demo
+	@if $(BIN)/python -c 'import sys; sys.exit(sys.version_info >= (3, 13))'; then \
+		$(MAKE) .venv-trainer-floors/ready && .venv-trainer-floors/bin/python tests/support/commands/at_floors.py trainer; \
+	else echo "trainer-floors: skipped, since they need a .venv of Python 3.11 or 3.12"; fi
 
 # Runs the callbacks with the oldest versions of their libraries that pyproject.toml allows.
 # pytest would look in those versions for the plugins that newer ones announce.
@@ -202,13 +211,19 @@ INSTALL_EXTRAS = $(INSTALL) --constraint .venv/constraints.txt --editable
 
 .venv-floors/ready: pyproject.toml
 	test -x .venv-floors/bin/python || $(FLOOR_PYTHON) -m venv .venv-floors
-	.venv-floors/bin/pip install --quiet --no-compile --only-binary :all: $$($(FLOOR_PYTHON) tests/support/commands/at_floors.py --pins)
+	.venv-floors/bin/pip install --quiet --no-compile --only-binary :all: $$($(FLOOR_PYTHON) tests/support/commands/at_floors.py --pins core)
 	touch $@
 
 # $(call overlay,FOLDER) creates an environment that takes from .venv every package that is not installed in it.
 packages = "$$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
 overlay = $(BIN)/python -m venv --clear --without-pip $(1) \
 	&& printf 'import site; site.addsitedir("%s")\n' $(call packages,.venv) > $(call packages,$(1))/overlay.pth
+
+.venv-trainer-floors/ready: .venv/demo
+	$(call overlay,$(@D))
+	$(@D)/bin/python -m pip install --quiet --no-compile --no-warn-conflicts --only-binary :all: \
+		$$($(BIN)/python tests/support/commands/at_floors.py --pins trainer)
+	touch $@
 
 # The packages of .venv that need a newer transformers or huggingface_hub are hidden. TRL's floor is its pinned version.
 .venv-oldest/ready: .venv/ready

@@ -1,13 +1,14 @@
-"""Run the commands that need no PyTorch with the oldest versions that `pyproject.toml` allows: `make floors`.
+"""Run topokit with the oldest versions that `pyproject.toml` allows: `make floors`.
 
-With ``--pins`` it prints those versions for pip, or those of the development packages that follow.
-It needs no pytest, so that the environment stays small.
+``core`` runs the commands that need no PyTorch, and ``trainer`` trains. With ``--pins``, it prints the versions of
+that part for pip, or those of the development packages that follow. It needs no pytest.
 """
 
 import io
 import json
 import re
 import shlex
+import subprocess
 import sys
 import tomllib
 from contextlib import chdir, redirect_stderr, redirect_stdout
@@ -43,10 +44,27 @@ COMMANDS = [
     ("analyze ring.npz --html ring.html", "wrote ring.html"),
 ]
 
+TRAIN = "train ring -n 4 --checkpoint-every 2"
+# Together, they use every package of the extra `train`.
+TRAINING_COMMANDS = [
+    (f"{TRAIN} --steps 2 --out run", "accuracy"),
+    (f"{TRAIN} --steps 4 --out run", "resuming after step 2"),
+    (f"{TRAIN} --steps 2 --out ranks --processes 2", "accuracy"),
+    (f"{TRAIN} --steps 4 --out ranks --processes 2", "resuming after step 2"),
+    (f"{TRAIN} --steps 2 --message-dtype int8", "accuracy"),
+    (f"{TRAIN} --steps 2 --algorithm diloco --local-steps 2 --outer-compressor int:4", "accuracy"),
+    (f"{TRAIN} --steps 2 --problem logistic --data-path samples.svm", "loss"),
+]
 
-def floors():
-    """Return the lowest allowed version of each package that the core, its plots and its SDP need."""
-    return floors_of(PROJECT["dependencies"]) | floors_of_extra("plot") | floors_of_extra("sdp")
+
+def floors(part):
+    """Return the lowest allowed version of each package that a part needs. `make oldest-torch` tests PyTorch's."""
+    core = floors_of(PROJECT["dependencies"])
+    if part == "core":
+        return core | floors_of_extra("plot") | floors_of_extra("sdp")
+    trainer = core | floors_of_extra("train") | {"cryptography": floors_of_extra("elastic")["cryptography"]}
+    del trainer["torch"]
+    return trainer
 
 
 def floors_of_extra(name):
@@ -68,23 +86,58 @@ def run(command):
     return status, output.read()
 
 
-def check():
-    for package, floor in floors().items():
-        assert version(package) in (floor, f"{floor}.0"), f"{package} is {version(package)}, not {floor}"
+def run_in_new_process(command):
+    """Like `run`. A run with several processes must be the first that its process starts."""
+    arguments = [sys.executable, "-m", "topokit_cli", *shlex.split(command)]
+    done = subprocess.run(arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=600)
+    return done.returncode, done.stdout
+
+
+def run_all(commands, run_command):
+    """Exit with the output of the commands that fail."""
     failed = []
-    with TemporaryDirectory() as folder, chdir(folder):
-        for command, expected in COMMANDS:
-            status, output = run(command)
-            if status or expected not in output:
-                failed.append(f"topokit {command}: status {status}, expected {expected!r} in\n{output}")
+    for command, expected in commands:
+        status, output = run_command(command)
+        if status or expected not in output:
+            failed.append(f"topokit {command}: status {status}, expected {expected!r} in\n{output}")
     if failed:
         sys.exit("\n".join(failed))
-    print(f"{len(COMMANDS)} commands work with {json.dumps(floors())}")
+
+
+def check_trainer():
+    from safetensors.numpy import load_file
+
+    from topokit_trainer.elastic.connections.invitation import Invitation
+    from topokit_trainer.elastic.connections.tls import tls_of
+
+    Path("samples.svm").write_text("".join(f"{(-1) ** k} 1:{k % 3} 2:{k % 5}\n" for k in range(40)))
+    run_all(TRAINING_COMMANDS, run_in_new_process)
+    alone, on_ranks = (load_file(next(Path(out).rglob("model.safetensors"))) for out in ("run", "ranks"))
+    assert alone.keys() == on_ranks.keys()
+    assert tls_of(Invitation(("127.0.0.1", 29510))).client.get_ciphers()
+
+
+def check(part):
+    for package, floor in floors(part).items():
+        assert version(package) in (floor, f"{floor}.0", f"{floor}.0.0"), (
+            f"{package} is {version(package)}, not {floor}"
+        )
+    with TemporaryDirectory() as folder, chdir(folder):
+        if part == "core":
+            run_all(COMMANDS, run)
+        else:
+            check_trainer()
+    print(f"the {part} works with {json.dumps(floors(part))}")
+
+
+def pins(names):
+    if names in (["core"], ["trainer"]):
+        return floors(names[0])
+    return {package: floors_of_extra("dev")[package] for package in names}
 
 
 if __name__ == "__main__":
-    if sys.argv[1:2] == ["--pins"]:
-        pins = {package: floors_of_extra("dev")[package] for package in sys.argv[2:]} or floors()
-        print(*(f"{package}=={floor}" for package, floor in pins.items()))
+    if sys.argv[1] == "--pins":
+        print(*(f"{package}=={floor}" for package, floor in pins(sys.argv[2:]).items()))
     else:
-        check()
+        check(sys.argv[1])
