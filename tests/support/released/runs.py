@@ -15,11 +15,13 @@ import os
 import platform
 import re
 import shutil
+import signal
 import socket
 import sys
 import tarfile
 import time
 import warnings
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -33,8 +35,8 @@ from topokit_trainer import TrainConfig, train
 from support.released.compressors import random_entries, signs
 
 RELEASED = Path(__file__).resolve().parents[2] / "data" / "released"
-RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced", "beedcdc", "805568e", "53790fec", "0ff35776"]
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH = RELEASES
+RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced", "beedcdc", "805568e", "53790fec", "0ff35776", "24bf7727"]
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH = RELEASES
 STEPS = 24
 
 
@@ -50,6 +52,10 @@ def unpack(release, folder):
 
 
 def designed(topology, nodes):
+    if topology == "added-links":
+        from topokit import add_edges
+
+        return add_edges("path", 1, nodes=nodes).schedule
     if topology == "tree-packing":
         return design(topology, nodes, network=Network.loads(LINKS), message_bytes=1e8)
     return design(topology, nodes, **{"active": 4} if topology == "teleportation" else {})
@@ -87,6 +93,8 @@ SCHEDULES = {
     "teleportation.json": (FIRST, "teleportation", 8),
     "trees.json": (FOURTH, "tree-packing", 4),
     "trees.npz": (FOURTH, "tree-packing", 4),
+    "added-links.json": (NINTH, "added-links", 6),
+    "added-links.npz": (NINTH, "added-links", 6),
 }
 INVITATION = ("oslo.example.org", 29510), bytes(range(20))  # an address, and a secret that belongs to no run
 LINKS = """host,nodes,send,receive,inside
@@ -185,6 +193,10 @@ RUNS = {
     "choco-sgd,function": (EIGHTH, 1, "ring", 4, {"compressor": signs}),
     "choco-sgd,partial": (EIGHTH, 1, "ring", 4, {"compressor": partial(random_entries, share=0.3)}),
     "squarm-sgd,function": (EIGHTH, 1, "ring", 4, {"compressor": signs, "momentum": 0.9}),
+    "choco-sgd,function,ranks": (NINTH, 2, "ring", 6, {"compressor": partial(random_entries, share=0.1)}),
+    "dsgd,added-links": (NINTH, 1, "added-links", 6, {}),
+    "dsgd,stopped": (NINTH, 1, "ring", 4, {"momentum": 0.9}),
+    "dsgd,stopped,ranks": (NINTH, 3, "ring", 6, {"momentum": 0.9}),
 }
 
 
@@ -207,12 +219,25 @@ def resume_trainer(name, out):
 
 
 def store_run(name, folder, scratch):
+    def copy_folder():
+        shutil.copytree(scratch / name, folder / name)
+        shutil.copytree(scratch / name, scratch / f"{name},resumed")
+
     def copy_as_if_killed(line):
         if re.match(r"\s*step\s+18\b", line):
-            shutil.copytree(scratch / name, folder / name)
-            shutil.copytree(scratch / name, scratch / f"{name},resumed")
+            copy_folder()
 
-    run_trainer(name, scratch / name, report=copy_as_if_killed)
+    def press_ctrl_c(step):
+        if step == 14:
+            signal.raise_signal(signal.SIGINT)
+
+    if "stopped" not in name:
+        run_trainer(name, scratch / name, report=copy_as_if_killed)
+        return
+    with suppress(KeyboardInterrupt):
+        run_trainer(name, scratch / name, on_step=press_ctrl_c)
+    if os.environ.get("RANK", "0") == "0":
+        copy_folder()
 
 
 def store_resumed_run(name, folder, scratch):
@@ -273,6 +298,7 @@ MIXERS = {
     "quasi-global": (SEVENTH, 4, "ring", {"momentum_mixing": "quasi-global"}, None),
     "function,layers": (EIGHTH, 3, "ring", {"compressor": signs}, None),
     "partial,layers": (EIGHTH, 3, "ring", {"compressor": partial(random_entries, share=0.3)}, None),
+    "rare-entries,layers": (NINTH, 4, "ring", {"compressor": partial(random_entries, share=0.1)}, None),
 }
 
 
@@ -450,7 +476,7 @@ def store_site(name, folder, scratch, address):
     def after_step(mixer):
         if site == "a" and mixer.step == 5:
             invitation.touch()
-            time.sleep(3)  # for the last site to reach the lighthouse
+            time.sleep(15)  # for the last site to compile its kernels, and to reach the lighthouse
         if site == "a" and mixer.step == 13:
             torch.save(mixer.state_dict(), folder / f"{name}.pt")
 
