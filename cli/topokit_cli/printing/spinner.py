@@ -15,6 +15,22 @@ SHOW_AFTER_SECONDS = 1.0  # seconds without output after which the line appears
 REDRAW_SECONDS = 0.2  # seconds between two frames
 
 
+def shorten(line: str, width: int) -> str:
+    """Drop the last clauses of a line until it fits. If the first is too long, drop words, so that no number is cut.
+
+    Examples
+    --------
+    >>> shorten("gap 0.125, no graph has a gap above 0.25", 38), shorten("search 1: gap 0.125", 17)
+    ('gap 0.125', 'search 1: gap ...')
+    """
+    while len(line) > width and ", " in line:
+        line = line.rpartition(", ")[0]
+    if len(line) <= width:
+        return line
+    words = line[: width - len("...")].rpartition(" ")[0]
+    return f"{words} ..."[:width]
+
+
 class Spinner:
     """A line on standard error that a thread redraws, so that a computation need not report anything.
 
@@ -58,7 +74,7 @@ class Spinner:
                 if not done.is_set() and now - self._last_output_time >= SHOW_AFTER_SECONDS:
                     line = ""
                     if self.text:
-                        line = f"{next(frames)} [{now - start:.0f} s] {self.text}"[: terminal_width() - 1]
+                        line = shorten(f"{next(frames)} [{now - start:.0f} s] {self.text}", terminal_width() - 1)
                     self._draw(line)
 
     def _draw(self, line: str) -> None:
