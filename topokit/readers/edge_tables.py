@@ -49,6 +49,7 @@ class ReadOptions(NamedTuple):
     round_length: RoundLength | None = None
     is_graph: bool = False  # whether the user passed it as a graph, or with a rule for its weights
     merges: bool = False  # whether only the union of all rounds is needed
+    returns_weights: bool = False  # whether each edge must have a single weight, whichever rule follows
     may_be_apart: bool = False  # whether one doubly stochastic matrix need not connect its nodes
     uses_rates: bool = True  # whether headings and attributes such as "loss" give the links' rates
 

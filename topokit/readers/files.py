@@ -96,8 +96,8 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
     Raises
     ------
     GraphError
-        If the file is missing or malformed, its suffix is unknown, or you pass `directed` for a format that specifies
-        it.
+        If the file is missing or malformed, its suffix is unknown, an edge has two weights, or you pass `directed` for
+        a format that specifies it.
 
     See Also
     --------
@@ -121,7 +121,8 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
         data = read_bytes(path)
     except InputError as error:
         raise GraphError(str(error)) from None
-    graph = links_of_file(path, data, ReadOptions(directed, header, is_graph=True, merges=True)).as_one_graph()
+    options = ReadOptions(directed, header, is_graph=True, merges=True, returns_weights=True)
+    graph = links_of_file(path, data, options).as_one_graph()
     _unpack_own_attributes(graph)
     return graph
 

@@ -173,9 +173,11 @@ class GraphBuilder:
         self._drop_unweighted_self_loops()
         losses: dict[tuple[Hashable, Hashable], float] = {}
         dropped_pairs_note = ""
+        was_directed = self.directed
         if self.rate_cells:
             losses, dropped_pairs_note = self._keep_working_links()
-        graph = self._build_graph(names)
+        # Two directions with weights of their own are no parallel edges, so their rates must not merge them.
+        graph = self._build_graph(names, needs_one_weight=self.options.returns_weights or self.directed != was_directed)
         nx.set_edge_attributes(graph, losses, "loss")
         keep_edge_attributes(graph, ((names[u], names[v], data) for u, v, data in self.edge_attributes))
         warn_user(dropped_pairs_note)
@@ -304,32 +306,39 @@ class GraphBuilder:
             f"{place}: {example!r} is not a number, unlike most nodes: all nodes are read as names and renumbered"
         )
 
-    def _build_graph(self, names: Mapping[Hashable, Any]) -> Graph:
-        """Build the networkx graph from the collected nodes and edges. Duplicate edges are merged."""
+    def _build_graph(self, names: Mapping[Hashable, Any], *, needs_one_weight: bool) -> Graph:
+        """Build the networkx graph from the collected nodes and edges. Duplicate edges are merged.
+
+        If their weights differ, the edge gets the tuple of them, which only rules that use the weights notice.
+        """
         graph: Graph = nx.DiGraph() if self.directed else nx.Graph()
         graph.add_nodes_from((names[name], data) for name, data in self.nodes.items())
-        places: dict[Any, str] = {}
-        duplicates: list[str] = []
-        for u, v, place, weight in self.edges:
-            data = {} if weight is None else {"weight": weight}
-            if not graph.has_edge(u, v):
-                graph.add_edge(u, v, **data)
-                places[u, v] = place
-                continue
-            earlier_place = places.get((u, v)) or places[v, u]
-            if graph.edges[u, v] != data:
-                raise GraphError(
-                    f"{place}: the edge {u} - {v} was given with another weight before, in {earlier_place}"
-                )
-            if earlier_place == place:
-                duplicates.append(f"{u} - {v}")
-            else:
-                duplicates.append(f"{u} - {v}, in {earlier_place} and {place}")
+        listings: dict[object, list[NamedEdge]] = {}
+        duplicates = []
+        for edge in self.edges:
+            u, v, place, _ = edge
+            listed = listings.setdefault((u, v) if self.directed else frozenset((u, v)), [])
+            listed.append(edge)
+            if len(listed) > 1:
+                places = "" if listed[0].place == place else f", in {listed[0].place} and {place}"
+                duplicates.append(f"{u} - {v}{places}")
+        conflicts = []
+        for listed in listings.values():
+            first = listed[0]
+            weight = first.weight
+            other = next((edge for edge in listed if edge.weight != weight), None)
+            if other is not None:  # as for other attributes, a user's weighting gets all values
+                conflicts.append(_describe_conflict(first, other))
+                weight = tuple(edge.weight for edge in listed)
+            graph.add_edge(first.source, first.target, **({} if weight is None else {"weight": weight}))
+        if conflicts and needs_one_weight:
+            raise GraphError(conflicts[0])
         if duplicates and not self.rounds:
             self.notes.append(
                 f"{count(len(duplicates), 'edge')} given more than once, the first {duplicates[0]}: duplicates were "
                 "merged"
             )
+        self.notes += conflicts[:1]
         return graph
 
     def _warn_of_missing_reverse_rows(self, graph: Graph) -> None:
@@ -355,6 +364,14 @@ class GraphBuilder:
             if other != name:
                 difference = "case" if other.casefold() == name.casefold() else "spelling"
                 self.notes.append(f"{other} and {name} differ only in {difference}: treated as two nodes")
+
+
+def _describe_conflict(first: NamedEdge, other: NamedEdge) -> str:
+    """Say where an edge has two weights. The parallel edges of a multigraph have no places of their own."""
+    edge = f"the edge {other.source} - {other.target}"
+    if first.place == other.place:
+        return f"{edge} has parallel edges with different weights; to use the weights, merge these edges into one"
+    return f"{other.place}: {edge} was given with another weight before, in {first.place}"
 
 
 def _parse_weight(value: Any, place: str) -> Fraction | float:

@@ -26,6 +26,10 @@ MAX_EXACT_DENOMINATOR = 1 << 20  # floats that are multiples of 1 / MAX_EXACT_DE
 
 def _parse_weight(value: Any, source: int, target: int) -> Fraction | float:
     """Parse one weight. Fractions, integers and multiples of 1 / MAX_EXACT_DENOMINATOR are exact; others are floats."""
+    if isinstance(value, tuple):  # see `GraphBuilder`
+        raise GraphError(
+            f"the edge {source} -> {target} has several weights; keep one, or choose a rule such as metropolis"
+        )
     with suppress(TypeError, ValueError, ZeroDivisionError, OverflowError):
         exact = isinstance(value, Fraction | int) or (isinstance(value, str) and "/" in value)
         number = Fraction(value) if exact else float(value)
