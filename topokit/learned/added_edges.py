@@ -2,6 +2,7 @@
 
 That search rates its moves by a barrier, which only approximates the objective. With few movable edges, it is
 affordable to compute the objective itself after the best-rated moves, so the best graph is then improved in that way.
+So are the edges of `fiedler_rule`, if they are better.
 """
 
 from __future__ import annotations
@@ -13,11 +14,12 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from heapq import heappop, heappush
 from itertools import islice
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
 from topokit.learned.barrier import START_SLACK, SpectralBarrier
+from topokit.learned.fiedler_rule import add_edges_greedily
 from topokit.learned.graphs import learn
 from topokit.learned.limits import Limits
 from topokit.learned.moves import EdgeListGraph, GraphBatch, candidate_moves
@@ -25,6 +27,7 @@ from topokit.learned.objectives import SLEM_TOLERANCE, GraphObjective, objective
 from topokit.learned.restarts import round_cost
 from topokit.matrix import BoolArray, IntArray
 from topokit.system.search import Search, Stopped, Tell, deadline_of
+from topokit.system.threads import limit_blas_threads
 
 MAX_NODES_WITH_RESTARTS = 500  # on more nodes, one restart takes many seconds
 RESTARTS_TIME_SHARE = 0.8  # share of the time limit for the restarts; the rest is for improving the best graph
@@ -84,18 +87,44 @@ def learn_added_edges(
     restarts = None  # as many as `learn` chooses
     if _adds_one_of_few_pairs(limits, cost_function) or (time_limit is None and limits.nodes > MAX_NODES_WITH_RESTARTS):
         restarts = 1
-    if time_limit is not None:
-        time_limit *= RESTARTS_TIME_SHARE
-    found = learn(
-        limits, objective, seed=seed, time_limit=time_limit, searches=restarts, workers=workers, progress=progress
-    )
-    search.offer(frozenset((u, v) for u, v in found.edges.tolist() if not limits.fixed_pairs[u, v]), found.value)
-    if found.stopped in ("time", "interrupt"):
-        search.stopped = found.stopped
-    if found.stopped != "interrupt":
-        with search.running(limits.nodes):
-            _Refinement(limits, cost_function, search, np.random.default_rng(seed)).run()
+    greedy = _greedy_start(limits, cost_function, search)  # first, because the restarts may use up the time
+    starts = [greedy]
+    if search.timed_out and math.isfinite(greedy.cost):
+        search.stopped = "time"
+    else:
+        time_left = None if search.time_left is None else RESTARTS_TIME_SHARE * search.time_left
+        found = learn(
+            limits, objective, seed=seed, time_limit=time_left, searches=restarts, workers=workers, progress=progress
+        )
+        choice = frozenset((u, v) for u, v in found.edges.tolist() if not limits.fixed_pairs[u, v])
+        starts.insert(0, _Start(choice, found.value))
+        if found.stopped in ("time", "interrupt"):
+            search.stopped = found.stopped
+    if time_limit is not None:  # there may be time to improve only one of them
+        starts = [min(starts, key=lambda start: start.cost)]
+    for start in starts:
+        is_better = search.cost is None or start.cost < search.cost - _min_gain(cost_function)
+        if is_better and search.offer(*start) and search.stopped != "interrupt":
+            with search.running(limits.nodes):
+                _Refinement(limits, cost_function, search, np.random.default_rng(seed)).run()
     return np.array(sorted(search.best), dtype=np.int64).reshape(-1, 2), search.stopped
+
+
+class _Start(NamedTuple):
+    choice: Choice
+    cost: float
+
+
+def _greedy_start(limits: LimitsWithFixedEdges, objective: GraphObjective, search: Search[Choice]) -> _Start:
+    """Return the edges of the Fiedler vector's rule. Their cost is infinite if they leave the graph disconnected."""
+    with limit_blas_threads(limits.nodes):
+        added = add_edges_greedily(limits, limits.fixed_edges, search.final_deadline)
+        cost = objective.cost(EdgeListGraph(limits.nodes, np.concatenate((limits.fixed_edges, added))))
+    return _Start(frozenset((u, v) for u, v in added.tolist()), cost)
+
+
+def _min_gain(objective: GraphObjective) -> float:
+    return MIN_GAIN if objective.has_fixed_weights else SLEM_TOLERANCE
 
 
 def _adds_one_of_few_pairs(limits: LimitsWithFixedEdges, objective: GraphObjective) -> bool:
@@ -114,7 +143,7 @@ class _Refinement:
         self.objective = objective
         self.search = search
         self.rng = rng
-        self.min_gain = MIN_GAIN if objective.has_fixed_weights else SLEM_TOLERANCE
+        self.min_gain = _min_gain(objective)
         self.evaluated = {search.best}
         self.costs: set[float] = set()  # of the choices that were put on the heap
         # A heap of the choices whose moves were not tried yet, with their costs. Ties go to the earliest.

@@ -277,7 +277,7 @@ def _factorized_inverse(L: sparse.csr_array) -> tuple[MatVec, int] | None:
     return solve, 8 * factors.L.nnz
 
 
-def rough_fiedler_vector(L: sparse.csr_array) -> FloatArray | None:
+def rough_fiedler_vector(L: sparse.csr_array, tolerance: float = EIGENVECTOR_TOLERANCE) -> FloatArray | None:
     """Return roughly the eigenvector of mu_2 of a connected graph's Laplacian, or None if that takes too long."""
     nodes = L.shape[0]
     inverse = None
@@ -285,10 +285,10 @@ def rough_fiedler_vector(L: sparse.csr_array) -> FloatArray | None:
         inverse = _factorized_inverse(L)
     if inverse is not None:
         solve, _ = inverse
-        return smallest_eigenvector(lambda x: -solve(x), nodes, EIGENVECTOR_TOLERANCE, MAX_INVERSE_STEPS)
+        return smallest_eigenvector(lambda x: -solve(x), nodes, tolerance, MAX_INVERSE_STEPS)
     max_steps = int(MAX_EIGENVECTOR_WORK / (L.nnz + 8 * nodes))
     shift = L.diagonal().mean()  # moves the eigenvalue 0 of the constant vector to the middle of the spectrum
-    return smallest_eigenvector(lambda x: L @ x + shift * x.mean(), nodes, EIGENVECTOR_TOLERANCE, max_steps)
+    return smallest_eigenvector(lambda x: L @ x + shift * x.mean(), nodes, tolerance, max_steps)
 
 
 def _bound_fiedler_by_inverse(L: sparse.csr_array, largest: float, settings: LanczosSettings) -> Interval | None:
