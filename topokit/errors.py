@@ -103,9 +103,11 @@ def by_name(message: str, labels: Sequence[int | str] | None) -> str:
 
     def label_of(number: str) -> int | str:
         index = int(number)
-        if labels and index < len(labels):
-            return labels[index]
-        return index
+        if not labels or index >= len(labels):
+            return index
+        if labels.count(labels[index]) > 1:
+            return f"{labels[index]} (rank {index})"
+        return labels[index]
 
     def replace_match(match: re.Match[str]) -> str:
         node, source, target = match.groups()

@@ -20,6 +20,7 @@ from topokit.network.losses import LossTable, as_link_failures, measured_losses
 from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
 from topokit.schedule.claims import compute_claims
+from topokit.schedule.unused_links import unused_link_provenance
 from topokit.skew import LabelCounts
 
 FAILURE_FREE_PROVENANCE_KEYS = ("optimality", "search")  # these parts of the provenance hold only without failures
@@ -164,6 +165,7 @@ def add_failures(schedule: Schedule, link_rates: float | LinkLosses, node_rate: 
     with prefixing_errors(schedule.name):
         rule = Failing(schedule.rule, link_rates, node_rate, seed)
     provenance = {key: value for key, value in schedule.provenance.items() if key not in FAILURE_FREE_PROVENANCE_KEYS}
+    provenance |= unused_link_provenance(schedule, link_rates)
     return Schedule(rule, provenance, compute_claims(rule), schedule.placement)
 
 

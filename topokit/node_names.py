@@ -7,6 +7,7 @@ has no names, with a warning if the other side has. Names that match in part are
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -19,11 +20,14 @@ from topokit.errors import InputError, did_you_mean, join_with_and
 from topokit.system.pickling import PickledWithoutCaches
 
 Name: TypeAlias = int | str
+NamePair: TypeAlias = tuple[Name, Name]
 # Float columns write integers as "1.0"; "07" is a name, not an integer.
 INTEGER_PATTERN = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
 SCIENTIFIC_INTEGER_PATTERN = re.compile(r"[0-9](\.[0-9]+)?[eE]\+0[0-9]")  # as numpy.savetxt writes integers
 PREFIX_AND_NUMBER_PATTERN = re.compile(r"([^0-9]*)([0-9]{1,18})")
 MAX_NAMES_IN_MESSAGE = 4  # the most names that a message lists
+NAME_WITH_ID = "{name} (id {id})"
+ID_BEFORE_NAME = "{id}: {name}"  # for pictures, which cut off the end of a long name
 
 
 class RowMatch(NamedTuple):
@@ -50,6 +54,8 @@ class NodeNames(PickledWithoutCaches):
         numbers in names such as gpu0, gpu2 and gpu1 have another. The graph of a file has no listing.
     is_given
         Whether the nodes are those of a user's graph. The numbers of a built-in topology mean no particular machines.
+    stored_ids
+        The id of each node in a graph whose labels repeat; see `ids`.
 
     Examples
     --------
@@ -66,6 +72,7 @@ class NodeNames(PickledWithoutCaches):
     removed: Sequence[Name] = ()
     listing: Sequence[Name] = ()
     is_given: bool = False
+    stored_ids: Sequence[Name] = ()
 
     @classmethod
     def of(cls, provenance: Mapping[str, Any], nodes: int) -> NodeNames:
@@ -84,7 +91,30 @@ class NodeNames(PickledWithoutCaches):
             removed=typed_entry("removed", list),
             listing=typed_entry("listing", list),
             is_given="graph_links" in provenance or not is_built,
+            stored_ids=typed_entry("ids", list),
         )
+
+    @cached_property
+    def ids(self) -> Sequence[Name]:
+        """A name for each node that no other has: its label, or its id in the user's graph if labels repeat there."""
+        if len(self.stored_ids) == self.nodes:
+            return self.stored_ids
+        if self.labels and not have_repeats(self.labels):
+            return self.labels
+        return range(self.nodes)
+
+    def display_names(self, template: str = NAME_WITH_ID) -> list[str]:
+        """Return the name of each node for a picture or a table. A label that several nodes share gets the id.
+
+        Examples
+        --------
+        >>> NodeNames(3, ["Relay", "Oslo", "Relay"]).display_names()
+        ['Relay (id 0)', 'Oslo', 'Relay (id 2)']
+        """
+        labels = list(map(str, self.labels or range(self.nodes)))
+        times = Counter([*labels, *map(str, self.removed)])
+        named = zip(labels, self.ids, strict=True)
+        return [template.format(name=label, id=node_id) if times[label] > 1 else label for label, node_id in named]
 
     @cached_property
     def name_lists(self) -> list[list[str]]:
@@ -228,6 +258,27 @@ def canonical_name(name: object) -> str:
     if number is not None:
         return str(number)
     return normalize("NFC", str(name))
+
+
+def have_repeats(names: Sequence[Name]) -> bool:
+    """Return whether two of the names are written alike."""
+    return len(set(map(str, names))) < len(names)
+
+
+def describe_node(name: object, node_id: object) -> str:
+    """Write a node's name, and its id if that is another; see `NodeNames.ids`."""
+    return str(name) if name == node_id else NAME_WITH_ID.format(name=name, id=node_id)
+
+
+def describe_links(names: Iterable[NamePair], ids: Iterable[NamePair]) -> list[str]:
+    """Write links so that each node can be identified.
+
+    Examples
+    --------
+    >>> describe_links([("a", "b"), ("Relay", "Relay")], [("a", "b"), (3, 4)])
+    ['a - b', 'Relay (id 3) - Relay (id 4)']
+    """
+    return [" - ".join(map(describe_node, pair, pair_ids)) for pair, pair_ids in zip(names, ids, strict=True)]
 
 
 def are_numbered_out_of_order(names: Sequence[Name]) -> bool:

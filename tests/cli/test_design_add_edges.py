@@ -5,9 +5,11 @@ import re
 import shlex
 from pathlib import Path
 
+import networkx as nx
 import pytest
 
 import topokit
+from topokit_cli.printing.spinner import shorten
 
 PATH = "source,target\na,b\nb,c\nc,d\nd,e\n"
 
@@ -136,3 +138,20 @@ def test_no_command_is_advised_that_would_drop_losses_or_given_weights(screen, c
     outcome = screen("analyze", "lab.csv", *options)
     assert "bottleneck" in outcome.stdout
     assert "--add-edges" not in outcome.stderr
+
+
+@pytest.mark.integration
+def test_the_advised_command_accepts_a_directed_file_whose_links_go_both_ways(screen, run):
+    nx.write_graphml(nx.DiGraph(nx.barbell_graph(3, 0)), "both.graphml")
+    assert_advice_starts_from_the_report(screen, run, "both.graphml")
+
+
+def test_json_has_the_ids_of_the_new_links(run):
+    assert json.loads(run("design", "path.csv", "--add-edges", 1, "--json").stdout)["added_ids"] == [["a", "e"]]
+
+
+@pytest.mark.parametrize("width", [20, 39, 79])
+def test_a_narrow_terminal_shows_whole_words_of_the_progress(width):
+    line = "/ [2 s] search 12: gap 0.123456, no graph of 50 nodes within the limits has a gap above 0.654321"
+    expected = "/ [2 s] search ..." if width == 20 else "/ [2 s] search 12: gap 0.123456"
+    assert shorten(line, width) == expected

@@ -5,10 +5,14 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
 from functools import wraps
 from typing import TYPE_CHECKING, Unpack
 
+import networkx as nx
+
 import topokit
+from topokit.analysis.bottleneck import GraphDetails
 from topokit.analysis.fields import Goal, notes_so_far
 from topokit.analysis.goals import check_goal
 from topokit.analysis.metrics import Metrics
@@ -25,12 +29,13 @@ from topokit.errors import InputError, ScheduleError, prefixing_errors, warn_use
 from topokit.facts import warn_of_ignored_rate_columns
 from topokit.graphs.edge_weights import warn_of_edge_weights
 from topokit.graphs.links import Links
+from topokit.graphs.own_nodes import pairs_of_own_nodes
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import is_matrix
 from topokit.kinds.rounding import undo_rounding
 from topokit.kinds.steps import check_rounds_per_step
-from topokit.names import ScheduleLike, Source
+from topokit.names import Name, ScheduleLike, Source
 from topokit.registry import TOPOLOGIES, WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_argument_types, is_weighting_name
@@ -111,7 +116,8 @@ def analyze(
     seed : int, default 0
         Seed of the simulated consensus.
     nodes : int, optional
-        Number of nodes. Required if `what` is the name of a topology.
+        Number of nodes. Required if `what` is the name of a topology. If other input has another number, it is
+        ignored with a warning.
     weights : str or function, optional
         The rule for the weights of a topology or a graph, such as ``"laplacian"``; see `topokit.design`.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
@@ -203,6 +209,7 @@ def analyze(
     schedule, facts = source.design(nodes, None, weights)
     schedule = facts.schedules_with_failures(schedule, seed)[0]
     schedule, loss = schedule_after_node_loss(schedule, source, inputs.without, weights=weights, facts=facts)
+    _warn_of_other_node_count(nodes, source, schedule)
     if not name:
         name = "matrix" if is_one_matrix else schedule.name
     with limit_blas_threads_for(schedule):
@@ -211,6 +218,9 @@ def analyze(
         warn_user(REPAIRED_WEIGHTS_WARNING)  # other functions remove nodes only from graphs
     notes = (*report.notes, *label_count_reading_notes(inputs.label_counts, label_counts))
     report = with_node_loss(report, loss)
+    if isinstance(what, nx.Graph) and isinstance(source.content, Links) and report.bottleneck is not None:
+        pairs = pairs_of_own_nodes(report.bottleneck.pair_ids, what, source.content)
+        report = report.having(bottleneck=replace(report.bottleneck, pairs=tuple(pairs)))
     content_hash = None if is_one_matrix else schedule.content_hash
     return report.having(hash=content_hash, goal=goal, notes=notes)
 
@@ -241,7 +251,8 @@ def lazy_report(
         memory=memory,
         rounds_per_step=rounds_per_step,
     )
-    report = Report.of(metrics.with_values(labels=schedule.labels), name=name, optimality=optimality, trees=trees)
+    metrics = metrics.with_values(labels=schedule.labels, graph_details=GraphDetails.of(schedule))
+    report = Report.of(metrics, name=name, optimality=optimality, trees=trees)
     # The disagreement assumes a gradient step before each round.
     if (
         counts is not None
@@ -281,6 +292,16 @@ def _read_source(what: ScheduleLike, inputs: Inputs, weights: WeightsLike | None
                 if isinstance(schedule, Schedule):
                     return Source.read_single(schedule, inputs)
         raise
+
+
+def _warn_of_other_node_count(nodes: int | None, source: Source, schedule: Schedule) -> None:
+    """Warn if `nodes` contradicts a graph, a file or matrices. It may count the nodes of ``without``, or not."""
+    if nodes is None or isinstance(source.content, Name) or nodes in (source.content.nodes, schedule.nodes):
+        return
+    warn_user(
+        f"{source.text} has {source.content.nodes} nodes, so nodes={nodes} was ignored; it only sets the size of a "
+        "named topology or a function"
+    )
 
 
 def _notes_on_getting_proof(schedule: Schedule, proof: AveragingProof | None) -> list[str]:
@@ -338,7 +359,8 @@ def spectral_gap(
     matrix : Schedule, str, Path, graph, matrix, or sequence of matrices
         Anything that `topokit.as_schedule` accepts.
     nodes : int, optional
-        Number of nodes. Required for the name of a topology.
+        Number of nodes. Required for the name of a topology. If other input has another number, it is ignored with a
+        warning.
     weights : str or function, optional
         The rule for the weights of a topology or a graph, such as ``"laplacian"``; see `topokit.design`.
     **keywords
@@ -407,7 +429,8 @@ def steady_distance(
     what : Schedule, str, Path, graph, matrix, or sequence of matrices
         Anything that `topokit.as_schedule` accepts.
     nodes : int, optional
-        Number of nodes. Required for the name of a topology, unless you pass `label_counts`.
+        Number of nodes. Required for the name of a topology, unless you pass `label_counts`. If other input has
+        another number, it is ignored with a warning.
     weights : str or function, optional
         The rule for the weights of a topology or a graph, such as ``"laplacian"``; see `topokit.design`.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
@@ -472,7 +495,9 @@ def _design_for_single_metric(
     what: ScheduleLike, nodes: int | None, weights: WeightsLike | None, inputs: Inputs
 ) -> tuple[Schedule, LabelCounts | None]:
     """Return the schedule and the counts. Warn if a matrix was read as links, because a number shows no notes."""
-    schedule, facts = _read_source(what, inputs, weights).design(nodes, None, weights)
+    source = _read_source(what, inputs, weights)
+    schedule, facts = source.design(nodes, None, weights)
+    _warn_of_other_node_count(nodes, source, schedule)
     if facts.links is not None and facts.links.may_be_weights and weights is None:
         warn_of_edge_weights(f"{schedule.notes[0]}; {topokit.schedule.given.GIVEN_WEIGHTS_HINT}")
     warn_of_ignored_rate_columns(facts.links, inputs.graph_header)

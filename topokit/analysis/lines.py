@@ -356,8 +356,9 @@ def _describe_cut_bound(report: ReportFields) -> str | None:
 def _describe_bottleneck(report: ReportFields) -> str | None:
     """In a graph, the split of the nodes with the fewest links per pair of nodes on different sides (sparsest cut).
 
-    Above 14 nodes, a sparser cut may exist. For trees, it is the part of the network that limits them, and the time
-    that doubling its bandwidth would save.
+    Links are weighted by their delivery rates if these differ, and by mixing weights that you gave. Above 14 nodes, a
+    sparser cut may exist. For trees, it is the part of the network that limits them, and the time that doubling its
+    bandwidth would save.
     """
     bounds = _tree_bounds(report)
     return _sentence_or_none(report.bottleneck if bounds is None else bounds.bottleneck)

@@ -7,7 +7,7 @@ from copy import copy
 from functools import cached_property
 from typing import Any, Self
 
-from topokit.analysis.bottleneck import Bottleneck, find_bottleneck
+from topokit.analysis.bottleneck import Bottleneck, GraphDetails, find_bottleneck
 from topokit.analysis.costs import CostMetrics
 from topokit.graphs.adjacency import as_csr
 from topokit.kinds import Trees
@@ -50,17 +50,19 @@ class Metrics(CostMetrics):
     """
 
     labels: Sequence[Name] | None = None  # the names of the nodes; set them with `with_values`
+    graph_details = GraphDetails()
 
     @cached_property
     def bottleneck(self) -> Bottleneck | None:
-        """The sparsest cut found in a fixed undirected graph, also if its links fail. A complete graph has none."""
+        """The sparsest cut found in a fixed undirected graph, also if its links fail."""
         rule = self.rule.base if isinstance(self.rule, Failing) else self.rule
         if rule.period != 1 or isinstance(rule, Trees) or self.copies > 1 or not self.connected:
             return None
         W = rule.round(0)
         if self.nodes > DENSE_LIMIT and translation_group_shape(as_csr(W)) is not None:
             return None  # the other metrics of such a graph have formulas, and take less time than an eigenvector
-        return find_bottleneck(W, self.labels)
+        link_failures = self.rule.link_failures if isinstance(self.rule, Failing) else 0
+        return find_bottleneck(W, self.labels, self.graph_details, link_failures)
 
     @classmethod
     def computes(cls, name: str) -> bool:

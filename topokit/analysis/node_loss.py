@@ -20,6 +20,7 @@ from topokit.graphs.links import Links, as_networkx
 from topokit.graphs.strays import remove_nodes
 from topokit.matrix.trace import union_adjacency
 from topokit.matrix.traffic import messages_of_matrix
+from topokit.node_names import describe_node
 from topokit.registry import WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import CONNECTIVITY_SAMPLE_ROUNDS
@@ -49,6 +50,8 @@ class NodeLoss:
         The spectral gap per round of the remaining links alone, and the rule that gave them new weights.
     is_repaired
         Whether the weights are those of the trainer. Otherwise, the nodes were removed before weights were computed.
+    by_id
+        If labels repeat, the same loss with the ids of the nodes in place of their names.
     """
 
     lost: tuple[Name, ...]
@@ -58,6 +61,7 @@ class NodeLoss:
     remaining_gap: float | None = field(default=None, repr=False)
     remaining_weights: str | None = field(default=None, repr=False)
     is_repaired: bool = field(default=True, repr=False)
+    by_id: NodeLoss | None = field(default=None, repr=False)
 
     @classmethod
     def between(cls, before: Schedule, after: Schedule | None, lost: Sequence[int]) -> NodeLoss:
@@ -71,23 +75,28 @@ class NodeLoss:
         >>> NodeLoss.between(ring, remove_lost_nodes(ring, [2]), [2])
         NodeLoss(lost=(2,), connected=True, parts=((0, 1, 3, 4),), added_links=((1, 3), (3, 1)))
         """
-        names = before.labels or range(before.nodes)
         living = np.delete(np.arange(before.nodes), lost).tolist()
         remaining = _link_matrix(before)[living][:, living]
-        parts: dict[int, list[Name]] = {}
+        parts: dict[int, list[int]] = {}
         _, part_of_node = connected_components(remaining, connection="strong")
         for node, part in zip(living, part_of_node, strict=True):
-            parts.setdefault(int(part), []).append(names[node])
+            parts.setdefault(int(part), []).append(node)
         added = []
         if after is not None:
             senders, receivers = (_link_matrix(after) > remaining).nonzero()
             added = sorted(zip(senders, receivers, strict=True))
-        return cls(
-            lost=tuple(names[node] for node in lost),
-            connected=len(parts) == 1,
-            parts=tuple(tuple(part) for part in parts.values()),
-            added_links=tuple((names[living[sender]], names[living[receiver]]) for sender, receiver in added),
-        )
+
+        def named_by(names: Sequence[Name]) -> NodeLoss:
+            return cls(
+                lost=tuple(names[node] for node in lost),
+                connected=len(parts) == 1,
+                parts=tuple(tuple(names[node] for node in part) for part in parts.values()),
+                added_links=tuple((names[living[sender]], names[living[receiver]]) for sender, receiver in added),
+            )
+
+        loss = named_by(before.labels or range(before.nodes))
+        by_id = named_by(before.names.ids)
+        return loss if by_id == loss else replace(loss, by_id=by_id)
 
     def differs_from_removal(self, gap: float | None) -> bool:
         """Return whether removing the nodes before computing the weights may give other links, or another `gap`."""
@@ -124,7 +133,8 @@ class NodeLoss:
         text = f"without {self._connectivity_phrase()}"
         if self.connected:
             return text
-        text += ": " + " | ".join(join_with_and(part, MAX_LISTED_NODES) for part in self.parts[:MAX_LISTED_NODES])
+        parts = map(_describe_nodes, self.parts[:MAX_LISTED_NODES], (self.by_id or self).parts)
+        text += ": " + " | ".join(join_with_and(part, MAX_LISTED_NODES) for part in parts)
         if len(self.parts) > MAX_LISTED_NODES:
             text += f" | ... ({len(self.parts)} parts)"
         return text
@@ -139,7 +149,8 @@ class NodeLoss:
 
     def _lost_nodes_phrase(self) -> str:
         noun = "nodes" if len(self.lost) > 1 else "node"
-        return f"{noun} {join_with_and(self.lost, MAX_LISTED_NODES)}"
+        lost = _describe_nodes(self.lost, (self.by_id or self).lost)
+        return f"{noun} {join_with_and(lost, MAX_LISTED_NODES)}"
 
     def _connectivity_phrase(self) -> str:
         verb = "still connect" if self.connected else "do not connect"
@@ -148,12 +159,16 @@ class NodeLoss:
     def _added_link_names(self) -> list[str]:
         """Name each added link once, also if it is used in both directions."""
         arrows: dict[tuple[Name, Name], str] = {}
-        for sender, receiver in self.added_links:
+        for sender, receiver in map(_describe_nodes, self.added_links, (self.by_id or self).added_links):
             if (receiver, sender) in arrows:
                 arrows[receiver, sender] = "<->"
             else:
                 arrows[sender, receiver] = "->"
         return [f"{sender}{arrow}{receiver}" for (sender, receiver), arrow in arrows.items()]
+
+
+def _describe_nodes(names: Sequence[Name], ids: Sequence[Name]) -> list[str]:
+    return list(map(describe_node, names, ids))
 
 
 def reweight_remaining_links(

@@ -114,9 +114,12 @@ class Report(ReportFields):
     trees : TreeProof or None
         For a schedule of trees: their number and depth, the lower bounds on their time, and the bottleneck.
     bottleneck : Bottleneck or None
-        For a fixed undirected graph: the sparsest cut found, with its number of ``links``, their ``pairs`` of names,
-        and the ``nodes`` and ``other_nodes`` on its sides. It is ``proved`` up to 14 nodes. A complete graph has none,
-        nor has a large one whose slowest eigenvector would take long beside the other metrics.
+        For a fixed undirected graph: the sparsest cut found, with its number of ``links``, their ``pairs`` of nodes,
+        and the ``nodes`` and ``other_nodes`` on its sides. It is ``proved`` up to 14 nodes. For a networkx graph, the
+        pairs are its own nodes, as in `topokit.add_edges`. ``pair_ids`` identifies the nodes even if labels repeat.
+        Links are weighted by their delivery rates if these differ, and by mixing weights that you gave; ``weighted_by``
+        says which. A complete graph of equal links has no bottleneck, nor has a large graph whose slowest eigenvector
+        would take long beside the other metrics.
     disagreement : DataDisagreement or None
         The predicted disagreement of D-SGD, if label counts were passed.
     without : NodeLoss or None
@@ -187,6 +190,7 @@ class Report(ReportFields):
             state["_rule"] = self._source.rule
             state["_label_counts"] = self._source.label_counts
             state["_labels"] = self._source.labels
+            state["_graph_details"] = self._source.graph_details
         return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -195,7 +199,8 @@ class Report(ReportFields):
         source: Metrics | ReportContext = ReportContext(**context)
         if "_rule" in state:
             metrics = Metrics(state["_rule"], label_counts=state.get("_label_counts")).with_values(**context)
-            lazy = self.of(metrics.with_values(labels=state.get("_labels")), **known)
+            details = state.get("_graph_details", metrics.graph_details)
+            lazy = self.of(metrics.with_values(labels=state.get("_labels"), graph_details=details), **known)
             known = unevaluated_fields(lazy)
             source = lazy._source
         for name, value in known.items():
@@ -273,6 +278,8 @@ class Report(ReportFields):
             values["prediction"] = prediction.to_dict()
         if self.failures:
             values["failures"] = self.failures.to_dict()
+        if self.bottleneck is not None:
+            values["bottleneck"] = self.bottleneck.to_dict()
         values |= costs_per_step(self)
         memory = context_of(self).memory
         if memory != DEFAULT_DECAY:

@@ -99,7 +99,7 @@ def schedule_after_node_loss(
     If the user has chosen the schedule's `weights`, the remaining links get their weights by the same rule. That rule
     may read the links' attributes, which come from `facts`.
     """
-    names = schedule.labels or range(schedule.nodes)
+    names: Sequence[int | str] = schedule.labels or range(schedule.nodes)
     if not without:
         return schedule, None
     if source.inputs.without:
@@ -111,6 +111,8 @@ def schedule_after_node_loss(
         find_node_by_name_or_rank(schedule.names, word) for word in split_removals_into_names(without, schedule.names)
     ]
     for node in lost:
+        if names.count(names[node]) > 1:  # it was found by its id, or there was a warning
+            continue
         name = names[node]
         if isinstance(name, int) and name != node and 0 <= name < schedule.nodes:  # the user may have meant a rank
             warn_user(f"the lost node with the name {name} has the rank {node}; for rank {name}, pass {names[name]}")

@@ -14,6 +14,7 @@ import numpy as np
 from topokit.matrix import Graph
 
 OWN_ATTRIBUTES = "topokit_own_attributes"
+NODE_ID = "topokit_id"  # if labels repeat, each node keeps its first number, also after others were removed
 
 
 class RoundAttributes(NamedTuple):
@@ -37,6 +38,7 @@ def all_attributes(data: Mapping[Any, Any]) -> dict[Any, Any]:
     """
     attributes = {**data.get(OWN_ATTRIBUTES, {}), **data}
     attributes.pop(OWN_ATTRIBUTES, None)
+    attributes.pop(NODE_ID, None)
     return attributes
 
 

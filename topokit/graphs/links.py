@@ -14,12 +14,13 @@ import numpy as np
 from topokit.errors import GraphError, count
 from topokit.graphs.adjacency import GraphLike, find_one_way_edge, sparsity_pattern
 from topokit.graphs.attributes import (
+    NODE_ID,
     OWN_ATTRIBUTES,
     RoundAttributes,
     graph_attributes,
 )
 from topokit.matrix import Graph
-from topokit.node_names import canonical_name, name_as_integer
+from topokit.node_names import canonical_name, have_repeats, name_as_integer
 from topokit.text.files import read_number
 
 WeightedEdges: TypeAlias = list[tuple[Any, Any, Any]]  # source, target, and the user's weight or None
@@ -203,7 +204,13 @@ def name_from_attributes(attributes: Mapping[str, Any]) -> str | None:
 
 
 def add_node_aliases(numbered: Graph, graph: Graph) -> None:
-    """Keep the second name of each node of `graph`, an id or a label, as the attribute ``alias`` after `relabel`."""
+    """Keep the second name of each node of `graph`, an id or a label, as the attribute ``alias`` after `relabel`.
+
+    If labels repeat, also mark each node with its number.
+    """
+    labels = [k if data.get("label") is None else data["label"] for k, data in numbered.nodes(data=True)]
+    if have_repeats(labels):
+        nx.set_node_attributes(numbered, {k: k for k in numbered}, NODE_ID)
     for k, node in enumerate(ordered_node_labels(graph)):
         attributes = numbered.nodes[k]
         names = (attributes.pop("alias", None), name_from_attributes(graph.nodes[node]), node)

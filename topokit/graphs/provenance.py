@@ -11,6 +11,7 @@ import networkx as nx
 import numpy as np
 
 from topokit.graphs.adjacency import GraphLike, sparsity_pattern
+from topokit.graphs.attributes import NODE_ID
 from topokit.graphs.links import Links, relabel
 from topokit.matrix import FloatArray, IntArray
 from topokit.node_names import NodeNames, are_numbered_out_of_order, name_as_integer
@@ -22,7 +23,7 @@ COORDINATE_NAME_PAIRS = (("x", "y"), ("longitude", "latitude"), ("lon", "lat"))
 
 
 def graph_provenance(graph: GraphLike | str | int | None, *, with_links: bool = False) -> dict[str, Any]:
-    """Return the provenance's ``labels``, ``aliases``, ``positions`` and ``graph_links``, as far as they are known.
+    """Return the provenance's ``labels``, ``aliases``, ``ids``, ``positions`` and ``graph_links``, if they are known.
 
     The links are kept if the nodes have positions, or `with_links`, for schedules whose rounds do not show the graph.
 
@@ -37,7 +38,7 @@ def graph_provenance(graph: GraphLike | str | int | None, *, with_links: bool = 
     if isinstance(graph, nx.Graph):
         if set(graph) != set(range(len(graph))):
             graph = relabel(graph)
-        entries = _label_provenance(graph) | _alias_provenance(graph) | position_provenance(graph)
+        entries = _name_provenance(graph) | position_provenance(graph)
     if with_links or "positions" in entries:
         entries |= _link_provenance(graph)
     return entries
@@ -67,7 +68,7 @@ def node_order_provenance(graph: object) -> dict[str, Any]:
 def node_names_of(links: Links) -> NodeNames:
     """Return what the nodes of a user's links are called."""
     graph = links.graph
-    entries = _label_provenance(graph) | _alias_provenance(graph) if isinstance(graph, nx.Graph) else {}
+    entries = _name_provenance(graph) if isinstance(graph, nx.Graph) else {}
     return replace(NodeNames.of({**links.provenance, **entries}, links.nodes), is_given=True)
 
 
@@ -100,10 +101,13 @@ def provenance_for_node_subset(provenance: Mapping[str, Any], nodes: int, kept: 
     labels = result.get("labels")
     if isinstance(labels, list) and len(labels) == nodes:
         result["labels"] = [labels[node] for node in kept]
+        ids = NodeNames.of(provenance, nodes).ids
+        if ids != labels:
+            result["ids"] = [ids[node] for node in kept]
     points = read_stored_positions(result, nodes)
     if points is not None:
         result["positions"] = dict(zip("xy", points[list(kept)].T.tolist(), strict=True))
-    for key in ("graph_links", "added_links"):
+    for key in ("graph_links", "added_links", "unused_links"):
         links = read_stored_links(result, nodes, key)
         if not len(links):
             continue
@@ -113,6 +117,14 @@ def provenance_for_node_subset(provenance: Mapping[str, Any], nodes: int, kept: 
         has_both_ends = (links >= 0).all(axis=1)
         result[key] = dict(zip(ENDPOINT_KEYS, links[has_both_ends].T.tolist(), strict=True))
     return result
+
+
+def _name_provenance(graph: Any) -> dict[str, Any]:
+    entries = _label_provenance(graph) | _alias_provenance(graph)
+    ids = nx.get_node_attributes(graph, NODE_ID)
+    if ids:
+        entries["ids"] = [ids[node] for node in sorted(ids)]
+    return entries
 
 
 def _label_provenance(graph: Any) -> dict[str, Any]:

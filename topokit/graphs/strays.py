@@ -56,12 +56,14 @@ def find_stray_nodes(links: Links) -> list[int]:
 
 def advice_on_strays(links: Links) -> list[str]:
     """Name the stray nodes, if there are any, and say how to remove them."""
-    names = node_labels_or_numbers(links)
-    strays = [str(names[node]) for node in find_stray_nodes(links)]
+    names = node_names_of(links)
+    display_names = names.display_names()
+    strays = [display_names[node] for node in find_stray_nodes(links)]
     if not strays:
         return []
-    words = [*map(str, node_names_of(links).removed), *strays]
-    if len(strays) > MAX_LISTED_NODES or any("," in name for name in strays):
+    words = [*map(str, names.removed), *strays]
+    has_repeated_labels = bool(names.stored_ids)
+    if len(strays) > MAX_LISTED_NODES or has_repeated_labels or any("," in name for name in strays):
         words[-len(strays) :] = [STRAYS_KEYWORD]
     return [
         f"{links.nodes - len(strays)} nodes are connected, apart from {count(len(strays), 'stray node')} "
@@ -185,11 +187,20 @@ def _has_numbered_part(name: str) -> bool:
 
 
 def find_node_by_name_or_rank(names: NodeNames, word: str) -> int:
-    """Find a node of ``--without`` by its name, or else by its number, with a warning."""
-    for spelling in names.name_lists:
-        if canonical_name(word) in spelling:
-            return spelling.index(canonical_name(word))
+    """Find a node of ``--without`` by its name or its id, or else by its number, with a warning."""
+    name = canonical_name(word)
+    ids = list(map(canonical_name, names.ids))
+    for spelling in (*names.name_lists, ids):
+        if spelling.count(name) == 1:
+            return spelling.index(name)
     node_names = names.name_lists[0]
+    if name in node_names:
+        first = node_names.index(name)
+        warn_user(
+            f"{node_names.count(name)} nodes are called {word}, so --without {word} was read as the first, which has "
+            f"the id {ids[first]}; to choose another, pass its id"
+        )
+        return first
     # Among names such as 0,1, a number is more likely a part of a misspelt name than a rank.
     with_commas = [name for name in node_names if _has_numbered_part(name)]
     if with_commas:
@@ -229,10 +240,9 @@ def remove_nodes(links: Links, nodes_to_remove: Collection[int]) -> Links:
         for edges in links.rounds
     ]
     removed = [names[node] for node in sorted(nodes_to_remove)]
-    note = (
-        f"removed {count(len(removed), 'node')} before computing the weights: "
-        f"{join_with_and(removed, MAX_LISTED_NODES)}"
-    )
+    display_names = node_names_of(links).display_names()
+    listed = join_with_and([display_names[node] for node in sorted(nodes_to_remove)], MAX_LISTED_NODES)
+    note = f"removed {count(len(removed), 'node')} before computing the weights: {listed}"
     provenance = {**links.provenance, "removed": [*node_names_of(links).removed, *removed]}
     notes = [*links.notes, note] if nodes_to_remove else links.notes
     if links.round_attributes:

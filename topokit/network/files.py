@@ -72,10 +72,15 @@ def parse_network(
     bandwidth: str | float | None = None,
     latency: str | float | None = None,
     header: str | None = None,
+    *,
+    only_pairs: bool = False,
 ) -> dict[str, Any]:
-    """Return the arguments of the `Network` that a links file describes; `Network.load` explains the parameters."""
+    """Return the arguments of the `Network` that a links file describes; `Network.load` explains the parameters.
+
+    With `only_pairs`, the links need no bandwidths and no units. Their values then have no meaning.
+    """
     notes: list[str] = []
-    measurements = Measurements(notes)
+    measurements = Measurements(notes, only_pairs=only_pairs)
     if isinstance(text, bytes):
         text = decode_text(text)
     tables = _read_tables_or_log(text, measurements, header)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from statistics import median
@@ -34,6 +35,7 @@ class Measurements:
     pairs: dict[Pair, PairMeasurements] = field(default_factory=dict)
     names: list[str] = field(default_factory=list)  # the host names in column order, if the file has a matrix
     header: int | None = None  # the line number of the link table's header
+    only_pairs: bool = False  # whether the values only say which pairs are linked, and so need no units
 
     def of(self, source: str, target: str, line: int) -> PairMeasurements:
         """Return the record of measurements from `source` to `target`, creating it if necessary.
@@ -57,6 +59,8 @@ class Measurements:
         self._require_rows()
         has_bandwidths = any(measured.bandwidths for measured in self.pairs.values())
         has_latencies = any(measured.latencies for measured in self.pairs.values())
+        if self.only_pairs and not has_bandwidths:
+            bandwidth = math.inf
         _check_default_values(has_bandwidths, has_latencies, bandwidth, latency)
         links = []
         linked = dict.fromkeys(self._linked_pairs())
@@ -99,7 +103,7 @@ class Measurements:
         graph = nx.DiGraph([_casefold_pair(pair) for pair in listed])
         if any(graph.has_edge(*_casefold_pair(pair)[::-1]) for pair in listed + failed):
             return
-        if exact or nx.is_strongly_connected(graph):
+        if exact or (nx.is_strongly_connected(graph) and not self.only_pairs):
             self.notes.append(
                 "each pair is listed once, and a row applies to one direction; add rows for the reverse directions"
             )

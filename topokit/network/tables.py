@@ -49,6 +49,8 @@ Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # a table's rows: each row's
 
 # If only a column's name implies bit/s, a lower rate suggests a different unit.
 MIN_PLAUSIBLE_BYTES_PER_SECOND = 1000
+NO_MATRIX_UNIT_MESSAGE = "without a unit; write the unit into the first cell of the matrix, such as Mbit/s or ms"
+UNITS_OF_UNUSED_VALUES = {"bandwidth": "Mbit/s", "latency": "ms", "rtt": "ms"}  # any will do
 
 
 def read_tables(table: Table, measurements: Measurements, header: str | None = None) -> dict[str, Rows]:
@@ -177,7 +179,7 @@ class _LinksFileParser:
         for column, cell in zip(self.columns, cells, strict=False):
             if column.role != IGNORED_ROLE and cell:
                 if column.role in QUANTITY_COLUMNS:
-                    cells_by_role[column.role] = normalise_quantity(column, cell, self.decimal_comma, self.notes)
+                    cells_by_role[column.role] = self._read_quantity(column, cell)
                 else:
                     cells_by_role[column.role] = cell
             elif may_hide_failures and cell.lower() in ("false", "down"):
@@ -192,6 +194,11 @@ class _LinksFileParser:
             self._read_link(line, cells_by_role)
         else:
             self.tables[self.table].append((line, cells_by_role))
+
+    def _read_quantity(self, column: InputColumn, cell: str) -> str:
+        if self.measurements.only_pairs and not column.unit:
+            column = column._replace(unit=UNITS_OF_UNUSED_VALUES.get(column.role, ""))
+        return normalise_quantity(column, cell, self.decimal_comma, self.notes)
 
     def _read_link(self, line: int, cells_by_role: dict[str, str]) -> None:
         source, target = cells_by_role["source"], cells_by_role["target"]
@@ -255,10 +262,7 @@ class _LinksFileParser:
         if text.lower() in MISSING_MEASUREMENT_WORDS:
             return
         if text[-1].isdigit():
-            raise InputError(
-                f"{what} is {text!r}, without a unit; write the unit into the first cell of the matrix, such as "
-                "Mbit/s or ms"
-            )
+            raise InputError(f"{what} is {text!r}, {NO_MATRIX_UNIT_MESSAGE}")
         if text.lstrip("0123456789.,eE+- ") not in TIME_UNITS:
             measured.bandwidths.append(parse_rate(text, what))
             return

@@ -10,6 +10,7 @@ import numpy as np
 
 from topokit.analysis.timeline import SECONDS_PER_UNIT, Timeline, best_time_unit
 from topokit.matrix.trace import Trace
+from topokit.node_names import ID_BEFORE_NAME
 from topokit.pictures.figures import CAPTIONS, font_size, given_or_new_axes, wrap_text
 from topokit.pictures.style import COLOURS, INK_COLOUR
 from topokit.schedule import Schedule
@@ -75,9 +76,9 @@ def _draw_activity(top: Any, bottom: Any, schedule: Schedule, width: float) -> N
     bar.ax.annotate("0", (0.5, -0.06), xycoords="axes fraction", ha="center", va="top", size="small")
     bottom.set(xlabel=label, ylabel="node", ylim=(trace.nodes - 0.5, -0.5))
     bottom.grid(visible=False)
-    names = schedule.labels or range(trace.nodes)
+    names = schedule.names.display_names(ID_BEFORE_NAME)
     ticks = range(0, trace.nodes, ceil(trace.nodes / MAX_NODE_LABELS))
-    bottom.set_yticks(ticks, [wrap_text(str(names[node]), width / 8, 7, 1) for node in ticks], size=7)
+    bottom.set_yticks(ticks, [wrap_text(names[node], width / 8, 7, 1) for node in ticks], size=7)
 
 
 def _bin_edges(items: int, max_bins: float) -> Any:

@@ -11,6 +11,7 @@ import numpy as np
 
 from topokit.inputs import Keywords
 from topokit.matrix import FloatArray, MixingMatrix
+from topokit.node_names import ID_BEFORE_NAME
 from topokit.pictures.figures import (
     CAPTIONS,
     Schedules,
@@ -153,7 +154,9 @@ def _label_nodes(panel: RoundPanel, schedule: Schedule) -> None:
     rows = schedule.nodes * schedule.copies
     axes.tick_params(length=0, labelsize=7)
     if schedule.labels is not None and panel.side / rows >= MIN_CELL_INCHES_FOR_NAME:
-        names = [wrap_text(str(name), panel.side / 5, 7, 1) for name in schedule.labels] * schedule.copies
+        names = [
+            wrap_text(name, panel.side / 5, 7, 1) for name in schedule.names.display_names(ID_BEFORE_NAME)
+        ] * schedule.copies
         axes.set_xticks(range(rows), names, rotation=90)
         axes.set_yticks(range(rows), names)
     else:

@@ -14,6 +14,7 @@ from topokit.inputs import Keywords
 from topokit.kinds import Matchings, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
+from topokit.node_names import ID_BEFORE_NAME
 from topokit.pictures.activity import plot_activity
 from topokit.pictures.edges import RoundEdges, edges_of_round
 from topokit.pictures.figures import (
@@ -170,7 +171,9 @@ def _draw_rounds(
         drawing = drawings[label]
         schedule = named[label]
         has_room = schedule.nodes <= MAX_NODES_WITH_NAMES
-        names: Sequence[int | str] = schedule.labels if schedule.labels and has_room else ()
+        names: Sequence[int | str] = (
+            schedule.names.display_names(ID_BEFORE_NAME) if schedule.labels and has_room else ()
+        )
         panel = GraphPanel(
             axes, drawing.layout, side, on_graph=drawing.on_graph, names=names, framed=len(drawing.rounds) > 1
         )
@@ -298,8 +301,10 @@ def _with_bottleneck(drawing: ScheduleDrawing, schedule: Schedule, report: Repor
     bottleneck = report.bottleneck
     if bottleneck is None or not bottleneck.is_narrow or not bottleneck.pairs:
         return drawing
-    number = {name: node for node, name in enumerate(schedule.labels or range(schedule.nodes))}
-    pairs = np.array([(number[u], number[v]) for u, v in bottleneck.pairs])
+    number = {node_id: node for node, node_id in enumerate(schedule.names.ids)}
+    if any(u not in number or v not in number for u, v in bottleneck.pair_ids):
+        return drawing  # an older pickle has only labels, which do not say which nodes are meant if they repeat
+    pairs = np.array([(number[u], number[v]) for u, v in bottleneck.pair_ids])
     return replace(drawing, marked={**drawing.marked, "bottleneck": pairs})
 
 

@@ -19,6 +19,7 @@ import networkx as nx
 
 from topokit.errors import GraphError, InputError, count, prefixing_errors, warn_user
 from topokit.graphs.attributes import (
+    NODE_ID,
     OWN_ATTRIBUTES,
     all_attributes,
     graph_attributes,
@@ -131,6 +132,7 @@ def _unpack_own_attributes(graph: Graph) -> None:
     """Make the file's other attributes ordinary ones, unless topokit would take them for names, weights or rates."""
     items = chain(graph.nodes.values(), graph.edges.values(), [graph.graph])
     for data in items:
+        data.pop(NODE_ID, None)
         for name, value in data.pop(OWN_ATTRIBUTES, {}).items():
             if str(name).lower() not in ("weight", "value", *ID_ATTRIBUTES) and not rate_column_for_name(str(name)):
                 data.setdefault(name, value)

@@ -9,13 +9,15 @@ import networkx as nx
 
 from topokit.errors import InputError
 from topokit.graphs.edge_weights import warn_if_weighted
-from topokit.inputs import Keywords, check_input_keywords
+from topokit.graphs.own_nodes import pairs_of_own_nodes
+from topokit.inputs import Inputs, Keywords, check_input_keywords
 from topokit.names import ScheduleLike
-from topokit.node_names import canonical_name
 from topokit.registry import WeightsLike
 from topokit.request.caller import Caller
+from topokit.request.links import as_links
 from topokit.request.model import Request
 from topokit.request.new_links import AddedEdges, with_allowed_pairs
+from topokit.request.own_function import links_of_own_function
 from topokit.request.recommender import answer
 from topokit.schedule.arguments import checks_argument_types
 from topokit.system.search import Tell
@@ -49,7 +51,8 @@ def add_edges(
     Parameters
     ----------
     graph : networkx.Graph, str, Path, or edges
-        One undirected graph of at most 4,000 nodes, in any form that `topokit.as_schedule` accepts.
+        One undirected graph of at most 4,000 nodes, in any form that `topokit.as_schedule` accepts. If a
+        directed graph has all its links in both directions, each new link stands for both directions too.
     count : int
         Maximum number of links to add. A link that does not raise the gap is left out.
     nodes : int, optional
@@ -61,8 +64,8 @@ def add_edges(
     max_degree : int, optional
         Maximum number of links of each node, including the given ones.
     allowed : list of pairs, networkx.Graph, Network, str or Path, optional
-        The pairs that may be linked, by the names of their nodes. A file is an edge list or a links file, whose
-        bandwidths and latencies are not used. Default: all pairs.
+        The pairs that may be linked, by the names of their nodes, or by their ids if labels repeat. A file is a graph
+        or a links file. That needs no bandwidths or units, and a failed measurement allows no pair. Default: all pairs.
     seed : int, default 0
         Seed of the search.
     time_limit : float, optional
@@ -76,12 +79,13 @@ def add_edges(
     -------
     AddedEdges
         The new links in ``added``, the ``schedule``, and the gap and the rounds before and after. The links are pairs
-        of the nodes of a networkx graph, or of their labels if `topokit.read_graph` has numbered them.
+        of the nodes of a networkx graph, or of their labels if `topokit.read_graph` has numbered them. If labels
+        repeat in a file, ``added_ids`` identifies the nodes.
 
     Raises
     ------
     InputError
-        If the graph is directed or changes by round, or a node already has more than `max_degree` links.
+        If the graph has one-way links or changes by round, or a node already has more than `max_degree` links.
     GraphError
         If no links within the limits connect the graph.
 
@@ -93,8 +97,9 @@ def add_edges(
     Notes
     -----
     This is the local search of `topokit.learned.learn`, with the given edges fixed. Its time grows with the cube of
-    the nodes. With Laplacian or Metropolis-Hastings weights and up to 100 nodes, one link is the best of all pairs.
-    Otherwise, better links may exist.
+    the nodes. It also starts from a fast greedy rule, which links the two ends of the Fiedler vector. With Laplacian or
+    Metropolis-Hastings weights and up to 100 nodes, one link is the best of all pairs. Otherwise, better links may
+    exist.
 
     Examples
     --------
@@ -105,8 +110,12 @@ def add_edges(
     """
     if count < 1:
         raise InputError(f"count must be at least 1, got {count}")
+    # The seed is also that of a named topology, but a function that is passed as an object keeps its own.
+    links = links_of_own_function(graph, nodes, seed if isinstance(graph, str) else None)
+    if isinstance(graph, nx.Graph):
+        links = as_links(graph, nodes, Inputs.of(keywords))
     request = Request.of(
-        graph,
+        graph if links is None else links,
         nodes,
         add_edges=count,
         weights=weights,
@@ -123,10 +132,9 @@ def add_edges(
         warn_if_weighted(request.links.graph, "add_edges")
     result = answer(request)
     assert result.added is not None
-    added = result.added.added
-    if isinstance(graph, nx.Graph):  # a schedule has only text and integers as names
-        nodes_by_name = {canonical_name(node): node for node in graph}
-        added = [(nodes_by_name.get(canonical_name(u), u), nodes_by_name.get(canonical_name(v), v)) for u, v in added]
     if result.interrupted:
         raise KeyboardInterrupt
+    added = result.added.added
+    if isinstance(graph, nx.Graph) and links is not None:  # a schedule has only text and integers as names
+        added = pairs_of_own_nodes(result.added.added_ids, graph, links)
     return replace(result.added, added=added, schedule=result.schedule)

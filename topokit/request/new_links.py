@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-from collections.abc import Sized
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -15,19 +13,16 @@ from topokit.analysis.analyzer import lazy_report
 from topokit.analysis.report import stated_rounds_to_agree
 from topokit.building.find_weighting import find_weighting, with_seed
 from topokit.building.links import design_links
-from topokit.errors import GraphError, InputError, count, join_with_and
+from topokit.errors import GraphError, count, join_with_and
 from topokit.graphs.links import Links
-from topokit.graphs.provenance import added_link_provenance, graph_provenance
+from topokit.graphs.provenance import added_link_provenance, graph_provenance, node_names_of
 from topokit.graphs.strays import node_labels_or_numbers
-from topokit.inputs import Inputs
 from topokit.learned.added_edges import LimitsWithFixedEdges, learn_added_edges
 from topokit.learned.moves import EdgeListGraph
 from topokit.matrix import Graph, IntArray
-from topokit.network import Network
-from topokit.network.columns import NO_MEASUREMENT_MESSAGE
-from topokit.network.names import reorder_network_by_names, without_removed_hosts
-from topokit.node_names import NodeNames
-from topokit.request.links import as_links, links_in_schedule
+from topokit.node_names import NamePair, describe_links
+from topokit.request.allowed_pairs import ALLOWED_PAIRS, read_allowed_pairs
+from topokit.request.links import links_in_schedule
 from topokit.request.model import SEARCH_TIME_SHARE, Request
 from topokit.request.searches import OBJECTIVE_BY_WEIGHTS, worker_count
 from topokit.schedule import Schedule
@@ -36,7 +31,6 @@ from topokit.system.search import STOP_REASON_SUFFIXES, Stopped
 from topokit.text.answers import format_number
 
 DEFAULT_WEIGHTS = "laplacian"  # as for other learned graphs
-ALLOWED_PAIRS = "the allowed pairs"
 MAX_LINKS_IN_SENTENCE = 12
 # The notes on a graph's file advise these options, which are refused beside --add-edges, or have another meaning.
 UNSUITABLE_OPTION_PATTERN = re.compile("--(directed|weights|links)")
@@ -49,7 +43,7 @@ class AddedEdges:
     Attributes
     ----------
     added : list of pairs
-        The new links, by the names of their nodes.
+        The new links, by the names of their nodes. For a networkx graph, these are its own nodes.
     schedule : Schedule
         One round on the given links and the new ones.
     gap_before, gap_after : float
@@ -61,6 +55,9 @@ class AddedEdges:
         Why there are fewer links than requested, or an empty string.
     stopped : {"end", "time", "interrupt"}
         Why the search ended.
+    added_names, added_ids : list of pairs
+        The new links by the labels of their nodes, and by ids that identify each node. They differ only if labels
+        repeat.
     """
 
     added: list[tuple[Any, Any]]
@@ -71,12 +68,22 @@ class AddedEdges:
     rounds_after: int | None
     why_fewer: str
     stopped: Stopped
+    added_names: list[NamePair] = field(repr=False)
+    added_ids: list[NamePair] = field(repr=False)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(added_names=state["added"], added_ids=state["added"])  # older pickles have neither
+        vars(self).update(state)
+
+    def describe_added(self) -> list[str]:
+        """Write each new link so that its nodes can be identified."""
+        return describe_links(self.added_names, self.added_ids)
 
     def sentence(self) -> str:
         """Describe the new links and their effect in one line."""
         weights = f"with {self.schedule.origin.weights} weights"
         if self.added:
-            links = join_with_and([f"{u} - {v}" for u, v in self.added], MAX_LINKS_IN_SENTENCE)
+            links = join_with_and(self.describe_added(), MAX_LINKS_IN_SENTENCE)
             gaps = f"from {format_number(self.gap_before)} to {format_number(self.gap_after)}"
             text = f"adding {count(len(self.added), 'link')} ({links}) raises the spectral gap {gaps}, {weights}"
         else:
@@ -89,37 +96,12 @@ class AddedEdges:
         return self.sentence()
 
 
-def with_allowed_pairs(request: Request, allowed: Any, **network_options: Any) -> Request:
+def with_allowed_pairs(request: Request, allowed: Any, header: str | None = None, **_unused: Any) -> Request:
     """Return the request with the pairs of a network, of a links file or of a graph, which are matched by name.
 
-    The `network_options` are those of `Network.load`.
+    A bandwidth or a latency for the file is accepted, but has no effect.
     """
-    if isinstance(allowed, str | os.PathLike):
-        try:
-            allowed = Network.load(os.fspath(allowed), **network_options)
-        except InputError as error:
-            if NO_MEASUREMENT_MESSAGE not in str(error):  # otherwise, it is a plain edge list
-                raise
-    if isinstance(allowed, Network):
-        pairs = _linked_pairs(allowed, request.node_names)
-    elif isinstance(allowed, Sized) and len(allowed) == 0:
-        pairs = np.zeros((0, 2), dtype=np.int64)
-    else:
-        links = as_links(allowed, None, Inputs(directed=False))
-        nodes = np.array(request.node_names.find(node_labels_or_numbers(links), ALLOWED_PAIRS))
-        pairs = nodes[_edge_array(links.as_one_graph())]
-        pairs = pairs[(pairs >= 0).all(axis=1)]  # removed nodes have the number -1
-    return replace(request, allowed=np.unique(np.sort(pairs, axis=1), axis=0))
-
-
-def _linked_pairs(network: Network, names: NodeNames) -> IntArray:
-    network = without_removed_hosts(network, names.removed)
-    if network.nodes != names.nodes:
-        raise InputError(
-            f"{ALLOWED_PAIRS}: the network has {network.nodes} nodes, but the graph has {names.nodes}; to name only "
-            "some nodes, pass an edge list without measurements"
-        )
-    return np.argwhere(np.triu(reorder_network_by_names(network, names).linked, 1))
+    return replace(request, allowed=read_allowed_pairs(allowed, request.node_names, header))
 
 
 def _edge_array(graph: Graph) -> IntArray:
@@ -133,7 +115,7 @@ def design_added_edges(request: Request) -> AddedEdges:
     links = _given_links(request)
     limits = _build_limits(links, request)
     before = None
-    if nx.is_connected(links.as_one_graph()):
+    if nx.is_connected(_undirected(links)):
         before = _design_with(links, limits.fixed_edges[:0], request)
     gap_before, rounds_before = _gap_and_rounds(before)
 
@@ -150,7 +132,10 @@ def design_added_edges(request: Request) -> AddedEdges:
 
     names = node_labels_or_numbers(links)
     named = [(names[u], names[v]) for u, v in added.tolist()]
-    result = AddedEdges(named, after, gap_before, gap_after, rounds_before, rounds_after, why_fewer, stopped)
+    ids = node_names_of(links).ids
+    added_ids = [(ids[u], ids[v]) for u, v in added.tolist()]
+    figures = (gap_before, gap_after, rounds_before, rounds_after)
+    result = AddedEdges(named, after, *figures, why_fewer, stopped, added_names=list(named), added_ids=added_ids)
     search = {"objective": objective, "seed": request.seed, "stopped": stopped, "summary": result.sentence()}
     graph = _with_edges(links.as_one_graph(), added)
     schedule = after.recording(
@@ -163,7 +148,7 @@ def design_added_edges(request: Request) -> AddedEdges:
 
 
 def _given_links(request: Request) -> Links:
-    """Return the user's links or the named graph. Refuse all but one undirected graph."""
+    """Return the user's links or the named graph. Refuse all but one graph whose links go both ways."""
     links = request.links
     if links is None:
         schedule = request.named()
@@ -171,22 +156,33 @@ def _given_links(request: Request) -> Links:
             links = links_in_schedule(schedule)
     if links is None or links.rounds:
         raise request.caller.refusal("add_edges", "it needs one fixed graph, but these links change by round")
-    if links.directed:
+    graph = links.as_one_graph()
+    if not all(graph.has_edge(v, u) for u, v in graph.edges()):
         why = "it needs an undirected graph, but this one is directed"
         if request.links is not None:
-            why += ": to read its links as two-way, pass --undirected (in Python, directed=False)"
+            why += f": {_advice_on_one_way_links(links)}"
         raise request.caller.refusal("add_edges", why)
     return links
+
+
+def _advice_on_one_way_links(links: Links) -> str:
+    if links.form in ("edge list", "adjacency list"):
+        return "to read its links as two-way, pass --undirected (in Python, directed=False)"
+    return (
+        "add the reverse of each link; in Python, pass graph.to_undirected() to topokit.add_edges, with the graph of "
+        "a file from topokit.read_graph"
+    )
 
 
 def _build_limits(links: Links, request: Request) -> LimitsWithFixedEdges:
     """Return the limits of the search, or raise an error if the given graph breaks them, or cannot get connected."""
     assert request.add_edges is not None
-    graph = links.as_one_graph()
+    graph = _undirected(links)
+    names = node_names_of(links).display_names()
     edges = _edge_array(graph)
     degree = np.bincount(edges.ravel(), minlength=links.nodes)
     if request.max_degree is not None and degree.max() > request.max_degree:
-        name = node_labels_or_numbers(links)[int(degree.argmax())]
+        name = names[int(degree.argmax())]
         raise request.caller.refusal(
             "max_degree", f"node {name} already has {degree.max()} links, which all stay: pass at least that number"
         )
@@ -201,7 +197,6 @@ def _build_limits(links: Links, request: Request) -> LimitsWithFixedEdges:
         every_pair = _with_edges(graph, request.allowed)
         unreached = set(every_pair) - nx.node_connected_component(every_pair, 0)
         if unreached:
-            names = node_labels_or_numbers(links)
             raise GraphError(
                 f"{ALLOWED_PAIRS} never connect node {names[min(unreached)]} with node {names[0]}: allow more pairs"
             )
@@ -234,7 +229,14 @@ def _search(limits: LimitsWithFixedEdges, objective: str, request: Request) -> t
         raise GraphError(request.caller.fill_in_option_names(why)) from None
 
 
+def _undirected(links: Links) -> Graph:
+    return links.as_one_graph().to_undirected(as_view=True)
+
+
 def _with_edges(graph: Graph, edges: IntArray) -> Graph:
+    """Copy a graph, and add edges. A directed graph gets both directions."""
+    if graph.is_directed():
+        edges = np.concatenate((edges, edges[:, ::-1]))
     extended = graph.copy()
     extended.add_edges_from((u, v) for u, v in edges.tolist() if not graph.has_edge(u, v))
     return extended

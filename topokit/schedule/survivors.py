@@ -28,6 +28,7 @@ from topokit.kinds.faults import find_mixing_violation
 from topokit.kinds.kind import matrix_of_entries, pair_averages
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule.model import Schedule
+from topokit.schedule.unused_links import unused_link_provenance
 
 NEGLIGIBLE_WEIGHT = 1e-12  # entries up to this size are rounding errors, and count as zero
 # Number of random rounds that are sampled to check whether the survivors are connected.
@@ -176,7 +177,7 @@ class SurvivorRounds:
         """Return a sentence that states whether the new weights, which may add links, connect the survivors."""
         if not self.lost:
             return "no node is lost"
-        names = self.schedule.labels or range(self.schedule.nodes)
+        names = self.schedule.names.display_names()
         parts = [[names[node] for node in part] for part in self.connected_components()]
         noun = "nodes" if len(self.lost) > 1 else "node"
         lost_text = f"{noun} {_format_node_list([names[node] for node in self.lost])}"
@@ -199,9 +200,8 @@ def remove_lost_nodes(schedule: Schedule, lost: Iterable[int]) -> Schedule:
     """
     remaining = SurvivorRounds(schedule, lost)
     rule = schedule.rule
-    provenance = provenance_for_node_subset(schedule.provenance, schedule.nodes, remaining.living) | {
-        "without": list(remaining.lost)
-    }
+    provenance = {**schedule.provenance, **unused_link_provenance(schedule), "without": list(remaining.lost)}
+    provenance = provenance_for_node_subset(provenance, schedule.nodes, remaining.living)
     provenance.pop("optimality", None)  # the certificate applies only to the original weights
     new_rule: Cyclic | Sampled | Pairwise
     if not remaining.lost:

@@ -349,7 +349,7 @@ def _advise_adding_links(report: topokit.Report, designed: DesignedSchedule, sou
     if not _is_users_graph(designed) or report.bottleneck is None or not report.bottleneck.is_narrow:
         return
     links = source_options.links
-    if report.nodes > ADDED_EDGES_NODES_LIMIT.most or "-" in source_options.sources or links.directed:
+    if report.nodes > ADDED_EDGES_NODES_LIMIT.most or "-" in source_options.sources:
         return
     if not designed.source.is_graph or links.without:  # the command would not design for the same links
         return
@@ -359,8 +359,8 @@ def _advise_adding_links(report: topokit.Report, designed: DesignedSchedule, sou
     if weights in ("metropolis-hastings", "uniform"):  # these are equal on a regular graph, which new links change
         weights = "metropolis"
     words = _design_command_for_graph(designed, source_options)
-    if links.directed is False:
-        words.append("--undirected")
+    if links.directed is not None:
+        words.append("--directed" if links.directed else "--undirected")
     if designed.facts.links is not None and designed.facts.links.losses:
         words += ["--link-failures", "0"]
     # The command's default is Laplacian weights, with which training can diverge where the analysed weights train.

@@ -62,7 +62,7 @@ def show_matrix(schedule: Schedule) -> None:
     """Print the mixing matrix of a schedule, if it has a single small one."""
     if not has_small_matrix(schedule):
         return
-    names = [str(name) for name in schedule.labels or range(schedule.nodes)]
+    names = schedule.names.display_names()
     rows = (schedule.round(0).to_dense().round(4) + 0.0).tolist()  # the sum turns -0 into 0
     out.text("\nMixing matrix (each row has the weights with which one node averages):")
     out.table(["node", *names], [[name, *row] for name, row in zip(names, rows, strict=True)])

@@ -2,6 +2,7 @@
 
 import pickle
 from fractions import Fraction
+from itertools import combinations
 
 import networkx as nx
 import numpy as np
@@ -11,6 +12,8 @@ import topokit
 from topokit.analysis.analyzer import lazy_report
 from topokit.analysis.bottleneck import find_bottleneck
 from topokit.page import PageEntry, render_page
+from topokit.schedule.survivors import remove_lost_nodes
+from topokit.schedule.unused_links import find_unused_links
 
 LAB = nx.Graph(
     [tuple(link) for link in ("ab", "bc", "cd", "da", "ac", "de", "ef", "fg", "gh", "hi", "if", "ij", "eg", "eh")]
@@ -98,3 +101,79 @@ def test_the_page_marks_the_link():
 @pytest.mark.parametrize("name", ["exponential", "one-peer-hypercube", "complete", "random-matching"])
 def test_only_fixed_undirected_graphs_with_missing_links_have_one(name):
     assert topokit.analyze(name, 8).bottleneck is None
+
+
+def sparsest_weighted_links(graph):
+    """Return the links of the cut with the least ``weight`` per pair of nodes, by trying all."""
+    sides = (set(side) for size in range(1, len(graph)) for side in combinations(graph, size))
+    best = min(sides, key=lambda side: nx.cut_size(graph, side, weight="weight") / len(side) / (len(graph) - len(side)))
+    return set(map(frozenset, nx.edge_boundary(graph, best)))
+
+
+def links_of(bottleneck):
+    return set(map(frozenset, bottleneck.pairs))
+
+
+@pytest.mark.filterwarnings("ignore:at the links' loss rates")
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    "weighted_by", [("mixing weights",), ("delivery rates",), ("mixing weights", "delivery rates")]
+)
+def test_given_weights_and_losses_weigh_the_cut(weighted_by, seed):
+    rng = np.random.default_rng(seed)
+    graph = nx.gnp_random_graph(8, (0.6, 0.8, 1)[seed], seed=seed)
+    oracle = graph.copy()
+    for u, v, data in graph.edges(data=True):
+        if "mixing weights" in weighted_by:
+            data["weight"] = rng.uniform(0.001, 0.1)
+        if "delivery rates" in weighted_by:
+            data["loss"] = rng.uniform(0, 0.99)
+        oracle.edges[u, v]["weight"] = data.get("weight", 1) * (1 - data.get("loss", 0))
+    found = topokit.analyze(graph, weights="given" if "mixing weights" in weighted_by else None).bottleneck
+    assert links_of(found) == sparsest_weighted_links(oracle)
+    assert found.sentence().endswith(f"weighted by their {' and '.join(weighted_by)}")
+    pairs = found.nodes * found.other_nodes
+    assert found.relative_density == pytest.approx(found.links / pairs / nx.density(graph))
+    weight = oracle.edge_subgraph(found.pairs).size("weight")
+    assert found.relative_weight == pytest.approx(weight / pairs / (oracle.size("weight") / 28))
+
+
+@pytest.mark.parametrize("nodes", [40, 600])
+def test_a_weak_link_is_found_far_from_the_middle_of_a_path(nodes):
+    graph = nx.path_graph(nodes)
+    nx.set_edge_attributes(graph, 0.3, "weight")
+    graph.edges[4, 5]["weight"] = 1e-4
+    matrix = np.eye(nodes) - nx.laplacian_matrix(graph).toarray()
+    for schedule in (topokit.as_schedule(matrix), topokit.design(graph, weights=lambda _: matrix)):
+        report = pickle.loads(pickle.dumps(lazy_report(schedule, "path", 0, None, None)))
+        assert report.bottleneck.pairs == ((4, 5),)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"link_failures": 0.1}, {"link_failures": np.add.outer(range(8), range(8)) / 20}],
+)
+def test_links_that_optimal_weights_leave_at_zero_are_cut_too(options):
+    graph = nx.complete_multipartite_graph(1, 1, 6)
+    assert topokit.design(graph, weights="fmmc").round(0).to_dense()[0, 1] == 0
+    expected = topokit.analyze(graph, **options).bottleneck
+    saved = topokit.Schedule.loads(topokit.as_schedule(graph, weights="fmmc", **options).dumps())
+    for report in (topokit.analyze(graph, weights="fmmc", **options), topokit.analyze(saved)):
+        assert report.bottleneck.pairs == expected.pairs
+        assert report.bottleneck.relative_weight == pytest.approx(expected.relative_weight)
+
+
+@pytest.mark.filterwarnings("ignore:this report has the weights")
+def test_links_at_zero_still_count_after_a_node_is_lost():
+    graph = nx.complete_multipartite_graph(1, 1, 6)
+    schedule = remove_lost_nodes(topokit.design(graph, weights="fmmc"), [7])
+    assert find_unused_links(schedule).ends.tolist() == [[0, 1]]
+    assert topokit.analyze(schedule).bottleneck == topokit.analyze(graph, without=[7]).bottleneck
+
+
+def test_a_pickle_without_the_newer_attributes_loads_whole():
+    found = topokit.analyze(LAB).bottleneck
+    released = ("links", "nodes", "other_nodes", "pairs", "relative_density", "proved")
+    old = object.__new__(type(found))
+    vars(old).update({name: getattr(found, name) for name in released})
+    assert pickle.loads(pickle.dumps(old)) == found

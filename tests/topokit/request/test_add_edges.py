@@ -193,3 +193,94 @@ TRIANGLES = nx.disjoint_union_all([nx.cycle_graph(3)] * 3)
 def test_refusals(graph, count, options, error, message):
     with pytest.raises(error, match=message):
         add_edges(graph, count, **options)
+
+
+def test_a_directed_graph_whose_links_go_both_ways_gets_the_same_links(lab):
+    result = add_edges(nx.DiGraph(LAB), 2)
+    assert (result.added, result.schedule) == (lab.added, lab.schedule)
+
+
+def test_the_advice_for_one_way_links_works(tmp_path):
+    nx.write_graphml(nx.path_graph("abcde", nx.DiGraph), tmp_path / "line.graphml")
+    with pytest.raises(InputError, match="to_undirected") as caught:
+        add_edges(tmp_path / "line.graphml", 1)
+    assert "--undirected" not in str(caught.value)
+    assert add_edges(topokit.read_graph(tmp_path / "line.graphml").to_undirected(), 1).added == [("a", "e")]
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("pairs.csv", "source,target,latency_ms\na,d,3\na,e,timeout\n"),
+        ("pairs.csv", "source,target,bandwidth,latency\nd,a,100,3\n"),
+        ("pairs.csv", "source,target,rtt\na,b,1\nb,d,2\nd,a,3\n"),
+        ("pairs.csv", "sender,receiver\nd,a\n"),
+        ("pairs.csv", ",a,d,e\na,0,1,0\nd,1,0,0\ne,0,0,0\n"),
+        ("pairs.csv", "ms,a,d,e\na,,1,\nd,1,,\ne,,,\n"),
+        ("pairs.json", '{"a": ["d"], "d": ["a"]}'),
+        ("pairs.graphml", "\n".join(nx.generate_graphml(nx.DiGraph([("d", "a", {"capacity": 5})])))),
+    ],
+    ids=range(8),
+)
+def test_allowed_pairs_need_no_bandwidths_and_no_units(tmp_path, name, text):
+    (tmp_path / name).write_text(text)
+    assert add_edges(nx.path_graph("abcde"), 1, allowed=tmp_path / name).added == [("a", "d")]
+
+
+def test_measured_pairs_of_some_numbered_nodes_are_allowed(tmp_path):
+    (tmp_path / "pairs.csv").write_text("source,target,latency_ms\n1,4,3\n")
+    assert add_edges(nx.path_graph(range(1, 7)), 1, allowed=tmp_path / "pairs.csv").added == [(1, 4)]
+
+
+def test_a_disconnected_graph_of_a_function_gets_connected():
+    result = add_edges(lambda nodes: nx.Graph([(0, 1), (2, 3)]), 1, nodes=4)
+    assert (result.gap_before, result.gap_after) == (0, pytest.approx(gaps(nx.path_graph(4), [()])[0]))
+
+
+def weighted_path(nodes):
+    return nx.Graph((k, k + 1, {"weight": k + 2}) for k in range(nodes - 1))
+
+
+def test_the_weights_on_the_graph_of_a_function_get_the_warning_of_other_graphs():
+    with pytest.warns(EdgeWeightsWarning) as caught:
+        add_edges(weighted_path, 1, nodes=4)
+    assert [str(each.message) for each in caught] == [
+        "add_edges ignores the graph's edge weights, and uses only its edges"
+    ]
+
+
+def test_a_users_rule_gets_the_attributes_of_a_functions_graph():
+    def scaled(graph):
+        return {(u, v): weight / 20 for u, v, weight in graph.edges(data="weight", default=1)}
+
+    result = add_edges(weighted_path, 1, nodes=4, weights=scaled)
+    assert result.gap_before == pytest.approx(topokit.spectral_gap(weighted_path, 4, weights=scaled))
+
+
+def greedy_links(graph, count):
+    """Link the two ends of the Fiedler vector, one link at a time."""
+    extended = graph.copy()
+    for _ in range(count):
+        vector = np.linalg.eigh(nx.laplacian_matrix(extended, range(len(graph))).toarray())[1][:, 1]
+        extended.add_edge(int(vector.argmin()), int(vector.argmax()))
+    return set(extended.edges) - set(graph.edges)
+
+
+@pytest.mark.parametrize("nodes", [60, pytest.param(600, marks=pytest.mark.integration)])
+def test_a_search_without_time_is_as_good_as_the_greedy_rule(monkeypatch, nodes):
+    monkeypatch.setattr("topokit.system.search.Search.timed_out", True)
+    tree = nx.random_labeled_tree(nodes, seed=1)
+    result = add_edges(tree, 3, time_limit=1000)
+    assert result.stopped == "time"
+    assert result.gap_after >= gaps(tree, [greedy_links(tree, 3)])[0] * (1 - 1e-6)
+
+
+def test_the_greedy_start_keeps_to_the_limits(monkeypatch):
+    monkeypatch.setattr("topokit.system.search.Search.timed_out", True)
+    graph = nx.disjoint_union(nx.path_graph(10), nx.path_graph(10))
+    allowed = [(u, v) for u, v in combinations(range(20), 2) if u % 3 == v % 3 == 1]
+    result = add_edges(graph, 3, max_degree=3, allowed=allowed, time_limit=1000)
+    graph.add_edges_from(result.added)
+    assert set(result.added) <= set(allowed)
+    assert nx.is_connected(graph)
+    assert max(degree for _, degree in graph.degree) == 3

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from topokit import Schedule
     from topokit.request.new_links import AddedEdges
 
-JSON_FIELDS = ("added", "gap_before", "gap_after", "rounds_before", "rounds_after", "why_fewer")
+JSON_FIELDS = ("added", "added_ids", "gap_before", "gap_after", "rounds_before", "rounds_after", "why_fewer")
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ class AddedLinksResult(Result):
         weights = str(self.schedule.origin.weights)
         facts = []
         if links.added:
-            facts.append(("new links", ", ".join(f"{u} - {v}" for u, v in links.added)))
+            facts.append(("new links", ", ".join(links.describe_added())))
             rounds += f" (before: {_format_rounds(links.rounds_before)})"
             weights += ", both before and after"
         if links.why_fewer:

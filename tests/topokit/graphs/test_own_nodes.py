@@ -1,0 +1,107 @@
+"""Answers say which of the user's nodes they mean."""
+
+import json
+import pickle
+
+import networkx as nx
+import pytest
+
+import topokit
+from topokit.errors import InputWarning
+from topokit.page import PageEntry, render_page
+
+LABELS = ["Edge", "Alby", "Brock", "Relay", "Relay", "Corve", "Relay", "Edge"]
+
+
+def barbell(names=range(8), labels=()):
+    """Return two groups of four, with a link between the fourth and the fifth name."""
+    graph = nx.relabel_nodes(nx.barbell_graph(4, 0), dict(enumerate(names)))
+    nx.set_node_attributes(graph, dict(zip(names, labels, strict=False)), "label")
+    return graph
+
+
+@pytest.fixture
+def file(tmp_path):
+    nodes = [f'node [\n id {k}\n label "{label}"\n]' for k, label in enumerate(LABELS)]
+    edges = [f"edge [\n source {u}\n target {v}\n]" for u, v in barbell().edges]
+    path = tmp_path / "net.gml"
+    path.write_text("\n".join(["graph [", *nodes, *edges, "]"]))
+    return path
+
+
+@pytest.mark.filterwarnings("ignore:this report has the weights")
+@pytest.mark.parametrize("removes", [False, True])
+@pytest.mark.parametrize(
+    ("names", "labels"),
+    [
+        (range(8), LABELS),
+        (range(8), [1, 0, 1, 1, 1, 0, 1, 0]),
+        (range(8), "abcdefgh"),
+        ("25173046", ()),
+        ([(k, 0) for k in range(8)], LABELS),
+        ([frozenset([k]) for k in range(8)], ()),
+    ],
+    ids=["repeated", "classes", "distinct", "digits", "tuples", "objects"],
+)
+def test_answers_for_a_networkx_graph_hold_its_nodes(names, labels, removes):
+    graph = barbell(names, labels)
+    options = {"without": [names[2]]} if removes else {}
+    report = topokit.analyze(graph, **options)
+    assert set(*report.bottleneck.pairs) == {names[3], names[4]}
+    json.dumps(report.to_dict())
+    result = topokit.add_edges(graph, 1, **options)
+    graph.remove_nodes_from(options.get("without", ()))
+    graph.add_edges_from(result.added)
+    assert topokit.spectral_gap(graph, weights="laplacian") == pytest.approx(result.gap_after)
+
+
+def test_the_graph_of_a_file_is_answered_by_its_labels_unless_they_repeat(file, tmp_path):
+    nx.write_edgelist(barbell("abcdefgh"), tmp_path / "net.txt", data=False)
+    graph = topokit.read_graph(tmp_path / "net.txt")
+    assert set(*topokit.analyze(graph).bottleneck.pairs) == {"d", "e"}
+    assert topokit.add_edges(graph, 1, allowed=[("a", "h")]).added == [("a", "h")]
+    assert set(*topokit.analyze(topokit.read_graph(file)).bottleneck.pairs) == {3, 4}
+
+
+@pytest.mark.filterwarnings("ignore:this report has the weights")
+def test_text_and_json_identify_nodes_with_the_same_label(file):
+    report = topokit.analyze(file, without=[0])
+    assert "(Relay (id 3) - Relay (id 4))" in report.bottleneck.sentence()
+    assert "node Edge (id 0)" in report.without.sentence()
+    values = report.to_dict()
+    assert (values["bottleneck"]["pairs"], values["bottleneck"]["pair_ids"]) == ([["Relay", "Relay"]], [[3, 4]])
+    assert (values["without"]["lost"], values["without"]["by_id"]["lost"]) == (["Edge"], [0])
+
+
+def test_ids_stay_those_of_the_file_after_nodes_are_removed(file):
+    result = topokit.add_edges(file, 1, without=[1], allowed=[(0, 7), (1, 6)])
+    assert (result.added, result.added_ids) == ([("Edge", "Edge")], [(0, 7)])
+    assert "(Edge (id 0) - Edge (id 7))" in result.sentence()
+    saved = topokit.Schedule.loads(result.schedule.dumps())
+    assert set(map(frozenset, topokit.analyze(saved).bottleneck.pair_ids)) == {frozenset((0, 7)), frozenset((3, 4))}
+
+
+def test_a_label_of_several_nodes_is_not_taken_silently(file):
+    with pytest.raises(topokit.InputError, match="3 nodes are called Relay"):
+        topokit.add_edges(file, 1, allowed=[("Alby", "Relay")])
+    with pytest.warns(InputWarning, match="2 nodes are called Edge.* the id 0"):
+        topokit.design(file, without="Edge")
+
+
+@pytest.mark.integration
+def test_pictures_identify_the_nodes_and_mark_the_right_link(file, monkeypatch):
+    (axes,) = topokit.plot_graph(file).axes
+    assert {"3: Relay", "4: Relay", "Alby"} <= {" ".join(text.get_text().split()) for text in axes.texts}
+    marked = []
+    monkeypatch.setattr(
+        "topokit.pictures.panel.GraphPanel.draw_marked_edges", lambda _, pairs, __: marked.append(pairs)
+    )
+    render_page([PageEntry(topokit.design(file), topokit.analyze(file))])
+    assert [sorted(pair) for pair in marked[0].tolist()] == [[3, 4]]
+
+
+def test_added_links_that_were_pickled_without_ids_load_whole():
+    result = topokit.add_edges(nx.path_graph("abcde"), 1)
+    old = object.__new__(type(result))
+    vars(old).update({name: value for name, value in vars(result).items() if not name.startswith("added_")})
+    assert pickle.loads(pickle.dumps(old)) == result
