@@ -22,13 +22,27 @@ T. Lin et al., Quasi-global momentum: accelerating decentralized deep learning o
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from torch import Tensor
+from torch.optim import SGD, Optimizer
 
+from topokit.convergence.self_weights import describe_unstable_self_weight
+from topokit.schedule import Schedule
 from topokit_trainer.common.torch_private import add_each_, scale_each_
 
 MOMENTUM_BUFFER_KEY = "momentum_buffer"  # the key of the momentum in the state of torch's optimizers
+
+
+def local_momentum_warning(schedule: Schedule, optimizers: Iterable[Optimizer], rounds_per_step: int) -> str:
+    """Say that the schedule's unscaled weights can diverge with these optimizers, or return an empty string."""
+    sgd_groups = [group for optimizer in optimizers if isinstance(optimizer, SGD) for group in optimizer.param_groups]
+    if not any(group["momentum"] for group in sgd_groups):
+        return ""
+    fault = describe_unstable_self_weight(schedule.rule, schedule.labels, rounds_per_step)
+    if not fault:
+        return ""
+    return f"in {schedule.name}, {fault}; design the schedule with --weights fmmc"
 
 
 def update_quasi_global_(momenta: Sequence[Tensor], descents: Sequence[Tensor], beta: float, eta: float) -> None:

@@ -43,6 +43,7 @@ from topokit_trainer.gossip.scaling import ScaledRounds
 from topokit_trainer.gossip.sites import SiteExchange
 from topokit_trainer.gossip.slow_state import SlowState
 from topokit_trainer.mixer.checks.equal_steps import EqualSteps
+from topokit_trainer.mixer.checks.unstable_weights import UnstableWeights
 from topokit_trainer.mixer.combinations import require_overlap_with_peers
 from topokit_trainer.mixer.explosions import Update, explosion
 from topokit_trainer.mixer.guard import Guard
@@ -184,6 +185,7 @@ class GossipGroup(FixedGroup):
             self._guard.remember_buffers()
         self._finite_guard = NonFiniteGuard(world.process)
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
+        self._unstable_weights = UnstableWeights(schedule, self._settings, replica.training)
         self._long_waits = SlowRoundAdvisor(
             self._settings,
             can_overlap=not world.shares_nccl,
@@ -212,6 +214,7 @@ class GossipGroup(FixedGroup):
     def _advance_step(self) -> None:
         self.steps += 1
         self.coordinator.announce_step(self.steps)
+        self._unstable_weights.after_step(self._engine.scale)
 
     def end_step(self) -> None:
         """Sample the parameters, to check whether the next step leaves all ranks equal."""
@@ -277,7 +280,7 @@ class GossipGroup(FixedGroup):
                 under_way = self._engine.start_rounded(plan, stacks, roundings, keep=overlaps, mark=True)
         self._finite_guard.begin(under_way.fine, round_index + 1)
         if self._finite_guard.is_failing:
-            self._scaled_rounds.explain_divergence()
+            self._scaled_rounds.explain_divergence(self._unstable_weights.warning)
         return under_way
 
     def _finish_gossip(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
@@ -607,6 +610,7 @@ class GossipGroup(FixedGroup):
         super()._switch_schedule(schedule)
         self._engine.take_over(schedule, self.exchange, schedule.copies)
         self._scaled_rounds = ScaledRounds(schedule, self._engine, self._settings)
+        self._unstable_weights = UnstableWeights(schedule, self._settings, self._replica.training)
         self._slow_state.change_schedule(schedule)
         self._followed.change_schedule(schedule)
 

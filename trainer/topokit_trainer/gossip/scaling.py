@@ -74,10 +74,12 @@ class ScaledRounds:
         if world.global_rank(world.rank) == 0:
             logger.info(message)
 
-    def explain_divergence(self) -> None:
+    def explain_divergence(self, earlier_warning: str) -> None:
         """Warn, once, if the weights are a likely reason why the parameters are not finite."""
         if self._has_explained or self._engine.scale != 1:
             return
         self._has_explained = True
-        if cause := cause_of_divergence(self._schedule.rule, self._schedule.name, self._settings.rounds_per_step):
+        if earlier_warning:
+            warn(f"if the run has diverged, a likely cause is that {earlier_warning}")
+        elif cause := cause_of_divergence(self._schedule.rule, self._schedule.name, self._settings.rounds_per_step):
             warn(f"if the run has diverged, {cause}")

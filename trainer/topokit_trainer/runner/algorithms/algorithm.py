@@ -12,6 +12,7 @@ from topokit.convergence.steps import why_mean_changes
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.drift import has_second_moment
+from topokit_trainer.common.momentum import local_momentum_warning
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
@@ -157,6 +158,12 @@ class Configured(Algorithm):
             return
         nodes.scale_weights(scaling.scale)
         self._notes = [f"{scaling.sentence(name, method)}; --scale-weights no turns this off"]
+
+    def _check_local_momentum(self, nodes: Nodes) -> None:
+        """Set `instability` if the weights can diverge with each node's own momentum. Call this after any scaling."""
+        if self.config.momentum_mixing == "local" and nodes.scale == 1:
+            optimizers = [nodes.optimizer.optimizer]
+            self.instability = local_momentum_warning(nodes.schedule, optimizers, self.config.rounds_per_step)
 
 
 class LocalUpdates(Configured):

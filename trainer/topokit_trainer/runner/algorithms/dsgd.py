@@ -79,6 +79,7 @@ class Dsgd(Configured):
         if self.order == "awc":
             scaling = overlap_scaling(nodes.schedule.rule, mixed_momentum=self.mixes_momentum)
             self._scale_weights(nodes, scaling, "overlapped steps")
+        self._check_local_momentum(nodes)
         nodes.round_messages(self.config.message_dtype)
 
     def step(self, nodes: Nodes, step: int) -> None:

@@ -74,6 +74,7 @@ class PushSum(LocalUpdates):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize each node's push-sum weight to 1."""
+        self._check_local_momentum(nodes)
         self.has_unequal_weights = nodes.schedule.mixing == "column-stochastic"
         if self.has_unequal_weights:
             ones = torch.ones((nodes.stacks.rows, 1), dtype=torch.float64, device=nodes.world.device)

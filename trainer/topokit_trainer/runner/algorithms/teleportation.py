@@ -94,6 +94,7 @@ class Teleportation(LocalUpdates):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Cache the tokens' mixing matrices for one period."""
+        self._check_local_momentum(nodes)
         self._period = lcm(*(len(team.rounds) for team in self.kind.teams))
         self._matrix = cache(self._token_matrix)
         self._plans = RoundPlans(self._matrix, self._period, nodes.world)

@@ -1,0 +1,55 @@
+"""The rule for weights that diverge with momentum, against closed forms and dense products."""
+
+import networkx as nx
+import numpy as np
+import pytest
+
+from topokit import as_schedule, design, with_failures
+from topokit.convergence.self_weights import describe_unstable_self_weight, unstable_self_weight
+
+STAR = design("star", 12, weights="laplacian")
+
+
+@pytest.mark.parametrize("nodes", range(3, 14))
+def test_the_hub_of_a_star_is_unstable_from_six_nodes(nodes):
+    hub = 1 - (nodes - 1) * 2 / (1 + nodes)  # the Laplacian's extreme eigenvalues are 1 and n
+    expected = pytest.approx((hub, 0), abs=1e-6) if nodes >= 6 else None
+    assert unstable_self_weight(design("star", nodes, weights="laplacian").rule) == expected
+
+
+@pytest.mark.parametrize("weights", ["laplacian", "fdla"])
+@pytest.mark.parametrize(("name", "nodes"), [("grid", 9), ("grid", 12), ("ring", 4), ("ring", 16), ("torus", 16)])
+def test_grids_and_rings_are_stable(name, nodes, weights):
+    assert unstable_self_weight(design(name, nodes, weights=weights).rule) is None
+
+
+@pytest.mark.parametrize(("rounds", "is_unstable"), [(2, False), (3, True), (5, False)])
+def test_a_step_of_several_rounds_is_judged_by_their_product(rounds, is_unstable):
+    hub = np.linalg.matrix_power(np.asarray(STAR), rounds)[0, 0]
+    assert unstable_self_weight(STAR.rule, rounds) == (pytest.approx((hub, 0), abs=1e-6) if is_unstable else None)
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        as_schedule([np.eye(12), np.asarray(STAR)]),
+        with_failures(STAR, link_failures=0.1),
+        design("teleportation", 20, active=[12], inner="star", weights="laplacian"),
+    ],
+    ids=["sequence", "failures", "teleportation"],
+)
+def test_the_matrix_is_found_inside_other_kinds(schedule):
+    assert unstable_self_weight(schedule.rule) == pytest.approx((-9 / 13, 0), abs=1e-6)
+
+
+def test_rounds_that_amplify_errors_keep_their_own_warning():
+    chebyshev = design("chebyshev:graph=star", 12)
+    assert min(W.to_dense().diagonal().min() for W in chebyshev.rounds) < -1
+    assert unstable_self_weight(chebyshev.rule) is None
+
+
+def test_the_node_has_its_name():
+    schedule = design(nx.Graph((leaf, "hub") for leaf in "abcdefg"), weights="laplacian")
+    assert describe_unstable_self_weight(schedule.rule, schedule.labels).startswith(
+        "node hub has the self weight -0.56"
+    )

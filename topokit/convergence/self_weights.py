@@ -1,0 +1,88 @@
+"""Weights with which training diverges if each node keeps its own momentum.
+
+A node with a negative self weight overshoots its peers in every round, and SGD's momentum pushes it further in the next
+step. Laplacian and SDP weights give such a weight to hubs. The smallest eigenvalue does not predict this: a ring trains
+well at -0.97, and a star diverges at -0.85. Plain SGD, Adam, shared momentum and scaled weights are not affected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from topokit.convergence.stability import step_amplifies_error
+from topokit.convergence.steps import guaranteed_round_sequences, without_failures
+from topokit.kinds import Cyclic, Kind, Sampled, Teleport
+from topokit.kinds.faults import find_property_violation
+from topokit.kinds.steps import LazyMatrixProduct
+from topokit.matrix import MixingMatrix
+
+# With the momentum 0.9 and the trainer's default rate, small classifiers diverge only below this self weight.
+MIN_STABLE_SELF_WEIGHT = -0.4
+WEIGHT_DIGITS = 6  # weights are rounded, so that all machines and solvers judge a weight of -0.4 alike
+
+
+class SelfWeight(NamedTuple):
+    """The weight that a node gives to its own model in a step."""
+
+    weight: float
+    node: int
+
+
+def unstable_self_weight(rule: Kind, rounds_per_step: int = 1) -> SelfWeight | None:
+    """Return the lowest self weight of any step, if it is below `MIN_STABLE_SELF_WEIGHT`.
+
+    Steps that amplify errors are left out: they can diverge with any optimizer, and have `amplification_warning`.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> star = design("star", 12, weights="laplacian").rule
+    >>> unstable_self_weight(star)
+    SelfWeight(weight=-0.692308, node=0)
+    >>> unstable_self_weight(star, 2), unstable_self_weight(design("grid", 12, weights="laplacian").rule)
+    (None, None)
+    """
+    if isinstance(rule, Teleport):
+        of_teams = (unstable_self_weight(Cyclic(team.rounds)) for team in rule.teams)
+        return min(filter(None, of_teams), default=None)
+    reliable = without_failures(rule)
+    if not isinstance(reliable, Cyclic | Sampled) or reliable.copies > 1:
+        return None
+    if find_property_violation(reliable.rounds, "nonnegative") is None:
+        return None
+    lowest = min(map(_self_weight_of_step, guaranteed_round_sequences(rule, rounds_per_step)))
+    if lowest.weight >= MIN_STABLE_SELF_WEIGHT or step_amplifies_error(rule, rounds_per_step):
+        return None
+    return lowest
+
+
+def describe_unstable_self_weight(rule: Kind, labels: Sequence[object] | None, rounds_per_step: int = 1) -> str:
+    """Name the node whose self weight can make training diverge, or return an empty string if there is none.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> describe_unstable_self_weight(design("star", 8, weights="laplacian").rule, "abcdefgh")
+    "node a has the self weight -0.56, so training with SGD's momentum can diverge"
+    """
+    lowest = unstable_self_weight(rule, rounds_per_step)
+    if lowest is None:
+        return ""
+    if isinstance(rule, Teleport):  # the weight belongs to a model, which moves between the nodes
+        node = "an active node"
+    else:
+        node = f"node {labels[lowest.node] if labels else lowest.node}"
+    return f"{node} has the self weight {lowest.weight:.2f}, so training with SGD's momentum can diverge"
+
+
+def _self_weight_of_step(rounds: Sequence[MixingMatrix]) -> SelfWeight:
+    """Return the self weight in the product of the rounds, for the node that has the lowest one in a single round."""
+    diagonals = np.array([W.to_csr().diagonal() for W in rounds]).round(WEIGHT_DIGITS)
+    node = int(diagonals.min(axis=0).argmin())
+    own_model = np.zeros(rounds[0].nodes)
+    own_model[node] = 1
+    mixed = LazyMatrixProduct([W.operator for W in rounds]) @ own_model
+    return SelfWeight(round(float(mixed[node]), WEIGHT_DIGITS), node)
