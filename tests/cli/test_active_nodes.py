@@ -226,7 +226,6 @@ def test_the_cheapest_equal_topology_is_named_with_its_command(screen):
     text = " ".join(head.replace("\\\n", " ").split())
     assert "It sends 448 per step" in text
     assert "sends only 128 messages per step. Expect a higher loss" in text
-    assert "topologies with one peer per round ended" in text  # the offer may be one that we never trained
     assert screen(*shlex.split(text.partition("topokit ")[2])).status == 0
     (team,) = Schedule.load("schedule.json").rule.teams
     assert {team.active + W.out_degree.sum() for W in team.rounds} == {128}
@@ -238,3 +237,39 @@ def test_the_search_also_tries_the_recommended_number(run):
     assert recommended not in (1, 2, 4, 8, 14)
     (trial,) = json.loads(run("active-nodes", "ring", "-n", 14, "-T", 20, "--search", "--json").stdout)
     assert [each["active"] for each in trial["candidates"]] == sorted([1, 2, 4, 8, 14, recommended])
+
+
+@pytest.mark.parametrize(("nodes", "counts"), [(60, ["3540"]), (1000, [])])
+def test_the_messages_of_plain_gossip_are_true_or_left_out(run, nodes, counts):
+    report = run("active-nodes", "complete", "-n", nodes, "-T", 1000).stdout
+    assert re.findall(r"plain gossip \D*(\d+)", report) == counts  # n (n - 1)
+    assert ("of the messages" in report) == bool(counts)
+
+
+@pytest.mark.parametrize(("nodes", "is_halved"), [(100, False), (1000, True)])
+def test_a_search_is_offered_if_more_nodes_would_halve_the_noise(run, nodes, is_halved):
+    """On the complete graph, the noise is one over the active nodes. The rule takes 64 of 100, and 96 of 1,000."""
+    outcome = run("active-nodes", "complete", "-n", nodes, "-T", 1000)
+    assert outcome.stdout.startswith("Recommended: ")
+    assert bool(re.search("halve the remaining noise.*--search", outcome.stderr)) == is_halved
+    automatic = run(*f"design teleportation -n {nodes} -p inner=complete --active auto -T 1000".split())
+    assert ("halve the remaining noise" in automatic.stderr) == is_halved
+
+
+def test_for_a_problem_that_more_nodes_would_solve_better_the_number_is_a_starting_point(run):
+    outcome = run("active-nodes", "complete", "-n", 300, "-T", 1000, "--problem", "quadratic:sigma=10,dimension=2")
+    assert outcome.stdout.startswith("Starting point: 96 of 300 ")
+
+
+def test_tables_and_python_put_the_recommended_number_before_the_bounds(run):
+    result = optimal_active_nodes(12, "ring", iterations=100)
+    numbers = [str(result.recommended), str(result.active)]
+    assert result.recommended != result.active
+    *_, bound_table, _ = run("active-nodes", "ring", "-n", 12, "-T", 100).stdout.split("\n\n")
+    headings, row = (re.split("  +", line) for line in bound_table.splitlines())
+    assert (headings[1:3], row[1:3]) == (["recommended", "bound's number"], numbers)
+    assert re.findall(r"(?m)^(recommended|paper's bound): (\d+)", str(result)) == [
+        ("recommended", numbers[0]),
+        ("paper's bound", numbers[1]),
+    ]
+    assert repr(result).startswith(f"ActiveNodes(recommended={result.recommended}, ")

@@ -76,6 +76,8 @@ def _guess_active_nodes(request: Request) -> int:
     caller.note(
         f"{caller.name('active', 'auto')} chose the recommended {active} of {nodes} nodes, without knowing your task"
     )
+    if result.less_noisy is not None:
+        caller.note(f"{result.less_noisy.active} active nodes would at least halve the remaining noise")
     command = command_line(
         "active-nodes", n=nodes, T=steps, inner=inner, weights=request.weights, search=True, seed=request.seed or None
     )

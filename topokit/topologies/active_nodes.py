@@ -20,7 +20,7 @@ Koloskova et al., "A Unified Theory of Decentralized SGD with Changing Topology 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from math import ceil, inf, pi
 from typing import Any
 
@@ -93,13 +93,15 @@ class ActiveNodes:
     Attributes
     ----------
     recommended : int or None
-        The fewest active nodes that are predicted to train about as well as the best number. None in a result that
-        topokit 0.12 or earlier has pickled, which has no `predictions` either.
+        The fewest active nodes that are predicted to train a neural network about as well as the best number. If only
+        noise limits your loss, see `less_noisy`. None in a result that topokit 0.12 or earlier has pickled, which has
+        no `predictions` either.
     predictions : tuple of Prediction
         For each number that the recommendation compared: ``active``, the ``noise`` that stays in a model, and the
         ``messages`` of a step.
     active : int
-        The k with the lowest bound, or n if the bound for n is at most 1.25 times the lowest.
+        The bound's number, which is not the recommendation: the k with the lowest bound, or n if the bound for n is at
+        most 1.25 times the lowest.
     bound : float
         The bound on the mean squared gradient norm for that k.
     nodes, inner, iterations : int, str, int
@@ -160,6 +162,12 @@ class ActiveNodes:
         return min(prediction.noise for prediction in self._known_predictions())
 
     @property
+    def less_noisy(self) -> Prediction | None:
+        """The compared number with the lowest noise, if that is at most half of the recommended number's."""
+        lowest = min(self._known_predictions(), key=lambda prediction: prediction.noise)
+        return lowest if 2 * lowest.noise <= self.prediction.noise else None
+
+    @property
     def gradients_saved(self) -> float:
         """The share of the gradients that the recommendation saves, compared with all nodes active."""
         return 1 - self.prediction.active / self.nodes
@@ -168,10 +176,20 @@ class ActiveNodes:
     def messages_saved(self) -> float:
         """The share of the messages that the recommendation saves, compared with all nodes active.
 
-        If n is not among the `predictions`, its messages per node are taken from the largest number that is.
+        If n is not among the `predictions`, its messages per node are taken from the largest number that is. The true
+        share is then higher if the degree grows with the nodes.
         """
         largest = self._known_predictions()[-1]
         return 1 - self.prediction.messages / largest.messages * largest.active / self.nodes
+
+    def __str__(self) -> str:
+        return "\n".join(f"{label}: {text}" for label, text in self.lines())
+
+    def __repr__(self) -> str:
+        """Show the recommended number before the bound's, which is `active`."""
+        names = [each.name for each in fields(self) if each.repr and each.name != "recommended"]
+        values = [f"{name}={getattr(self, name)!r}" for name in ("recommended", *names)]
+        return f"{type(self).__name__}({', '.join(values)})"
 
     def lines(self) -> list[tuple[str, str]]:
         """Describe the result as pairs of a label and a text.
@@ -181,22 +199,24 @@ class ActiveNodes:
         >>> for label, text in optimal_active_nodes(25, "ring", iterations=10_000).lines():
         ...     print(f"{label}: {text}")
         recommended: 24 of 25 nodes active on ring
-        active nodes: 3 of 25 on ring, with a bound of 0.008093 after 10000 iterations (unit constants)
-        growth: the best k grows like T^(1/7) and the bound falls like T^(-4/7), while k < 25
-        search: try 1, 2, 4, 8 in one run, then 25; the best of these is 8
+        paper's bound: 3 of 25 on ring, with a bound of 0.008093 after 10000 iterations (unit constants)
+        growth: the bound's k grows like T^(1/7) and the bound falls like T^(-4/7), while k < 25
+        search: try 1, 2, 4, 8 in one run, then 25; the bound picks 8 of these
         """
         bound = f"a bound of {self.bound:.4g} after {self.iterations} iterations (unit constants)"
         lines = []
         if self.recommended is not None:
             lines.append(("recommended", f"{self.recommended} of {self.nodes} nodes active on {self.inner}"))
-        lines.append(("active nodes", f"{self.active} of {self.nodes} on {self.inner}, with {bound}"))
+        if self.predictions and self.less_noisy is not None:
+            lines.append(("noise", f"{self.less_noisy.active} active nodes would at least halve the remaining noise"))
+        lines.append(("paper's bound", f"{self.active} of {self.nodes} on {self.inner}, with {bound}"))
         if self.growth is not None:
-            growth = f"the best k grows like {self.growth} and the bound falls like {self.rate}"
+            growth = f"the bound's k grows like {self.growth} and the bound falls like {self.rate}"
             lines.append(("growth", f"{growth}, while k < {self.nodes}"))
         runs = f"try {', '.join(map(str, self.plan.together))} in one run"
         if self.plan.alone is not None:
             runs += f", then {self.plan.alone}"
-        lines.append(("search", f"{runs}; the best of these is {self.candidate}"))
+        lines.append(("search", f"{runs}; the bound picks {self.candidate} of these"))
         return lines + [("note", note) for note in self.notes]
 
     @property

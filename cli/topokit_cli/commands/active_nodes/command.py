@@ -123,9 +123,10 @@ def active_nodes(
       topokit active-nodes -n 256 -T 100000 --sigma 5 --zeta 3
 
     TELEPORTATION trains on only some of the N nodes in each step. The command recommends the fewest that are predicted
-    to train about as well as the best number. If you pass any of the constants L, R, SIGMA and ZETA, the paper's bound
-    decides instead, with the others set to 1. With --search, the command trains with 1, 2, 4, ... and N active nodes,
-    and with the recommended number. It picks the number with the lowest validation loss.
+    to train a neural network about as well as the best number, and says if more would at least halve the remaining
+    noise. If you pass any of the constants L, R, SIGMA and ZETA, the paper's bound decides instead, with the others set
+    to 1. With --search, the command trains with 1, 2, 4, ... and N active nodes, and with the recommended number. It
+    picks the number with the lowest validation loss.
 
     Among several topologies, it chooses the one with the lowest noise, and offers a cheaper one with a higher loss.
 
@@ -230,6 +231,7 @@ def _choose_without_training(
     result = PredictionResult(
         _predict(request, request.inner_names or DEFAULT_BOUND_TOPOLOGIES, constants),
         bound_decides=bool(passed_constants),
+        has_problem=bool(problem),
         missing_flags=[option_flag(f.name) for f in fields(BoundConstants) if f.name not in constants],
         design_command=partial(_design_command, request),
     )

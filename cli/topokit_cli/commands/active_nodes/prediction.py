@@ -13,10 +13,6 @@ from topokit_cli.printing.result import Result
 if TYPE_CHECKING:
     from topokit.topologies.active_nodes import ActiveNodes
 
-# `make reproduce NAME=active` measures these figures.
-CHEAPER_TOPOLOGY_CAVEAT = (
-    "Expect a higher loss: in our runs, topologies with one peer per round ended 7 to 9 % above the exponential graph."
-)
 RULE_NOTE = (
     "topokit's rule takes the fewest active nodes that average out almost as much gradient noise as any number does. "
     "It compares the numbers on one topology, and does not predict the loss of different topologies."
@@ -29,6 +25,7 @@ class PredictionResult(Result):
 
     optima: Sequence[ActiveNodes]
     bound_decides: bool  # whether the user passed constants of the bound
+    has_problem: bool  # whether the task is a convex problem, to which the rule was not fitted
     missing_flags: Sequence[str]  # the bound's unknown constants
     design_command: Callable[[str, int], str]  # creates the schedule of an inner topology and a number
 
@@ -55,12 +52,12 @@ class PredictionResult(Result):
 
     def headline(self) -> str:
         """Return the number of active nodes, and their topology."""
-        if not self.bound_decides:
-            basis = "Recommended"
-        elif self.missing_flags:
+        if self.bound_decides:
+            basis = "Starting point" if self.missing_flags else "By the convergence bound"
+        elif self.has_problem and self.chosen.less_noisy is not None:  # a problem's loss is proportional to the noise
             basis = "Starting point"
         else:
-            basis = "By the convergence bound"
+            basis = "Recommended"
         return f"{basis}: {self.active} of {self.chosen.nodes} nodes active on {self.chosen.inner}."
 
     @property
@@ -98,13 +95,8 @@ class PredictionResult(Result):
             sentence += " (unknown constants are set to 1)"
         out.text(f"{sentence}.")
         out.text()
-        out.table(
-            ["topology", "bound", "its number grows like", "it falls like", "paper's search tries", "bound's pick"],
-            [
-                [one.inner, one.bound, one.growth, one.rate, _format_search_plan(one), one.candidate]
-                for one in self.optima
-            ],
-        )
+        rows = [_row_of_bound(optimum) for optimum in self.optima]
+        out.table(list(rows[0]), [list(row.values()) for row in rows])
         out.text()
         command = self.design_command(self.chosen.inner, self.active)
         # A terminal wraps an indented command so that it still runs.
@@ -135,7 +127,7 @@ class PredictionResult(Result):
             return
         out.text(
             f"For fewer bytes, {cheapest.inner} with {cheapest.recommended} active sends only "
-            f"{cheapest.prediction.messages:.0f} messages per step. {CHEAPER_TOPOLOGY_CAVEAT}"
+            f"{cheapest.prediction.messages:.0f} messages per step. Expect a higher loss."
         )
         out.text(f"  {self.design_command(cheapest.inner, cheapest.recommended)}")
 
@@ -171,6 +163,12 @@ class PredictionResult(Result):
 
     def _note_rule(self) -> None:
         out.note(RULE_NOTE)
+        less_noisy = self.chosen.less_noisy
+        if less_noisy is not None:
+            out.note(
+                f"{less_noisy.active} active nodes would at least halve the remaining noise. If noise limits your "
+                "loss, more nodes train better; --search measures that."
+            )
         if len(self.optima) > 1:
             out.note("The topology with the lowest noise is chosen. To compare losses, name some, and add --search.")
 
@@ -197,19 +195,31 @@ def _describe_savings(result: ActiveNodes) -> str:
     gradients = f"{_format_share(result.gradients_saved)} of the gradients"
     if result.nodes not in (result.counts[-1], *result.left_out):  # the topology does not exist for all nodes
         return f"That saves {gradients} of {result.nodes} nodes."
+    sent = f"{result.prediction.messages:.0f}"
     largest = result.predictions[-1]
-    about = "about " if largest.active < result.nodes else ""
-    messages = f"{about}{_format_share(result.messages_saved)}"
+    if largest.active < result.nodes:  # the topology was not built for all nodes, so their messages are unknown
+        return f"Compared with all nodes, that saves {gradients}. It sends {sent} messages per step."
+    messages = _format_share(result.messages_saved)
     if result.messages_saved <= 0:  # a topology can be denser on fewer nodes
         messages = "none"
-    without_handovers = (largest.messages / largest.active - 1) * result.nodes
-    plain_gossip = f"{about}{without_handovers:.0f}"
-    if about:  # the degree may grow beyond the largest compared number
-        plain_gossip += " or more"
+    without_handovers = largest.messages - largest.active
     return (
         f"Compared with TELEPORTATION on all nodes, that saves {gradients} and {messages} of the messages. "
-        f"It sends {result.prediction.messages:.0f} per step, and plain gossip {plain_gossip}."
+        f"It sends {sent} per step, and plain gossip {without_handovers:.0f}."
     )
+
+
+def _row_of_bound(result: ActiveNodes) -> dict[str, object]:
+    return {
+        "topology": result.inner,
+        "recommended": result.recommended,
+        "bound's number": result.active,
+        "bound": result.bound,
+        "its number grows like": result.growth,
+        "it falls like": result.rate,
+        "paper's search tries": _format_search_plan(result),
+        "bound's pick of these": result.candidate,
+    }
 
 
 def _format_share(share: float) -> str:
