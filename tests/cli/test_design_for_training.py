@@ -36,20 +36,21 @@ def test_the_time_limit_reaches_the_searches_for_label_counts(run, monkeypatch):
 
 @pytest.mark.integration
 def test_more_peers_are_suggested_only_below_the_bytes_of_an_all_reduce(screen):
-    dear, cheap = (screen(*DESIGN, "--max-degree", peers).stdout for peers in (2, 1))
-    assert ["all-reduce", "reference", "1.833", "0"] in map(str.split, cheap.splitlines())  # 2 * 11 / 12
+    short = screen(*DESIGN, "--max-degree", 1).stdout
+    assert ["all-reduce", "reference", "1.833", "0"] in map(str.split, short.splitlines())  # 2 * 11 / 12
+    dear, cheap = (screen(*DESIGN, "--max-degree", peers, "--all").stdout for peers in (2, 1))
     assert ("sends 1.09 times" in dear, "raise --max-degree" in dear) == (True, False)
     assert ("times the bytes" in cheap, "raise --max-degree" in cheap) == (False, True)
 
 
 @pytest.mark.integration
-def test_the_first_lines_say_that_an_all_reduce_sends_less_and_name_a_schedule_that_sends_less_still(run, screen):
+def test_the_full_answer_says_that_an_all_reduce_sends_less_and_names_a_schedule_that_sends_less_still(run, screen):
     found = json.loads(run(*DESIGN, "--json").stdout)
     cheap = [each for each in found["ranking"] if each["ranked"] and each["messages_per_round"] < 2 * 11 / 12]
     assert found["best_with_fewer_bytes"]["steady_distance"] == min(each["steady_distance"] for each in cheap)
-    headline = " ".join(screen(*DESIGN).stdout.partition("\n\n")[0].split())
-    assert "1.09 times the bytes of an all-reduce" in headline
-    assert f"less than an all-reduce is {found['best_with_fewer_bytes']['name']}" in headline
+    full = " ".join(screen(*DESIGN, "--all").stdout.split())
+    assert "1.09 times the bytes of an all-reduce" in full
+    assert f"less than an all-reduce is {found['best_with_fewer_bytes']['name']}" in full
 
 
 @pytest.mark.integration

@@ -63,6 +63,8 @@ MAX_BASE_PEERS = 4
 class ExactMeanRecommendation(Recommendation):
     """A ranking of sequences whose product is the mean. A candidate's ``settings`` run one period in every step.
 
+    To train with Adam on different labels, add ``correct_drift=True`` to them.
+
     On given links, factors, merged groups and known sequences are listed only if they save rounds over the tree, and
     not with ``fewest="messages"``. Their weights are nonnegative fractions. A step that is longer than their period is
     filled with idle rounds, so it gives the mean too.

@@ -63,7 +63,7 @@ class Candidate:
         In a ranking for training, how to train with the schedule: ``train(best.schedule, **best.settings)``. They
         correct the drift, unless the labels are equal, every round averages exactly, or the correction is unstable on
         the schedule with its failures. They are computed on first access. Those of an exact mean run its whole period
-        in every step.
+        in every step. With Adam and different labels, add ``correct_drift=True`` to those of exact rounds too.
     is_cut_short, is_bound : bool
         Whether the time limit ended or prevented its search, and whether `rounds` is only an upper bound.
     """

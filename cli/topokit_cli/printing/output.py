@@ -7,6 +7,7 @@ import sys
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import pairwise
 from typing import Any, TextIO
 
 from topokit.errors import EdgeWeightsWarning, InputWarning
@@ -40,6 +41,14 @@ class Output:
     def command(self) -> str:
         """The command line that is running, for advice that adds an option to it."""
         return shell.join(self.command_words)
+
+    def command_without(self, *flags: str) -> list[str]:
+        """Return the words of the running command, without these options and their values."""
+        remaining = []
+        for previous, word in pairwise(["", *self.command_words]):
+            if previous not in flags and word.partition("=")[0] not in flags:
+                remaining.append(word)
+        return remaining
 
     @contextmanager
     def warnings_as_notes(self) -> Iterator[None]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import fields, replace
-from itertools import pairwise
 from typing import TYPE_CHECKING, Any, cast
 
 from topokit.request.caller import RefusedError
@@ -23,6 +22,7 @@ from topokit_cli.commands.design.ranking import RankingResult
 from topokit_cli.commands.design.request import is_two_way_only_by_option, read_request, refuse_mixed_plan_options
 from topokit_cli.commands.design.result import ScheduleResult
 from topokit_cli.commands.design.training import TrainingResult
+from topokit_cli.commands.design.weight_notes import note_weights
 from topokit_cli.commands.plan.command import plan
 from topokit_cli.commands.plan.options import TaskOptions
 from topokit_cli.exit_status import InterruptedWithResultError
@@ -174,6 +174,7 @@ def _save_and_show(answer: Answer, request: Request, options: DesignOptions, con
     if form.out != "-":
         write_schedule(schedule, form.out)  # first, so that Ctrl-C during the analysis does not lose it
     _print_result(answer, request, options, conditions)
+    note_weights(answer, request, options)
     _write_or_advise_saving(answer, request, options)
     if form.out is not None and form.out != "-":
         if ranking is not None and request.form.for_training:
@@ -211,7 +212,7 @@ def _write_or_advise_saving(answer: Answer, request: Request, options: DesignOpt
     """Print the schedule for ``-o -``, or say where it is or how to save it. A file was written before the answer."""
     schedule, ranking, form = answer.schedule, answer.ranking, options.form
     if form.on_terminal:
-        if form.is_brief and has_small_matrix(schedule):
+        if form.is_brief and ranking is None and has_small_matrix(schedule):  # a ranking already mentions --all
             out.note("\nSee the mixing matrix with --all.")
         else:
             out.note("")
@@ -234,11 +235,12 @@ def _write_or_advise_saving(answer: Answer, request: Request, options: DesignOpt
 def _save_and_announce_race(ranking: TrainingRecommendation, request: Request, file: str, saved: Schedule) -> None:
     folder = race_folder(file)
     names = save_race(ranking, request, file, saved)
+    command = command_line("train", folder / RACE_FILE)
     if out.terminal:
-        out.note(f"wrote {folder}/")
+        out.advise(f"wrote {folder}/; race it, with your own --model and --data", command)
     else:
         out.note(f"wrote {folder}/: {', '.join(names)}")
-    out.advise("Race it; add your own --model and --data", command_line("train", folder / RACE_FILE))
+        out.advise("Race it; add your own --model and --data", command)
 
 
 def _advise_next_command(schedule: Schedule, file: str, request: Request, conditions: dict[str, Any]) -> None:
@@ -275,7 +277,7 @@ def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
     elif gossip is not None:
         if options.network.links:
             # With --place, the ranking omits trees, and no longer depends on the order of the hosts.
-            command = f"{_command_without_output()} --place -o gossip.json"
+            command = shell.join([*out.command_without("-o", "--out"), "--place", "-o", "gossip.json"])
         else:
             command = _command_for_candidate(gossip, options)
         out.advise("for the best gossip schedule, run", command)
@@ -285,16 +287,6 @@ def _advise_placing(schedule: Schedule, options: DesignOptions) -> None:
     """Suggest --place if the winner of a ranking depends on the order of the hosts in a links file."""
     if options.network.links and schedule.trees is None and schedule.nodes > 2 and not (options.place or options.keep):
         out.note("These seconds depend on the order of the hosts; --place searches for a faster order.")
-
-
-def _command_without_output() -> str:
-    """Return the running command without its output file."""
-    output_flags = ("-o", "--out")
-    remaining = []
-    for previous, word in pairwise(["", *out.command_words]):
-        if previous not in output_flags and word not in output_flags:
-            remaining.append(word)
-    return shell.join(remaining)
 
 
 def _command_for_candidate(best: Candidate, options: DesignOptions) -> str:

@@ -6,9 +6,9 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 from topokit.text.commands import command_line
+from topokit_cli.commands.design.how_to_train import advice_for_exact_steps, format_mixer_code
 from topokit_cli.commands.design.ranking import MAX_TOP_ROWS
 from topokit_cli.commands.design.result import schedule_as_json
-from topokit_cli.commands.design.training import format_mixer_code
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.schedules import show_matrix
@@ -87,3 +87,4 @@ class ExactMeanResult(Result):
             out.text("To average exactly in every training step:")
         out.code(f"  {command_line('train', file, **settings)}")
         out.code(f"  {format_mixer_code(file, settings)}")
+        out.text(advice_for_exact_steps(self.schedule))

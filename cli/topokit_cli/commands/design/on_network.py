@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from topokit_cli.commands.design.race import PLAN_FILE, plan_label
-from topokit_cli.commands.design.training import TrainingResult
+from topokit_cli.commands.design.training import MAX_SHORT_TABLE_ROWS, TrainingResult, first_labels
 from topokit_cli.printing.output import out
 from topokit_cli.printing.race import race_folder
 from topokit_cli.printing.schedules import DISTANCE_LEGEND
@@ -14,9 +14,7 @@ from topokit_cli.printing.schedules import DISTANCE_LEGEND
 if TYPE_CHECKING:
     from topokit.request.on_network import NetworkRecommendation
 
-TIME_LEGEND = (
-    "Time: the time to a target loss, relative to the first row. This is a rough prediction; train to confirm it."
-)
+TIME_LEGEND = "Time: to a target loss, relative to the first row. This is a rough prediction; train to confirm it."
 TIGHTER_TARGET_NOTE = "A tighter target favours denser schedules, which have a smaller distance."
 
 
@@ -27,6 +25,10 @@ class NetworkTrainingResult(TrainingResult):
     ranking: NetworkRecommendation
 
     legend = f"{DISTANCE_LEGEND}\n{TIME_LEGEND}"
+
+    @property
+    def _full_legend(self) -> str:
+        return self.legend
 
     def _json_summary(self) -> dict[str, Any]:
         ranking = self.ranking
@@ -72,12 +74,19 @@ class NetworkTrainingResult(TrainingResult):
             if self.file in (None, "-"):
                 out.text(f"Pass -o {self._file_in_commands} to write that file.")
 
+    def _print_short_instructions(self) -> None:
+        if self.ranking.advises_plan:
+            out.text("-o also saves the best schedule; --all shows how to train with it.")
+        else:
+            self._print_how_to_train()
+
     def _short_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the candidates that no other beats in both seconds per step and steps, and the baselines."""
         ranking = self.ranking
-        rows = [
-            [c.label, c.max_degree, c.seconds, c.distance_cell, ranking.relative_time(c)] for c in ranking.finalists
-        ]
+        by_priority = [ranking.candidates[0], *ranking.baselines[:1], *ranking.finalists]
+        shown = first_labels(by_priority, MAX_SHORT_TABLE_ROWS - (ranking.plan is not None))
+        finalists = [candidate for candidate in ranking.finalists if candidate.label in shown]
+        rows = [[c.label, c.max_degree, c.seconds, c.distance_cell, ranking.relative_time(c)] for c in finalists]
         if ranking.plan is not None:
             rows.append([plan_label(ranking.plan), None, ranking.plan.step_seconds, None, 1 / ranking.plan_speedup])
         return ["topology", "peers", "step [s]", "distance", "time"], rows

@@ -9,7 +9,7 @@ from topokit.text.answers import describe_rounds_to_consensus, format_number
 from topokit_cli.commands.design.result import schedule_as_json
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
-from topokit_cli.printing.schedules import COSTS_LEGEND, note_negative_weights, show_matrix, spectral_gap_or_none
+from topokit_cli.printing.schedules import COSTS_LEGEND, show_matrix, spectral_gap_or_none
 
 if TYPE_CHECKING:
     from topokit import Schedule
@@ -61,7 +61,6 @@ class RankingResult(Result):
         """Print the best topology, its closest rivals and the usual baselines."""
         ranking = self.ranking
         ranked_candidates = [candidate for candidate in ranking.candidates if candidate.ranked]
-        best = ranked_candidates[0]
         out.answer(f"{self.headline()}\n")
         if everything:
             _print_full_ranking(ranking)
@@ -76,8 +75,6 @@ class RankingResult(Result):
             out.table(list(rows[0]), [list(row.values()) for row in rows])
             _print_table_legend(ranking, shown, hidden=len(ranking.candidates) - len(shown))
         print_exact_mean_reference(ranking)
-        if ranking.on_links:
-            note_negative_weights([(best.label, self.schedule)])
         if everything:
             show_matrix(self.schedule)
 

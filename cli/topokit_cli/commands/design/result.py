@@ -11,7 +11,7 @@ from topokit.text.answers import describe_rounds_to_consensus, describe_spectral
 from topokit.text.bounds import format_lower_bound
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
-from topokit_cli.printing.schedules import format_node_numbers, note_negative_weights, show_matrix, spectral_gap_or_none
+from topokit_cli.printing.schedules import format_node_numbers, show_matrix, spectral_gap_or_none
 
 if TYPE_CHECKING:
     from topokit import Schedule
@@ -48,7 +48,6 @@ class ScheduleResult(Result):
         self._print_warning()
         out.answer(f"{self.headline()}\n")
         out.facts((label, text) for label, text in self._facts_by_label(everything).items() if text)
-        note_negative_weights([(schedule.name, schedule)])
         if everything:
             show_matrix(schedule)
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -21,6 +20,7 @@ from topokit_cli.commands.design.all_reduce import (
     models_per_step,
 )
 from topokit_cli.commands.design.conditions import default_dataset_shortage
+from topokit_cli.commands.design.how_to_train import advice_for_exact_steps, format_mixer_code
 from topokit_cli.commands.design.ranking import exact_mean_as_json, print_exact_mean_reference, winner_heading
 from topokit_cli.commands.design.result import schedule_as_json
 from topokit_cli.printing.output import out
@@ -33,31 +33,23 @@ if TYPE_CHECKING:
     from topokit.request.ranking import Candidate
     from topokit.request.training import TrainingRecommendation
 
+MAX_SHORT_TABLE_ROWS = 6  # with more, an answer and its commands can exceed 20 lines
 QUASI_GLOBAL_ADVICE = "With SGD's momentum, also try --momentum-mixing quasi-global"
-EXACT_WITH_ADAM_ADVICE = (
-    "With Adam and different labels, average the gradients instead: use DDP, or topokit_trainer.ddp."
-)
+PERIODIC_ADVICE = "The all-reduce every 2 steps suits SGD, if neither latency nor slow nodes delay it."
 CORRECTED_PAIRS_NOTE = (
-    "The distance ignores the drift correction. With it, random pairs trained about as well as this all-reduce on "
-    "Fashion-MNIST."
+    "The distance ignores the drift correction. With it, random pairs train about as well as this all-reduce with SGD, "
+    "and better with Adam on different labels."
 )
+TIME_LIMIT_HINT = "Some searches were cut short; raise --time-limit for better schedules."
 DRIFT_CORRECTION_NOTE = "The distance is for plain steps; the ranking also counts the drift correction."
 SEVERAL_ROUNDS_ADVICE = (
     "`--rounds-per-step 4` trains closer to an all-reduce, with the same bytes in 8 bits, at 4 times the latency."
 )
 
 
-def format_mixer_code(file: str, settings: Mapping[str, Any]) -> str:
-    """Return the line of Python that creates a mixer with a schedule's file and its settings."""
-
-    def literal(value: object) -> str:
-        return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)
-
-    arguments = ["model", literal(file)]
-    if settings.get("correct_drift"):
-        arguments.append("optimizer=optimizer")
-    arguments += [f"{name}={literal(value)}" for name, value in settings.items()]
-    return f"mixer = GossipMixer({', '.join(arguments)})"
+def first_labels(candidates: Sequence[Candidate], most: int) -> list[str]:
+    """Return the first distinct labels of the candidates."""
+    return list(dict.fromkeys(candidate.label for candidate in candidates))[:most]
 
 
 @dataclass(frozen=True)
@@ -70,12 +62,11 @@ class TrainingResult(Result):
     request: Request
     conditions: dict[str, Any]  # the options of `topokit train` for the request's labels and failures
 
-    legend = f"{DISTANCE_LEGEND}\nThe ranking is by this distance, not by a measured loss."
+    legend = DISTANCE_LEGEND
 
     def headline(self) -> str:
-        """Return the recommended schedule, and on a second line how an all-reduce beats it."""
-        lines = [f"{self._winner_sentence()}.", self._lead_of_all_reduce()]
-        return "\n".join(filter(None, lines))
+        """Return the recommended schedule."""
+        return f"{self._winner_sentence()}."
 
     def print_json(self) -> None:
         """Print the descriptions of the schedule and of all candidates."""
@@ -100,34 +91,52 @@ class TrainingResult(Result):
         print_exact_mean_reference(self.ranking)
         self._print_gossip_or_all_reduce()
         self._print_how_to_train()
+        self._print_alternatives()
 
     def print_answer(self, everything: bool) -> None:
-        """Print the winner, its closest rivals and the baselines, or else all candidates."""
+        """Print the winner, a short table and the commands to train. `everything` adds all rows and all advice."""
         out.answer(self.headline())
         self._print_faster_plan()
         out.text()
         if everything:
-            headings, rows = self.ranking.printed_table()
-            out.table(headings, rows, keys=2)
+            self._print_full_answer()
         else:
-            headings, rows = self._short_table()
-            out.table(headings, rows)
+            self._print_short_answer()
+
+    def _print_short_answer(self) -> None:
+        headings, rows = self._short_table()
+        out.table(headings, rows)
         out.text(f"\n{self.legend}")
         shown_labels = {row[0] for row in rows}
         self._print_baselines_over_degree_limit(shown_labels)
+        hidden = len({candidate.label for candidate in self.ranking.candidates} - shown_labels)
+        more = f"See {hidden} more with --all." if hidden else "See more advice with --all."
+        out.text(f"{TIME_LIMIT_HINT} {more}" if self._was_cut_short else more)
+        if self._periodic is not None:
+            out.text(PERIODIC_ADVICE)
+        out.text()
+        self._print_short_instructions()
+
+    def _print_full_answer(self) -> None:
+        out.table(*self.ranking.printed_table(), keys=2)
+        out.text(f"\n{self._full_legend}")
         self._print_advice()
         print_exact_mean_reference(self.ranking)
-        if everything:
-            show_matrix(self.schedule)
-        else:
-            hidden_labels = {candidate.label for candidate in self.ranking.candidates} - shown_labels
-            if hidden_labels:
-                out.text(f"See {len(hidden_labels)} more with --all.")
+        show_matrix(self.schedule)
         if self._periodic is not None:
             out.text()
             self._print_gossip_or_all_reduce()
         out.text()
         self._print_how_to_train()
+        self._print_alternatives()
+
+    def _print_short_instructions(self) -> None:
+        """Print how to train with the schedule, unless the answer is a faster plan."""
+        self._print_how_to_train()
+
+    @property
+    def _full_legend(self) -> str:
+        return f"{self.legend}\nThe ranking is by this distance, not by a measured loss."
 
     @property
     def _file_in_commands(self) -> str:
@@ -159,23 +168,10 @@ class TrainingResult(Result):
             return None
         return best_with_fewer_bytes(self.ranking)
 
-    def _lead_of_all_reduce(self) -> str:
-        """Return the sentences that say how an all-reduce beats the recommended schedule, if it does."""
-        periodic = self._periodic
-        if periodic is None:
-            return ""
-        if self._relative_bytes > 1:
-            text = f"But it sends {self._relative_bytes:g} times the bytes of an all-reduce, which is exact."
-            if self._cheaper is not None:
-                text += f" The best schedule that sends less than an all-reduce is {self._cheaper.label}."
-            return text
-        best = self.ranking.candidates[0]
-        if periodic.models_sent <= best.models_sent and periodic.steady_distance < (best.steady_distance or 0):
-            return "But an all-reduce in every second step sends no more bytes, and keeps the models closer."
-        return ""
-
     def _print_gossip_or_all_reduce(self) -> None:
         """Print when to choose gossip, and how to train with its strongest rival."""
+        from topokit.request.settings import may_drift
+
         periodic = self._periodic
         if periodic is None:
             return
@@ -191,7 +187,8 @@ class TrainingResult(Result):
         )
         out.code(f"  {periodic.command}")
         out.code(f"  {PERIODIC_MIXER_CODE}")
-        if self.ranking.candidates[0].settings.get("correct_drift"):
+        out.text(PERIODIC_ADVICE)
+        if may_drift(self.request.label_counts):
             out.text(CORRECTED_PAIRS_NOTE)
 
     def _print_how_to_save_cheaper(self) -> None:
@@ -215,14 +212,13 @@ class TrainingResult(Result):
 
     def _print_how_to_train(self) -> None:
         """Print how to train with the recommended schedule, in the command and in the user's own loop."""
-        from topokit.convergence.stability import quasi_global_instability_warning
+        from topokit.request.settings import may_drift
 
         best = self.ranking.candidates[0]
-        is_corrected = best.settings.get("correct_drift", False)
         preparations = []
         if self.file != self._file_in_commands:
             preparations.append(f"save it with -o {self._file_in_commands}")
-        if is_corrected:
+        if best.settings.get("correct_drift"):
             preparations.append("correct the drift")
         introduction = f"To train with {best.label}{self._instead_clause}"
         if preparations:
@@ -235,14 +231,20 @@ class TrainingResult(Result):
         lacking = default_dataset_shortage(self.request)
         if lacking:
             out.text(f"Add your own --data; the built-in digits have too few {lacking}.")
+        if best.steady_distance == 0 and may_drift(self.request.label_counts):
+            out.text(advice_for_exact_steps(self.schedule))
+
+    def _print_alternatives(self) -> None:
+        """Print another momentum to try, and how to save a schedule that sends less."""
+        from topokit.convergence.stability import quasi_global_instability_warning
+
+        best = self.ranking.candidates[0]
         rounds = self.ranking.rounds_per_step
         if best.steady_distance and not quasi_global_instability_warning(
             self.schedule.rule, "", rounds_per_step=rounds
         ):
-            instead = " instead" if is_corrected else ""
+            instead = " instead" if best.settings.get("correct_drift") else ""
             out.text(f"{QUASI_GLOBAL_ADVICE}{instead}.")
-        elif best.steady_distance == 0:
-            out.text(EXACT_WITH_ADAM_ADVICE)
         self._print_how_to_save_cheaper()
 
     def _json_summary(self) -> dict[str, Any]:
@@ -271,25 +273,36 @@ class TrainingResult(Result):
         return f"{scope}: {self.ranking.candidates[0].label}{self.ranking.doubt}"
 
     def _short_table(self) -> tuple[list[str], list[list[Any]]]:
-        """Return the best topology for each number of peers, the usual baselines and the exact references."""
+        """Return the best topologies for some numbers of peers, the usual baselines and the exact references."""
         from topokit.skew.decay_factors import append_distance_settings
 
-        shown = {c.label: (c, f"best with {count(c.max_degree or 0, 'peer')}") for c in self.ranking.by_peers}
-        if self._cheaper is not None:
-            shown.setdefault(self._cheaper.label, (self._cheaper, "best with fewer bytes"))
-        for candidate in self.ranking.baselines:
-            shown.setdefault(candidate.label, (candidate, "baseline"))
-        sent = "models per step" if self.ranking.rounds_per_step > 1 else "messages"
+        ranking = self.ranking
+        cheaper = [self._cheaper] if self._cheaper is not None else []
+        roles = {c.label: (c, f"best with {count(c.max_degree or 0, 'peer')}") for c in ranking.by_peers}
+        for candidate in cheaper:
+            roles.setdefault(candidate.label, (candidate, "best with fewer bytes"))
+        for candidate in ranking.baselines:
+            roles.setdefault(candidate.label, (candidate, "baseline"))
+        references = self._reference_rows()
+        baselines = sorted(ranking.baselines, key=lambda candidate: candidate.steady_distance or 0)
+        by_priority = [ranking.candidates[0], *cheaper, *baselines[:1], *ranking.by_peers, *baselines]
+        shown = first_labels(by_priority, MAX_SHORT_TABLE_ROWS - len(references))
         rows: list[list[Any]] = []
-        for candidate, role in shown.values():
-            rows.append([candidate.label, role, models_per_step(candidate, self.ranking), candidate.distance_cell])
+        for candidate, role in roles.values():
+            if candidate.label in shown:
+                rows.append([candidate.label, role, models_per_step(candidate, ranking), candidate.distance_cell])
+        sent = "models per step" if ranking.rounds_per_step > 1 else "messages"
+        return ["topology", "role", sent, append_distance_settings("distance", ranking.memory)], rows + references
+
+    def _reference_rows(self) -> list[list[Any]]:
+        rows: list[list[Any]] = []
         exact = self.ranking.exact_mean
         if exact is not None:
             rows.append(["exact mean", "reference", exact.models_sent, 0])
         if self._periodic is not None:
             rows.append([PERIODIC_LABEL, "reference", self._periodic.models_sent, self._periodic.steady_distance])
         rows.append(["all-reduce", "reference", self._all_reduce_models_sent, 0])
-        return ["topology", "role", sent, append_distance_settings("distance", self.ranking.memory)], rows
+        return rows
 
     @property
     def _was_cut_short(self) -> bool:
@@ -308,7 +321,7 @@ class TrainingResult(Result):
 
     def _print_time_limit_hint(self) -> None:
         if self._was_cut_short:
-            out.text("Some searches were cut short; raise --time-limit for better schedules.")
+            out.text(TIME_LIMIT_HINT)
 
     def _print_advice(self) -> None:
         ranking = self.ranking
@@ -318,12 +331,13 @@ class TrainingResult(Result):
             out.text("An 8-bit message counts as about a quarter of a model in float32.")
         if best.score is not None:
             out.text(DRIFT_CORRECTION_NOTE)
-        is_in_headline = out.terminal and self._periodic is not None
-        if relative_bytes > 1 and not is_in_headline:
+        if relative_bytes > 1:
             out.text(
                 f"{best.label} sends {relative_bytes:g} times the bytes of an all-reduce, "
                 "which computes the exact mean."
             )
+        if self._cheaper is not None:
+            out.text(f"The best schedule that sends less than an all-reduce is {self._cheaper.label}.")
         if self.request.graph is not None and ranking.rounds_per_step == 1 and best.steady_distance:
             out.text(SEVERAL_ROUNDS_ADVICE)
         if len(ranking.candidates) == 1:
@@ -338,6 +352,6 @@ class TrainingResult(Result):
         if enough_peers < max_peers_tried:
             helps = "did not help in the time limit" if self._was_cut_short else "would hardly lower the distance"
             out.text(f"More than {count(enough_peers, 'peer')} per round {helps} (tried up to {max_peers_tried}).")
-        elif enough_peers < self.request.possible_peers and relative_bytes <= 1:
+        elif enough_peers < self.request.possible_peers and relative_bytes <= 1 and best.steady_distance:
             out.text(f"More than {count(enough_peers, 'peer')} per round may still help; raise --max-degree to see.")
         self._print_time_limit_hint()

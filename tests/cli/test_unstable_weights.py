@@ -1,0 +1,121 @@
+"""Weights that diverge with momentum: `design` and `train` warn of them, and the printed remedy trains."""
+
+import json
+import re
+import shlex
+
+import networkx as nx
+import numpy as np
+import pytest
+
+from topokit import Schedule
+
+WARNING = "training with SGD's momentum can diverge"
+STAR = ("star", "-n", 12, "--weights", "laplacian")
+GRAPHS = {
+    "star": nx.star_graph(11),
+    "karate": nx.karate_club_graph(),
+    "windmill": nx.windmill_graph(4, 5),
+    "wheel": nx.wheel_graph(14),
+    "lollipop": nx.lollipop_graph(7, 5),
+    "hubs": nx.barabasi_albert_graph(20, 1, seed=1),
+    "bipartite": nx.complete_bipartite_graph(2, 12),
+    "families": nx.florentine_families_graph(),
+    "tree": nx.balanced_tree(3, 2),
+    "small-world": nx.connected_watts_strogatz_graph(20, 4, 0.3, seed=0),
+    "grid": nx.grid_2d_graph(4, 4),
+    "ring": nx.cycle_graph(12),
+}
+MAX_TRAINED_LOSS = 1.0  # the initial loss is 2.3, and Metropolis-Hastings weights end below 0.4
+
+
+def write_graph(graph):
+    named = nx.relabel_nodes(graph, {node: f"n{k}" for k, node in enumerate(graph)})
+    nx.write_edgelist(named, "my net.txt", data=False)
+
+
+def remedy(outcome):
+    text = outcome.stderr.replace("\\\n", " ")
+    return shlex.split(re.search(r"For nonnegative weights, run:\s+topokit (.*)", text)[1])
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "'my net.txt' --weights laplacian",
+        "--weights=sdp 'my net.txt' --json",
+        pytest.param("'my net.txt' --add-edges 1", marks=pytest.mark.integration),
+        pytest.param("'my net.txt' --weights laplacian --for training", marks=pytest.mark.integration),
+        pytest.param("--learn -n 8 --edges 7", marks=pytest.mark.integration),
+    ],
+)
+@pytest.mark.parametrize("is_piped", [False, True])
+def test_design_names_the_node_and_prints_a_command_for_nonnegative_weights(run, screen, rough_bounds, line, is_piped):
+    command = run if is_piped else screen
+    write_graph(nx.Graph((leaf, "hub") for leaf in range(9)))
+    outcome = command("design", *shlex.split(line), "-o", "s.json")
+    schedule = Schedule.load("s.json")
+    self_weights = np.asarray(schedule).diagonal()
+    node = (schedule.labels or range(schedule.nodes))[self_weights.argmin()]
+    assert f"node {node} has the self weight {self_weights.min():.2f}, so {WARNING}" in " ".join(outcome.stderr.split())
+    again = command(*remedy(outcome))
+    assert (again.status, "diverge" in again.stderr) == (0, False)
+    assert np.asarray(Schedule.load("s.json")).min() >= 0
+
+
+def test_only_milder_negative_weights_keep_their_note(screen):
+    grid, star = (screen("design", name, "-n", 12, "--weights", "laplacian").stderr for name in ("grid", "star"))
+    assert (grid.count("are negative"), "diverge" in grid) == (1, False)
+    assert (star.count("are negative"), "diverge" in star) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("options", "notes"),
+    [
+        ("--momentum 0.9", 1),
+        ("--momentum 0.9 --order cta --local-steps 2", 1),
+        ("--momentum 0.9 --algorithm push-sum", 1),
+        ("--momentum 0.9 --order awc --scale-weights no", 1),
+        ("--momentum 0.9 --order awc", 0),
+        ("--momentum 0.9 --correct-drift", 0),
+        ("--momentum 0.9 --momentum-mixing mixed", 0),
+        ("--momentum 0.9 --rounds-per-step 2", 0),
+        ("--momentum 0.9 --algorithm allreduce", 0),
+        ("--optimizer adamw", 0),
+        ("", 0),
+    ],
+)
+def test_train_notes_it_only_for_local_momentum_and_unscaled_weights(run, options, notes):
+    outcome = run("train", *STAR, "--steps", 2, "--gradients", "vmap", *options.split())
+    assert (outcome.status, outcome.stderr.count(WARNING)) == (0, notes)
+
+
+@pytest.mark.integration
+def test_train_names_the_same_cause_before_the_first_step_and_after_the_divergence(run):
+    lines = run("train", *STAR, "--momentum", 0.9, "--steps", 60).stderr.splitlines()
+    first, last = (k for k, line in enumerate(lines) if WARNING in line)
+    steps = [k for k, line in enumerate(lines) if line.startswith("step ")]
+    assert first < steps[0] < last
+    assert lines[last].endswith(lines[first].removeprefix("note: "))
+    assert lines[first].endswith("--weights fmmc")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("weights", ["metropolis", "laplacian", "sdp", "fmmc"])
+@pytest.mark.parametrize("name", GRAPHS)
+def test_each_design_trains_or_is_warned_of_and_trains_with_the_remedy(run, name, weights):
+    def train():
+        outcome = run("train", "s.json", "--momentum", 0.9, "--steps", 200, "--eval-every", 200, "--json")
+        return json.loads(outcome.stdout)["node_loss_mean"] or np.inf, WARNING in outcome.stderr
+
+    write_graph(GRAPHS[name])
+    designed = run("design", "my net.txt", "--weights", weights, "-o", "s.json")
+    loss, is_warned = train()
+    assert is_warned == (WARNING in designed.stderr)
+    if is_warned:
+        assert weights in ("laplacian", "sdp")
+        assert name not in ("grid", "ring")
+        assert run(*remedy(designed)).status == 0
+        loss, is_warned = train()
+    assert not is_warned
+    assert loss < MAX_TRAINED_LOSS
