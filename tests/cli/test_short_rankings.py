@@ -42,8 +42,12 @@ def terminal(run, monkeypatch):
         "grid -n 9 --for training",
         "star -n 12 --weights sdp --for training",
         pytest.param(f"{SENSORS} --for training --max-degree 1", marks=pytest.mark.slow),
-        pytest.param(f"{REGIONS} --for training --step-time 1s", marks=pytest.mark.slow),
-        pytest.param(f"{REGIONS} --for training --step-time 10ms", marks=pytest.mark.slow),
+        pytest.param(
+            f"{REGIONS} --label-counts region-labels.csv --for training --step-time 10s", marks=pytest.mark.slow
+        ),
+        pytest.param(
+            f"{REGIONS} --label-counts region-labels.csv --for training --step-time 10ms", marks=pytest.mark.slow
+        ),
         pytest.param(REGIONS, marks=pytest.mark.slow),
         "-n 12 --link-failures 0.1 --node-failures 0.05",
         "star -n 9 --for agreement",

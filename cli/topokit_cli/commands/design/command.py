@@ -237,7 +237,7 @@ def _save_and_announce_race(ranking: TrainingRecommendation, request: Request, f
     names = save_race(ranking, request, file, saved)
     command = command_line("train", folder / RACE_FILE)
     if out.terminal:
-        out.advise(f"wrote {folder}/; race it, with your own --model and --data", command)
+        out.advise(f"wrote {folder}/; race it on your --model and --data", command)
     else:
         out.note(f"wrote {folder}/: {', '.join(names)}")
         out.advise("Race it; add your own --model and --data", command)

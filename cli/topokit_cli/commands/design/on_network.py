@@ -14,7 +14,7 @@ from topokit_cli.printing.schedules import DISTANCE_LEGEND
 if TYPE_CHECKING:
     from topokit.request.on_network import NetworkRecommendation
 
-TIME_LEGEND = "Time: to a target loss, relative to the first row. This is a rough prediction; train to confirm it."
+TIME_LEGEND = "Time: a rough prediction of the time to a target loss, relative to the first row, which -o saves."
 TIGHTER_TARGET_NOTE = "A tighter target favours denser schedules, which have a smaller distance."
 
 
@@ -59,10 +59,8 @@ class NetworkTrainingResult(TrainingResult):
         return sentence
 
     @property
-    def _instead_clause(self) -> str:
-        if self.ranking.advises_plan:
-            return " instead, which is the schedule that -o saves"
-        return ""
+    def _advises_plan(self) -> bool:
+        return self.ranking.advises_plan
 
     def _print_faster_plan(self) -> None:
         plan = self.ranking.plan
@@ -73,12 +71,6 @@ class NetworkTrainingResult(TrainingResult):
                 out.code(f"  mixer = {mixer}")
             if self.file in (None, "-"):
                 out.text(f"Pass -o {self._file_in_commands} to write that file.")
-
-    def _print_short_instructions(self) -> None:
-        if self.ranking.advises_plan:
-            out.text("-o also saves the best schedule; --all shows how to train with it.")
-        else:
-            self._print_how_to_train()
 
     def _short_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the candidates that no other beats in both seconds per step and steps, and the baselines."""

@@ -114,8 +114,9 @@ class TrainingResult(Result):
         out.text(f"{TIME_LIMIT_HINT} {more}" if self._was_cut_short else more)
         if self._periodic is not None:
             out.text(PERIODIC_ADVICE)
-        out.text()
-        self._print_short_instructions()
+        if not self._advises_plan:
+            out.text()
+            self._print_how_to_train()
 
     def _print_full_answer(self) -> None:
         out.table(*self.ranking.printed_table(), keys=2)
@@ -129,10 +130,6 @@ class TrainingResult(Result):
         out.text()
         self._print_how_to_train()
         self._print_alternatives()
-
-    def _print_short_instructions(self) -> None:
-        """Print how to train with the schedule, unless the answer is a faster plan."""
-        self._print_how_to_train()
 
     @property
     def _full_legend(self) -> str:
@@ -203,9 +200,9 @@ class TrainingResult(Result):
             out.code(f"  {command}")
 
     @property
-    def _instead_clause(self) -> str:
-        """Words that set the recommended schedule apart from a faster way to train."""
-        return ""
+    def _advises_plan(self) -> bool:
+        """Whether the answer is a way to train that is faster than any schedule."""
+        return False
 
     def _print_faster_plan(self) -> None:
         """Print the commands of a way to train that is faster than any schedule, if the ranking knows one."""
@@ -220,7 +217,9 @@ class TrainingResult(Result):
             preparations.append(f"save it with -o {self._file_in_commands}")
         if best.settings.get("correct_drift"):
             preparations.append("correct the drift")
-        introduction = f"To train with {best.label}{self._instead_clause}"
+        introduction = f"To train with {best.label}"
+        if self._advises_plan:
+            introduction += " instead"
         if preparations:
             introduction += f", {' and '.join(preparations)}"
         out.text(f"{introduction}:")
