@@ -50,9 +50,10 @@
 - Each tensor's bits are rounded up to bytes, as with built-in compressors. A mixer counts only the real traffic.
 - The check calls it on random tensors. So does the tuning of the consensus step size, in float32 on the CPU. The
   trial has the model's three largest shapes, and a smaller one if the function loses more on it. It shrinks them if
-  they have more than 170,000 to 560,000 values over all nodes, depending on its length. topokit warns if the
-  function's error changes with that size or with the scale of the values, or if a larger step would keep nodes with
-  different data closer, but would not reach exact consensus. ``--consensus-step theory`` does not work.
+  they have more than 65,536 values over all nodes. If the function raises an error for the trial's tiny values, it
+  sends zeros there. topokit warns if the function's error changes with that size or with the scale of the values, if
+  no step that was tried reaches exact consensus, or if only a step below 0.2 does, and a larger one would keep nodes
+  with different data closer. ``--consensus-step theory`` does not work.
 - A mixer refuses a state that was saved with other defaults or other arguments of a ``partial``, and warns if the
   function's error in the check has changed. It keeps the saved consensus step, and warns if you pass another one.
 - The built-in ``sign`` counts 0 as positive, unlike ``x.sign()``. ``torch.where(x < 0, -1, 1)`` repeats it.

@@ -135,9 +135,8 @@ def tuned(make, *shapes):
 
 @pytest.fixture
 def small_trials(monkeypatch):
-    """On four nodes, built-in compressors get 256 values, and functions up to about 2,000."""
-    monkeypatch.setattr(compressed, "TRIAL_VALUE_COUNT", 1 << 10)
-    monkeypatch.setattr(compressed, "MAX_TRIAL_WORK", 1 << 20)
+    """On four nodes, a trial has up to 2,048 values."""
+    monkeypatch.setattr(compressed, "TRIAL_VALUE_COUNT", 1 << 13)
 
 
 @pytest.mark.integration
@@ -175,7 +174,7 @@ def test_a_tensor_that_is_never_sent_does_not_reduce_the_step():
 def test_only_a_function_that_depends_on_the_size_warns_of_tensors_that_are_too_large():
     assert tuned(checked(own.signs, (100, 100)), (100, 100)) == tuned(make_compressor("sign"), (100, 100))
     with pytest.warns(RuntimeWarning, match=r"depends on the size.*\(100, 100\).*--consensus-step.*consensus_step="):
-        tuned(checked(partial(own.top_k_above, size=1000), (100, 100)), (100, 100))
+        tuned(checked(partial(own.top_k_above, size=5000), (100, 100)), (100, 100))
 
 
 def test_only_a_random_function_is_tried_again_on_a_large_tensor_of_which_it_sent_nothing():
@@ -205,6 +204,69 @@ def test_a_function_that_depends_on_the_scale_warns(function):
     assert len(caught) == 1
     assert step > 0.02  # it is tuned on values that the function keeps
     case_of("choco-sgd", compressor=function, consensus_step=0.5)  # the advice ends the warning
+
+
+def counting(function, sizes):
+    return lambda x, generator: sizes.append(x.numel()) or function(x, generator)
+
+
+def top_tenth(x, generator):
+    return own.top_k_above(x, size=0, fraction=0.1)
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("small_trials")
+@pytest.mark.parametrize("shape", [(20, 10), (70, 70)])
+def test_top_k_is_tuned_without_a_warning_and_with_limited_work(shape):
+    sizes = []
+    function = checked(counting(top_tenth, sizes), shape)
+    sizes.clear()
+    assert tuned(function, shape) == 0.316  # with 0.464, gossip diverges
+    values_of_built_in = 10 * 60 * 4 * min(torch.Size(shape).numel(), 2048)  # trials, rounds, nodes and values
+    assert sum(sizes) <= 5 * values_of_built_in
+
+
+@pytest.mark.integration
+def test_the_work_is_limited_if_no_step_converges(monkeypatch):
+    def rate_after_a_whole_trial(trial, gamma):
+        rate_of_convergence(trial, gamma)
+        return 0.0
+
+    rate_of_convergence = compressed._StepSizeTrial.rate_of_convergence
+    monkeypatch.setattr(compressed._StepSizeTrial, "rate_of_convergence", rate_after_a_whole_trial)
+    sizes = []
+    function = checked(counting(own.random_half, sizes), (20, 10))
+    with pytest.warns(RuntimeWarning, match="does not reach exact consensus with the steps.*--consensus-step"):
+        tuned(function, (20, 10))
+    assert sum(sizes) <= 5 * 10 * 60 * 4 * 200
+
+
+def scaled_above(x, threshold):
+    """It raises an error if no value is above the threshold."""
+    is_sent = x.abs() > threshold
+    largest = x[is_sent].abs().max()
+    return (x * is_sent / largest * 127).round() * largest / 127, 40 * int(is_sent.sum())
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("small_trials")
+@pytest.mark.parametrize("shape", [(5,), (100, 100)])
+def test_a_function_that_fails_only_on_tiny_values_is_tuned_with_a_warning(shape):
+    function = checked(partial(scaled_above, threshold=1e-4), shape)
+    with pytest.warns(RuntimeWarning, match="depends on the scale") as caught:
+        assert tuned(function, shape) > 0.5
+    assert len(caught) == 1
+    with pytest.raises(RuntimeError, match="max"):  # training does not hide the error
+        function.compress(torch.full(shape, 1e-5), seed=0)
+
+
+@pytest.mark.integration
+def test_a_function_that_fails_only_once_the_nodes_agree_is_tuned():
+    def refuses_tiny_tensors(x):
+        assert x.abs().max() > 1e-6
+        return x, 32 * x.numel()
+
+    assert tuned(checked(refuses_tiny_tensors, (20, 10)), (20, 10)) == 1
 
 
 # Resumed mixers

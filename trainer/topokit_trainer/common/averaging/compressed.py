@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
+from itertools import pairwise
 from math import inf, isclose, log
 from typing import Any
 
@@ -52,8 +53,9 @@ MAX_FULL_SIZE_SAMPLES = 32  # the maximum number of full-size random vectors on 
 TRIAL_TENSOR_COUNT = 3  # the number of the model's tensors that a trial uses
 TRIAL_VALUE_COUNT = 1 << 16  # the approximate number of values in a trial, over all nodes
 MAX_UNSHRUNK_VALUES = 1 << 21  # the most values in the trial of a function that accepts only the model's own shapes
-# A function is tuned on the model's own shapes if their values on all nodes, times the rounds, are at most this.
-MAX_TRIAL_WORK = 1 << 26
+# All trials of a function together have at most this many times the rounds of a built-in compressor's trial. A built-in
+# compressor gets nine to eleven trials.
+MAX_TRIAL_LENGTHS = 45
 # The standard deviations at which a function must contract as it does at 1. Powers of two change no rounding.
 SMALL_DEVIATIONS = (2.0**-10, 2.0**-17)
 EQUAL_OMEGA_RATIO = 0.85  # two contractions of a function count as equal if their ratio is at least this
@@ -62,6 +64,7 @@ DRIFT_PER_ROUND = 0.1  # in such a trial, each node moves by this fraction of it
 AGREED_DISTANCE_RATIO = 0.01  # below this fraction of the initial consensus error, a function may stop making progress
 MIN_RATE_RATIO = 1 / 3  # a step size has stalled if gossip converges at less than this fraction of a smaller one's rate
 MAX_DISTANCE_FACTOR = 1.2  # warn if the tuned step size leaves drifting nodes this much further apart than the best one
+MIN_UNDOUBTED_STEP = 0.2  # from this step size on, nodes are so close that a larger one gains little in training
 STEP_ADVICE = "try several values for --consensus-step (consensus_step= in Python), such as 0.03, 0.1, 0.3 and 1"
 CONVERGED_DISTANCE_RATIO = 1e-5  # below this fraction of the initial consensus error, only rounding noise is left
 DIVERGED_DISTANCE_RATIO = 10.0  # a trial stops if the consensus error grows by this factor
@@ -228,9 +231,9 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
     A step size that is too large diverges only after about 1 / omega rounds, where omega is the compressor's
     contraction. Each trial therefore runs several times that long.
 
-    A user's function gets a trial that is closer to training. It has the model's own shapes if it can afford them, and
-    its nodes drift apart in every round, as nodes with different data do. The step size that keeps them closest is
-    reduced until gossip without that drift converges. It may lie halfway between two candidates.
+    A user's function gets a trial that is closer to training: its nodes drift apart in every round, as nodes with
+    different data do. The step size that keeps them closest is reduced until gossip without that drift converges. It
+    may lie halfway between two candidates. `MAX_TRIAL_LENGTHS` limits the work.
     """
     if not codec.segments:  # this rank's shard of the model is empty
         return 1.0
@@ -241,7 +244,9 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
         if isinstance(make, CompressorFunction):
             return _tuned_step_of_function(schedule, shapes, make, seed)
         trial = _create_trial(schedule, shapes[-TRIAL_TENSOR_COUNT:], make, seed)
-        return _best_candidate(cache(trial.remaining_distance)) * trial.scale
+        remaining_distance = cache(trial.remaining_distance)
+        coarse_best = min(CANDIDATE_STEP_SIZES[::COARSE_SEARCH_STRIDE], key=remaining_distance)
+        return min(_candidates_around(coarse_best), key=remaining_distance) * trial.scale
     finally:
         torch.set_num_threads(threads)
 
@@ -252,17 +257,12 @@ def _tuned_step_of_function(
     """Return the step size for a user's function, and warn if another one may train better."""
     trial, doubt = _create_trial_of_function(schedule, shapes, function, seed)
     distance_with_drift = cache(trial.distance_with_drift)
-    rate = cache(trial.rate_of_convergence)
-    candidate = _best_candidate(distance_with_drift)
-    # The best step size is close to the one at which the nodes diverge, so the next candidate is often too large.
-    between = [float(f"{candidate * factor:.3g}") for factor in (1 / HALFWAY_FACTOR, HALFWAY_FACTOR)]
-    closest = min([candidate, *(step for step in between if step < 1)], key=distance_with_drift)
-    step = closest
-    for smaller in reversed([size for size in CANDIDATE_STEP_SIZES if size < closest]):
-        if rate(step) == inf or (rate(step) > 0 and rate(step) > MIN_RATE_RATIO * rate(smaller)):
-            break
-        step = smaller
-    if not doubt and distance_with_drift(step) > MAX_DISTANCE_FACTOR * distance_with_drift(closest):
+    closest = _step_for_closest_nodes(distance_with_drift)
+    step, converges = _reduce_until_convergence(trial, closest)
+    if not doubt and not converges:
+        doubt = f"does not reach exact consensus with the steps that were tried, from {closest * trial.scale:.3g} down"
+    is_small = step < MIN_UNDOUBTED_STEP
+    if not doubt and is_small and distance_with_drift(step) > MAX_DISTANCE_FACTOR * distance_with_drift(closest):
         doubt = (
             f"keeps nodes with different data closer at {closest * trial.scale:.3g} than at the tuned "
             f"{step * trial.scale:.3g}, but then does not reach exact consensus"
@@ -272,11 +272,39 @@ def _tuned_step_of_function(
     return step * trial.scale
 
 
-def _best_candidate(distance_with: Callable[[float], float]) -> float:
-    """Return the step size that gives the smallest distance, in a coarse search and then a fine one."""
-    coarse_best = CANDIDATE_STEP_SIZES.index(min(CANDIDATE_STEP_SIZES[::COARSE_SEARCH_STRIDE], key=distance_with))
-    first = max(coarse_best - COARSE_SEARCH_STRIDE + 1, 0)
-    return min(CANDIDATE_STEP_SIZES[first : coarse_best + COARSE_SEARCH_STRIDE], key=distance_with)
+def _step_for_closest_nodes(distance_with_drift: Callable[[float], float]) -> float:
+    """Return the step size that keeps drifting nodes closest, in a coarse search and then two finer ones."""
+    tried = []
+    for step in reversed(CANDIDATE_STEP_SIZES[::COARSE_SEARCH_STRIDE]):
+        tried.append(step)
+        coarse_best = min(tried, key=distance_with_drift)
+        if coarse_best != step and distance_with_drift(coarse_best) < 1:
+            break  # the best step size does not diverge, so smaller ones only mix more slowly
+    candidate = min(_candidates_around(coarse_best), key=distance_with_drift)
+    # The best step size is close to the one at which the nodes diverge, so the next candidate is often too large.
+    between = [float(f"{candidate * factor:.3g}") for factor in (1 / HALFWAY_FACTOR, HALFWAY_FACTOR)]
+    return min([candidate, *(step for step in between if step < 1)], key=distance_with_drift)
+
+
+def _reduce_until_convergence(trial: _StepSizeTrial, step: float) -> tuple[float, bool]:
+    """Return the first step size from `step` down with which gossip converges, or else the last that can be afforded.
+
+    Also return whether it converges.
+    """
+    remaining_rounds = MAX_TRIAL_LENGTHS * trial.rounds - trial.rounds_run
+    affordable = max(remaining_rounds // TRIAL_ROUNDS_RANGE[1], 1)
+    steps = [step, *(size for size in reversed(CANDIDATE_STEP_SIZES) if size < step)][:affordable]
+    rate = cache(trial.rate_of_convergence)
+    for larger, smaller in pairwise(steps):
+        if rate(larger) == inf or (rate(larger) > 0 and rate(larger) > MIN_RATE_RATIO * rate(smaller)):
+            return larger, True
+    return steps[-1], rate(steps[-1]) > 0
+
+
+def _candidates_around(coarse_step: float) -> Sequence[float]:
+    """Return the step sizes that lie between the neighbours of a step size of the coarse search."""
+    index = CANDIDATE_STEP_SIZES.index(coarse_step)
+    return CANDIDATE_STEP_SIZES[max(index - COARSE_SEARCH_STRIDE + 1, 0) : index + COARSE_SEARCH_STRIDE]
 
 
 def _create_trial(
@@ -296,38 +324,37 @@ def _create_trial(
 def _create_trial_of_function(
     schedule: Schedule, all_shapes: Sequence[torch.Size], function: CompressorFunction, seed: int
 ) -> tuple[_StepSizeTrial, str]:
-    """Return a trial on the model's own shapes, or on scaled-down ones if that would take too long.
+    """Return a trial on the model's own shapes, or on scaled-down ones if these are large and the function allows it.
 
     Also return why the trial may not show how the function acts in training, or an empty text.
     """
     with _explaining_failure(function):
         omega_of = {shape: function.contraction(shape) for shape in dict.fromkeys(all_shapes)}
-        shapes = _choose_trial_shapes(omega_of)
-        omegas_at = {1.0: [omega_of[shape] for shape in shapes]}
-        for deviation in SMALL_DEVIATIONS:
-            omegas_at[deviation] = [function.contraction(shape, deviation) for shape in shapes]
+    shapes = _choose_trial_shapes(omega_of)
+    # The probes below and nodes that agree give tiny values, which training may never give.
+    lenient = function.with_zeros_for_failures()
+    omegas_at = {1.0: [omega_of[shape] for shape in shapes]}
+    for deviation in SMALL_DEVIATIONS:
+        omegas_at[deviation] = [lenient.contraction(shape, deviation) for shape in shapes]
     doubt = _describe_dependence_on_scale(omegas_at)
     deviation = 1.0
     if doubt:  # the function's constants probably suit the real changes, so use the scale at which it loses least
         deviation = max(omegas_at, key=lambda deviation: sum(omegas_at[deviation]))
     full_omegas = omegas_at[deviation]
-    values = schedule.nodes * _count_values(shapes)
-    rounds = np.clip(_needed_rounds(full_omegas), MIN_DRIFT_ROUNDS, TRIAL_ROUNDS_RANGE[1])
-    trial = None
     omegas = full_omegas
-    if values * rounds > MAX_TRIAL_WORK:
+    trial = _StepSizeTrial(schedule, shapes, lenient, seed, shrinks=True)
+    if trial.shapes != shapes:
         try:
             with _explaining_failure(function):
-                shrunk = _StepSizeTrial(schedule, shapes, function, seed, shrinks=True)
-                omegas = [function.contraction(shape, deviation) for shape in shrunk.shapes]
+                for shape in trial.shapes:
+                    function.contraction(shape)
         except InputError:
-            if values > MAX_UNSHRUNK_VALUES:
+            if schedule.nodes * _count_values(shapes) > MAX_UNSHRUNK_VALUES:
                 raise
+            trial = _StepSizeTrial(schedule, shapes, lenient, seed, shrinks=False)
         else:
-            trial = shrunk
+            omegas = [lenient.contraction(shape, deviation) for shape in trial.shapes]
             doubt = doubt or _describe_dependence_on_size(shapes, full_omegas, trial.shapes, omegas)
-    if trial is None:
-        trial = _StepSizeTrial(schedule, shapes, function, seed, shrinks=False)
     trial.start *= deviation
     # No step size helps a tensor that is never sent, so it must not reduce the step of the others.
     contracting = [k for k, omega in enumerate(omegas) if omega > 0] or range(len(omegas))
@@ -419,6 +446,7 @@ class _StepSizeTrial:
         numbers = self.generator.standard_normal((schedule.nodes, pieces[-1].columns.stop), dtype=np.float32)
         self.start = torch.from_numpy(numbers)
         self.rounds = TRIAL_ROUNDS_RANGE[0]
+        self.rounds_run = 0  # in the trials of a function
         self.scale = 1.0
 
     def adapt_to(self, omegas: Sequence[float], full_omegas: Sequence[float]) -> None:
@@ -443,6 +471,7 @@ class _StepSizeTrial:
         initial_distance = _consensus_distance(self.start)
         distances: list[float] = []
         for t in range(1, rounds + 1):
+            self.rounds_run += 1
             x.add_(self.start, alpha=drift)
             for block, change in replicas.exchange([x], t - 1):
                 block.add_(change, alpha=gamma)
@@ -454,8 +483,9 @@ class _StepSizeTrial:
         return distances
 
     def distance_with_drift(self, gamma: float) -> float:
-        """Return the consensus error of nodes that keep drifting apart, with step size `gamma`."""
-        return self._distances(gamma, max(self.rounds, MIN_DRIFT_ROUNDS), DRIFT_PER_ROUND)[-1]
+        """Return the consensus error of nodes that keep drifting apart, relative to that without any mixing."""
+        rounds = max(self.rounds, MIN_DRIFT_ROUNDS)
+        return self._distances(gamma, rounds, DRIFT_PER_ROUND)[-1] / (rounds * DRIFT_PER_ROUND)
 
     def rate_of_convergence(self, gamma: float) -> float:
         """Return the logarithm of the factor by which the error falls in the second half of the longest trial.

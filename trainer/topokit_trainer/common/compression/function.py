@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext, suppress
+from copy import copy
 from functools import partial
 from inspect import Parameter, signature
 from math import ceil, inf, isclose
@@ -213,6 +214,23 @@ class CompressorFunction:
         """Measure omega, 1 - E ||x - C(x)||^2 / E ||x||^2, on Gaussian float32 tensors on the CPU."""
         may_be_random = self.is_random or self._has_state
         return 1 - self._relative_error(shape, torch.float32, CPU, scale, MEASURED_VALUES, may_be_random=may_be_random)
+
+    def with_zeros_for_failures(self) -> CompressorFunction:
+        """Return a copy for trials, which sends zeros where the function raises an error or returns NaN.
+
+        A function with a threshold often fails on a tensor of which it keeps nothing.
+        """
+
+        def call_or_send_zeros(x: Tensor, **keywords: Any) -> Any:
+            try:
+                return self._function(x, **keywords)
+            except Exception:
+                return torch.zeros_like(x), 0
+
+        lenient = copy(self)
+        lenient._function = call_or_send_zeros
+        lenient._has_warned = True  # training warns if it gets such a result
+        return lenient
 
     def warn_if_changed(self, saved_errors: dict[str, float]) -> None:
         """Warn if the `checked_errors` of a saved run show that it had another function."""
