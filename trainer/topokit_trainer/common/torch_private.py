@@ -6,8 +6,8 @@ Each is looked up when it is needed. If PyTorch renames one, only the feature th
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import chain
 from typing import Any
@@ -113,6 +113,16 @@ def compile_error_class() -> type[Exception]:
     return TorchDynamoException
 
 
+@contextmanager
+def without_vmap_fallback_warnings() -> Iterator[None]:
+    """Keep vmap from warning of operators without a batching rule. Python's filters miss those of custom operators."""
+    torch._C._functorch._set_vmap_fallback_warning_enabled(False)
+    try:
+        yield
+    finally:
+        torch._C._functorch._set_vmap_fallback_warning_enabled(True)  # the default; PyTorch has no getter
+
+
 def exclude_from_compile(hook: Callable[..., None]) -> Callable[..., None]:
     """Like ``torch.compiler.disable``, but import the compiler, which takes seconds, only in the first call."""
     # PyTorch sets an attribute of the function, which a bound method does not allow.
@@ -161,6 +171,11 @@ def zero_each_(tensors: Sequence[Tensor]) -> None:
 def persistent_buffers(module: nn.Module) -> list[Tensor]:
     """Return the module's own buffers that its ``state_dict`` has."""
     return [x for name, x in module.named_buffers(recurse=False) if name not in module._non_persistent_buffers_set]
+
+
+def non_persistent_buffers(module: nn.Module) -> list[Tensor]:
+    """Return the module's own buffers that its ``state_dict`` omits."""
+    return [x for name, x in module.named_buffers(recurse=False) if name in module._non_persistent_buffers_set]
 
 
 def names_of_unset_buffers(module: nn.Module) -> list[str]:

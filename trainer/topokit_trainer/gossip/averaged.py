@@ -18,6 +18,7 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import column_slices, node_mean
 from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.outer.differences import average_differences_, compressor_for_mean
+from topokit_trainer.common.parameters.caches import CacheFinder
 from topokit_trainer.common.parameters.rows import ParameterRows, real_values
 from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
@@ -68,7 +69,7 @@ def averaged(
     to_restore = _state_to_restore(replica, state, is_broken=bool(weight and not share_of_state))
     if own_share or not weight:
         to_restore += stacks
-    with _restore_on_exit(to_restore, rows):
+    with _restore_on_exit(to_restore, rows, CacheFinder(replica.tensors.model)):
         with torch.no_grad():
             if _can_average_differences(replica, world, own_share, exact):
                 _average_differences(replica, engine, schedule, own_share)
@@ -92,15 +93,18 @@ def _state_to_restore(replica: Replica, differing: dict[str, Tensor], *, is_brok
 
 
 @contextmanager
-def _restore_on_exit(tensors: Sequence[Tensor], rows: ParameterRows) -> Iterator[None]:
-    """On exit, give the tensors their present values again, and write the rows to the model."""
+def _restore_on_exit(tensors: Sequence[Tensor], rows: ParameterRows, finder: CacheFinder) -> Iterator[None]:
+    """On exit, give the tensors their present values again, except for caches, and write the rows to the model."""
     own = [tensor.clone() for tensor in tensors]
     try:
         yield
     finally:
+        caches = {cache.data_ptr() for cache in plain_tensors(finder.caches())}
         with torch.no_grad():
             for tensor, value in zip(tensors, own, strict=True):
-                tensor.copy_(value)
+                # Only a cache can have been created in inference mode, and it cannot be written outside that mode.
+                if tensor.data_ptr() not in caches and not tensor.is_inference():
+                    tensor.copy_(value)
             rows.scatter()
 
 

@@ -15,7 +15,7 @@ from torch import nn
 from topokit.errors import InputError
 from topokit.network import strategies
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
+from topokit_trainer.common.parameters.state_dicts import full_state_dict, with_separate_tensors, write_state_dict
 from topokit_trainer.mixer.checks.clamped_weights import ClampedWeights
 from topokit_trainer.mixer.checks.undone_rounds import UndoneRounds
 from topokit_trainer.mixer.group import Group
@@ -224,7 +224,13 @@ class Mixer(Generic[G]):
         result with ``strict=False``. A site that has run steps since the last round first runs a round with the other
         sites, so that the result has the steps of all sites. All ranks, and all sites that call this after the same
         step, get the same bits. See `averaged` for `exact`.
+
+        Each name of a tied weight has its own copy, so that ``safetensors.torch.save_file`` accepts the result.
         """
+        return with_separate_tensors(self._tied_average(frozen=frozen, exact=exact))
+
+    def _tied_average(self, *, frozen: bool, exact: bool) -> dict[str, Any]:
+        """Return `average_state_dict`, but with one copy for all names of a tied weight."""
         model = self._replica.tensors.model
         if model is None:
             raise InputError(
@@ -240,9 +246,10 @@ class Mixer(Generic[G]):
     def save_average(self, path: str | Path, *, frozen: bool = True, exact: bool = False) -> None:
         """Save `average_state_dict` to a file: as safetensors if the suffix is ``.safetensors``, else with torch.save.
 
-        All ranks must call this, and rank 0 writes the file.
+        All ranks must call this, and rank 0 writes the file. ``torch.save`` stores a tied weight once, under all its
+        names. A safetensors file has a copy for each name.
         """
-        state = self.average_state_dict(frozen=frozen, exact=exact)
+        state = self._tied_average(frozen=frozen, exact=exact)
         if not dist.is_initialized() or dist.get_rank() == 0:  # only global rank 0 writes, even if the model is sharded
             write_state_dict(path, state)
 

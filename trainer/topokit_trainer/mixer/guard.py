@@ -45,7 +45,7 @@ class Guard:
         self._total = total
         self._optimizers = optimizers
         self._history = UpdateHistory()
-        self._good_buffers: list[Tensor] = []
+        self._good_buffers: dict[str, Tensor] = {}
         self._good_others: dict[str, Tensor] = {}  # frozen parameters and integer buffers that change
 
     @property
@@ -92,13 +92,18 @@ class Guard:
 
     # Buffers and frozen parameters that change, such as BatchNorm's statistics, are spoilt with the parameters.
 
-    def _buffers(self) -> list[Tensor]:
-        floating = [x for x in self._replica.tensors.buffers() if x.is_floating_point() and x.layout == torch.strided]
-        return [writable_view(real_values(x)) for x in floating]
+    def _buffers(self) -> dict[str, Tensor]:
+        """Return views of the dense floating-point buffers, except for caches."""
+        tensors = self._replica.tensors
+        caches = tensors.cache_finder.caches()
+        named = tensors.named_buffers(saved=True) | tensors.named_buffers(saved=False)
+        floating = {name: x for name, x in named.items() if x.is_floating_point() and x.layout == torch.strided}
+        return {name: writable_view(real_values(x)) for name, x in floating.items() if x not in caches}
 
     def remember_buffers(self) -> None:
         """Copy the state that is not trained to the CPU, to restore it if the next update is discarded."""
-        self._good_buffers = copies_on_cpu(self._buffers())
+        buffers = self._buffers()
+        self._good_buffers = dict(zip(buffers, copies_on_cpu(list(buffers.values())), strict=True))
         state = self._replica.untrained
         changing = state.known_to_change()
         rounds = self._outer.rounds + 1
@@ -110,8 +115,9 @@ class Guard:
         self._good_others = dict(zip(others, copies_on_cpu(list(others.values())), strict=True))
 
     def _restore_buffers(self) -> None:
-        for buffer, good in zip(self._buffers(), self._good_buffers, strict=False):
-            if buffer.shape == good.shape and not buffer.is_inference():  # otherwise it is a cache
+        for name, buffer in self._buffers().items():
+            good = self._good_buffers.get(name)
+            if good is not None and buffer.shape == good.shape and not buffer.is_inference():  # otherwise it is a cache
                 buffer.copy_(good)
         self._replica.untrained.write(self._good_others)
 

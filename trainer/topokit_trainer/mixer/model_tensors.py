@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from topokit.errors import InputError
 from topokit_trainer.common import torch_private
+from topokit_trainer.common.parameters.caches import CacheFinder
 from topokit_trainer.common.parameters.rows import NEW_MIXER_ADVICE, local_part
 
 # What DDP, torch.compile and activation checkpointing insert into the names of a model's tensors.
@@ -33,6 +34,8 @@ class ModelTensors:
         The synchronized parameters, both trainable and frozen, without duplicates.
     frozen : list of nn.Parameter
         The synchronized parameters that were frozen when this object was created.
+    cache_finder : CacheFinder
+        Finds the buffers that must be neither sent nor restored.
     device : torch.device
         The device of the first synchronized parameter.
 
@@ -53,6 +56,7 @@ class ModelTensors:
         self.given = _parameters_of(given)
         self.parameters: list[nn.Parameter] = self._common(self.given)
         self.frozen = [parameter for parameter in self.parameters if not parameter.requires_grad]
+        self.cache_finder = CacheFinder(self.model)
         self.device = local_part(self.parameters[0]).device if self.parameters else torch.device("cpu")
 
     def _common(self, tensors: Iterable[Any]) -> list[Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Hashable
 from copy import deepcopy
 from importlib.util import find_spec
 from pathlib import Path
@@ -19,14 +19,55 @@ WRAPPER_PREFIXES = re.compile(r"^module\.|_orig_mod\.")  # what DDP and torch.co
 
 
 def full_state_dict(model: nn.Module, without: Collection[str] = ()) -> dict[str, Any]:
-    """Return a CPU copy of the state dict, omitting the keys in `without`. Sharded tensors are gathered."""
+    """Return a CPU copy of the state dict, omitting the keys in `without`. Sharded tensors are gathered.
+
+    Tied weights keep all their keys, and share one copy.
+
+    Examples
+    --------
+    >>> model = nn.Sequential(nn.Embedding(5, 2), nn.Linear(2, 5))
+    >>> model[1].weight = model[0].weight
+    >>> state = full_state_dict(model)
+    >>> state["0.weight"] is state["1.weight"]
+    True
+    """
     state = model.state_dict()
+    sharded: dict[str, Hashable] = {}
     if any(hasattr(value, "full_tensor") for value in state.values()):
         from torch.distributed.checkpoint.state_dict import get_model_state_dict
 
         state = get_model_state_dict(model)  # these keys lack the prefixes that DDP and torch.compile add
         without = {*without, *(WRAPPER_PREFIXES.sub("", name) for name in without)}
-    return {name: _copy_to_cpu(value) for name, value in state.items() if name not in without}
+        # All ranks must gather the same tensors, and the addresses of empty shards would make them disagree.
+        named = model.state_dict(keep_vars=True).items()
+        sharded = {WRAPPER_PREFIXES.sub("", name): id(x) for name, x in named if isinstance(x, nn.Parameter)}
+    copies: dict[Hashable, Any] = {}
+    result = {}
+    for name, value in state.items():
+        if name not in without:
+            identity = sharded.get(name) or identity_of(value)
+            if identity not in copies:
+                copies[identity] = _copy_to_cpu(value)
+            result[name] = copies[identity]
+    return result
+
+
+def identity_of(value: Any) -> Hashable:
+    """Return a key that is equal for the entries of a state dict that are one tensor under several names."""
+    if type(value) is Tensor and value.layout == torch.strided and value.data_ptr():
+        return value.device, value.data_ptr(), value.dtype, value.shape, value.stride(), value.is_conj()
+    return object()
+
+
+def with_separate_tensors(state: dict[str, Any]) -> dict[str, Any]:
+    """Return the result of `full_state_dict` with a copy for each further name of a tensor, as safetensors requires."""
+    seen = set()
+    result = {}
+    for name, value in state.items():
+        is_repeated = isinstance(value, Tensor) and id(value) in seen
+        result[name] = value.clone() if is_repeated else value
+        seen.add(id(value))
+    return result
 
 
 def modules_with_extra_state(model: nn.Module) -> dict[str, nn.Module]:
@@ -60,7 +101,7 @@ def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
         if use_safetensors:
             from safetensors.torch import save
 
-            file.write(save(state))
+            file.write(save(with_separate_tensors(state)))
         else:
             torch.save(state, file)
 

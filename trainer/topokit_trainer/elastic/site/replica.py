@@ -86,6 +86,12 @@ class SiteReplica(Replica):
     def _buffer_views(self, *, saved: bool) -> dict[str, Tensor]:
         return {name: writable_view(real_values(x)) for name, x in self.tensors.named_buffers(saved=saved).items()}
 
+    def _unsaved_state(self) -> dict[str, Tensor]:
+        """Return views of the buffers that the model does not save, except for caches."""
+        caches = self.tensors.cache_finder.caches()
+        buffers = self.tensors.named_buffers(saved=False)
+        return {name: writable_view(real_values(x)) for name, x in buffers.items() if x not in caches}
+
     def has_slow_weights(self) -> bool:
         """Return whether the parameters equal the slow weights, rounded to the parameters' dtype."""
         self.outer.wait_for_device()
@@ -111,8 +117,9 @@ class SiteReplica(Replica):
         """Return the result of each module's ``get_extra_state``, omitting results that cannot be serialized.
 
         Buffers that the model does not save are included by name, because they vary between versions of a library.
+        Caches are left out.
         """
-        states: dict[str, Any] = self._buffer_views(saved=False)
+        states: dict[str, Any] = self._unsaved_state()
         for name, module in self._with_extra_state().items():
             state = module.get_extra_state()
             with suppress(TypeError):
@@ -126,7 +133,7 @@ class SiteReplica(Replica):
         for name, module in self._with_extra_state().items():
             if name in states:
                 module.set_extra_state(states[name])
-        for name, buffer in self._buffer_views(saved=False).items():
+        for name, buffer in self._unsaved_state().items():
             if isinstance(states.get(name), Tensor) and states[name].shape == buffer.shape:
                 buffer.copy_(states[name])
 
