@@ -16,6 +16,7 @@ from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
 from topokit.schedule.shortened import padded_to_step
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_seed, seeded_global_rngs
 from topokit_trainer.common.torch_private import (
@@ -31,10 +32,12 @@ from topokit_trainer.runner.config import ASYNCHRONOUS, SETTING_TYPES, TrainConf
 from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, passed_objects, require_known_option
 from topokit_trainer.runner.failing_links import check_failures
 from topokit_trainer.runner.for_data import design_schedule_for_data
+from topokit_trainer.runner.local.calls import autocast_context
 from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.data import Data, NodeBatches, as_data, load_data, split_validation
 from topokit_trainer.runner.local.fingerprint import Fingerprint, fingerprint
 from topokit_trainer.runner.local.forms import Signature, lacks_targets
+from topokit_trainer.runner.local.frozen_norms import norms_in_evaluation_mode, notes_on_frozen_norms
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.gradients import GradientEngine, choose_engine
 from topokit_trainer.runner.local.loaders import notes_on_data_loading, with_workers
@@ -70,6 +73,7 @@ from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, Pro
 from topokit_trainer.runner.problems.linear import Linear
 from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
+from topokit_trainer.runner.record.frozen_weights import require_same_frozen_weights
 from topokit_trainer.runner.record.telemetry import EvaluationCallback
 from topokit_trainer.runner.schedules import with_label_counts
 from topokit_trainer.runner.stored_run import StoredRun
@@ -182,11 +186,19 @@ def describe_rank_mismatch(schedule: Schedule, world: World) -> str | None:
 
 
 def assemble(
-    schedule: Schedule, config: TrainConfig, world: World, given: Overrides, algorithm: Algorithm, engine: str = ""
+    schedule: Schedule,
+    config: TrainConfig,
+    world: World,
+    given: Overrides,
+    algorithm: Algorithm,
+    engine: str = "",
+    *,
+    continues_run: bool = True,
 ) -> Assembly:
     """Build this rank's nodes, without communicating with other ranks.
 
-    Pass `engine`, the name of a gradient engine, to override ``config.gradients``, as a resumed run does.
+    Pass `engine`, the name of a gradient engine, to override ``config.gradients``, as a resumed run does. Pass
+    ``continues_run=False`` if the nodes are only measured, so that their frozen weights need not be a stored run's.
     """
     config = with_problem(config, given.problem)
     schedule = padded_to_step(schedule, config.rounds_per_step)
@@ -206,6 +218,8 @@ def assemble(
         _create_initial_model, given.model or _configured_model_factory(config, readable), config, world.device
     )
     model = create_model()
+    norms_in_evaluation = norms_in_evaluation_mode(model)
+    model.train()
     readable = _adapt_data_to_model(readable, model)
     split = split_validation(readable) if config.validate else readable
     is_built_in = given.data is None
@@ -239,8 +253,14 @@ def assemble(
     template = make_optimizer(model)
     groups = parameter_names_by_group(model, template)
     copies = algorithm.copies(schedule)
-    stacks_without = partial(NodeStacks, model, rows, groups, traits.changing_buffers, copies, copier)
+    stacks_without = partial(
+        NodeStacks, model, rows, groups, traits.state_of_nodes, copies, copier, caches=traits.caches
+    )
     stacks, notes_on_local = _build_stacks_with_local_layers(stacks_without, model, config, world.size)
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    if stored and continues_run:
+        with autocast_context(world.device, config.autocast):
+            require_same_frozen_weights(stored, stacks, inputs[0])
     optimizer = _build_node_optimizer(stacks, template, make_optimizer, config, given)
     algorithm.check(schedule, optimizer)
 
@@ -271,6 +291,7 @@ def assemble(
 
     notes += notes_on_local
     notes += _notes_on_design_and_buffers(schedule, config, stacks, bool(notes_on_local))
+    notes += notes_on_frozen_norms(model, norms_in_evaluation, {slot.name for slot in stacks.all_slots})
     notes += notes_on_data_loading(readable, config)
     names = _names_of_overrides(given, data=data.train, model=model, optimizer=template)
     checksums: Fingerprint = {}
@@ -412,7 +433,8 @@ def _notes_on_design_and_buffers(
     notes = []
     if config.for_data != "no":
         notes.append(str(schedule.origin.search.summary))
-    averaged = [name for name, rows in stacks.buffers.items() if stacks.kinds[name].has_mean(rows)]
+    saved = {name: rows for name, rows in stacks.buffers.items() if name in stacks.saved}
+    averaged = [name for name, rows in saved.items() if stacks.kinds[name].has_mean(rows)]
     if averaged and not has_local:  # the note on rank-local layers says the same
         notes.append(f"each node keeps its own {averaged[0]}; the averaged model uses their mean")
     if stacks.followed:
@@ -502,7 +524,8 @@ def _create_initial_model(make: ModelFactory, config: TrainConfig, device: torch
         raise InputError("the model has no parameters to train")
     # Unlike `to(dtype)`, these methods keep complex tensors complex.
     cast = {"float32": model.float, "float64": model.double, "bfloat16": model.bfloat16}[config.dtype]
-    cast().to(device).train()
+    cast().to(device)
+    keep_four_bit_layers_trainable(model)
     return model
 
 

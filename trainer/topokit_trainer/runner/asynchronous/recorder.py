@@ -202,7 +202,9 @@ class Recorder:
                 squares += float((difference * (x - mean)).sum())
         if not summaries:
             return 0.0, summaries
-        stacked = {name: torch.stack([one["buffers"][name] for one in summaries]) for name in summaries[0]["buffers"]}
+        # A snapshot of a released version may have other buffers.
+        names = [name for name in self.evaluator.stacks.buffers if all(name in one["buffers"] for one in summaries)]
+        stacked = {name: torch.stack([one["buffers"][name] for one in summaries]) for name in names}
         buffers = self.evaluator.average_buffers(stacked, present)
         self.evaluator.stacks.load_average(self.evaluator.average, means, buffers)
         self._averaged_step = step

@@ -34,7 +34,9 @@ def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
             raise InputError(f"the constants of the problem in {folder} are unknown; pass --sigma and --zeta instead")
         return {"sigma": constants["noise"], "zeta": constants["heterogeneity"]}
     config = replace(run.config, gradients="loop", for_data="no")
-    nodes = assemble(run.schedule, config, World(), Overrides(), GradientAllReduce(run.config)).nodes
+    nodes = assemble(
+        run.schedule, config, World(), Overrides(), GradientAllReduce(run.config), continues_run=False
+    ).nodes
     state = load_saved_state(folder / "averaged-model.pt")
     for model in nodes.stacks.modules:
         model.load_state_dict(state)

@@ -60,6 +60,7 @@ class ModelCopier:
             model = self._deep_copy(replacements)
         else:
             model = self._create()
+            model.train()  # as the template is
         for name, tensor in _parameters_and_buffers(model).items():
             if tensor is not originals[name]:
                 # The tensor object stays, because lambdas, hooks and plain lists may refer to it.

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import textwrap
 import time
-import warnings
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -31,7 +30,12 @@ from topokit_trainer.common.messages import logger
 from topokit_trainer.common.precision import full_precision, tf32
 from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.common.timing import synchronized_time
-from topokit_trainer.common.torch_private import compile_error_class, has_global_module_hooks, parameter_setter
+from topokit_trainer.common.torch_private import (
+    compile_error_class,
+    has_global_module_hooks,
+    parameter_setter,
+    without_vmap_fallback_warnings,
+)
 from topokit_trainer.runner.local.activations import ActivationSizes, is_out_of_memory
 from topokit_trainer.runner.local.calls import ModelArguments, clone_tensors, run_forward, stack_batches, tensors_in
 from topokit_trainer.runner.local.dense import batched_mlp_forward, is_plain_mlp
@@ -45,6 +49,7 @@ MAX_PASSES = 8
 MAX_CPU_ACTIVATION_BYTES = 1 << 27
 MAX_GPU_ACTIVATION_BYTES = 1 << 31
 OUT_OF_MEMORY_REASON = "one node at a time, because vmap ran out of memory"
+BITSANDBYTES_REASON = "one node at a time, because bitsandbytes does not support vmap"
 
 
 class PassLimits(NamedTuple):
@@ -140,8 +145,6 @@ class VmapGradients:
         self._loop = LoopGradients(stacks, loss, autocast=autocast)  # for batches that cannot be stacked
         # Use a copy of the template, because a model may keep vmap's tensors as attributes.
         model = stacks.copier.copy_sharing({})
-        # vmap loops over operators that have no batching rule, and `choose_engine` measures whether it still pays.
-        warnings.filterwarnings("ignore", "There is a performance drop because we have not yet implemented")
 
         device = stacks.stacks[0].device
         set_parameters = parameter_setter(model, [slot.name for slot in stacks.all_slots])
@@ -239,7 +242,8 @@ class VmapGradients:
             leaves = [_select_rows(x.detach(), rows).requires_grad_() for x in leaves]
         if isinstance(inputs, ModelArguments):
             inputs = inputs.values  # vmap maps over dictionaries, but not over `ModelArguments`
-        with torch.enable_grad():
+        # vmap loops over operators that have no batching rule, and `choose_engine` measures whether it still pays.
+        with torch.enable_grad(), without_vmap_fallback_warnings():
             losses = self._compute_losses(leaves, inputs, targets)
         # Nodes share no parameters, so the gradient of the sum gives each node its own gradient.
         gradients = torch.autograd.grad(losses.sum(), leaves, allow_unused=True)
@@ -334,6 +338,9 @@ def choose_engine(
         return loop, "asked for"
     if requested == "auto" and stacks.rows == 1:
         return loop, "one node on this rank"
+    # Under vmap, its layers skip their own backward pass, and PyTorch warns that the gradients may be wrong.
+    if any(type(parameter).__module__.startswith("bitsandbytes.") for parameter in stacks.template.parameters()):
+        return loop, _explain_loop(requested, BITSANDBYTES_REASON)
     limits = None
     obstacle = _why_vmap_cannot_apply(stacks, traits, batch, closures)
     if obstacle is None:
@@ -350,9 +357,7 @@ def choose_engine(
         except (RuntimeError, MemoryError) as error:
             if not is_out_of_memory(error):
                 raise
-            if requested != "auto":  # no error, because a resumed run asks for what 'auto' chose with more memory
-                logger.info(f"note: computing the gradients of {OUT_OF_MEMORY_REASON}")
-            return loop, OUT_OF_MEMORY_REASON
+            return loop, _explain_loop(requested, OUT_OF_MEMORY_REASON)
     if obstacle is not None:
         if requested != "auto":
             raise InputError(f"--gradients {requested} does not work with this model: {obstacle}; use 'loop' or 'auto'")
@@ -368,6 +373,13 @@ def choose_engine(
         return loop, OUT_OF_MEMORY_REASON
     fastest: GradientEngine = vmapped if seconds["vmap"] < seconds["loop"] else loop
     return fastest, f"measured: vmap {1e3 * seconds['vmap']:.1f} ms, loop {1e3 * seconds['loop']:.1f} ms per step"
+
+
+def _explain_loop(requested: str, reason: str) -> str:
+    """Return the `reason` for using the loop, and log it if another engine was requested."""
+    if requested != "auto":  # no error, because a resumed run asks for what 'auto' has chosen before
+        logger.info(f"note: computing the gradients of {reason}")
+    return reason
 
 
 @torch.no_grad()

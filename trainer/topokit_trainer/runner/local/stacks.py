@@ -8,7 +8,7 @@ have one row per node; `common.parameters.untrained` has their rule.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import chain, product
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -20,44 +20,79 @@ from torch.nn.parameter import is_lazy
 from topokit.errors import InputError, join_with_and
 from topokit_trainer.common.batches import group_by
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.caches import CacheFinder
 from topokit_trainer.common.parameters.layout import Layout, MatrixClassifier
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.parameters.untrained import (
     MAX_LISTED_TENSORS,
+    NORM_STATISTIC_NAMES,
     Kind,
     classify_untrained_tensors,
     warn_state_may_not_fit_mean,
 )
 from topokit_trainer.common.seeding import CPU, generator_states, seeded_global_rngs
 from topokit_trainer.common.torch_private import persistent_buffers
-from topokit_trainer.runner.local.calls import call_model
+from topokit_trainer.runner.local.calls import call_model, clone_tensors
 from topokit_trainer.runner.local.copies import ModelCopier
 
 LossFunction = Callable[[Any, Tensor], Tensor]
 
 
 class ModelTraits(NamedTuple):
-    """Whether a model's forward pass draws random numbers, and which buffers and frozen parameters it changes."""
+    """Whether a model's forward pass draws random numbers, and which buffers and frozen parameters it changes.
+
+    Attributes
+    ----------
+    caches : tuple of str
+        Those of `changing_buffers` that only their own module may write; see `CacheFinder`.
+    statistics : tuple of str
+        The running statistics of all layers in training mode, even if the pass has skipped a layer, as LayerDrop does.
+    """
 
     random: bool
     changing_buffers: tuple[str, ...]
+    caches: tuple[str, ...] = ()
+    statistics: tuple[str, ...] = ()
+
+    @property
+    def state_of_nodes(self) -> list[str]:
+        """The names of the tensors that need a row for each node."""
+        return [name for name in dict.fromkeys(self.changing_buffers + self.statistics) if name not in self.caches]
 
 
-def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | None = None) -> ModelTraits:
-    """Detect a model's side effects by running one forward pass of a copy in training mode."""
-    trial = (copier or ModelCopier(model)).independent_copy().train()
+def detect_model_traits(
+    model: nn.Module, inputs: Any, copier: ModelCopier | None = None, passes: int = 1
+) -> ModelTraits:
+    """Detect a model's side effects by running forward passes of a copy in training mode."""
+    trial = (copier or ModelCopier(model)).independent_copy()
+    trial.train()
+    finder = CacheFinder(trial)
     for parameter in trial.parameters():
         if parameter.requires_grad:
             parameter.detach().add_(0.01)  # a moving average of the weights changes only once they have changed
     device = next((p.device for p in trial.parameters()), CPU)
     with seeded_global_rngs(0, device), torch.no_grad():
         states = generator_states(device)
-        call_model(trial, inputs)
+        for _ in range(passes):
+            call_model(trial, clone_tensors(inputs))
         is_random = states != generator_states(device)
     before = _untrained_tensors(model)
     after = _untrained_tensors(trial)
     changed = tuple(name for name, x in before.items() if name in after and not _are_equal(x, after[name]))
-    return ModelTraits(random=is_random, changing_buffers=changed)
+    caches = finder.caches()
+    return ModelTraits(
+        random=is_random,
+        changing_buffers=changed,
+        caches=tuple(name for name in changed if after[name] in caches),
+        statistics=tuple(name for name in _updated_statistics(trial) if name in before),
+    )
+
+
+def _updated_statistics(model: nn.Module) -> Iterator[str]:
+    """Yield the names of the running statistics that a layer updates whenever it is called."""
+    for path, module in model.named_modules():
+        if module.training and getattr(module, "track_running_stats", False):
+            yield from (f"{path}.{name}".removeprefix(".") for name in NORM_STATISTIC_NAMES)
 
 
 def _untrained_tensors(model: nn.Module) -> dict[str, Tensor]:
@@ -114,6 +149,10 @@ class NodeStacks:
         The `Kind` of each of them.
     followed : list of str
         The names of those that all nodes copy from the first node in every round.
+    saved : set of str
+        The names of those that the model's state dict has. The averaged model gets no others.
+    caches : collection of str
+        The names of the buffers that change, but have no rows. Each node's module keeps its own.
     """
 
     def __init__(
@@ -125,7 +164,9 @@ class NodeStacks:
         copies: int = 1,
         copier: ModelCopier | None = None,  # of `model`; the default makes deep copies
         local: Collection[str] = (),  # the names of the parameters and buffers that each node keeps to itself
+        caches: Collection[str] = (),
     ) -> None:
+        self.caches = caches
         self.template = model
         self.rows = rows
         self.groups = groups
@@ -173,10 +214,18 @@ class NodeStacks:
         model = self.template
         untrained = _untrained_tensors(model)
         kinds = classify_untrained_tensors(model, {attrgetter(slot.name)(model) for slot in self.all_slots})
-        saved = _saved_untrained_tensors(model).keys() - local
+        self.saved = _saved_untrained_tensors(model).keys() & names
         self.buffers = {name: torch.stack([untrained[name].detach()] * self.rows) for name in names}
         self.kinds = {name: kinds[untrained[name]] for name in names}
-        self.followed = [name for name in names if self.kinds[name] is Kind.FOLLOWED and name in saved]
+        shared = self.saved.difference(local)
+        self.followed = [name for name in names if self.kinds[name] is Kind.FOLLOWED and name in shared]
+
+    def constants(self) -> dict[str, Tensor]:
+        """Return the template's dense parameters and saved buffers that have no rows, in the order of its layers."""
+        with_rows = {*self.buffers, *(slot.name for slot in self.all_slots)}
+        tensors = dict(self.template.named_parameters()) | _saved_untrained_tensors(self.template)
+        names = [name for name in self.template.state_dict() if name in tensors and name not in with_rows]
+        return {name: tensors[name] for name in names if tensors[name].layout == torch.strided}
 
     @property
     def gradients(self) -> list[Tensor]:
@@ -235,7 +284,9 @@ class NodeStacks:
 
     def _add_module(self, row: int) -> None:
         values = self._views_of_row(self.all_stacks, row)
-        module = self.copier.copy_sharing(values | {name: rows[row] for name, rows in self.buffers.items()})
+        buffers = {name: rows[row] for name, rows in self.buffers.items()}
+        caches = {name: attrgetter(name)(self.template).clone() for name in self.caches}
+        module = self.copier.copy_sharing(values | buffers | caches)
         parameters = dict(module.named_parameters())
         for name, gradient in self._views_of_row(self.all_gradients, row).items():
             parameters[name].grad = gradient
@@ -275,7 +326,8 @@ class NodeStacks:
         for slot in self.all_slots:
             real_values(parameters[slot.name]).copy_(means[slot.stack][slot.columns].view(slot.shape))
         for name, value in buffers.items():
-            own[name].copy_(value)
+            if name in self.saved:  # the metrics must be those of a model that has loaded the state dict
+                own[name].copy_(value)
         self._copy_untracked_changes(module, own)
 
     def warn_of_misfit(self) -> None:

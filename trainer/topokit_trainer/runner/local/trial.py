@@ -36,7 +36,7 @@ def check_model_on_batch(
         states = generator_states(device)
         with _reraise_as_input_error(f"the model cannot process a batch {_describe_shape_or_type(inputs)}", advice):
             with autocast_context(device, autocast):
-                traits = detect_model_traits(copier.template, clone_tensors(inputs), copier)
+                traits = detect_model_traits(copier.template, inputs, copier)
             outputs = run_forward(model, inputs, device, autocast)
         loss = choose_loss(outputs, batch)
         with _reraise_as_input_error(

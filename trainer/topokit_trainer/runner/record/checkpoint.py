@@ -344,8 +344,9 @@ def load_node_states(nodes: Nodes, states: list[dict[str, Any]], example: dict[s
     stack_sizes = [stack.shape[1] for stack in nodes.stacks.all_stacks]
     kind = nodes.optimizer.kind
     for row, state in enumerate(states):
-        # Released versions found fewer of the buffers that change, and no frozen parameters.
-        has_buffers = state["buffers"].keys() <= nodes.stacks.buffers.keys()
+        # Released versions found fewer of the buffers that change, and no frozen parameters. They also saved caches.
+        buffers = {name: value for name, value in state["buffers"].items() if name not in nodes.stacks.caches}
+        has_buffers = buffers.keys() <= nodes.stacks.buffers.keys()
         saved_sizes = [len(values) for values in state["parameters"]]
         if saved_sizes != stack_sizes or state["kind"] != kind or not has_buffers:
             raise InputError(
@@ -354,7 +355,7 @@ def load_node_states(nodes: Nodes, states: list[dict[str, Any]], example: dict[s
             )
         for stack, values in zip(nodes.stacks.all_stacks, state["parameters"], strict=True):
             stack[row].copy_(values)
-        for name, value in state["buffers"].items():
+        for name, value in buffers.items():
             nodes.stacks.buffers[name][row].copy_(value)
         for name, algorithm_state in nodes.states.items():
             for part, value in zip(algorithm_state.of(row), state["states"][name], strict=True):

@@ -98,7 +98,8 @@ def _find_startup_errors(
             if folder:
                 _check_resumable(run, folder)
             data_may_change = run.config.data != "digits" or run.config.problem or run.parts or _has_partition_file(run)
-            if (folder and data_may_change) or run.method not in checked:
+            may_have_frozen_weights = ":" in run.config.model
+            if (folder and (data_may_change or may_have_frozen_weights)) or run.method not in checked:
                 checked.add(run.method)
                 check(run)
         except UncorrectableError as error:  # users cannot foresee this, so the other methods run
