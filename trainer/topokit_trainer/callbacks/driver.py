@@ -9,6 +9,7 @@ from typing import Any, Generic, TypeVar
 import torch.distributed as dist
 
 from topokit.network.strategies import LOCAL
+from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel
 from topokit_trainer.callbacks.shared_loader import SharedLoader
 from topokit_trainer.common.messages import warn
 from topokit_trainer.elastic.mixer import ElasticMixer
@@ -43,7 +44,7 @@ class Driver(ABC, Generic[Front]):
         return self.mixer.way not in (None, LOCAL)
 
     @abstractmethod
-    def resume(self, steps: int, saved: dict[str, Any] | None) -> None:
+    def resume(self, steps: int, saved: dict[str, Any] | None, loaded: LoadedModel = WHOLE_MODEL) -> None:
         """Continue after `steps` steps. `saved` is the result of `checkpoint`, or None if the checkpoint lacks it."""
 
     def use_loader(self, loader: SharedLoader | None) -> None:

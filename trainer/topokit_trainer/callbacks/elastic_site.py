@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from topokit.network.strategies import LOCAL
 from topokit.schedule import Schedule
 from topokit_trainer.callbacks.driver import Driver, is_first_rank, warn_on_first_rank
+from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel
 from topokit_trainer.callbacks.options import site_options
 from topokit_trainer.callbacks.shared_loader import SharedLoader
 from topokit_trainer.common.messages import logger
@@ -42,6 +43,7 @@ class ElasticSite(Driver[ElasticMixer]):
         output: str | Path,
         last_step: int,
     ) -> None:
+        self._model = model
         self._splits = bool(options.get("split_batch"))
         defaults: dict[str, Any] = {"outer": None if self._splits else "average", "log": Path(output, LOG_FOLDER)}
         arguments = defaults | site_options(options)
@@ -59,16 +61,18 @@ class ElasticSite(Driver[ElasticMixer]):
         last_step = self.mixer.last_step or self.last_step
         return not last_step or self.mixer.step < last_step
 
-    def resume(self, steps: int, saved: dict[str, Any] | None) -> None:
+    def resume(self, steps: int, saved: dict[str, Any] | None, loaded: LoadedModel = WHOLE_MODEL) -> None:
         """Restore the mixer from `saved`, the mixer's entry in the trainer's checkpoint. Call before `join`."""
         if saved is not None:
             self.mixer.load_state_dict(saved)
         elif steps:
             self.mixer.skip_to(steps)
-            warn_on_first_rank(
+            warning = (
                 f"the checkpoint of step {steps} has no state of an elastic run. If this site begins the run, it "
                 "starts at that step, with new outer momentum and from the beginning of the data"
             )
+            loss = loaded.describe_loss(self._model)
+            warn_on_first_rank(f"{warning}. {loss}" if loss else warning)
 
     def join(self, loader: SharedLoader | None, settings: Mapping[str, Any]) -> None:
         """Join the elastic run, or start it if this is the first site.

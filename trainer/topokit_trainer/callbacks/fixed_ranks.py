@@ -20,7 +20,8 @@ from torch.optim import Optimizer
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.callbacks.driver import Driver, warn_on_first_rank
+from topokit_trainer.callbacks.driver import Driver, is_first_rank, warn_on_first_rank
+from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel, list_tensors
 from topokit_trainer.callbacks.options import fixed_rank_options
 from topokit_trainer.common.parameters.rows import writable_view
 from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
@@ -160,7 +161,8 @@ class FixedRanks(Driver[GossipMixer]):
         return {name: value for name, value in self.model.named_buffers() if name in saved}
 
     def _changing_tensors(self) -> dict[str, Tensor]:
-        return self._parameters(self._trained_names | self._changed_names) | dict(self.model.named_buffers())
+        """Return what the averaged model replaces. Non-persistent buffers are left to the model, as with DDP."""
+        return self._parameters(self._trained_names | self._changed_names) | self._saved_buffers()
 
     @torch.no_grad()
     def _write(self, values: Mapping[str, Tensor]) -> None:
@@ -195,36 +197,67 @@ class FixedRanks(Driver[GossipMixer]):
             "stateful": {name: each.state_dict() for name, each in self._stateful().items()},
         }
 
-    def resume(self, steps: int, saved: RankState | None) -> None:
+    def resume(self, steps: int, saved: RankState | None, loaded: LoadedModel = WHOLE_MODEL) -> None:
         """Restore this rank's state after the trainer has loaded its checkpoint. All ranks must call this.
 
         If any rank cannot use its state, all ranks resume from the averaged model, and rank 0 warns.
         """
         if saved is None and _is_alone():  # with a single rank, the Trainer's checkpoint has all the state
             self.mixer.skip_to(steps)
+            if loss := loaded.describe_loss(self.model):
+                warn_on_first_rank(f"the run does not resume exactly. {loss}")
             return
         refusal = self.mixer._group.node_mismatch_message(unpacked(saved["mixer"])) if saved else ""
         orders, refusals = zip(*from_all_ranks((self._order_on_other_ranks(saved), refusal)), strict=True)
         if any(refusals):
             raise InputError(next(filter(None, refusals)))
+        is_replaced = self._is_model_replaced(saved, loaded)
+        usable = None if is_replaced else saved
         if (order := orders[0]) is not None:
+            self._take_missing_from_first_rank(usable, loaded)
             self.mixer.skip_to(steps)
             state = self.mixer.state_dict()
             state["split"]["order"] = order
             self.mixer.load_state_dict(state)
             return
-        obstacle = next(filter(None, from_all_ranks(self._obstacle(saved))), None)
+        obstacle = next(filter(None, from_all_ranks(self._obstacle(saved, is_replaced))), None)
         if obstacle is None:
             assert saved is not None
             obstacle = self._restore(saved)
         if obstacle is None:
             return
+        taken = self._take_missing_from_first_rank(usable, loaded)
         self.mixer.skip_to(steps)
-        warn_on_first_rank(
+        warning = (
             f"the run does not resume exactly: {obstacle}. Each rank's own weights and optimizer state, outer "
             "momentum and compression memory are not restored; all ranks resume from the checkpoint's model and "
             "the optimizer state of rank 0"
         )
+        if taken:
+            warning += f". That model lacks {list_tensors(taken)}, for which all ranks take the values of rank 0"
+        elif loss := loaded.describe_loss(self.model):
+            warning += f". {loss}"
+        warn_on_first_rank(warning)
+
+    def _is_model_replaced(self, state: RankState | None, loaded: LoadedModel) -> bool:
+        """Return whether the trainer has loaded another model than this rank has saved. Only rank 0 saves one."""
+        if state is None or not is_first_rank():
+            return False
+        if state.get("prompt", loaded.prompt) != loaded.prompt:
+            return True
+        never_saved = loaded.missing if loaded.may_be_partial else ()
+        saved = {name: value for name, value in state["average"].items() if name not in never_saved}
+        return _fingerprints(self._parameters(saved)) != saved
+
+    def _take_missing_from_first_rank(self, state: RankState | None, loaded: LoadedModel) -> list[str]:
+        """Give all ranks the weights of rank 0's `state` that the checkpoint's model lacks. Return their names."""
+        weights = state["weights"] if state is not None and is_first_rank() else {}
+        message = [{name: value for name, value in weights.items() if name in loaded.missing}]
+        if not _is_alone():
+            with reporting_long_waits(), waiting():
+                dist.broadcast_object_list(message, src=0)
+        self._write(message[0])
+        return list(message[0])
 
     def _order_on_other_ranks(self, state: RankState | None) -> str | None:
         """Return the order of the data, if another number of ranks has saved `state`, and nothing else is needed.
@@ -238,7 +271,7 @@ class FixedRanks(Driver[GossipMixer]):
         is_exact = plan is not None and plan["is_exact"] and name_of(0) in plan["counts"]
         return split["order"] if is_exact else None
 
-    def _obstacle(self, state: RankState | None) -> str | None:
+    def _obstacle(self, state: RankState | None, is_replaced: bool) -> str | None:
         """Return the reason why this rank cannot resume from `state`, or None if it can."""
         if state is None:
             return (
@@ -248,8 +281,7 @@ class FixedRanks(Driver[GossipMixer]):
         ranks = 1 if _is_alone() else dist.get_world_size()
         if state["ranks"] != ranks:
             return f"the checkpoint was saved by {state['ranks']} ranks, and this run has {ranks}"
-        # Rank 0 is the rank that saved the checkpoint's model.
-        if dist.get_rank() == 0 and _fingerprints(self._parameters(state["average"])) != state["average"]:
+        if is_replaced:
             return "the model in the checkpoint differs from the model that was saved with the ranks' states"
         return None
 

@@ -22,10 +22,13 @@ from topokit.schedule import Schedule
 from topokit_trainer.callbacks import private_names
 from topokit_trainer.callbacks.driver import warn_on_first_rank
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks, from_all_ranks, ranks_beside
+from topokit_trainer.callbacks.loaded_model import LoadedModel
 from topokit_trainer.callbacks.options import check_options, joins_run
 from topokit_trainer.callbacks.private_names import TRANSFORMERS
 from topokit_trainer.callbacks.trainer_data import TrainerData
+from topokit_trainer.callbacks.trainer_loading import TrainerLoading, hash_of_prompt
 from topokit_trainer.callbacks.trainer_site import AsSite, read_state, write_state
+from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
 from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.launchers import current_task
@@ -86,6 +89,12 @@ class GossipCallback(TrainerCallback):
     On fixed ranks, each rank's state is in ``gossip_state_RANK.pt``, which ``save_only_model=True`` leaves out. To
     resume without a shared disk, keep each machine's ``--node-rank``.
 
+    The Trainer does not load the weights that transformers renames when it saves a model, as for ViT, DINOv2 and
+    Mixtral. The callback loads them with ``from_pretrained``, also for ``load_best_model_at_end``, which briefly needs
+    CPU memory for a second model. Trained weights that peft does not save, such as the prompt encoder of P-tuning, are
+    restored from the ranks' files. A single process writes no such file, and warns that it loses those weights. If you
+    replace the model in a checkpoint, all fixed ranks resume from that model, with a warning.
+
     On fixed ranks without a shared disk, the callback turns on ``save_on_each_node``. A site adds the file
     ``elastic_state.pt`` to each checkpoint. Without an invitation, options that concern only sites are ignored, except
     that ``min_sites`` above 1 and ``join_only=True`` raise an error. A site refuses a checkpoint with other settings.
@@ -121,6 +130,8 @@ class GossipCallback(TrainerCallback):
                 self._run: AsSite | _OnFixedRanks = AsSite(trainer, self.schedule, self.options, patches)
             else:
                 self._run = _OnFixedRanks(self, patches)
+            self._patches = patches
+            self._loading = TrainerLoading(trainer, patches)
             private_names.call_after(patches, trainer, private_names.SAVE_OPTIMIZER, self._run.save)
             private_names.call_after(patches, trainer, private_names.LOAD_OPTIMIZER, self._note_checkpoint)
             TRANSFORMERS.wrap(patches, trainer, "log", self._log)
@@ -146,7 +157,8 @@ class GossipCallback(TrainerCallback):
             )
         if not self._is_in_train:
             raise InputError("pass GossipCallback the trainer to which you add it, and call trainer.train()")
-        self._run.begin(self._resumed_from)
+        self._patches.callback(keep_four_bit_layers_trainable(self.trainer.model))
+        self._run.begin(self._resumed_from, self._loading.resumed)
         self._resumed_from = None
         if args.eval_on_start:
             self._run.driver.show_average()
@@ -193,7 +205,7 @@ class _OnFixedRanks:
         self._data = TrainerData(self._trainer, patches, callback.options, as_site=False)
         TRANSFORMERS.wrap(patches, self._trainer.accelerator, "prepare_model", self._prepare_model)
 
-    def begin(self, checkpoint: Path | None) -> None:
+    def begin(self, checkpoint: Path | None, loaded: LoadedModel) -> None:
         """Create the mixer, and restore this rank's state."""
         trainer = self._trainer
         args = trainer.args
@@ -211,7 +223,7 @@ class _OnFixedRanks:
             self._warn_of_settings_that_wait()
             TRANSFORMERS.wrap(self._patches, trainer, "training_step", self._training_step)
         if checkpoint is not None:
-            self.driver.resume(trainer.state.global_step, read_state(self._rank_file(checkpoint)))
+            self.driver.resume(trainer.state.global_step, read_state(self._rank_file(checkpoint)), loaded)
         elif args.save_strategy != "no" and not args.save_only_model:
             self._warn_of_unloadable_state()
         self.driver.use_loader(self._data.loader)
@@ -349,7 +361,10 @@ class _OnFixedRanks:
         # If `control` has not announced this checkpoint, as after a signal, this rank may be the only one saving.
         if trainer.args.world_size == 1 or not (trainer.control.should_save and self.driver.shows_average):
             return
-        write_state(self._rank_file(folder), self.driver.checkpoint())
+        state = self.driver.checkpoint()
+        if trainer.args.process_index == 0 and (prompt := hash_of_prompt(trainer.model, Path(folder))):
+            state["prompt"] = prompt
+        write_state(self._rank_file(folder), state)
         # All ranks must have written their files before the Trainer completes this checkpoint and deletes older ones.
         with waiting():
             dist.barrier()

@@ -111,6 +111,7 @@ class GossipCallback(Callback):
         if strategy.root_device.type == "cuda":
             # Lightning lets DDP broadcast the weights on another stream, and does not wait for it.
             torch.cuda.synchronize(strategy.root_device)
+        self._fit.protect_from_evaluations(pl_module)
         self._fit.prepare()
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

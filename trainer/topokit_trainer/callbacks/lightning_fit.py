@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from math import ceil, nan
@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch import Callback, Trainer, callbacks
 from lightning.pytorch.strategies import DDPStrategy
-from torch import Tensor
+from torch import Tensor, nn
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
@@ -26,9 +26,12 @@ from topokit_trainer.callbacks.fixed_ranks import FixedRanks, from_all_ranks, ra
 from topokit_trainer.callbacks.lightning_data import SplitLoader, SplitSteps, options_for_optimizers
 from topokit_trainer.callbacks.lightning_logs import TrainingLogs, WholeEvaluation, makes_decisions, monitored
 from topokit_trainer.callbacks.lightning_names import LIGHTNING, LightningCounters
+from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel, WriteWatcher
 from topokit_trainer.callbacks.options import joins_run
 from topokit_trainer.callbacks.shared_loader import SharedLoader, shares_data
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
+from topokit_trainer.common.parameters.state_dicts import identity_of
 from topokit_trainer.common.ranks.interfaces import temporary_environment
 from topokit_trainer.common.ranks.launchers import current_task
 from topokit_trainer.elastic.site.schedulers import PeriodicScheduler
@@ -126,6 +129,10 @@ class Fit:
 
     def _count_steps(self) -> None: ...
 
+    def protect_from_evaluations(self, module: nn.Module) -> None:
+        """Keep validation from changing the module's quantized layers, until training ends."""
+        self._patches.callback(keep_four_bit_layers_trainable(module))
+
     def prepare(self) -> None:
         """Check the Trainer, now that it has its optimizers."""
 
@@ -169,7 +176,10 @@ class _OnFixedRanks(Fit):
         self._started = False
         self._checkpoint_bytes = 0  # the bytes sent for loading a checkpoint, before the mixer is created
         self._until_fit = self._patches.enter_context(ExitStack())
+        self._loaded = WHOLE_MODEL
+        self._watcher: WriteWatcher | None = None  # while Lightning loads a checkpoint
         self._share_data(trainer, as_site=False)
+        LIGHTNING.wrap(self._until_fit, trainer.strategy, "load_checkpoint", self._watch_load)
         if isinstance(trainer.strategy, DDPStrategy):
             beside = ranks_beside(callback.options.get("mesh"))
             lightning_names.set_ddp_arguments(self._until_fit, trainer.strategy, process_group=beside)
@@ -209,7 +219,7 @@ class _OnFixedRanks(Fit):
     def begin(self) -> None:
         self._optimizer_steps = self._trainer.global_step
         if self._resuming:
-            self.driver.resume(self._callback.steps, self._saved)
+            self.driver.resume(self._callback.steps, self._saved, self._loaded)
             self._saved = None
         else:
             self.driver.mixer.skip_to(self._callback.steps)  # count the steps of an earlier call of fit()
@@ -260,6 +270,13 @@ class _OnFixedRanks(Fit):
     def load(self, checkpoint: dict[str, Any]) -> None:
         self._resuming = True
         self._saved = checkpoint.get(KEY, {}).get(self._trainer.global_rank)
+        if self._watcher is not None:  # with ``strict_loading = False``, the checkpoint's model can be incomplete
+            self._loaded = LoadedModel(set(self._watcher.unwritten()))
+            self._watcher = None
+
+    def _watch_load(self, load: Callable[..., dict[str, Any]], *arguments: Any, **keywords: Any) -> dict[str, Any]:
+        self._watcher = WriteWatcher(self._trainer.lightning_module)
+        return load(*arguments, **keywords)
 
     def _load_or_fetch(self, load: Any, *arguments: Any, **keywords: Any) -> dict[str, Any]:
         checkpoint, self._checkpoint_bytes = load_or_fetch(partial(load, *arguments, **keywords))
@@ -503,7 +520,11 @@ def _stateful(trainer: Trainer) -> dict[str, Any]:
 
 def _with_copies(state: dict[str, Any]) -> dict[str, Any]:
     """Replace a state dict's tensors by CPU copies. The dict is changed in place, to keep its version metadata."""
-    for name, value in state.items():
+    copies: dict[Hashable, Tensor] = {}  # tied weights share one
+    for name, value in list(state.items()):  # the list keeps the originals, so that no address is used twice
         if isinstance(value, Tensor):
-            state[name] = value.detach().to("cpu", copy=True)
+            identity = identity_of(value)
+            if identity not in copies:
+                copies[identity] = value.detach().to("cpu", copy=True)
+            state[name] = copies[identity]
     return state

@@ -67,9 +67,11 @@ TRANSFORMERS = Library("transformers", "4.50", "5.27")
 TRL = Library("trl", "1.20", "1.20")
 # These methods of TRL gather only metrics. Others, such as those of KTO and GRPO, gather values that enter the loss.
 GATHER_ONLY_METRICS = {"SFTTrainer.compute_loss", "DPOTrainer.compute_loss", "RewardTrainer.compute_loss"}
-# Methods for `call_after`, and their first arguments
+# Methods that the callback wraps, and their first arguments
 SAVE_OPTIMIZER = "_save_optimizer_and_scheduler"  # the folder; `on_save` comes after older checkpoints are deleted
 LOAD_OPTIMIZER = "_load_optimizer_and_scheduler"  # the folder from which the Trainer resumes, or None
+LOAD_MODEL = "_load_from_checkpoint"  # the folder from which the Trainer resumes
+LOAD_BEST_MODEL = "_load_best_model"  # none
 REPORT = "_maybe_log_save_evaluate"  # the sum of the losses since the last log entry, after each step and each epoch
 
 

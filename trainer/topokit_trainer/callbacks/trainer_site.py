@@ -16,6 +16,7 @@ from topokit.text.files import open_atomic_write
 from topokit_trainer.callbacks import private_names
 from topokit_trainer.callbacks.driver import warn_on_first_rank
 from topokit_trainer.callbacks.elastic_site import ElasticSite
+from topokit_trainer.callbacks.loaded_model import LoadedModel
 from topokit_trainer.callbacks.private_names import TRANSFORMERS
 from topokit_trainer.callbacks.trainer_data import TrainerData
 from topokit_trainer.common.saved_state import RefusedTypeError, load_saved_state
@@ -50,7 +51,7 @@ class AsSite:
         self.driver.add_loss(loss)
         return loss
 
-    def begin(self, checkpoint: Path | None) -> None:
+    def begin(self, checkpoint: Path | None, loaded: LoadedModel) -> None:
         """Join the run, now that the Trainer has created its optimizer and loaded its checkpoint."""
         trainer = self._trainer
         self.driver = ElasticSite(
@@ -63,7 +64,7 @@ class AsSite:
         )
         self._patches.push(self._abandon_after_error)
         if checkpoint is not None:
-            self.driver.resume(trainer.state.global_step, read_state(checkpoint / SITE_FILE))
+            self.driver.resume(trainer.state.global_step, read_state(checkpoint / SITE_FILE), loaded)
         if trainer.args.max_steps <= 0:
             self.driver.explain_epochs(self._data.steps_per_epoch)
         self.driver.join(self._data.loader, self._settings())

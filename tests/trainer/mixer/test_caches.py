@@ -1,0 +1,53 @@
+"""Mixers, sites and the callbacks' driver never write a cache without the attribute that goes with it."""
+
+import copy
+
+import pytest
+import torch
+
+from topokit_trainer.common.parameters.caches import CacheFinder
+from topokit_trainer.elastic import ElasticMixer
+
+from support.cases.cached_models import Cached
+from support.mixer.pretrained_state import FEW, MANY, factors_after_evaluations
+from support.processes.ranks import run_ranks
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.mark.dist
+def test_evaluations_and_discarded_updates_leave_caches_to_the_model():
+    for found in run_ranks(factors_after_evaluations, 2):
+        assert found == dict.fromkeys(found, (1, 10))
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize(("saved_after", "loaded_after"), [(MANY, FEW), (FEW, MANY)])
+def test_a_site_restores_unsaved_state_but_no_cache(in_place, saved_after, loaded_after):
+    def site(count):
+        model = torch.nn.Sequential(Cached(in_place=in_place))
+        model.register_buffer("counter", torch.zeros(()), persistent=False)
+        mixer = ElasticMixer(model, "ring", state=[])
+        model[0].factor_for(count)
+        return model, mixer
+
+    first, mixer = site(saved_after)
+    first.counter += 3
+    state = copy.deepcopy(mixer.state_dict())
+    second, mixer = site(loaded_after)
+    mixer.load_state_dict(state)
+    assert second.counter == 3
+    assert second[0].factor_for(loaded_after) == Cached().factor_for(loaded_after)
+
+
+def test_flags_and_equal_numbers_mark_no_cache():
+    model = Cached()
+    model.shape = (2, 3)
+    finder = CacheFinder(model)
+    model.eval()
+    model.hook_name = "validation_step"
+    model.shape = torch.Size([2, 3])
+    model.cached_for = 1.0
+    assert finder.caches() == set()
+    model.shape = (2, 4)
+    assert finder.caches() == {model.factor, model.original}
