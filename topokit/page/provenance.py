@@ -15,16 +15,19 @@ from topokit.text.tables import format_for_display
 MAX_VALUE_CHARACTERS = 600  # longer values are truncated to this many characters
 # The pictures, the metrics and the notes of the page already state these entries.
 KEYS_SHOWN_ELSEWHERE = {"positions", "graph_links", "optimality", "packing", "columns", "trace", "loss_rates"}
+FIRST_KEYS = ("topology", "parameters", "weights", "seed")  # a file stores its entries in alphabetical order
 # These entries let topokit recognize a schedule or match its nodes, and tell a reader nothing.
 INTERNAL_KEYS = {
     RECIPE_KEY,
     "aliases",
     "designed_for",
     "draw_of_seed_0",
+    "ids",
     "listing",
     "of",
     "replaces",
     "rival",
+    "unused_links",
     "weights_got_attributes",
 }
 ROW_LABELS = {
@@ -56,9 +59,12 @@ def provenance_rows(schedule: Schedule, report: Report) -> list[tuple[str, str]]
     >>> from topokit import analyze, design
     >>> schedule = design("random-regular:degree=3", 8)
     >>> provenance_rows(schedule, analyze(schedule))[:3]
-    [('topology', 'random-regular'), ('parameters', 'degree=3'), ('seed', '0')]
+    [('topology', 'random-regular'), ('parameters', 'degree=3'), ('weights', 'uniform')]
     """
-    entries = dict(schedule.provenance)
+    entries = {key: schedule.provenance[key] for key in FIRST_KEYS if key in schedule.provenance}
+    entries.update(schedule.provenance)
+    if schedule.labels:
+        entries["labels"] = schedule.names.display_names()
     if report.without is not None and report.without.is_repaired:  # the provenance has only their former ranks
         entries["without"] = list(report.without.lost)
     if "added_links" in entries:
@@ -87,7 +93,7 @@ def _search_rows(search: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 def _name_added_links(schedule: Schedule) -> list[str]:
     links = read_stored_links(schedule.provenance, schedule.nodes, "added_links")
-    names = schedule.labels or range(schedule.nodes)
+    names = schedule.names.display_names()
     return [f"{names[u]} - {names[v]}" for u, v in links.tolist()]
 
 

@@ -179,6 +179,14 @@ def test_the_provenance_of_a_search_is_in_words():
     assert not set("[]{}") & set("".join(rows.values()))
 
 
+def test_the_provenance_tells_nodes_with_the_same_label_apart():
+    graph = nx.path_graph(4)
+    nx.set_node_attributes(graph, dict(enumerate(["Relay", "Oslo", "Lima", "Relay"])), "label")
+    rows, _ = provenance_on_page(add_edges(graph, 1).schedule)
+    assert rows["added links"] == "Relay (id 0) - Relay (id 3)"
+    assert not {"ids", "aliases"} & set(rows)
+
+
 def test_rounding_hides_no_fault_and_changes_no_name():
     ring = entry("ring", 4)
     faults = {
