@@ -99,7 +99,7 @@ def test_a_design_with_loss_rates_prints_its_command_once(run, screen, on_termin
 @integration
 def test_several_rounds_per_step_reach_the_command_the_mixer_and_the_race(screen):
     design = "design path -n 6 --for training --max-degree 1 -o s.json"
-    [hint] = re.findall("`(--rounds.*)`", succeed(screen, design).stdout)
+    [hint] = re.findall("`(--rounds.*)`", succeed(screen, f"{design} --all").stdout)
     outcome = succeed(screen, f"{design} {hint}")
     assert "4 rounds per step" in outcome.stdout
     assert "latency" not in outcome.stdout

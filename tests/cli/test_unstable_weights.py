@@ -36,7 +36,7 @@ def write_graph(graph):
 
 def remedy(outcome):
     text = outcome.stderr.replace("\\\n", " ")
-    return shlex.split(re.search(r"For nonnegative weights, run:\s+topokit (.*)", text)[1])
+    return shlex.split(re.search(r"To avoid that, run:\s+topokit (.*)", text)[1])
 
 
 @pytest.mark.parametrize(

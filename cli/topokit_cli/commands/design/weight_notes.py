@@ -27,7 +27,7 @@ def note_weights(answer: Answer, request: Request, options: DesignOptions) -> No
         out.note(f"{separator}warning: {fault}")
         if options.topology or options.graph or options.learn:  # otherwise, --weights is refused
             command = shell.join([*out.command_without("--weights"), "--weights", "fmmc"])
-            out.advise("For nonnegative weights, run", command)
+            out.advise("To avoid that, run", command)
     elif on_terminal and ranking is None:
         note_negative_weights([(schedule.name, schedule)])
     elif on_terminal and ranking is not None and ranking.on_links and not request.form.for_training:
