@@ -68,12 +68,17 @@ class AddedEdges:
     rounds_after: int | None
     why_fewer: str
     stopped: Stopped
-    added_names: list[NamePair] = field(repr=False)
-    added_ids: list[NamePair] = field(repr=False)
+    added_names: list[NamePair] = field(default_factory=list, repr=False)
+    added_ids: list[NamePair] = field(default_factory=list, repr=False)
+
+    def __post_init__(self) -> None:
+        for name in ("added_names", "added_ids"):
+            if not vars(self).get(name):
+                object.__setattr__(self, name, list(self.added))
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(added_names=state["added"], added_ids=state["added"])  # older pickles have neither
         vars(self).update(state)
+        self.__post_init__()  # older pickles have only `added`
 
     def describe_added(self) -> list[str]:
         """Write each new link so that its nodes can be identified."""
@@ -135,7 +140,7 @@ def design_added_edges(request: Request) -> AddedEdges:
     ids = node_names_of(links).ids
     added_ids = [(ids[u], ids[v]) for u, v in added.tolist()]
     figures = (gap_before, gap_after, rounds_before, rounds_after)
-    result = AddedEdges(named, after, *figures, why_fewer, stopped, added_names=list(named), added_ids=added_ids)
+    result = AddedEdges(named, after, *figures, why_fewer, stopped, added_ids=added_ids)
     search = {"objective": objective, "seed": request.seed, "stopped": stopped, "summary": result.sentence()}
     graph = _with_edges(links.as_one_graph(), added)
     schedule = after.recording(
