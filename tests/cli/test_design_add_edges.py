@@ -155,3 +155,8 @@ def test_a_narrow_terminal_shows_whole_words_of_the_progress(width):
     line = "/ [2 s] search 12: gap 0.123456, no graph of 50 nodes within the limits has a gap above 0.654321"
     expected = "/ [2 s] search ..." if width == 20 else "/ [2 s] search 12: gap 0.123456"
     assert shorten(line, width) == expected
+
+
+def test_the_disconnected_graph_of_a_function_gets_connected(run):
+    outcome = run("design", "networkx:empty_graph", "-n", 3, "--add-edges", 3, "--json")
+    assert json.loads(outcome.stdout)["added"] == [[0, 1], [0, 2], [1, 2]]

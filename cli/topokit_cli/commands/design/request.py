@@ -104,6 +104,11 @@ def read_request(options: DesignOptions) -> Request:
     if options.nodes is not None and options.graph is None:
         Request(options.nodes, **arguments)  # refuses too many nodes, before a network of that size is built
     facts, inputs = _read_files(options)
+    if facts is None and options.add_edges is not None:
+        facts = _facts_of_own_function(options, inputs)
+        if facts is not None:  # its graph is treated like that of a file, and so may be disconnected
+            arguments |= {"topology": None, "parameters": ()}
+            options = replace(options, graph=options.topology)
     nodes = options.nodes
     removed: Sequence[int | str] = ()
     if facts:
@@ -125,6 +130,17 @@ def read_request(options: DesignOptions) -> Request:
     if has_allowed_pairs:
         return _with_pairs_of_links_file(request, options)
     return request
+
+
+def _facts_of_own_function(options: DesignOptions, inputs: Inputs) -> Facts | None:
+    """Return the facts about the graph of the user's function, if the topology is one."""
+    from topokit.facts import read_facts
+    from topokit.request.own_function import links_of_own_function
+
+    if options.nodes is None:
+        return None
+    links = links_of_own_function(options.topology, options.nodes, options.seed, options.param)
+    return None if links is None else read_facts(links, inputs)
 
 
 def _without_links_file(options: DesignOptions) -> DesignOptions:
