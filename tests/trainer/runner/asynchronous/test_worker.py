@@ -32,6 +32,10 @@ RING = design("pairwise", 4)
 UNIT = 0.01  # seconds of a gradient: long beside what a gradient costs, so that averagings find their time
 SOON, LATER = ({"loss": Drowsy(seconds)} for seconds in (UNIT, 3 * UNIT))
 QUICK = {"batch_size": 64, "lr": 0.8, "lr_schedule": "cosine"}  # to the accuracy, in a third of the steps
+# At a constant rate, plain SGD and small batches make a node's accuracy jump by 0.2 between averagings. A decaying
+# rate would prevent that too, but the last averagings would then hide a node that trains wrongly.
+LARGE_BATCH = {"batch_size": 128}
+MOMENTUM = {"momentum": 0.5, "lr": 0.2} | LARGE_BATCH
 AD_PSGD = {"algorithm": "ad-psgd", "lr_schedule": "cosine"}
 FILES = "averaged-model.pt config.json marks metrics.csv metrics.jsonl run.toml schedule.json summary.json"
 
@@ -48,13 +52,13 @@ ON_THE_CLOCK = [pytest.mark.slow, pytest.mark.timed]  # with more ranks than cor
 @pytest.mark.parametrize(
     ("size", "options", "averagings"),
     [
-        pytest.param(4, {}, 1, marks=ON_THE_CLOCK, id="gossip"),
-        pytest.param(4, {"acid": True, "momentum": 0.5, "lr": 0.2}, 1, marks=ON_THE_CLOCK, id="acid"),
+        pytest.param(4, MOMENTUM, 1, marks=ON_THE_CLOCK, id="gossip"),
+        pytest.param(4, {"acid": True} | MOMENTUM, 1, marks=ON_THE_CLOCK, id="acid"),
         pytest.param(2, AD_PSGD, 2, id="ad-psgd, a pair"),
         pytest.param(4, AD_PSGD, 2, marks=ON_THE_CLOCK, id="ad-psgd"),
         pytest.param(
             4,
-            {"algorithm": "async-diloco", "local_steps": 5, "outer_step": "0.7,0.5", "acid": True},
+            {"algorithm": "async-diloco", "local_steps": 5, "outer_step": "0.7,0.5", "acid": True} | LARGE_BATCH,
             0.2,
             marks=ON_THE_CLOCK,  # test_outer_learner.py has its steps
             id="diloco",
@@ -70,7 +74,7 @@ def test_runs_reach_their_accuracy_and_report_their_metrics(tmp_path, size, opti
     assert [row["step"] for row in rows] == [0, 30, 60, 90, 120]
     assert all(result["metrics"] == rows for result in results)
     assert rows[-1]["accuracy"] > 0.8  # 0.06 at the start; how far it gets depends on when averagings come
-    assert rows[-1]["node_accuracy_worst"] > 0.7
+    assert rows[-1]["node_accuracy_worst"] > 0.8  # about 0.92, with a standard deviation of 0.02
     assert rows[-1]["living"] == size
     assert rows[0]["consensus_distance"] == 0
     assert rows[-1]["averagings_per_gradient"] == pytest.approx(averagings, rel=0.25 if averagings < 2 else 0.1)
