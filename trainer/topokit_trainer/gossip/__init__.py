@@ -4,6 +4,9 @@
 
 - ``message_dtype="int8"`` rounds outliers, such as masks of -10000, separately. Values below 1/8000 of the largest
   remaining one in their group are not mixed. ``"bfloat16"``, the same cast as ``compressor="bf16"``, has no such limit.
+- With ``rounds_per_step``, single rounds may change the mean, if all rounds of a step together preserve it. Such
+  rounds, whose matrices are only row-stochastic, allow neither failures nor ``message_dtype``. With Adam,
+  ``correct_drift`` doubles the bytes of a step's 8-bit rounds.
 - ``correct_drift`` starts anew if all ranks with data call ``load_state_dict`` on both the model and the optimizer
   after the same step, unless they load the mixer too. If the mixer has only a list of parameters, the optimizer
   suffices. Such a rank waits for the others to reach that step. Only loading the mixer cancels a round that ``start()``
@@ -12,7 +15,7 @@
   the others' rates, but their schedulers do not; with several uneven epochs, compute the rate from the epoch or from
   ``mixer.rounds``. With Adam, a GPU keeps another copy for the second moment, and AMSGrad's maximum stays local.
 - ``correct_drift`` and ``momentum_mixing`` unwrap the optimizers of Accelerate, Lightning and Opacus. They refuse
-  ``SparseAdam``.
+  ``SparseAdam``. `gossip` and the callbacks know the optimizer, so they need no ``optimizer=``.
 - Asynchronous ranks may save at different steps, so their checkpoints may hold only one side of an averaging. If a rank
   ends, the others train on, but have no averaged model.
 - Asynchronous averaging pauses until a rank's first step, except inside ``steps()``. It also pauses from
@@ -25,6 +28,8 @@
 - On a CPU, the mixer keeps one copy of the parameters for each peer of a round, or three copies if ranks on the same
   host use shared memory. Early receives add up to 64 MiB if round trips take at least 10 ms, and rounds less than six
   of them (1.5 if the peers change).
+- On Linux, plain gossip over gloo posts those early receives four rounds ahead, and the 64 MiB count for each process
+  group. This speeds up small messages between distant hosts.
 - TELEPORTATION keeps one copy for each model that a rank receives in a round, and needs one of the optimizer's state
   temporarily. Compressed gossip keeps its own and each peer's public estimate, and works on one tensor at a time.
 - Asynchronous gossip keeps three copies, or four with ``acid``. All but the partner's values have at least float32.
@@ -37,6 +42,13 @@
   one with the largest weight. If a constant begins to change, the mixer notices within 256 steps or two rounds.
 - The checks use a global optimizer hook and two threads, which end with the last mixer. Frozen layers, outer steps,
   compressors and `gossip` install a hook even with ``TOPOKIT_CHECKS=0``. Copies and pickles of the model have none.
+
+**The threshold of** ``trigger``
+
+A rank divides the norm of its unsent change by the learning rate, and skips its message if the square of this ratio is
+at most the threshold. With a rate of 0.1, a threshold of 1000 thus skips changes whose norm is below 3.16. The squared
+ratio is typically in the tens to hundreds, and a hundred times larger with momentum 0.9. Adjust the threshold until
+``mixer.skipped_fraction`` is what you want.
 
 **A function as the compressor**, in the mixer and in ``topokit train``
 
