@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from topokit.errors import InputError
+from topokit.system.garbage import release_freed_memory
 from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC, UNSCALED_ARITHMETIC, arithmetic_version_of
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.common.averaging.pipeline import Pipeline
@@ -25,6 +26,9 @@ from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.outer.isotropy import make_isotropic_
 from topokit_trainer.common.outer.step import OuterStep
 from topokit_trainer.common.parameters.layout import BLOCK_VALUES, Fragment, Layout
+
+# After an exchange of fewer blocks, too little memory is free to pay for the page faults of its next use.
+MIN_BLOCKS_TO_RELEASE = 16
 
 
 @dataclass
@@ -276,8 +280,15 @@ class OuterSteps:
         self.wait_for_messages()
         for block, message in self._blocks_under_way():
             self._apply_averaged_values(block, message, stacks)
+        fragment = self._under_way.fragment
         self._under_way = None
+        self._end_exchange(fragment)
+
+    def _end_exchange(self, fragment: int) -> None:
         self.rounds += 1
+        # glibc spreads the blocks' temporary tensors over up to half a model of memory, and keeps it once it is free.
+        if self._devices[0].type == "cpu" and len(self._blocks[fragment]) >= MIN_BLOCKS_TO_RELEASE:
+            release_freed_memory()
 
     def _drop_exchange(self) -> None:
         self.wait_for_messages()  # peers still need this rank's messages
@@ -326,7 +337,7 @@ class OuterSteps:
             pipeline.advance(0.0)
         else:
             Pipeline(self.averaging, transport, blocks, before=prepare, after=apply).advance(1.0)
-            self.rounds += 1
+            self._end_exchange(index)
 
     # The arithmetic of one block
 
