@@ -43,6 +43,10 @@ def terminal(run, monkeypatch):
         "star -n 12 --weights sdp --for training",
         pytest.param(f"{SENSORS} --for training --max-degree 1", marks=pytest.mark.slow),
         pytest.param(
+            "sensors.gml --label-counts sensor-labels.csv --for training --max-degree 3 --rounds-per-step 4",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
             f"{REGIONS} --label-counts region-labels.csv --for training --step-time 10s", marks=pytest.mark.slow
         ),
         pytest.param(

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from topokit.request.training import TrainingRecommendation
 
 MAX_SHORT_TABLE_ROWS = 6  # with more, an answer and its commands can exceed 20 lines
+MAX_ROWS_ON_LINKS = 5  # notes on the graph's file and on the baselines need lines too
 QUASI_GLOBAL_ADVICE = "With SGD's momentum, also try --momentum-mixing quasi-global"
 PERIODIC_ADVICE = "The all-reduce every 2 steps suits SGD, if neither latency nor slow nodes delay it."
 CORRECTED_PAIRS_NOTE = (
@@ -285,7 +286,8 @@ class TrainingResult(Result):
         references = self._reference_rows()
         baselines = sorted(ranking.baselines, key=lambda candidate: candidate.steady_distance or 0)
         by_priority = [ranking.candidates[0], *cheaper, *baselines[:1], *ranking.by_peers, *baselines]
-        shown = first_labels(by_priority, MAX_SHORT_TABLE_ROWS - len(references))
+        max_rows = MAX_SHORT_TABLE_ROWS if self.request.graph is None else MAX_ROWS_ON_LINKS
+        shown = first_labels(by_priority, max_rows - len(references))
         rows: list[list[Any]] = []
         for candidate, role in roles.values():
             if candidate.label in shown:
