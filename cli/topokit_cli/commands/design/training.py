@@ -38,8 +38,8 @@ MAX_ROWS_ON_LINKS = 5  # notes on the graph's file and on the baselines need lin
 QUASI_GLOBAL_ADVICE = "With SGD's momentum, also try --momentum-mixing quasi-global"
 PERIODIC_ADVICE = "The all-reduce every 2 steps suits SGD, if neither latency nor slow nodes delay it."
 CORRECTED_PAIRS_NOTE = (
-    "The distance ignores the drift correction. With it, random pairs train about as well as this all-reduce with SGD, "
-    "and better with Adam on different labels."
+    "The distance ignores the drift correction. With it, random pairs train almost as well as this all-reduce with "
+    "SGD, and better with Adam on different labels."
 )
 TIME_LIMIT_HINT = "Some searches were cut short; raise --time-limit for better schedules."
 DRIFT_CORRECTION_NOTE = "The distance is for plain steps; the ranking also counts the drift correction."
