@@ -10,7 +10,6 @@ from topokit.text.answers import format_number
 from topokit_cli.commands.design.result import ScheduleResult, schedule_as_json
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
-from topokit_cli.printing.schedules import note_negative_weights
 
 if TYPE_CHECKING:
     from topokit import Schedule
@@ -45,8 +44,6 @@ class AddedLinksResult(Result):
         if everything:
             out.text()
             ScheduleResult(self.schedule, self.file, None).print_answer(everything)
-        else:
-            note_negative_weights([(self.schedule.name, self.schedule)])
 
     @property
     def report_has_headline(self) -> bool:
