@@ -15,8 +15,8 @@ from topokit_cli.exit_status import BAD_INPUT
 from topokit_cli.options.shared import JSON, option, refuse
 from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
-from topokit_trainer.common.ranks.exported import given, given_ranks
-from topokit_trainer.common.ranks.launchers import current_task
+from topokit_trainer.common.ranks.exported import given
+from topokit_trainer.common.ranks.launchers import current_task, given_ranks
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.settings import option_flag
 

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from topokit.errors import InputError
-from topokit_trainer.common.ranks.exported import given_ranks
+from topokit_trainer.common.ranks.launchers import given_ranks
 from topokit_trainer.elastic.quorum.reports import NAME
 from topokit_trainer.elastic.transfers import encoding
 

@@ -399,6 +399,7 @@ class Trainer:
 
     def _train_to_end(self) -> RunResult:
         self._lock.enter_context(locking_folder_for_ranks(self.config.out, self.world))
+        self._stall_limit.longest = self.progress.longest_seconds
         self._stall_limit.restart()
         self._begin_run()
         self._stall_limit.record_progress()
@@ -654,6 +655,7 @@ class Trainer:
         with self._stall_limit.saving():
             self._wait_for_idle_ranks("save")
             self._state_check.check_present_state()
+            self.progress.longest_seconds = self._stall_limit.longest
             self.checkpoints.save(self.nodes, self.progress, self._averaged_model())
 
     def _averaged_model(self) -> nn.Module:

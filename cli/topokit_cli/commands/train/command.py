@@ -49,8 +49,7 @@ from topokit_cli.printing.output import out
 from topokit_cli.printing.race import RaceResult, choose_race_metric
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.runs import RunsResult
-from topokit_trainer.common.ranks.exported import given_ranks
-from topokit_trainer.common.ranks.launchers import current_task
+from topokit_trainer.common.ranks.launchers import current_task, given_ranks
 from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig
 from topokit_trainer.runner.config_file import (
     COMMAND_OPTIONS,

@@ -7,11 +7,12 @@ import pytest
 
 from topokit.errors import InputError
 from topokit_trainer.common.ranks import ancestors
-from topokit_trainer.common.ranks.exported import given_ranks, remove_inherited
+from topokit_trainer.common.ranks.exported import remove_inherited
 from topokit_trainer.common.ranks.launchers import (
     Task,
     current_task,
     given_port,
+    given_ranks,
     launch_name,
     possible_hosts,
     set_torchrun_variables,
@@ -172,7 +173,19 @@ def test_a_task_that_has_joined_is_a_rank_and_its_children_are_alone(launcher):
     set_torchrun_variables(task_with(launcher(1, 2)), "n1", 40001)
     assert (current_task(), given_ranks(), given_port()) == (None, 2, 40001)
     assert task_with(inherited_from(launcher(0, 2))) is None
-    assert (given_ranks(), warning_on_separate_tasks()) == (1, "")
+    assert given_ranks() == 1
+    assert "trains alone" in warning_on_separate_tasks()
+
+
+@pytest.mark.parametrize("port", [{}, {"MASTER_PORT": "29500"}])
+def test_an_exported_world_size_does_not_make_children_and_single_jobs_ranks(monkeypatch, port):
+    first = srun(0, 2) | {"WORLD_SIZE": "2"} | port
+    for variables in (inherited_from(first), inherited_from(first) | srun(0, 1, "3")):
+        assert (task_with(variables), given_ranks()) == (None, 1)
+    assert (task_with(inherited_from(first) | srun(1, 2, "3")).rank, given_ranks()) == (1, 2)
+    monkeypatch.setattr("multiprocessing.parent_process", object)
+    assert (task_with(first), given_ranks()) == (None, 1)
+    assert "trains alone" in warning_on_separate_tasks()
 
 
 @pytest.mark.parametrize("size", [2, 3])

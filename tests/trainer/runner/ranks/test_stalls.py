@@ -1,5 +1,6 @@
 """One SIGTERM ends a run that is stuck, but not one that is slow, or one that is writing a checkpoint."""
 
+from dataclasses import replace
 from functools import partial
 from signal import SIGTERM
 from types import SimpleNamespace
@@ -7,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from topokit import design
-from topokit_trainer import TrainConfig
+from topokit_trainer import TrainConfig, Trainer, train
 from topokit_trainer.runner.ranks import stalls
 from topokit_trainer.runner.ranks.stalls import StallLimit
 from topokit_trainer.runner.stored_run import StoredRun
@@ -58,6 +59,19 @@ def test_each_step_after_the_signal_renews_the_limit(clock):
 
 def settings(folder, **changes):
     return TrainConfig(out=folder / "run", steps=60, problem="quadratic", checkpoint_every=2, device="cpu", **changes)
+
+
+def test_a_resumed_run_knows_how_long_its_evaluations_take(tmp_path, clock):
+    def evaluate(_):
+        clock.now += 50
+        return {}
+
+    config = replace(settings(tmp_path), steps=4)
+    train(RING, config, on_evaluation=evaluate)
+    allowed = []
+    trainer = Trainer(RING, replace(config, steps=6), on_step=lambda _: allowed.append(trainer._stall_limit.seconds))
+    trainer.run()
+    assert allowed == [100, 100]
 
 
 def end_of(ranks):

@@ -13,7 +13,6 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.ranks.exported import given_ranks
 from topokit_trainer.common.ranks.firewalls import Reachability, probe_connections
 from topokit_trainer.common.ranks.interfaces import (
     GLOO_INTERFACE_VARIABLE,
@@ -22,6 +21,7 @@ from topokit_trainer.common.ranks.interfaces import (
     choose_interface,
     temporary_environment,
 )
+from topokit_trainer.common.ranks.launchers import given_ranks
 from topokit_trainer.common.ranks.routed_group import ROUTED_BACKEND, reachability_of, register_backend
 from topokit_trainer.common.ranks.run_store import agree_on_run_name, gather, launcher_store
 from topokit_trainer.common.ranks.world import World

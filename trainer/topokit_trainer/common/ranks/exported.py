@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from zlib import crc32
 
-# Its value is like 4711/1c291ca3/RANK:0/WORLD_SIZE:2, because some schedulers cannot pass on commas and quotes.
+# Its value is like 4711/1c291ca3/2/RANK:0/WORLD_SIZE:2, because some schedulers cannot pass on commas and quotes.
 RECORD_VARIABLE = "TOPOKIT_EXPORTED"
 TORCHRUN_VARIABLE = "TORCHELASTIC_RESTART_COUNT"  # --processes sets it too
 # A task's children have the same values of these variables, and another job, step or task has not.
@@ -31,14 +31,15 @@ LAUNCH_VARIABLES = (
 
 class _Record(NamedTuple):
     launch: str
+    size: str
     variables: dict[str, str]
 
 
 def export(variables: Mapping[str, str]) -> None:
-    """Set environment variables, and record those that the user has not set to the same value."""
-    own = [f"{name}:{value}" for name, value in variables.items() if given(name) != value]
+    """Set torchrun's variables. Record the rank, and the others unless the user has set them to the same value."""
+    own = [f"{name}:{value}" for name, value in variables.items() if name == "RANK" or given(name) != value]
     os.environ.update(variables)
-    os.environ[RECORD_VARIABLE] = "/".join([str(os.getpid()), _current_launch(), *own])
+    os.environ[RECORD_VARIABLE] = "/".join([str(os.getpid()), _current_launch(), variables["WORLD_SIZE"], *own])
 
 
 def given(name: str) -> str | None:
@@ -46,13 +47,15 @@ def given(name: str) -> str | None:
     return None if name in _inherited_names() else os.environ.get(name)
 
 
-def given_ranks() -> int:
-    """Return ``WORLD_SIZE``, or 1 if it is missing or only inherited from a task."""
+def has_own_rank() -> bool:
+    """Return whether ``RANK`` is set, and not only inherited from a task."""
     record = _inherited_record()
-    # Whoever replaces the exported port starts a group of their own, whose size may equal the inherited one.
-    has_new_port = record is not None and "MASTER_PORT" in record.variables and given("MASTER_PORT") is not None
-    size = os.environ.get("WORLD_SIZE") if has_new_port else given("WORLD_SIZE")
-    return int(size or "1")
+    if record is None or "RANK" not in os.environ:
+        return "RANK" in os.environ
+    # A new rank may equal the inherited one. Then another size, or a port in place of topokit's, shows that it is new.
+    has_new_size = os.environ.get("WORLD_SIZE") != record.size
+    has_new_port = "MASTER_PORT" in record.variables and given("MASTER_PORT") is not None
+    return given("RANK") is not None or has_new_size or has_new_port
 
 
 def is_inherited() -> bool:
@@ -82,13 +85,13 @@ def _inherited_names() -> list[str]:
 def _inherited_record() -> _Record | None:
     """Return the record of another process, unless torchrun has since set all of its variables."""
     fields = os.environ.get(RECORD_VARIABLE, "").split("/")
-    if len(fields) < 2 or TORCHRUN_VARIABLE in os.environ:
+    if len(fields) < 3 or TORCHRUN_VARIABLE in os.environ:
         return None
-    process, launch, *entries = fields
+    process, launch, size, *entries = fields
     if process == str(os.getpid()) and launch == _current_launch():
         return None
     pairs = (entry.partition(":") for entry in entries)
-    return _Record(launch, {name: value for name, _, value in pairs})
+    return _Record(launch, size, {name: value for name, _, value in pairs})
 
 
 def _current_launch() -> str:

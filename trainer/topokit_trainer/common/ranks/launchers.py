@@ -54,6 +54,15 @@ def current_task() -> Task | None:
     return task
 
 
+def given_ranks() -> int:
+    """Return ``WORLD_SIZE``, or 1 if it is missing, or if it counts tasks of which this process is none."""
+    if exported.has_own_rank():
+        return int(os.environ.get("WORLD_SIZE", "1"))
+    if current_task() is None and (exported.is_inherited() or _launched_task() is not None):
+        return 1
+    return int(exported.given("WORLD_SIZE") or "1")
+
+
 def _launched_task() -> Task | None:
     """Return the task to which this process belongs, if there are several, and the variables leave them to join."""
     # mpirun comes first, because it starts its own helpers with srun, and the tasks inherit their variables.
@@ -79,11 +88,9 @@ def warning_on_separate_tasks() -> str:
 
     Only one task of a launch gets this text. For all other processes, it is empty.
     """
-    if exported.given("WORLD_SIZE") is not None or exported.is_child_of_rank():
-        return ""
     task = _launched_task()
     if task is None:
-        return _warning_on_other_launcher()
+        return "" if "WORLD_SIZE" in os.environ else _warning_on_other_launcher()
     if task.rank != 0 or (task.launcher == "srun" and _is_in_interactive_step() and _is_typed()):
         return ""
     if _is_child_of_task():

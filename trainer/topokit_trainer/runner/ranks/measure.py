@@ -25,7 +25,7 @@ from topokit.network import Host, Link, Network, Site, message_seconds
 from topokit.network.parts import RESERVED_HOST_NAMES
 from topokit.network.sites import find_sites
 from topokit_trainer.common.batches import group_by
-from topokit_trainer.common.ranks.exported import given_ranks
+from topokit_trainer.common.ranks.launchers import given_ranks
 from topokit_trainer.common.ranks.world import CollectiveFailedError, PeerLostError, World, backend_error_reason
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.ranks.probes import MIN_ROUND_TRIPS_PER_MESSAGE, Flow, LinkTiming, NetworkProbes

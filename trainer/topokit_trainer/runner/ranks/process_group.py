@@ -24,7 +24,7 @@ from topokit_trainer.common.messages import logger
 from topokit_trainer.common.precision import tf32
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_default_group, make_group
 from topokit_trainer.common.ranks.error_file import install_error_hook
-from topokit_trainer.common.ranks.exported import given
+from topokit_trainer.common.ranks.exported import has_own_rank
 from topokit_trainer.common.ranks.interfaces import check_interface
 from topokit_trainer.common.ranks.launchers import JOIN_TIMEOUT_SECONDS
 from topokit_trainer.common.ranks.rendezvous import join_tasks
@@ -113,7 +113,7 @@ def _connect_ranks(config: TrainConfig, grouped: bool) -> Iterator[World]:
     size = count_ranks()
     if size > 1:  # a batch script may export WORLD_SIZE, and leave the ranks to srun
         join_tasks(config.timeout or JOIN_TIMEOUT_SECONDS, logger.info)
-    is_launched = has_group or (given("RANK") is not None and given("MASTER_ADDR") is not None)
+    is_launched = has_group or (has_own_rank() and "MASTER_ADDR" in os.environ)
     with ExitStack() as restore:
         if device.type == "cuda":
             restore.enter_context(torch.cuda.device(device))

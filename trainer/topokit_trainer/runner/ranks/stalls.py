@@ -18,18 +18,23 @@ class StallLimit:
     ----------
     minimum : float
         The seconds that a step or an evaluation may always take. It may also take twice as long as the longest so far.
+
+    Attributes
+    ----------
+    longest : float
+        The seconds of the longest step or evaluation. A resumed run sets it, because it does not evaluate at its start.
     """
 
     def __init__(self, minimum: float) -> None:
         self._minimum = minimum
-        self._longest = 0.0
+        self.longest = 0.0
         self._progress_at = time.monotonic()
         self._saving = RLock()
 
     @property
     def seconds(self) -> float:
         """The time without progress after which the run counts as stuck."""
-        return max(self._minimum, 2 * self._longest)
+        return max(self._minimum, 2 * self.longest)
 
     def restart(self) -> None:
         """Do not count the time since the last progress."""
@@ -37,7 +42,7 @@ class StallLimit:
 
     def record_progress(self) -> None:
         """Record that a step or an evaluation has ended."""
-        self._longest = max(self._longest, time.monotonic() - self._progress_at)
+        self.longest = max(self.longest, time.monotonic() - self._progress_at)
         self.restart()
 
     @contextmanager

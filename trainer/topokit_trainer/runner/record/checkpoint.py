@@ -54,6 +54,7 @@ class RunProgress:
     constants: dict[str, Any] = field(default_factory=dict)  # see `Nodes`
     link_groups: int | None = None  # of a run that topokit 0.10 or earlier began; see `GivenLinks`
     outcomes: dict[str, int | None] = field(default_factory=dict)  # see `Evaluator`
+    longest_seconds: float = 0.0  # of a step or an evaluation; see `StallLimit`
 
 
 class _FoundCheckpoint(NamedTuple):
