@@ -329,10 +329,10 @@ class GraphBuilder:
             other = next((edge for edge in listed if edge.weight != weight), None)
             if other is not None:  # as for other attributes, a user's weighting gets all values
                 conflicts.append(_describe_conflict(first, other))
+                if needs_one_weight or self._may_be_two_directions(listed):
+                    raise GraphError(conflicts[-1])
                 weight = tuple(edge.weight for edge in listed)
             graph.add_edge(first.source, first.target, **({} if weight is None else {"weight": weight}))
-        if conflicts and needs_one_weight:
-            raise GraphError(conflicts[0])
         if duplicates and not self.rounds:
             self.notes.append(
                 f"{count(len(duplicates), 'edge')} given more than once, the first {duplicates[0]}: duplicates were "
@@ -340,6 +340,11 @@ class GraphBuilder:
             )
         self.notes += conflicts[:1]
         return graph
+
+    def _may_be_two_directions(self, listed: list[NamedEdge]) -> bool:
+        """Return whether an edge list names an edge in both directions, and nothing says that it is undirected."""
+        is_undecided = self.form == "edge list" and self.options.directed is None
+        return is_undecided and len({edge.source for edge in listed}) > 1
 
     def _warn_of_missing_reverse_rows(self, graph: Graph) -> None:
         """Warn if an edge list seems to list directions, because most pairs have both, but some have only one."""

@@ -9,7 +9,7 @@ import networkx as nx
 
 from topokit.errors import InputError
 from topokit.graphs.edge_weights import warn_if_weighted
-from topokit.graphs.own_nodes import pairs_of_own_nodes
+from topokit.graphs.own_nodes import pairs_of_ids, pairs_of_own_nodes
 from topokit.inputs import Inputs, Keywords, check_input_keywords
 from topokit.names import ScheduleLike
 from topokit.registry import WeightsLike
@@ -64,7 +64,7 @@ def add_edges(
     max_degree : int, optional
         Maximum number of links of each node, including the given ones.
     allowed : list of pairs, networkx.Graph, Network, str or Path, optional
-        The pairs that may be linked, by the names of their nodes, or by their ids if labels repeat. A file is a graph
+        The pairs that may be linked, by their nodes, their labels, or their ids if labels repeat. A file is a graph
         or a links file. That needs no bandwidths or units, and a failed measurement allows no pair. Default: all pairs.
     seed : int, default 0
         Seed of the search.
@@ -127,6 +127,8 @@ def add_edges(
         **check_input_keywords(keywords),
     )
     if allowed is not None:
+        if isinstance(graph, nx.Graph) and links is not None:  # a node may equal the label of another
+            allowed = pairs_of_ids(allowed, graph, links)
         request = with_allowed_pairs(request, allowed)
     if weights is None and request.links is not None:
         warn_if_weighted(request.links.graph, "add_edges")

@@ -129,7 +129,7 @@ def design_added_edges(request: Request) -> AddedEdges:
     added, stopped = _search(limits, objective, request)
     after = before if before is not None and not len(added) else _design_with(links, added, request)
     gap_after, rounds_after = _gap_and_rounds(after)
-    why_fewer = _why_fewer_links(limits, added, request)
+    why_fewer = _why_fewer_links(limits, added, request, stopped)
     if before is not None and len(added) and gap_after <= gap_before:  # the search does not know every rule
         why_fewer = f"the links that are best with {objective} weights do not raise it"
         added = added[:0]
@@ -264,7 +264,7 @@ def _gap_and_rounds(schedule: Schedule | None) -> tuple[float, int | None]:
     return report.gap_per_round or 0.0, stated_rounds_to_agree(report)
 
 
-def _why_fewer_links(limits: LimitsWithFixedEdges, added: IntArray, request: Request) -> str:
+def _why_fewer_links(limits: LimitsWithFixedEdges, added: IntArray, request: Request, stopped: str) -> str:
     if len(added) == request.add_edges:
         return ""
     is_open = limits.pairs & ~limits.fixed_pairs
@@ -274,6 +274,8 @@ def _why_fewer_links(limits: LimitsWithFixedEdges, added: IntArray, request: Req
     further = "further " if len(added) else ""
     if not np.triu(is_open & has_room & has_room[:, None]).any():
         return f"no {further}pair of nodes can be linked within the limits"
+    if stopped in ("time", "interrupt"):
+        return f"the search ended before it found {'a further' if further else 'a'} link that raises the gap"
     if request.optimises:
         return f"the search found no {further}link that raises the gap"
     return f"the search found no {further}link that raises the gap, as a new link can lower the weights of the others"

@@ -4,6 +4,7 @@ import json
 import pickle
 
 import networkx as nx
+import numpy as np
 import pytest
 
 import topokit
@@ -55,12 +56,24 @@ def test_answers_for_a_networkx_graph_hold_its_nodes(names, labels, removes):
     assert topokit.spectral_gap(graph, weights="laplacian") == pytest.approx(result.gap_after)
 
 
-def test_the_graph_of_a_file_is_answered_by_its_labels_unless_they_repeat(file, tmp_path):
+def test_the_graph_of_a_file_is_answered_by_its_labels(file, tmp_path):
     nx.write_edgelist(barbell("abcdefgh"), tmp_path / "net.txt", data=False)
     graph = topokit.read_graph(tmp_path / "net.txt")
     assert set(*topokit.analyze(graph).bottleneck.pairs) == {"d", "e"}
     assert topokit.add_edges(graph, 1, allowed=[("a", "h")]).added == [("a", "h")]
-    assert set(*topokit.analyze(topokit.read_graph(file)).bottleneck.pairs) == {3, 4}
+    bottleneck = topokit.analyze(topokit.read_graph(file)).bottleneck
+    assert (set(*bottleneck.pairs), set(*bottleneck.pair_ids)) == ({"Relay"}, {3, 4})
+
+
+@pytest.mark.parametrize("as_input", [list, nx.Graph])
+@pytest.mark.parametrize("labels", [[1, 2, 3, 4, 5, 6, 7, 8], [1, 2, 3, 4, 5, 6, 7, 0], "abcdefgh", LABELS])
+def test_allowed_pairs_are_the_nodes_of_a_networkx_graph(labels, as_input):
+    assert topokit.add_edges(barbell(range(8), labels), 1, allowed=as_input([(1, 6)])).added == [(1, 6)]
+
+
+def test_nodes_that_are_numpy_integers_can_be_written_as_json():
+    graph = barbell(np.arange(8) * 2, ())
+    assert json.dumps(topokit.analyze(graph).bottleneck.pairs) == "[[6, 8]]"
 
 
 @pytest.mark.filterwarnings("ignore:this report has the weights")

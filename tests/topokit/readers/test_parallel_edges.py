@@ -34,3 +34,11 @@ def test_a_users_rule_gets_all_their_weights(graph):
         return {(0, 1): 0.5, (1, 2): 0.25}
 
     assert topokit.as_schedule(graph, weights=largest).round(0).to_dense()[0, 1] == 0.5
+
+
+def test_two_directions_with_different_weights_are_merged_only_in_an_undirected_file(tmp_path):
+    (tmp_path / "push.txt").write_text("a b 0.5\nb c 0.5\nb a 0.1\n")
+    with pytest.raises(topokit.GraphError, match="given with another weight before"):
+        topokit.spectral_gap(tmp_path / "push.txt", weights="metropolis")
+    gap = topokit.spectral_gap(tmp_path / "push.txt", weights="metropolis", directed=False)
+    assert gap == pytest.approx(1 / 3)
