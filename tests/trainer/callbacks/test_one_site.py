@@ -12,6 +12,8 @@ from topokit_trainer.callbacks.elastic_site import ElasticSite, SharedLoader
 from topokit_trainer.callbacks.options import fixed_rank_options
 from topokit_trainer.elastic.routing import schedules
 
+from support.callbacks import pretrained_workers
+
 SITE = {"schedule": "tree-packing", "every": 3, "lighthouse": "127.0.0.1:9", "site": "a"}
 DATA = [{"number": number} for number in range(40)]
 
@@ -154,3 +156,20 @@ def test_the_shared_loader_says_when_it_can_be_read():
     loader = SharedLoader(DataLoader(DATA), {}, ranks=1, accumulation=1, max_steps=0, pads=False)
     with pytest.raises(InputError, match="only during training"):
         next(iter(loader))
+
+
+@pytest.mark.parametrize("make", [pretrained_workers.vit, pretrained_workers.p_tuning])
+def test_a_site_resumes_the_weights_that_the_trainer_does_not_load(tmp_path, make):
+    transformers = pytest.importorskip("transformers")
+    pytest.importorskip("peft")
+
+    def run(checkpoint=None):
+        transformers.set_seed(0)
+        model = make()
+        trainer = hugging_face(tmp_path, model, max_steps=5, save_steps=3, learning_rate=0.01)
+        trainer.train_dataset = pretrained_workers.samples_for(model)
+        trainer.train(resume_from_checkpoint=checkpoint)
+        return pretrained_workers.trained_weights(model)
+
+    whole = run()
+    torch.testing.assert_close(run(str(tmp_path / "checkpoint-3")), whole, rtol=0, atol=0)

@@ -116,11 +116,12 @@ def compile_error_class() -> type[Exception]:
 @contextmanager
 def without_vmap_fallback_warnings() -> Iterator[None]:
     """Keep vmap from warning of operators without a batching rule. Python's filters miss those of custom operators."""
-    torch._C._functorch._set_vmap_fallback_warning_enabled(False)
+    functorch: Any = torch._C._functorch
+    functorch._set_vmap_fallback_warning_enabled(False)
     try:
         yield
     finally:
-        torch._C._functorch._set_vmap_fallback_warning_enabled(True)  # the default; PyTorch has no getter
+        functorch._set_vmap_fallback_warning_enabled(True)  # the default; PyTorch has no getter
 
 
 def exclude_from_compile(hook: Callable[..., None]) -> Callable[..., None]:

@@ -102,8 +102,9 @@ def _restore_on_exit(tensors: Sequence[Tensor], rows: ParameterRows, finder: Cac
         caches = {cache.data_ptr() for cache in plain_tensors(finder.caches())}
         with torch.no_grad():
             for tensor, value in zip(tensors, own, strict=True):
-                # Only a cache can have been created in inference mode, and it cannot be written outside that mode.
-                if tensor.data_ptr() not in caches and not tensor.is_inference():
+                # An evaluation in inference mode may have created a buffer, which cannot be written outside that mode.
+                is_read_only = tensor.is_inference() and not torch.is_inference_mode_enabled()
+                if tensor.data_ptr() not in caches and not is_read_only:
                     tensor.copy_(value)
             rows.scatter()
 
