@@ -1,5 +1,6 @@
 """Weights that diverge with momentum: `design` and `train` warn of them, and the printed remedy trains."""
 
+import inspect
 import json
 import re
 import shlex
@@ -61,6 +62,31 @@ def test_design_names_the_node_and_prints_a_command_for_nonnegative_weights(run,
     again = command(*remedy(outcome))
     assert (again.status, "diverge" in again.stderr) == (0, False)
     assert np.asarray(Schedule.load("s.json")).min() >= 0
+
+
+def star_matrix(nodes):
+    return np.eye(nodes) - 2 / (nodes + 1) * nx.laplacian_matrix(nx.star_graph(nodes - 1)).toarray()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    "line",
+    [
+        "design star_matrix.py:one -n 12",
+        "design star_rounds.py:two -n 12",
+        "active-nodes star -n 24 -T 10000 --weights laplacian",
+    ],
+)
+def test_the_remedy_works_for_the_matrices_of_a_function_and_for_active_nodes(run, tmp_path, line):
+    functions = "one = lambda n: star_matrix(n)\ntwo = lambda n: [star_matrix(n), star_matrix(n)[::-1, ::-1]]\n"
+    imports = "import networkx as nx, numpy as np\n"
+    for name in ("star_matrix.py", "star_rounds.py"):  # a process cannot import two modules of one name
+        (tmp_path / name).write_text(imports + inspect.getsource(star_matrix) + functions)
+    outcome = run(*line.split(), "-o", "s.json")
+    assert WARNING in outcome.stderr
+    again = run(*remedy(outcome))
+    assert (again.status, "diverge" in again.stderr) == (0, False)
+    assert Schedule.load("s.json").round(0).weight.min() >= 0
 
 
 def test_only_milder_negative_weights_keep_their_note(screen):

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, TypeGuard
 
 import networkx as nx
+import numpy as np
 from scipy import sparse
 
 from topokit.building.find_weighting import find_weighting, record_weighting
@@ -198,15 +199,25 @@ def reweight_period(
     options_given = dict(options or {})
     check_option_names(options_given)
     refuse_unknown_options(options_given, {"time_limit", "progress"}, f"the weights of a period such as {topology}")
+    nonnegative = rule.name != "fdla"
+    # A search for nonnegative weights cannot start from negative ones, so it gets only the links of such a round.
+    starts = [_links_of(W) if nonnegative and W.weight.min() < 0 else W for W in kind.rounds]
     optimum = optimal.period_weights(
-        kind.rounds,
-        nonnegative=rule.name != "fdla",
+        starts,
+        nonnegative=nonnegative,
         time_limit=options_given.get("time_limit"),
         progress=make_value_reporter(options_given.get("progress"), "contraction per period {:.6g}"),
     )
     provenance["weights"] = rule.name
     provenance["optimality"] = optimum.provenance()
     return Cyclic(optimum.rounds)
+
+
+def _links_of(W: MixingMatrix) -> GraphLike:
+    """Return the adjacency matrix of a round's messages."""
+    weights = W.to_csr()
+    between_nodes = weights - sparse.diags_array(weights.diagonal())
+    return sparse.csr_array(between_nodes.T != 0, dtype=np.int8)
 
 
 def design_plain_graph(

@@ -95,6 +95,20 @@ def read_stored_links(provenance: Mapping[str, Any], nodes: int, key: str = "gra
     return np.zeros((0, 2), dtype=np.int64)
 
 
+def read_stored_loss(provenance: Mapping[str, Any], key: str, count: int) -> FloatArray | None:
+    """Return the loss rates of the `count` links under a key, or None if they are missing or not valid."""
+    with suppress(LookupError, TypeError, ValueError):
+        return np.array(provenance[key]["loss"], dtype=np.float64).reshape(count)
+    return None
+
+
+def read_certified_links(provenance: Mapping[str, Any]) -> IntArray:
+    """Return the links that the certificate of optimal weights lists, shape (m, 2). There may be none."""
+    with suppress(LookupError, TypeError, ValueError, OverflowError):
+        return np.array(provenance["optimality"]["certificate"]["edges"], dtype=np.int64).reshape(-1, 2)
+    return np.zeros((0, 2), dtype=np.int64)
+
+
 def provenance_for_node_subset(provenance: Mapping[str, Any], nodes: int, kept: Sequence[int]) -> dict[str, Any]:
     """Return the provenance of a schedule whose node k was the node ``kept[k]`` of `nodes`."""
     result = dict(provenance)

@@ -61,7 +61,7 @@ def provenance_rows(schedule: Schedule, report: Report) -> list[tuple[str, str]]
     >>> provenance_rows(schedule, analyze(schedule))[:3]
     [('topology', 'random-regular'), ('parameters', 'degree=3'), ('weights', 'uniform')]
     """
-    entries = {key: schedule.provenance[key] for key in FIRST_KEYS if key in schedule.provenance}
+    entries = dict.fromkeys(key for key in FIRST_KEYS if key in schedule.provenance)  # this fixes their order
     entries.update(schedule.provenance)
     if schedule.labels:
         entries["labels"] = schedule.names.display_names()

@@ -6,12 +6,11 @@ keeps them in the entry ``unused_links`` of its provenance.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from topokit.graphs.provenance import ENDPOINT_KEYS, read_stored_links
+from topokit.graphs.provenance import ENDPOINT_KEYS, read_certified_links, read_stored_links, read_stored_loss
 from topokit.kinds.failing import links_of_round
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import FloatArray, IntArray
@@ -37,10 +36,7 @@ def find_unused_links(schedule: Schedule) -> UnusedLinks:
     """
     stored = read_stored_links(schedule.provenance, schedule.nodes, "unused_links")
     if len(stored):
-        loss = None
-        with suppress(LookupError, TypeError, ValueError):  # a file's provenance may hold anything
-            loss = np.array(schedule.provenance["unused_links"]["loss"], dtype=np.float64).reshape(len(stored))
-        return UnusedLinks(np.sort(stored), loss)
+        return UnusedLinks(np.sort(stored), read_stored_loss(schedule.provenance, "unused_links", len(stored)))
     edges = _links_offered_to_optimizer(schedule)
     if not len(edges):
         return UnusedLinks(edges)
@@ -50,12 +46,11 @@ def find_unused_links(schedule: Schedule) -> UnusedLinks:
 
 
 def _links_offered_to_optimizer(schedule: Schedule) -> IntArray:
-    if schedule.period == 1:
-        if schedule.origin.weights is None:  # a ranking has learned the weights, which have no certificate
-            return schedule.graph_links
-        with suppress(LookupError, TypeError, ValueError, OverflowError):
-            return np.array(schedule.provenance["optimality"]["certificate"]["edges"], dtype=np.int64).reshape(-1, 2)
-    return np.zeros((0, 2), dtype=np.int64)
+    if schedule.period != 1:
+        return np.zeros((0, 2), dtype=np.int64)
+    if schedule.origin.weights is None:  # a ranking has learned the weights, which have no certificate
+        return schedule.graph_links
+    return read_certified_links(schedule.provenance)
 
 
 def unused_link_provenance(schedule: Schedule, link_failures: float | LinkLosses = 0) -> dict[str, Any]:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from topokit.errors import join_with_and
+from topokit.system import shell
 from topokit_cli.printing.output import out
 
 if TYPE_CHECKING:
@@ -29,6 +30,14 @@ def spectral_gap_or_none(schedule: Schedule | None) -> float | None:
     if gap is not None:
         out.notes(schedule.name, metrics.notes)  # for example, that only a bound was computed
     return gap
+
+
+def warn_of_self_weight(fault: str, on_terminal: bool, *, accepts_weights: bool) -> None:
+    """Print the warning on weights that can diverge, and the running command with weights that do not."""
+    separator = "\n" if on_terminal else ""
+    out.note(f"{separator}warning: {fault}")
+    if accepts_weights:
+        out.advise("To avoid that, run", shell.join([*out.command_without("--weights"), "--weights", "fmmc"]))
 
 
 def note_negative_weights(named_schedules: Iterable[tuple[str, Schedule | None]]) -> None:

@@ -37,7 +37,7 @@ MOMENTUM_BUFFER_KEY = "momentum_buffer"  # the key of the momentum in the state 
 def local_momentum_warning(schedule: Schedule, optimizers: Iterable[Optimizer], rounds_per_step: int) -> str:
     """Say that the schedule's unscaled weights can diverge with these optimizers, or return an empty string."""
     sgd_groups = [group for optimizer in optimizers if isinstance(optimizer, SGD) for group in optimizer.param_groups]
-    if not any(group["momentum"] for group in sgd_groups):
+    if not any(group.get("momentum") for group in sgd_groups):  # a subclass may have no such option
         return ""
     fault = describe_unstable_self_weight(schedule.rule, schedule.labels, rounds_per_step)
     if not fault:

@@ -27,6 +27,7 @@ from topokit_cli.options.sources import (
 )
 from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
+from topokit_cli.printing.schedules import warn_of_self_weight
 from topokit_trainer.runner.catalog import DIGIT_SAMPLES
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_groups import DataSettings, OptimizerSettings
@@ -256,6 +257,7 @@ def _choose_without_training(
 def _save_schedule(
     request: ActiveNodesOptions, inner: str, active: int, reason: str, predicted_from: Mapping[str, Any] | None = None
 ) -> None:
+    from topokit.convergence.self_weights import describe_unstable_self_weight
     from topokit.request.recipes import with_recipe_of_prediction
 
     schedule = topokit.design(
@@ -265,6 +267,8 @@ def _save_schedule(
         options = {"iterations": request.iterations, "weights": request.weights, "seed": request.seeds[0]}
         schedule = with_recipe_of_prediction(schedule, request.inner_names, {**options, **predicted_from})
     out.note(f"Saving {reason}: TELEPORTATION with {count(active, 'active node')} on {inner}.")
+    if fault := describe_unstable_self_weight(schedule.rule, schedule.labels):
+        warn_of_self_weight(fault, request.form.on_terminal, accepts_weights=True)
     write_schedule(schedule, request.form.out)
     note_written_file(request.form.out)
 

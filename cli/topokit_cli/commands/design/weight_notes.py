@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from topokit.system import shell
-from topokit_cli.printing.output import out
-from topokit_cli.printing.schedules import note_negative_weights
+from topokit_cli.printing.schedules import note_negative_weights, warn_of_self_weight
 
 if TYPE_CHECKING:
     from topokit.request import Answer, Request
@@ -23,11 +21,9 @@ def note_weights(answer: Answer, request: Request, options: DesignOptions) -> No
     on_terminal = options.form.on_terminal
     fault = describe_unstable_self_weight(schedule.rule, schedule.labels, request.rounds_per_step)
     if fault:
-        separator = "\n" if on_terminal else ""
-        out.note(f"{separator}warning: {fault}")
-        if options.topology or options.graph or options.learn:  # otherwise, --weights is refused
-            command = shell.join([*out.command_without("--weights"), "--weights", "fmmc"])
-            out.advise("To avoid that, run", command)
+        warn_of_self_weight(
+            fault, on_terminal, accepts_weights=bool(options.topology or options.graph or options.learn)
+        )
     elif on_terminal and ranking is None:
         note_negative_weights([(schedule.name, schedule)])
     elif on_terminal and ranking is not None and ranking.on_links and not request.form.for_training:
