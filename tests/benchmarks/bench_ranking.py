@@ -35,7 +35,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parents[1] / "reproductions"))
 from support.cases.exact_mean import EXACT_ROUNDS_FILE, benchmark_graphs, geometric
 
-PAGE = Path(__file__).parents[2] / "docs" / "topologies.md"
+PAGE = Path(__file__).parents[1] / "reproductions" / "results" / "README.md"
 RADII = {100: 0.195, 1000: 0.058}
 ONE_SGD_STEP = """
 import torch
@@ -150,7 +150,7 @@ def print_exact_rounds():
 
 
 def ratio_tables():
-    """Return the manual's table of the stored rounds over their lower bound, with the tree's in parentheses."""
+    """Return the table of the stored rounds over their lower bound, with the tree's in parentheses."""
     from training_runs import Table
 
     stored = list(csv.DictReader(EXACT_ROUNDS_FILE.read_text(encoding="utf-8").splitlines()))

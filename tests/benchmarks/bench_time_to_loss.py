@@ -8,7 +8,7 @@ the hosts sleep in place of most computation. The networks are:
     slow      it takes ten steps
     distant   it takes a tenth of a step, but the hosts are 20 to 100 ms apart, one way
 
-Counts and times are stored in tests/reproductions/results, and the manual's table is written from them::
+Counts and times are stored in tests/reproductions/results, and the tables are written from them::
 
     make bench NAME=time-to-loss                               # about an hour, on an idle machine
     make bench NAME=time-to-loss OPTIONS="--networks distant"
@@ -21,10 +21,11 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from math import inf
+from pathlib import Path
 
 from loss_hosts import NETWORKS, STEP_SECONDS, Setting, measure
 from reproduce_ways import RESULTS, Runs, perform
-from results_page import FOLDERS, PAGE, write_pages
+from results_page import FOLDERS, PAGE, RAW_PAGE, documented
 from steps_to_loss import LONGEST, NODES, TASKS, outer_settings, steps_to_ddp_loss
 from training_runs import RESULTS_FOLDER, Results, Table
 
@@ -35,7 +36,6 @@ from topokit.planner.methods import FP16_HOOK, POWER_SGD, SMALL_BUCKETS, TREE_HO
 from support.gossip.ways import HALF, LATE, LOW_RANK, OUTER, POST_LOCAL, RANKS, TOPOLOGY, late_start
 
 TIMES = RESULTS_FOLDER / "step-seconds.json"
-PAGES = {"gpt": PAGE, "cnn": RESULTS_FOLDER / "README.md"}
 NO_MESSAGES = "local"
 WAYS_OF_PYTORCH = ("ddp", "fp16", *LOW_RANK, *POST_LOCAL)
 ROWS = {
@@ -118,12 +118,12 @@ def _two_digits(factor: float) -> str:
     return f"{factor:.1f}" if factor < 10 else f"{factor:.0f}"
 
 
-def tables(task: str, steps: Mapping[str, float], times: Times) -> dict[str, Table]:
-    """Return the tables of a task's page, by their markers."""
-    made = {f"time-to-loss-{task}": table(task, steps, times)}
+def pages(task: str, steps: Mapping[str, float], times: Times) -> dict[Path, str]:
+    """Return the text of the raw results with a task's table, and that of the manual with the GPT's speed-ups."""
+    texts = documented({f"time-to-loss-{task}": table(task, steps, times)}, RAW_PAGE)
     if task == "gpt":
-        made["speed-ups"] = speed_ups(steps, times[task])
-    return made
+        texts |= documented({"speed-ups": speed_ups(steps, times[task])}, PAGE)
+    return texts
 
 
 def _best_of(ways: Sequence[str], steps: Mapping[str, float], step_seconds: Mapping[str, float]) -> str:
@@ -193,7 +193,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(f"\n{made.markdown}\n", flush=True)
         if not options.keep_windows:
             TIMES.write_text(json.dumps(times, indent=1) + "\n")
-            write_pages(tables(task, steps[task], times), PAGES[task])
+            for path, text in pages(task, steps[task], times).items():
+                path.write_text(text)
 
 
 if __name__ == "__main__":

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 from loss_hosts import NETWORKS, STEP_SECONDS, Setting
 from reproduce_ways import GPT, RESULTS, Runs, perform
-from results_page import documented
 from steps_to_loss import TASKS, interpolated_steps, steps_to_ddp_loss
 from training_runs import Results
 
@@ -95,8 +94,8 @@ def test_the_speed_ups_are_over_ddp_and_over_the_fastest_method_of_pytorch():
 
 def test_the_manual_shows_the_stored_results(steps):
     for task in TASKS:
-        page = bench.PAGES[task]
-        assert documented(bench.tables(task, steps[task], TIMES), page) == {page: page.read_text()}
+        for page, text in bench.pages(task, steps[task], TIMES).items():
+            assert page.read_text() == text
 
 
 @each_setting

@@ -104,8 +104,8 @@ class PaperResults:
 def _train(run: SweepRun) -> dict:
     rows = train(run.schedule, run.config).metrics[1:]  # without the untrained model
     return {
-        "curves": {key: [_rounded(row[key]) for row in rows] for key in CURVES if key in rows[-1]},
-        "final": {key: _rounded(rows[-1][key]) for key in FINAL if key in rows[-1]},
+        "curves": {key: [rounded(row[key]) for row in rows] for key in CURVES if key in rows[-1]},
+        "final": {key: rounded(rows[-1][key]) for key in FINAL if key in rows[-1]},
     }
 
 
@@ -113,10 +113,10 @@ def _search(run: SweepRun) -> dict:
     found = search_active(run.schedule, run.config)
     return {
         "active": found.best.active,
-        "candidates": {str(one.active): _rounded(one.validation_loss) for one in found.candidates},
-        "final": {"validation_loss": _rounded(found.best.validation_loss)},
+        "candidates": {str(one.active): rounded(one.validation_loss) for one in found.candidates},
+        "final": {"validation_loss": rounded(found.best.validation_loss)},
     }
 
 
-def _rounded(value):
+def rounded(value):
     return float(f"{value:.5g}") if isinstance(value, float) else value

@@ -15,7 +15,7 @@ from drift_tasks import TASKS
 from outer_tasks import OPTIMIZERS, train_on, trained
 from reproduce_ways import Runs, Setup
 from results_file import add_results_option
-from results_page import FOLDERS, command, folder_of, write_pages
+from results_page import FOLDERS, RAW_PAGE, command, folder_of, write_pages
 from torch import nn, optim
 from training_runs import RESULTS_FOLDER, Result, Results, Run, Table
 
@@ -153,7 +153,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     print(*(each.markdown for each in made.values()), sep="\n\n")
     if options.results == RESULTS:
-        write_pages(made)
+        write_pages(made, RAW_PAGE)
     return 0
 
 

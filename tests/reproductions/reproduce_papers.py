@@ -3,6 +3,8 @@
 The settings are in docs/examples/papers/fashion-mnist/, where each method is named "REGIME: METHOD". This script
 trains the runs that the results file lacks: all learning rates on the first seed, the best rate on the other seeds, and
 one run of twice the length. It then writes the tables of docs/papers.md, and the tables and figures of the raw results.
+
+It then does the same for the experiments behind the manual's advice, which advice_runs.py describes.
 """
 
 import argparse
@@ -10,10 +12,12 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 
+import advice_runs
+from advice_runs import ADVICE, AdviceResults
 from matplotlib.figure import Figure
 from paper_runs import PaperResults, changed, has_longer_run, methods, planned, searches, settings_of
 from results_file import add_results_option
-from results_page import command, documented
+from results_page import RAW_PAGE, command, documented
 from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Spread, Table
 
 from topokit.pictures.figures import PLAIN_LINE_STYLE, add_legend, given_or_new_axes
@@ -24,15 +28,23 @@ from topokit_trainer.runner.sweeps.execution import resolved_config
 from topokit_trainer.runner.sweeps.planning import MethodSweep
 
 PAGE = DOCS / "papers.md"
-RAW_PAGE = RESULTS_FOLDER / "README.md"
 RESULTS = RESULTS_FOLDER / "papers.jsonl"
 ACCURACY = "node_accuracy_mean"
 SAME_ACCURACY = 0.5  # the averaged model gets a column if it differs from the nodes' models by more points
 # The x-axis of each paper's figure is its budget.
 PAPERS = {"teleportation": "step", "acid": "step", "exponential": "step", "learned": "step", "squarm": "bytes"}
-PAPERS["stragglers"] = "predicted"
+X_AXES = PAPERS | {"stragglers": "predicted"}
 # Each experiment has a settings file, and a table in the raw results.
-EXPERIMENTS = (*PAPERS, "learned-128", "squarm-lenet", "equal-bytes")
+EXPERIMENTS = (*X_AXES, "learned-128", "squarm-lenet", "equal-bytes")
+# The manual leaves these controls to the raw results.
+ONLY_IN_RAW_RESULTS = (
+    "CHOCO-SGD, signs, 300 steps",
+    "CHOCO-SGD, top 1.5 %",
+    "SQuARM-SGD, no momentum or trigger",
+    "SQuARM-SGD, no trigger",
+    "SQuARM-SGD, signs, every 8 steps",
+    "SQuARM-SGD, no trigger, every 8 steps",
+)
 EQUAL_RATES = (0.04, 0.08)  # the tuned rates of SQuARM-SGD's recipes on Dirichlet data
 
 
@@ -65,6 +77,8 @@ def table(results: PaperResults, paper: str) -> Table:
     names = dict.fromkeys(name for column in accuracies.values() for name in column)
     rows = []
     for name in names:
+        if name in ONLY_IN_RAW_RESULTS:
+            continue
         cells = [column.get(name, "") for column in columns.values()]  # a control runs in only one regime
         rows.append([name, *cells])
     return Table(["method", *columns], rows)
@@ -157,7 +171,7 @@ def figure(results: PaperResults, paper: str) -> Figure:
     with given_or_new_axes(None, 7.2, 2.6, len(panels), len(panels)) as every:
         for axes, (regime, named) in zip(every, panels.items(), strict=True):
             runs = Runs(records(results, named))
-            plot_runs(runs, ACCURACY, PAPERS[paper], ax=axes)
+            plot_runs(runs, ACCURACY, X_AXES[paper], ax=axes)
             axes.set_title(regime)
             legend = axes.get_legend()
             legend.remove()
@@ -189,25 +203,39 @@ def _share_accuracy(every: Sequence) -> None:
         axes.tick_params(labelleft=axes is every[0])
 
 
+def reproduce_paper(paper: str, file: Path) -> None:
+    results = PaperResults(file)
+    for single in missing_runs(results, paper):
+        run = settings_of(single)
+        print(f"{single.label}, lr {run['lr']:g}, seed {run['seed']}, {run['steps']} steps", flush=True)
+        results.compute(single)
+    print(f"\n{details(results, paper).markdown}\n")
+    if file != RESULTS:
+        return
+    for path, text in pages(results, paper).items():
+        path.write_text(text)
+    if paper in X_AXES:
+        with figure_style():
+            save_figure(figure(results, paper), FIGURES / f"paper-{paper}.png")
+
+
+def reproduce_advice(experiment: str, file: Path) -> None:
+    results = AdviceResults(file)
+    print(f"\n{advice_runs.details(results, experiment).markdown}\n")
+    if file != RESULTS:
+        return
+    for path, text in advice_runs.pages(results, experiment).items():
+        path.write_text(text)
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=EXPERIMENTS, help="run one settings file instead of all")
+    parser.add_argument("--only", choices=EXPERIMENTS + ADVICE, help="run one settings file instead of all")
     add_results_option(parser, RESULTS)
     options = parser.parse_args(arguments)
-    results = PaperResults(options.results)
-    for paper in [options.only] if options.only else EXPERIMENTS:
-        for single in missing_runs(results, paper):
-            run = settings_of(single)
-            print(f"{single.label}, lr {run['lr']:g}, seed {run['seed']}, {run['steps']} steps", flush=True)
-            results.compute(single)
-        print(f"\n{details(results, paper).markdown}\n")
-        if options.results != RESULTS:
-            continue
-        for path, text in pages(results, paper).items():
-            path.write_text(text)
-        if paper in PAPERS:
-            with figure_style():
-                save_figure(figure(results, paper), FIGURES / f"paper-{paper}.png")
+    for experiment in [options.only] if options.only else EXPERIMENTS + ADVICE:
+        reproduce = reproduce_advice if experiment in ADVICE else reproduce_paper
+        reproduce(experiment, options.results)
     return 0
 
 

@@ -8,7 +8,7 @@ import torch
 from drift_tasks import LastLayer, divided
 from reproduce_drift import RESULTS, ROWS, SORTED, VALIDATION, by_rate, gaps, tables
 from reproduce_ways import Runs
-from results_page import documented
+from results_page import RAW_PAGE, documented
 from training_runs import Results
 
 pytestmark = pytest.mark.integration
@@ -27,7 +27,7 @@ def test_training_validation_and_test_samples_are_disjoint():
 
 
 def test_the_manual_shows_the_stored_runs(stored):
-    for path, text in documented(tables(stored)).items():
+    for path, text in documented(tables(stored), RAW_PAGE).items():
         assert path.read_text() == text
 
 

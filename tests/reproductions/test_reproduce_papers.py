@@ -14,6 +14,7 @@ from reproduce_papers import (
     PAPERS,
     RAW_PAGE,
     RESULTS,
+    X_AXES,
     figure,
     final,
     missing_runs,
@@ -102,7 +103,7 @@ def test_each_linked_file_defines_the_name_in_its_link():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("paper", PAPERS)
+@pytest.mark.parametrize("paper", X_AXES)
 def test_each_figure_ends_at_the_accuracies_of_its_table(paper):
     lines = [line for axes in figure(stored(), paper).axes for line in axes.lines]
     drawn = {round(100 * line.get_ydata()[-1], 6) for line in lines}
@@ -117,6 +118,9 @@ def test_each_figure_ends_at_the_accuracies_of_its_table(paper):
         ("teleportation", "Dirichlet", "TELEPORTATION, ring", "D-SGD, ring"),
         ("teleportation", "Dirichlet", "TELEPORTATION, Base-2", "D-SGD, Base-2"),
         ("teleportation", "Dirichlet", "TELEPORTATION, Base-2", "D-SGD, random pairs"),
+        ("teleportation", "Dirichlet", "D-SGD, random pairs, corrected", "TELEPORTATION, Base-2"),
+        ("learned", "sorted", "ring lattice, corrected", "ring lattice"),
+        ("learned", "sorted", "learned, Metropolis-Hastings, corrected", "random, Laplacian"),
         ("teleportation", "Dirichlet", "TELEPORTATION, complete", "TELEPORTATION, Base-2"),
         ("exponential", "i.i.d., batches of 4", "all-reduce, every 2 steps", "one-peer exponential"),
         ("exponential", "Dirichlet, batches of 4", "all-reduce, every 2 steps", "one-peer exponential"),

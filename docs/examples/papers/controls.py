@@ -1,9 +1,13 @@
-"""Controls for the papers: graphs that need no search, shuffled nodes, and equal weights."""
+"""Graphs, weights and schedules for the settings files, mostly as controls for the papers."""
+
+from functools import cache
 
 import networkx as nx
 import numpy as np
 
 import topokit
+
+SENSORS = "docs/examples/sensors.gml"
 
 
 def shuffled_lattice(nodes: int, degree: int = 4, seed: int = 0) -> nx.Graph:
@@ -27,6 +31,24 @@ def best_random(nodes: int, degree: int = 3) -> nx.Graph:
     """Return the one of 100 random regular graphs that has the largest gap with Laplacian weights."""
     graphs = (nx.random_regular_graph(degree, nodes, seed=seed) for seed in range(100))
     return max(graphs, key=_laplacian_gap)
+
+
+def karate_club(nodes: int) -> nx.Graph:
+    """Return Zachary's karate club without its edge weights. It has 34 nodes, and two large hubs."""
+    return nx.from_numpy_array(nx.to_numpy_array(nx.karate_club_graph(), weight=None), edge_attr=None)
+
+
+def sensors_exact_mean(nodes: int) -> topokit.Schedule:
+    """Return the seven rounds that average the 30 sensors exactly."""
+    return topokit.recommend(SENSORS, goal="exact-mean").best.schedule
+
+
+@cache
+def sensors_pairs(nodes: int, rounds: int = 1) -> topokit.Schedule:
+    """Return the pairs of the 30 sensors that are designed for training with this many rounds per step."""
+    return topokit.recommend(
+        SENSORS, goal="training", max_degree=1, rounds_per_step=rounds, time_limit=3600
+    ).best.schedule
 
 
 def quarter_weights(graph: nx.Graph) -> dict[tuple[int, int], float]:
