@@ -165,7 +165,9 @@ def test_links_lead_somewhere(page):
 
 
 def anchors(page):
-    """Give the names that GitHub gives to the headings of a page."""
+    """Give the names that GitHub gives to the headings of a page. For a folder, it shows the README."""
+    if page.is_dir():
+        page /= "README.md"
     headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
     kept = ("L", "M", "Nd", "Pc")  # letters, marks, digits, underscores
     plain = ["".join(c for c in h.lower() if c in " -" or category(c).startswith(kept)) for h in headings]
