@@ -32,10 +32,9 @@ from topokit_trainer.runner.config import ASYNCHRONOUS, SETTING_TYPES, TrainConf
 from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, passed_objects, require_known_option
 from topokit_trainer.runner.failing_links import check_failures
 from topokit_trainer.runner.for_data import design_schedule_for_data
-from topokit_trainer.runner.local.calls import autocast_context
 from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.data import Data, NodeBatches, as_data, load_data, split_validation
-from topokit_trainer.runner.local.fingerprint import Fingerprint, fingerprint
+from topokit_trainer.runner.local.fingerprint import FROZEN_PART, Fingerprint, fingerprint
 from topokit_trainer.runner.local.forms import Signature, lacks_targets
 from topokit_trainer.runner.local.frozen_norms import norms_in_evaluation_mode, notes_on_frozen_norms
 from topokit_trainer.runner.local.gpt import GPT
@@ -73,7 +72,7 @@ from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, Pro
 from topokit_trainer.runner.problems.linear import Linear
 from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
-from topokit_trainer.runner.record.frozen_weights import require_same_frozen_weights
+from topokit_trainer.runner.record.frozen_weights import hashes_of, require_same_frozen_weights
 from topokit_trainer.runner.record.telemetry import EvaluationCallback
 from topokit_trainer.runner.schedules import with_label_counts
 from topokit_trainer.runner.stored_run import StoredRun
@@ -257,10 +256,7 @@ def assemble(
         NodeStacks, model, rows, groups, traits.state_of_nodes, copies, copier, caches=traits.caches
     )
     stacks, notes_on_local = _build_stacks_with_local_layers(stacks_without, model, config, world.size)
-    stored = StoredRun.to_resume(config.out, config.overwrite)
-    if stored and continues_run:
-        with autocast_context(world.device, config.autocast):
-            require_same_frozen_weights(stored, stacks, inputs[0])
+    frozen_hashes = _check_frozen_weights(stacks, config) if continues_run else {}
     optimizer = _build_node_optimizer(stacks, template, make_optimizer, config, given)
     algorithm.check(schedule, optimizer)
 
@@ -297,7 +293,20 @@ def assemble(
     checksums: Fingerprint = {}
     if config.out or world.size > 1:
         checksums = fingerprint(readable)
+    if frozen_hashes:
+        checksums[FROZEN_PART] = frozen_hashes
     return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name)
+
+
+def _check_frozen_weights(stacks: NodeStacks, config: TrainConfig) -> dict[str, str]:
+    """Compare the frozen tensors with those of the stored run, and return the hashes that this run stores."""
+    if config.out is None:
+        return {}
+    frozen = stacks.constants()
+    hashes = hashes_of(frozen)
+    if stored := StoredRun.to_resume(config.out, config.overwrite):
+        require_same_frozen_weights(stored, frozen, hashes)
+    return hashes
 
 
 def _assemble_problem(

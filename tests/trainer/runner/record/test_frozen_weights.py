@@ -1,6 +1,8 @@
 """A run resumes, and is reused, only with the frozen weights that it has trained on."""
 
+import json
 import shutil
+import warnings
 from functools import partial
 
 import pytest
@@ -9,7 +11,10 @@ from torch import nn
 
 from topokit.errors import InputError
 from topokit_trainer import sweep, train
+from topokit_trainer.runner.asynchronous.snapshots import Snapshots
 from topokit_trainer.runner.record import checkpoint
+from topokit_trainer.runner.record.frozen_weights import hashes_of, require_same_frozen_weights
+from topokit_trainer.runner.stored_run import StoredRun
 
 from support.cases.problems import CLASSES, FEATURES, blobs, settings
 from support.runner.summing import Summing
@@ -86,18 +91,74 @@ def test_the_rounding_of_another_processor_is_no_other_base(base, dtype):
     assert run(base, 4, dtype=dtype)[0].codes[3] == 0
 
 
-@pytest.mark.parametrize("model", [random_base, partial(Summing, first=2)], ids=["seeded", "changes late"])
+class Calibrated(nn.Linear):
+    """Sets a buffer in its first evaluation, which no forward pass in training mode shows."""
+
+    def __init__(self):
+        super().__init__(FEATURES, CLASSES)
+        self.register_buffer("was_evaluated", torch.zeros(()))
+
+    def forward(self, x):
+        if not self.training:
+            self.was_evaluated.fill_(1)
+        return super().forward(x)
+
+
+def edit_hashes(out, change):
+    for file in out.glob("checkpoints/*/run.json"):
+        header = json.loads(file.read_text())
+        change(header["progress"]["data"])
+        file.write_text(json.dumps(header))
+
+
+def as_released(fingerprint):
+    del fingerprint["frozen"]
+
+
+def as_on_another_processor(fingerprint):
+    fingerprint["frozen"] = dict.fromkeys(fingerprint["frozen"], "other")
+
+
+@pytest.mark.parametrize("model", [random_base, partial(Summing, first=35), Calibrated])
+@pytest.mark.parametrize("change", [None, as_released, as_on_another_processor])
 @pytest.mark.filterwarnings("ignore:training has changed")
-def test_the_same_model_resumes(tmp_path, model):
-    for steps in (4, 6):
-        config = settings(steps=steps, checkpoint_every=2, out=tmp_path)
-        result = train("complete", config, nodes=2, data=blobs(), model=model)
-    assert result.final["step"] == 6
+def test_the_same_model_resumes(tmp_path, model, change):
+    def run_until(steps):
+        config = settings(steps=steps, checkpoint_every=20, eval_every=20, out=tmp_path)
+        return train("complete", config, nodes=2, data=blobs(), model=model)
+
+    run_until(40)
+    if change:
+        edit_hashes(tmp_path, change)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("always", "the frozen tensor")
+        assert run_until(42).final["step"] == 42
+    assert len(caught) == (change is not None and model is not random_base)
+
+
+def test_a_released_run_warns_of_another_base(base):
+    run(base, 2)
+    edit_hashes(base.parent / "run", as_released)
+    edit(base, "0.bias", torch.neg)
+    with pytest.warns(RuntimeWarning, match="the frozen tensor 0.0.bias differs.*other pretrained weights"):
+        run(base, 4)
+
+
+def test_an_unfinished_run_on_a_real_clock_warns_of_another_base(tmp_path):
+    frozen = {"same": torch.ones(2), "other": torch.ones(3)}
+    snapshots = Snapshots(tmp_path)
+    snapshots.prepare_folder({"steps": 4}, overwrite=False, data={"frozen": hashes_of(frozen)})
+    snapshots.write(0, 2, {})
+    require_same_frozen_weights(StoredRun(tmp_path), frozen, hashes_of(frozen))
+    frozen["other"] = torch.zeros(3)
+    with pytest.warns(RuntimeWarning, match="the frozen tensor other differs.*another processor"):
+        require_same_frozen_weights(StoredRun(tmp_path), frozen, hashes_of(frozen))
 
 
 def test_a_run_resumes_without_its_stored_model_and_warns(base):
     run(base, 2)
     (base.parent / "run/checkpoints/step-00000002/model.safetensors").unlink()
+    edit_hashes(base.parent / "run", as_released)
     with pytest.warns(RuntimeWarning, match="cannot check whether the frozen weights changed .* is missing"):
         resumed = run(base, 4)
     shutil.rmtree(base.parent / "run")

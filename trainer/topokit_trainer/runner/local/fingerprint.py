@@ -19,6 +19,7 @@ from topokit_trainer.runner.local.samples import Samples
 
 Fingerprint = dict[str, dict[str, Any]]
 
+FROZEN_PART = "frozen"  # the hashes of the model's frozen tensors, which `record.frozen_weights` compares
 CHECKED_SAMPLES = 32  # samples of each dataset
 # This share of them may differ, because a rare augmentation can go unnoticed in two readings.
 MAX_DIFFERING_FRACTION = 0.1
@@ -70,6 +71,8 @@ def _checksum(value: Any) -> float:
 def require_same_data(own: Fingerprint, other: Fingerprint, whose: str, advice: str = "") -> None:
     """Raise `InputError` if the data differ. `whose` names the owner of `other`, which is empty if it is unknown."""
     for part, theirs in other.items():
+        if part == FROZEN_PART:
+            continue
         if part == "problem":
             if not _is_same_problem(own[part], theirs):
                 raise InputError(f"the problem differs from that of {whose}; use the same files and seeds{advice}")

@@ -60,10 +60,8 @@ class ModelTraits(NamedTuple):
         return [name for name in dict.fromkeys(self.changing_buffers + self.statistics) if name not in self.caches]
 
 
-def detect_model_traits(
-    model: nn.Module, inputs: Any, copier: ModelCopier | None = None, passes: int = 1
-) -> ModelTraits:
-    """Detect a model's side effects by running forward passes of a copy in training mode."""
+def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | None = None) -> ModelTraits:
+    """Detect a model's side effects by running a forward pass of a copy in training mode."""
     trial = (copier or ModelCopier(model)).independent_copy()
     trial.train()
     finder = CacheFinder(trial)
@@ -73,8 +71,7 @@ def detect_model_traits(
     device = next((p.device for p in trial.parameters()), CPU)
     with seeded_global_rngs(0, device), torch.no_grad():
         states = generator_states(device)
-        for _ in range(passes):
-            call_model(trial, clone_tensors(inputs))
+        call_model(trial, clone_tensors(inputs))
         is_random = states != generator_states(device)
     before = _untrained_tensors(model)
     after = _untrained_tensors(trial)

@@ -1,43 +1,64 @@
 """Refuse to resume a run, or to reuse its results, if the model's frozen weights are not those that it has trained on.
 
 The nodes' states hold only what training changes, and the model's function creates the rest anew. The averaged model
-that the run has stored is complete, so the two can be compared.
+that the run has stored is complete, so the two can be compared, with a tolerance for other processors. But training
+may have changed a frozen tensor at any step. The hashes of the initial values, in the run's fingerprint, show that.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from hashlib import sha256
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor
 
 from topokit.errors import InputError
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.ranks.raw_bytes import as_bytes, as_memoryview
 from topokit_trainer.common.saved_state import load_saved_state
-from topokit_trainer.runner.local.stacks import NodeStacks, detect_model_traits
+from topokit_trainer.runner.local.fingerprint import FROZEN_PART
 from topokit_trainer.runner.stored_run import StoredRun
 
 # Processors round a seeded initialization differently. This fraction of the largest value allows for a QR or an SVD.
 ROUNDING_TOLERANCE = 1e-4
 MAX_OTHER_CODES = 0.01  # the fraction of a quantized weight's codes that such rounding may change
 VALUES_PER_PIECE = 1 << 20  # values that are compared at a time
-TRIAL_PASSES = 32  # forward passes that show whether training itself changes a tensor, as after a warm-up
+HASH_DIGITS = 16
 
 
-def require_same_frozen_weights(stored: StoredRun, stacks: NodeStacks, inputs: Any) -> None:
-    """Raise `InputError` if a frozen parameter or a constant buffer differs from that of the stored model.
+def hashes_of(frozen: Mapping[str, Tensor]) -> dict[str, str]:
+    """Return a hash of each tensor's values. Those of a type that hides its values are left out."""
+    hashes = {}
+    for name, tensor in frozen.items():
+        with suppress(RuntimeError, TypeError):
+            hashes[name] = _hash(tensor)
+    return hashes
 
-    `inputs` are the inputs of one node's batch.
+
+def require_same_frozen_weights(stored: StoredRun, frozen: Mapping[str, Tensor], hashes: Mapping[str, str]) -> None:
+    """Raise `InputError` if a `frozen` tensor is not the one that the run began with, and warn if it may not be.
+
+    `hashes` is the result of `hashes_of` for these tensors.
     """
-    frozen = stacks.constants()
+    initial: dict[str, str] = {}  # topokit 0.15 and earlier stored none
+    with suppress(InputError):  # a run resumes with damaged settings, and reports a damaged checkpoint itself
+        initial = stored.data_fingerprint().get(FROZEN_PART, {})
+    doubtful = {
+        name: tensor for name, tensor in frozen.items() if name not in initial or initial[name] != hashes.get(name)
+    }
+    if not doubtful:
+        return
     file = _stored_model_file(stored)
-    if not frozen or file is None:
+    if file is None:
+        names = [name for name in doubtful if name in initial]
+        if names and stored.has_node_states:  # an unfinished run on a real clock
+            _warn_of_difference(names[0], stored, "another processor has rounded it differently")
         return
     try:
-        differing = list(_differing_names(frozen, file))
+        differing = dict(_differing_tensors(doubtful, file))
     except Exception as error:  # the readers raise many types of exceptions for a damaged file
         reason = f"cannot be read ({error})" if file.exists() else "is missing"
         warn(
@@ -45,15 +66,23 @@ def require_same_frozen_weights(stored: StoredRun, stacks: NodeStacks, inputs: A
             f"{reason}; if so, pass --overwrite"
         )
         return
-    if not differing:
-        return
-    changing = detect_model_traits(stacks.template, inputs, stacks.copier, passes=TRIAL_PASSES).changing_buffers
-    if names := [name for name in differing if name not in changing]:
+    if never_changed := [name for name, stored_hash in differing.items() if stored_hash == initial.get(name)]:
         raise InputError(
-            f"the frozen tensor {names[0]} differs from that of the run in {stored.folder}; load the pretrained "
-            "weights that the run began with, and seed those that are random, or pass another --out or --overwrite. "
-            f"If training itself has changed this tensor, remove {file} to resume with its initial value"
+            f"the frozen tensor {never_changed[0]} differs from that of the run in {stored.folder}; load the "
+            "pretrained weights that the run began with, and seed those that are random, or pass another --out or "
+            "--overwrite"
         )
+    if differing:
+        _warn_of_difference(
+            next(iter(differing)), stored, "training has changed it, and it starts again from its initial value"
+        )
+
+
+def _warn_of_difference(name: str, stored: StoredRun, other_cause: str) -> None:
+    warn(
+        f"the frozen tensor {name} differs from that of the run in {stored.folder}. Either {other_cause}, or the "
+        "model has other pretrained weights; in that case, the result is wrong, so load those that the run began with"
+    )
 
 
 def _stored_model_file(stored: StoredRun) -> Path | None:
@@ -68,8 +97,8 @@ def _stored_model_file(stored: StoredRun) -> Path | None:
     return None
 
 
-def _differing_names(frozen: Mapping[str, Tensor], file: Path) -> Iterator[str]:
-    """Yield the names of the tensors that have other values in `file`, which is read one tensor at a time."""
+def _differing_tensors(frozen: Mapping[str, Tensor], file: Path) -> Iterator[tuple[str, str]]:
+    """Yield the name and the hash of each tensor that has other values in `file`, reading one tensor at a time."""
     with ExitStack() as stack:
         read: Callable[[str], Tensor]
         if file.suffix == ".safetensors":
@@ -84,7 +113,7 @@ def _differing_names(frozen: Mapping[str, Tensor], file: Path) -> Iterator[str]:
         for name, tensor in frozen.items():
             # Another version of the model's library may use other names.
             if name in stored_names and _differs(tensor, read(name)):
-                yield name
+                yield name, _hash(read(name))
 
 
 def _differs(tensor: Tensor, stored: Tensor) -> bool:
@@ -100,6 +129,13 @@ def _differs(tensor: Tensor, stored: Tensor) -> bool:
     unequal = sum(int((own.cpu() != theirs).sum()) for own, theirs in pieces)
     allowed = MAX_OTHER_CODES * tensor.numel() if is_parameter else 0
     return unequal > allowed
+
+
+def _hash(tensor: Tensor) -> str:
+    digest = sha256()
+    for piece in _pieces(tensor):
+        digest.update(as_memoryview(as_bytes(piece.cpu().contiguous())))
+    return digest.hexdigest()[:HASH_DIGITS]
 
 
 def _pieces(tensor: Tensor) -> tuple[Tensor, ...]:
