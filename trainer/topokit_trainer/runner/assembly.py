@@ -253,7 +253,15 @@ def assemble(
     groups = parameter_names_by_group(model, template)
     copies = algorithm.copies(schedule)
     stacks_without = partial(
-        NodeStacks, model, rows, groups, traits.state_of_nodes, copies, copier, caches=traits.caches
+        NodeStacks,
+        model,
+        rows,
+        groups,
+        traits.state_of_nodes,
+        copies,
+        copier,
+        caches=traits.caches,
+        recomputed=traits.recomputed,
     )
     stacks, notes_on_local = _build_stacks_with_local_layers(stacks_without, model, config, world.size)
     frozen_hashes = _check_frozen_weights(stacks, config) if continues_run else {}
@@ -442,8 +450,8 @@ def _notes_on_design_and_buffers(
     notes = []
     if config.for_data != "no":
         notes.append(str(schedule.origin.search.summary))
-    saved = {name: rows for name, rows in stacks.buffers.items() if name in stacks.saved}
-    averaged = [name for name, rows in saved.items() if stacks.kinds[name].has_mean(rows)]
+    state = {name: rows for name, rows in stacks.buffers.items() if name not in stacks.recomputed}
+    averaged = [name for name, rows in state.items() if stacks.kinds[name].has_mean(rows)]
     if averaged and not has_local:  # the note on rank-local layers says the same
         notes.append(f"each node keeps its own {averaged[0]}; the averaged model uses their mean")
     if stacks.followed:

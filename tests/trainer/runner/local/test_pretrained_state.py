@@ -74,19 +74,44 @@ def test_each_model_keeps_a_cache_that_fits_its_attribute(tmp_path, in_place):
 
 
 class Counting(nn.Linear):
-    def __init__(self):
+    """Its non-persistent buffer is state, even if a plain attribute changes with it."""
+
+    def __init__(self, *, has_attribute):
         super().__init__(FEATURES, CLASSES)
         self.register_buffer("passes", torch.zeros(()), persistent=False)
+        self.calls = 0
+        self.has_attribute = has_attribute
 
     def forward(self, x):
         self.passes = self.passes + self.training
+        self.calls += self.has_attribute
         return super().forward(x) * (1 + self.passes)
 
 
-def test_other_unsaved_state_resumes_and_stays_out_of_the_averaged_model(tmp_path):
-    whole, resumed = whole_and_resumed(tmp_path, Counting)
+@pytest.mark.parametrize("has_attribute", [False, True])
+def test_other_unsaved_state_resumes_and_reaches_the_averaged_model(tmp_path, has_attribute):
+    whole, resumed = whole_and_resumed(tmp_path, partial(Counting, has_attribute=has_attribute), "complete")
     assert_same(whole.model, resumed.model)
-    assert whole.model.passes == 0
+    assert whole.model.passes == resumed.model.passes == 6
+    assert whole.final["loss"] == pytest.approx(whole.final["node_loss_mean"])
+
+
+class Growing(nn.Linear):
+    """Its cache has no attribute, because the shape shows what it was computed for."""
+
+    def __init__(self):
+        super().__init__(FEATURES, CLASSES)
+        self.register_buffer("table", torch.zeros(1, 1), persistent=False)
+
+    def forward(self, x):
+        if len(x) > len(self.table):
+            self.table = torch.ones(len(x), 1)
+        return super().forward(x * self.table[: len(x)])
+
+
+def test_the_averaged_model_computes_its_own_growing_cache():
+    result = train("complete", settings(steps=4, eval_every=1), nodes=2, data=blobs(), model=Growing)
+    assert result.model.table.eq(1).all()
 
 
 # Skipped layers

@@ -43,8 +43,10 @@ class ModelTraits(NamedTuple):
 
     Attributes
     ----------
+    recomputed : tuple of str
+        The non-persistent `changing_buffers` that the model computes whenever it needs them, also in an evaluation.
     caches : tuple of str
-        Those of `changing_buffers` that only their own module may write; see `CacheFinder`.
+        Those of `recomputed` that only their own module may write; see `CacheFinder`.
     statistics : tuple of str
         The running statistics of all layers in training mode, even if the pass has skipped a layer, as LayerDrop does.
     """
@@ -53,6 +55,7 @@ class ModelTraits(NamedTuple):
     changing_buffers: tuple[str, ...]
     caches: tuple[str, ...] = ()
     statistics: tuple[str, ...] = ()
+    recomputed: tuple[str, ...] = ()
 
     @property
     def state_of_nodes(self) -> list[str]:
@@ -62,7 +65,8 @@ class ModelTraits(NamedTuple):
 
 def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | None = None) -> ModelTraits:
     """Detect a model's side effects by running a forward pass of a copy in training mode."""
-    trial = (copier or ModelCopier(model)).independent_copy()
+    copier = copier or ModelCopier(model)
+    trial = copier.independent_copy()
     trial.train()
     finder = CacheFinder(trial)
     for parameter in trial.parameters():
@@ -77,12 +81,33 @@ def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | Non
     after = _untrained_tensors(trial)
     changed = tuple(name for name, x in before.items() if name in after and not _are_equal(x, after[name]))
     caches = finder.caches()
+    saved = _saved_untrained_tensors(model)
+    with seeded_global_rngs(0, device), torch.no_grad():
+        recomputed = _recomputed_buffers([name for name in changed if name not in saved], copier, inputs)
     return ModelTraits(
         random=is_random,
         changing_buffers=changed,
-        caches=tuple(name for name in changed if after[name] in caches),
+        caches=tuple(name for name in recomputed if after[name] in caches),
         statistics=tuple(name for name in _updated_statistics(trial) if name in before),
+        recomputed=recomputed,
     )
+
+
+def _recomputed_buffers(names: Sequence[str], copier: ModelCopier, inputs: Any) -> tuple[str, ...]:
+    """Return those of the buffers that a first evaluation changes, and a second one does not, unlike a running mean."""
+    if not names:
+        return ()
+    trial = copier.independent_copy()
+    trial.eval()
+
+    def changed_by_pass() -> set[str]:
+        before = {name: buffer.clone() for name, buffer in trial.named_buffers() if name in names}
+        call_model(trial, clone_tensors(inputs))
+        return {name for name, x in trial.named_buffers() if name in before and not _are_equal(before[name], x)}
+
+    first = changed_by_pass()
+    second = changed_by_pass()
+    return tuple(name for name in names if name in first and name not in second)
 
 
 def _updated_statistics(model: nn.Module) -> Iterator[str]:
@@ -146,8 +171,8 @@ class NodeStacks:
         The `Kind` of each of them.
     followed : list of str
         The names of those that all nodes copy from the first node in every round.
-    saved : set of str
-        The names of those that the model's state dict has. The averaged model gets no others.
+    recomputed : collection of str
+        The names of the buffers that the averaged model computes itself; see `ModelTraits`.
     caches : collection of str
         The names of the buffers that change, but have no rows. Each node's module keeps its own.
     """
@@ -162,7 +187,9 @@ class NodeStacks:
         copier: ModelCopier | None = None,  # of `model`; the default makes deep copies
         local: Collection[str] = (),  # the names of the parameters and buffers that each node keeps to itself
         caches: Collection[str] = (),
+        recomputed: Collection[str] = (),
     ) -> None:
+        self.recomputed = recomputed
         self.caches = caches
         self.template = model
         self.rows = rows
@@ -211,10 +238,9 @@ class NodeStacks:
         model = self.template
         untrained = _untrained_tensors(model)
         kinds = classify_untrained_tensors(model, {attrgetter(slot.name)(model) for slot in self.all_slots})
-        self.saved = _saved_untrained_tensors(model).keys() & names
         self.buffers = {name: torch.stack([untrained[name].detach()] * self.rows) for name in names}
         self.kinds = {name: kinds[untrained[name]] for name in names}
-        shared = self.saved.difference(local)
+        shared = _saved_untrained_tensors(model).keys() - set(local)
         self.followed = [name for name in names if self.kinds[name] is Kind.FOLLOWED and name in shared]
 
     def constants(self) -> dict[str, Tensor]:
@@ -323,7 +349,7 @@ class NodeStacks:
         for slot in self.all_slots:
             real_values(parameters[slot.name]).copy_(means[slot.stack][slot.columns].view(slot.shape))
         for name, value in buffers.items():
-            if name in self.saved:  # the metrics must be those of a model that has loaded the state dict
+            if name not in self.recomputed:
                 own[name].copy_(value)
         self._copy_untracked_changes(module, own)
 
