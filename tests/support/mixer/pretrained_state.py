@@ -49,6 +49,21 @@ def factors_after_evaluations():
     return found
 
 
+def running_mean_after_nan():
+    """Return a non-persistent buffer after a discarded update has spoilt it. A counter makes it look like a cache."""
+    init_process_group()
+    model = torch.nn.Linear(2, 2)
+    model.register_buffer("mean", torch.zeros(()), persistent=False)
+    mixer = GossipMixer(model, "ring", outer="diloco", every=1)
+    for calls, value in enumerate([3.0, torch.nan]):
+        model.calls = calls
+        model.mean.fill_(value)
+        model.weight.data.add_(value)
+        with warnings.catch_warnings(action="ignore"):  # that the update is discarded
+            mixer.mix()
+    return model.mean.item()
+
+
 def gather_tied_shards():
     """Return the keys of a sharded model's state dict that share a tensor, and the largest error of any tensor."""
     from torch.distributed.fsdp import fully_shard

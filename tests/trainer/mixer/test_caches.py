@@ -9,7 +9,7 @@ from topokit_trainer.common.parameters.caches import CacheFinder
 from topokit_trainer.elastic import ElasticMixer
 
 from support.cases.cached_models import Cached
-from support.mixer.pretrained_state import FEW, MANY, factors_after_evaluations
+from support.mixer.pretrained_state import FEW, MANY, factors_after_evaluations, running_mean_after_nan
 from support.processes.ranks import run_ranks
 
 pytestmark = pytest.mark.integration
@@ -19,6 +19,11 @@ pytestmark = pytest.mark.integration
 def test_evaluations_and_discarded_updates_leave_caches_to_the_model():
     for found in run_ranks(factors_after_evaluations, 2):
         assert found == dict.fromkeys(found, (1, 10))
+
+
+@pytest.mark.dist
+def test_a_discarded_update_leaves_no_nan_in_what_looks_like_a_cache():
+    assert run_ranks(running_mean_after_nan, 2) == [3, 3]
 
 
 @pytest.mark.parametrize("in_place", [False, True])

@@ -46,6 +46,7 @@ class Guard:
         self._optimizers = optimizers
         self._history = UpdateHistory()
         self._good_buffers: dict[str, Tensor] = {}
+        self._cache_names: set[str] = set()
         self._good_others: dict[str, Tensor] = {}  # frozen parameters and integer buffers that change
 
     @property
@@ -93,15 +94,20 @@ class Guard:
     # Buffers and frozen parameters that change, such as BatchNorm's statistics, are spoilt with the parameters.
 
     def _buffers(self) -> dict[str, Tensor]:
-        """Return views of the dense floating-point buffers, except for caches."""
+        """Return views of the dense floating-point buffers."""
         tensors = self._replica.tensors
-        caches = tensors.cache_finder.caches()
         named = tensors.named_buffers(saved=True) | tensors.named_buffers(saved=False)
         floating = {name: x for name, x in named.items() if x.is_floating_point() and x.layout == torch.strided}
-        return {name: writable_view(real_values(x)) for name, x in floating.items() if x not in caches}
+        return {name: writable_view(real_values(x)) for name, x in floating.items()}
+
+    def _note_caches(self) -> None:
+        tensors = self._replica.tensors
+        caches = tensors.cache_finder.caches()
+        self._cache_names.update(name for name, x in tensors.named_buffers(saved=False).items() if x in caches)
 
     def remember_buffers(self) -> None:
         """Copy the state that is not trained to the CPU, to restore it if the next update is discarded."""
+        self._note_caches()
         buffers = self._buffers()
         self._good_buffers = dict(zip(buffers, copies_on_cpu(list(buffers.values())), strict=True))
         state = self._replica.untrained
@@ -115,7 +121,11 @@ class Guard:
         self._good_others = dict(zip(others, copies_on_cpu(list(others.values())), strict=True))
 
     def _restore_buffers(self) -> None:
+        self._note_caches()
         for name, buffer in self._buffers().items():
+            # A running mean beside a plain counter looks like a cache, but would never recover from NaN or Inf.
+            if name in self._cache_names and buffer.isfinite().all():
+                continue
             good = self._good_buffers.get(name)
             if good is not None and buffer.shape == good.shape and not buffer.is_inference():  # otherwise it is a cache
                 buffer.copy_(good)
