@@ -80,8 +80,8 @@ def star_matrix(nodes):
 def test_the_remedy_works_for_the_matrices_of_a_function_and_for_active_nodes(run, tmp_path, line):
     functions = "one = lambda n: star_matrix(n)\ntwo = lambda n: [star_matrix(n), star_matrix(n)[::-1, ::-1]]\n"
     imports = "import networkx as nx, numpy as np\n"
-    for name in ("star_matrix.py", "star_rounds.py"):  # a process cannot import two modules of one name
-        (tmp_path / name).write_text(imports + inspect.getsource(star_matrix) + functions)
+    for file in re.findall(r"\w+\.py", line):  # each case has its own, because a process imports a name only once
+        (tmp_path / file).write_text(imports + inspect.getsource(star_matrix) + functions)
     outcome = run(*line.split(), "-o", "s.json")
     assert WARNING in outcome.stderr
     again = run(*remedy(outcome))

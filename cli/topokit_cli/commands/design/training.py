@@ -44,7 +44,8 @@ CORRECTED_PAIRS_NOTE = (
 TIME_LIMIT_HINT = "Some searches were cut short; raise --time-limit for better schedules."
 DRIFT_CORRECTION_NOTE = "The distance is for plain steps; the ranking also counts the drift correction."
 SEVERAL_ROUNDS_ADVICE = (
-    "`--rounds-per-step 4` trains closer to an all-reduce, with the same bytes in 8 bits, at 4 times the latency."
+    "`--rounds-per-step 4` trains closer to an all-reduce, at 4 times the latency. With SGD, messages of 8 bits keep "
+    "the bytes the same."
 )
 
 
