@@ -184,3 +184,7 @@ def test_a_sweep_does_not_reuse_the_runs_of_another_base(base, tmp_path, monkeyp
     edit(base, "0.bias", torch.neg)
     with pytest.raises(InputError, match=r"the frozen tensor 1.bias differs"):
         compare(seed=[0, 1])
+    if checkpoint_every:
+        edit_hashes(tmp_path / "runs/ring-seed1", as_released)
+        with pytest.warns(RuntimeWarning, match=r"the frozen tensor 1.bias differs"):
+            compare(seed=[1])
