@@ -10,10 +10,10 @@
 - Checkpoints omit a model's plain attributes and a dataset's own generator, so runs that change them do not resume
   exactly.
 - A run neither resumes nor is reused if a frozen parameter or a constant buffer differs from its stored model by more
-  than rounding. A run on a real clock stores no model until it has finished, so it is not checked before.
+  than rounding. It only warns if it has no record of their first values, or is unfinished on a real clock.
 - As a plain loop does, a run calls ``model.train()``, so a frozen BatchNorm layer updates its statistics. To keep them,
   override ``train`` in your model: call ``super().train(mode)``, then ``eval()`` on that layer, and return ``self``.
-- The averaged model gets none of the nodes' non-persistent buffers, so its metrics are those of its saved state dict.
+- The averaged model computes its own caches, such as the frequencies of dynamic RoPE, and gets none from the nodes.
 - LBFGS, Muon, Adafactor, and models with BatchNorm, dropout or the layers of bitsandbytes run one node at a time, which
   is slower.
 """

@@ -26,11 +26,10 @@ def test_a_discarded_update_leaves_no_nan_in_what_looks_like_a_cache():
     assert run_ranks(running_mean_after_nan, 2) == [3, 3]
 
 
-@pytest.mark.parametrize("in_place", [False, True])
 @pytest.mark.parametrize(("saved_after", "loaded_after"), [(MANY, FEW), (FEW, MANY)])
-def test_a_site_restores_unsaved_state_but_no_cache(in_place, saved_after, loaded_after):
+def test_a_site_restores_unsaved_state_but_no_cache(saved_after, loaded_after):
     def site(count):
-        model = torch.nn.Sequential(Cached(in_place=in_place))
+        model = torch.nn.Sequential(Cached())
         model.register_buffer("counter", torch.zeros(()), persistent=False)
         mixer = ElasticMixer(model, "ring", state=[])
         model[0].factor_for(count)
@@ -38,6 +37,7 @@ def test_a_site_restores_unsaved_state_but_no_cache(in_place, saved_after, loade
 
     first, mixer = site(saved_after)
     first.counter += 3
+    first.calls = 3  # a plain attribute that changes does not make the counter a cache
     state = copy.deepcopy(mixer.state_dict())
     second, mixer = site(loaded_after)
     mixer.load_state_dict(state)

@@ -7,6 +7,7 @@ for valid. The module may also have made it an alias of a constant, which we wou
 
 from __future__ import annotations
 
+import weakref
 from numbers import Number
 from typing import Any
 
@@ -34,6 +35,7 @@ class CacheFinder:
     def __init__(self, model: nn.Module | None) -> None:
         modules = [] if model is None else model.modules()
         self._attributes = {module: _plain_attributes(module) for module in modules if non_persistent_buffers(module)}
+        self._first_buffers = [weakref.ref(x) for module in self._attributes for x in non_persistent_buffers(module)]
 
     def caches(self) -> set[Tensor]:
         """Return the present tensors of those buffers."""
@@ -43,6 +45,11 @@ class CacheFinder:
             if now.keys() != before.keys() or not all(_is_same(now[name], before[name]) for name in now):
                 caches.update(non_persistent_buffers(module))
         return caches
+
+    def replaced_caches(self) -> set[Tensor]:
+        """Return those `caches` that are new tensors. A running mean beside a plain counter is written in place."""
+        first_buffers = {reference() for reference in self._first_buffers}
+        return {cache for cache in self.caches() if cache not in first_buffers}
 
 
 def _plain_attributes(module: nn.Module) -> dict[str, Any]:

@@ -87,8 +87,8 @@ class SiteReplica(Replica):
         return {name: writable_view(real_values(x)) for name, x in self.tensors.named_buffers(saved=saved).items()}
 
     def _unsaved_state(self) -> dict[str, Tensor]:
-        """Return views of the buffers that the model does not save, except for caches."""
-        caches = self.tensors.cache_finder.caches()
+        """Return views of the buffers that the model does not save, except for caches that it has replaced."""
+        caches = self.tensors.cache_finder.replaced_caches()
         buffers = self.tensors.named_buffers(saved=False)
         return {name: writable_view(real_values(x)) for name, x in buffers.items() if x not in caches}
 
