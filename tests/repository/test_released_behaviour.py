@@ -19,7 +19,21 @@ from support.released.commits import LAST_RELEASE, ROOT, code_of, import_paths
 pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(900)]
 
 # A failure lists places, as "case/key/index". Copy each here with its right value, below a comment with the reason.
-INTENDED = {}
+# The bottleneck counts delivery rates. They sum to 2.1 for this cut's four pairs, and to 1.7 for bonn's three.
+LOSSY_CUT = {
+    "links": 3,
+    "nodes": 2,
+    "other_nodes": 2,
+    "pairs": [["oslo", "rome"], ["oslo", "lima"], ["bonn", "rome"]],
+    "relative_density": 0.9,
+}
+LOSSY_REPORTS = (
+    "analyze loss.csv/printed",
+    "analyze named.csv --link-failures loss.csv/printed",
+    "compare loss.csv --weights metropolis,laplacian/printed/0",
+    "compare loss.csv --weights metropolis,laplacian/printed/1",
+)
+INTENDED = {f"{report}/bottleneck/{key}": value for report in LOSSY_REPORTS for key, value in LOSSY_CUT.items()}
 UNSTABLE = {"topokit", "error"}  # keys whose values are the version, or the wording of an error
 OLDER_WITH_SWEEPS = ("09cd827", "bda09d5e", "2c6eb0be")
 

@@ -38,7 +38,6 @@ ROW_LABELS = {
     "removed": "removed nodes",
     "topokit": "version of topokit",
     "weights_seed": "seed of the weights",
-    "without": "lost nodes",
 }
 SEARCH_ROW_LABELS = {"objective": "objective of the search", "method": "found by", "seed": "seed of the search"}
 STOP_REASONS = {
