@@ -18,6 +18,7 @@ from topokit.kinds import Cyclic, Kind, Sampled, Teleport
 from topokit.kinds.faults import find_property_violation
 from topokit.kinds.steps import LazyMatrixProduct
 from topokit.matrix import MixingMatrix
+from topokit.node_names import NodeNames
 
 # With the momentum 0.9 and the trainer's default rate, small classifiers diverge only below this self weight.
 MIN_STABLE_SELF_WEIGHT = -0.4
@@ -59,13 +60,13 @@ def unstable_self_weight(rule: Kind, rounds_per_step: int = 1) -> SelfWeight | N
     return lowest
 
 
-def describe_unstable_self_weight(rule: Kind, labels: Sequence[object] | None, rounds_per_step: int = 1) -> str:
+def describe_unstable_self_weight(rule: Kind, names: NodeNames, rounds_per_step: int = 1) -> str:
     """Name the node whose self weight can make training diverge, or return an empty string if there is none.
 
     Examples
     --------
     >>> from topokit import design
-    >>> describe_unstable_self_weight(design("star", 8, weights="laplacian").rule, "abcdefgh")
+    >>> describe_unstable_self_weight(design("star", 8, weights="laplacian").rule, NodeNames(8, "abcdefgh"))
     "node a has the self weight -0.56, so training with SGD's momentum can diverge"
     """
     lowest = unstable_self_weight(rule, rounds_per_step)
@@ -74,7 +75,7 @@ def describe_unstable_self_weight(rule: Kind, labels: Sequence[object] | None, r
     if isinstance(rule, Teleport):  # the weight belongs to a model, which moves between the nodes
         node = "an active node"
     else:
-        node = f"node {labels[lowest.node] if labels else lowest.node}"
+        node = f"node {names.display_names()[lowest.node]}"
     return f"{node} has the self weight {lowest.weight:.2f}, so training with SGD's momentum can diverge"
 
 

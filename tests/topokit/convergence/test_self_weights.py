@@ -50,6 +50,13 @@ def test_rounds_that_amplify_errors_keep_their_own_warning():
 
 def test_the_node_has_its_name():
     schedule = design(nx.Graph((leaf, "hub") for leaf in "abcdefg"), weights="laplacian")
-    assert describe_unstable_self_weight(schedule.rule, schedule.labels).startswith(
+    assert describe_unstable_self_weight(schedule.rule, schedule.names).startswith(
         "node hub has the self weight -0.56"
     )
+
+
+def test_a_node_whose_label_repeats_is_named_with_its_id():
+    star = nx.star_graph(9)
+    nx.set_node_attributes(star, "Core", "label")
+    schedule = design(star, weights="laplacian")
+    assert describe_unstable_self_weight(schedule.rule, schedule.names).startswith("node Core (id 0) has")

@@ -39,7 +39,7 @@ def local_momentum_warning(schedule: Schedule, optimizers: Iterable[Optimizer], 
     sgd_groups = [group for optimizer in optimizers if isinstance(optimizer, SGD) for group in optimizer.param_groups]
     if not any(group.get("momentum") for group in sgd_groups):  # a subclass may have no such option
         return ""
-    fault = describe_unstable_self_weight(schedule.rule, schedule.labels, rounds_per_step)
+    fault = describe_unstable_self_weight(schedule.rule, schedule.names, rounds_per_step)
     if not fault:
         return ""
     return f"in {schedule.name}, {fault}; design the schedule with --weights fmmc"

@@ -267,7 +267,7 @@ def _save_schedule(
         options = {"iterations": request.iterations, "weights": request.weights, "seed": request.seeds[0]}
         schedule = with_recipe_of_prediction(schedule, request.inner_names, {**options, **predicted_from})
     out.note(f"Saving {reason}: TELEPORTATION with {count(active, 'active node')} on {inner}.")
-    if fault := describe_unstable_self_weight(schedule.rule, schedule.labels):
+    if fault := describe_unstable_self_weight(schedule.rule, schedule.names):
         warn_of_self_weight(fault, request.form.on_terminal, accepts_weights=True)
     write_schedule(schedule, request.form.out)
     note_written_file(request.form.out)

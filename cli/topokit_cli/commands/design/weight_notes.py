@@ -19,7 +19,7 @@ def note_weights(answer: Answer, request: Request, options: DesignOptions) -> No
         return
     schedule, ranking = answer.schedule, answer.ranking
     on_terminal = options.form.on_terminal
-    fault = describe_unstable_self_weight(schedule.rule, schedule.labels, request.rounds_per_step)
+    fault = describe_unstable_self_weight(schedule.rule, schedule.names, request.rounds_per_step)
     if fault:
         warn_of_self_weight(
             fault, on_terminal, accepts_weights=bool(options.topology or options.graph or options.learn)
