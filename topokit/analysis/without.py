@@ -110,12 +110,7 @@ def schedule_after_node_loss(
     lost = [
         find_node_by_name_or_rank(schedule.names, word) for word in split_removals_into_names(without, schedule.names)
     ]
-    for node in lost:
-        if names.count(names[node]) > 1:  # it was found by its id, or there was a warning
-            continue
-        name = names[node]
-        if isinstance(name, int) and name != node and 0 <= name < schedule.nodes:  # the user may have meant a rank
-            warn_user(f"the lost node with the name {name} has the rank {node}; for rank {name}, pass {names[name]}")
+    _warn_of_names_that_are_other_ranks(lost, names)
     if schedule.mixing != "doubly-stochastic" and schedule.copies == 1 and len(set(lost)) < schedule.nodes:
         loss = NodeLoss.between(schedule, None, lost)
         error_class = CheckError if must_connect and not loss.connected else InputError
@@ -135,6 +130,15 @@ def schedule_after_node_loss(
     given = (facts.links or facts.topology_links) if facts else None
     weights = with_seed(weights, schedule.origin.weights_seed)
     return after, _with_remaining_gap(loss, schedule, remaining.lost, weights, given)
+
+
+def _warn_of_names_that_are_other_ranks(lost: Sequence[int], names: Sequence[int | str]) -> None:
+    for node in lost:
+        if names.count(names[node]) > 1:  # it was found by its id, or there was a warning
+            continue
+        name = names[node]
+        if isinstance(name, int) and name != node and 0 <= name < len(names):  # the user may have meant a rank
+            warn_user(f"the lost node with the name {name} has the rank {node}; for rank {name}, pass {names[name]}")
 
 
 def _with_remaining_gap(

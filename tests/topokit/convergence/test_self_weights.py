@@ -50,9 +50,7 @@ def test_rounds_that_amplify_errors_keep_their_own_warning():
 
 def test_the_node_has_its_name():
     schedule = design(nx.Graph((leaf, "hub") for leaf in "abcdefg"), weights="laplacian")
-    assert describe_unstable_self_weight(schedule.rule, schedule.names).startswith(
-        "node hub has the self weight -0.56"
-    )
+    assert describe_unstable_self_weight(schedule.rule, schedule.names).startswith("node hub has the self weight -0.56")
 
 
 def test_a_node_whose_label_repeats_is_named_with_its_id():

@@ -96,11 +96,7 @@ def read_request(options: DesignOptions) -> Request:
 
     if "," in (options.weights or ""):
         refuse("--weights", "a schedule has one weighting; the commands compare, analyze and plot accept several")
-    copied_names = [
-        field.name for field in fields(Request) if hasattr(options, field.name) and field.name not in CONVERTED_OPTIONS
-    ]
-    arguments: dict[str, Any] = {name: getattr(options, name) for name in copied_names} | {"parameters": options.param}
-    arguments["step_seconds"] = options.task.step_time
+    arguments = _copied_arguments(options)
     if options.nodes is not None and options.graph is None:
         Request(options.nodes, **arguments)  # refuses too many nodes, before a network of that size is built
     facts, inputs = _read_files(options)
@@ -130,6 +126,15 @@ def read_request(options: DesignOptions) -> Request:
     if has_allowed_pairs:
         return _with_pairs_of_links_file(request, options)
     return request
+
+
+def _copied_arguments(options: DesignOptions) -> dict[str, Any]:
+    """Return the arguments of `Request` that the options give without reading a file."""
+    from topokit.request import Request
+
+    names = [field.name for field in fields(Request) if field.name not in CONVERTED_OPTIONS]
+    arguments = {name: getattr(options, name) for name in names if hasattr(options, name)}
+    return arguments | {"parameters": options.param, "step_seconds": options.task.step_time}
 
 
 def _facts_of_own_function(options: DesignOptions, inputs: Inputs) -> Facts | None:
