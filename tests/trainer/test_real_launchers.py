@@ -263,8 +263,10 @@ def test_a_job_that_reaches_its_time_limit_and_is_submitted_again_ends_like_one_
     )
     log = (tmp_path / "first.log").read_text()
     assert "DUE TO TIME LIMIT" in log
-    (step,) = re.findall(r"terminated after step (\d+)", log)
-    assert 0 < int(step) < 100
+    # Slurm kills srun together with the script's shell, so the log may lack the run's last note.
+    (checkpoint,) = (tmp_path / "resumed" / "checkpoints").glob("step-*")
+    step = int(checkpoint.name.removeprefix("step-"))
+    assert 0 < step < 100
     (tmp_path / "slow").unlink()
     assert f"resuming after step {step}\n" in run("sbatch --wait --output=second.log job.sh resumed; cat second.log")
     run("sbatch --wait job.sh whole")
