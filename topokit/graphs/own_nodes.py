@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import networkx as nx
@@ -12,7 +12,7 @@ from topokit.graphs.links import Links, ordered_node_labels
 from topokit.graphs.provenance import node_names_of
 from topokit.graphs.strays import node_labels_or_numbers
 from topokit.matrix import Graph
-from topokit.node_names import NamePair
+from topokit.node_names import Name, NamePair
 
 
 def pairs_of_own_nodes(pair_ids: Iterable[NamePair], graph: Graph, links: Links) -> list[tuple[Any, Any]]:
@@ -48,13 +48,29 @@ def pairs_of_ids(pairs: Any, graph: Graph, links: Links) -> Any:
     >>> pairs_of_ids([(0, 2)], graph, Inputs().read(graph)), pairs_of_ids([(1, 3)], graph, Inputs().read(graph))
     ([(1, 3)], [(1, 3)])
     """
-    listed = list(pairs.edges()) if isinstance(pairs, nx.Graph) else pairs
-    if _is_from_file(graph) or not isinstance(listed, Collection) or isinstance(listed, str):
-        return pairs
-    if not all(_is_pair_of_nodes(pair, graph) for pair in listed):
+    if _is_from_file(graph) or not isinstance(pairs, Collection) or isinstance(pairs, str):
         return pairs
     id_of = dict(zip(ordered_node_labels(graph), node_names_of(links).ids, strict=True))
-    return [(id_of[u], id_of[v]) for u, v in listed]
+    if isinstance(pairs, nx.Graph):
+        return _named_by_ids(pairs, id_of) if _has_only_nodes_of(pairs, graph) else pairs
+    if not all(_is_pair_of_nodes(pair, graph) for pair in pairs):
+        return pairs
+    return [(id_of[u], id_of[v]) for u, v in pairs]
+
+
+def _has_only_nodes_of(other: Graph, graph: Graph) -> bool:
+    """Return whether `graph` has all nodes of `other`. A node with another label shows that the numbering differs."""
+    return all(
+        node in graph and label in (None, graph.nodes[node].get("label")) for node, label in other.nodes(data="label")
+    )
+
+
+def _named_by_ids(graph: Graph, id_of: Mapping[Any, Name]) -> Graph:
+    """Return a copy whose nodes are their ids. It has no labels, which would replace the ids when it is read."""
+    renamed = nx.relabel_nodes(graph, id_of)
+    for attributes in renamed.nodes.values():
+        attributes.clear()
+    return renamed
 
 
 def _is_pair_of_nodes(pair: Any, graph: Graph) -> bool:

@@ -71,6 +71,22 @@ def test_allowed_pairs_are_the_nodes_of_a_networkx_graph(labels, as_input):
     assert topokit.add_edges(barbell(range(8), labels), 1, allowed=as_input([(1, 6)])).added == [(1, 6)]
 
 
+def test_an_allowed_graph_with_its_own_numbering_is_matched_by_its_labels(tmp_path):
+    (tmp_path / "pairs.txt").write_text("0 7\n1 6\n")
+    assert topokit.add_edges(nx.path_graph(8), 1, allowed=topokit.read_graph(tmp_path / "pairs.txt")).added == [(0, 7)]
+    allowed = nx.convert_node_labels_to_integers(nx.Graph([("b", "g")]), label_attribute="label")
+    assert topokit.add_edges(barbell(range(8), "abcdefgh"), 1, allowed=allowed).added == [(1, 6)]
+
+
+@pytest.mark.parametrize("labels", [(), "abcdefgh", LABELS])
+def test_an_allowed_graph_allows_no_edge_of_weight_zero(labels):
+    graph = barbell(range(8), labels)
+    allowed = nx.create_empty_copy(graph)
+    allowed.add_weighted_edges_from([(0, 7, 0), (1, 6, 1)])
+    assert topokit.add_edges(graph, 2, allowed=allowed).added == [(1, 6)]
+    assert dict(allowed.nodes(data=True)) == dict(graph.nodes(data=True))
+
+
 def test_nodes_that_are_numpy_integers_can_be_written_as_json():
     graph = barbell(np.arange(8) * 2, ())
     assert json.dumps(topokit.analyze(graph).bottleneck.pairs) == "[[6, 8]]"
