@@ -49,13 +49,13 @@ def factors_after_evaluations():
     return found
 
 
-def running_mean_after_nan():
+def running_mean_after(bad_value):
     """Return a non-persistent buffer after a discarded update has spoilt it. A counter makes it look like a cache."""
     init_process_group()
     model = torch.nn.Linear(2, 2)
     model.register_buffer("mean", torch.zeros(()), persistent=False)
-    mixer = GossipMixer(model, "ring", outer="diloco", every=1)
-    for calls, value in enumerate([3.0, torch.nan]):
+    mixer = GossipMixer(model, "ring", outer="diloco", every=2)  # only longer rounds are checked for explosions
+    for calls, value in enumerate([3.0, 3.0, 3.0, bad_value if mixer.rank else 3.0]):
         model.calls = calls
         model.mean.fill_(value)
         model.weight.data.add_(value)

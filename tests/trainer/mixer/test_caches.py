@@ -1,6 +1,7 @@
 """Mixers, sites and the callbacks' driver never write a cache without the attribute that goes with it."""
 
 import copy
+from functools import partial
 
 import pytest
 import torch
@@ -9,7 +10,7 @@ from topokit_trainer.common.parameters.caches import CacheFinder
 from topokit_trainer.elastic import ElasticMixer
 
 from support.cases.cached_models import Cached
-from support.mixer.pretrained_state import FEW, MANY, factors_after_evaluations, running_mean_after_nan
+from support.mixer.pretrained_state import FEW, MANY, factors_after_evaluations, running_mean_after
 from support.processes.ranks import run_ranks
 
 pytestmark = pytest.mark.integration
@@ -22,8 +23,9 @@ def test_evaluations_and_discarded_updates_leave_caches_to_the_model():
 
 
 @pytest.mark.dist
-def test_a_discarded_update_leaves_no_nan_in_what_looks_like_a_cache():
-    assert run_ranks(running_mean_after_nan, 2) == [3, 3]
+@pytest.mark.parametrize("bad_value", [torch.nan, 1e6])
+def test_a_discarded_update_restores_spoilt_state_that_looks_like_a_cache(bad_value):
+    assert run_ranks(partial(running_mean_after, bad_value), 2) == [3, 3]
 
 
 @pytest.mark.parametrize(("saved_after", "loaded_after"), [(MANY, FEW), (FEW, MANY)])

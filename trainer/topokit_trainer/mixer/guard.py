@@ -17,7 +17,7 @@ from topokit_trainer.common.mixing.finite import CLEAR_OPTIMIZER_ADVICE, ROUNDS_
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.rows import real_values, writable_view
 from topokit_trainer.common.parameters.untrained import Kind
-from topokit_trainer.mixer.explosions import Update, UpdateHistory
+from topokit_trainer.mixer.explosions import FACTOR, Update, UpdateHistory
 from topokit_trainer.mixer.replica import Replica
 
 
@@ -123,11 +123,11 @@ class Guard:
     def _restore_buffers(self) -> None:
         self._note_caches()
         for name, buffer in self._buffers().items():
-            # A running mean beside a plain counter looks like a cache, but would never recover from NaN or Inf.
-            if name in self._cache_names and buffer.isfinite().all():
-                continue
             good = self._good_buffers.get(name)
-            if good is not None and buffer.shape == good.shape and not buffer.is_inference():  # otherwise it is a cache
+            if good is None or buffer.shape != good.shape or buffer.is_inference():  # it is a cache
+                continue
+            # A running mean beside a plain counter looks like a cache, but a bad update cannot spoil a true cache.
+            if name not in self._cache_names or _has_exploded(buffer, good):
                 buffer.copy_(good)
         self._replica.untrained.write(self._good_others)
 
@@ -138,3 +138,8 @@ class Guard:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the history. An empty state begins a new history."""
         self._history = UpdateHistory(**state)
+
+
+def _has_exploded(buffer: Tensor, good: Tensor) -> bool:
+    """Return whether a buffer is not finite, or more than `FACTOR` times as long as its `good` values."""
+    return not float(buffer.float().norm()) <= FACTOR * float(good.float().norm())
