@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, default_collate
+from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from topokit import design
 from topokit_trainer import Trainer, train
@@ -94,6 +94,52 @@ def test_other_unsaved_state_resumes_and_reaches_the_averaged_model(tmp_path, ha
     assert_same(whole.model, resumed.model)
     assert whole.model.passes == resumed.model.passes == 6
     assert whole.final["loss"] == pytest.approx(whole.final["node_loss_mean"])
+
+
+class Observing(nn.Linear):
+    """Keeps a statistic of its inputs or outputs. As with a cache, repeating a batch does not change it."""
+
+    def __init__(self, statistic):
+        super().__init__(FEATURES, CLASSES)
+        self.register_buffer("scale", torch.zeros(()), persistent=False)
+        self.statistic = statistic
+        self.calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        logits = super().forward(x)
+        largest = (logits if self.statistic == "largest output" else x).detach().abs().max()
+        if self.statistic != "first input" or not self.scale:
+            self.scale.copy_(torch.maximum(self.scale, largest))
+        return logits / self.scale.clone()
+
+
+@pytest.mark.parametrize("statistic", ["first input", "largest input", "largest output"])
+def test_a_statistic_that_a_repeated_batch_leaves_unchanged_is_no_cache(tmp_path, statistic):
+    whole, resumed = whole_and_resumed(tmp_path, partial(Observing, statistic))
+    assert_same(whole.model, resumed.model)
+
+
+class TwoViews(nn.Linear):
+    """Trains on two views of each sample, and can evaluate only one."""
+
+    def __init__(self):
+        super().__init__(FEATURES, CLASSES)
+        self.register_buffer("center", torch.zeros(FEATURES), persistent=False)
+
+    def forward(self, x):
+        if self.training:
+            x = x.mean(1)
+            self.center.lerp_(x.mean(0), 0.1)
+        return super().forward(x.reshape(len(x), FEATURES) - self.center)
+
+
+def test_a_model_with_unsaved_state_need_not_evaluate_a_training_batch():
+    x = torch.randn(60, FEATURES, generator=torch.Generator().manual_seed(0))
+    y = x[:, :CLASSES].argmax(1)
+    data = TensorDataset(torch.stack([x, x + 1], 1), y), TensorDataset(x, y)
+    result = train("ring", settings(steps=2), nodes=3, data=data, model=TwoViews)
+    assert result.model.center.any()
 
 
 class Growing(nn.Linear):

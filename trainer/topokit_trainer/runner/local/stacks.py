@@ -32,7 +32,7 @@ from topokit_trainer.common.parameters.untrained import (
 )
 from topokit_trainer.common.seeding import CPU, generator_states, seeded_global_rngs
 from topokit_trainer.common.torch_private import persistent_buffers
-from topokit_trainer.runner.local.calls import call_model, clone_tensors
+from topokit_trainer.runner.local.calls import call_model, clone_tensors, map_leaves
 from topokit_trainer.runner.local.copies import ModelCopier
 
 LossFunction = Callable[[Any, Tensor], Tensor]
@@ -94,20 +94,27 @@ def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | Non
 
 
 def _recomputed_buffers(names: Sequence[str], copier: ModelCopier, inputs: Any) -> tuple[str, ...]:
-    """Return those of the buffers that a first evaluation changes, and a second one does not, unlike a running mean."""
+    """Return those of the buffers that an evaluation computes from the sizes of its inputs.
+
+    A counter also depends on the number of passes, and a statistic on the values of the inputs or the weights.
+    """
     if not names:
         return ()
-    trial = copier.independent_copy()
-    trial.eval()
-
-    def changed_by_pass() -> set[str]:
-        before = {name: buffer.clone() for name, buffer in trial.named_buffers() if name in names}
-        call_model(trial, clone_tensors(inputs))
-        return {name for name, x in trial.named_buffers() if name in before and not _are_equal(before[name], x)}
-
-    first = changed_by_pass()
-    second = changed_by_pass()
-    return tuple(name for name in names if name in first and name not in second)
+    first = copier.independent_copy().eval()
+    second = copier.independent_copy().eval()
+    for parameter in second.parameters():
+        if parameter.requires_grad:
+            parameter.div_(2)
+    halved = map_leaves(lambda x: x / 2 if isinstance(x, Tensor) and x.is_floating_point() else x, inputs)
+    try:
+        call_model(first, clone_tensors(inputs))
+        for _ in range(2):
+            call_model(second, clone_tensors(halved))
+    except Exception:  # evaluations may need other inputs than training does, and errors of training are reported later
+        return ()
+    initial, once, twice = map(_untrained_tensors, (copier.template, first, second))
+    changed = [name for name in names if name in once and not _are_equal(initial[name], once[name])]
+    return tuple(name for name in changed if name in twice and _are_equal(once[name], twice[name]))
 
 
 def _updated_statistics(model: nn.Module) -> Iterator[str]:
