@@ -7,7 +7,7 @@ import pytest
 
 from topokit.errors import InputError
 from topokit_trainer.common.ranks import ancestors
-from topokit_trainer.common.ranks.exported import remove_inherited
+from topokit_trainer.common.ranks.exported import has_own_rank, remove_inherited
 from topokit_trainer.common.ranks.launchers import (
     Task,
     current_task,
@@ -200,6 +200,17 @@ def test_the_tasks_of_the_next_job_have_their_own_ranks_and_port(size, exports, 
         assert (task.rank, task.size) == (rank, size)
         assert given_port() == (29501 if exports else None)
         assert possible_hosts(task) == ["n2" if "MASTER_ADDR" in exports else "127.0.0.1"]
+
+
+def test_the_next_job_may_have_more_tasks_than_the_first_has_exported():
+    inherited = inherited_from(srun(0, 2) | {"WORLD_SIZE": "2"})
+    assert [task_with(inherited | srun(rank, 3, "3"))[1:3] for rank in range(3)] == [(0, 3), (1, 3), (2, 3)]
+    assert given_ranks() == 3
+
+
+def test_a_child_that_sets_a_world_size_of_one_does_not_join_with_its_parents_rank():
+    assert task_with(inherited_from(srun(1, 2)) | {"WORLD_SIZE": "1"}) is None
+    assert (has_own_rank(), given_ranks(), warning_on_separate_tasks()) == (False, 1, "")
 
 
 def test_the_next_job_keeps_the_port_that_the_user_had_set():

@@ -53,9 +53,15 @@ def has_own_rank() -> bool:
     if record is None or "RANK" not in os.environ:
         return "RANK" in os.environ
     # A new rank may equal the inherited one. Then another size, or a port in place of topokit's, shows that it is new.
-    has_new_size = os.environ.get("WORLD_SIZE") != record.size
+    has_new_size = os.environ.get("WORLD_SIZE") not in (record.size, "1")  # a size of 1 only keeps a process apart
     has_new_port = "MASTER_PORT" in record.variables and given("MASTER_PORT") is not None
     return given("RANK") is not None or has_new_size or has_new_port
+
+
+def inherited_size() -> str | None:
+    """Return the size of the group whose variables this process has inherited, if any."""
+    record = _inherited_record()
+    return None if record is None else record.size
 
 
 def is_inherited() -> bool:

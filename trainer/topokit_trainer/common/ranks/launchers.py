@@ -58,9 +58,12 @@ def given_ranks() -> int:
     """Return ``WORLD_SIZE``, or 1 if it is missing, or if it counts tasks of which this process is none."""
     if exported.has_own_rank():
         return int(os.environ.get("WORLD_SIZE", "1"))
-    if current_task() is None and (exported.is_inherited() or _launched_task() is not None):
+    given_size = exported.given("WORLD_SIZE")
+    if task := current_task():
+        return task.size if given_size else 1
+    if exported.is_inherited() or _launched_task() is not None:
         return 1
-    return int(exported.given("WORLD_SIZE") or "1")
+    return int(given_size or "1")
 
 
 def _launched_task() -> Task | None:
@@ -78,7 +81,8 @@ def _launched_task() -> Task | None:
     given_size = exported.given("WORLD_SIZE")
     # In a job that a task has submitted, one task cannot tell whether its RANK is new, and all must decide alike.
     has_rank = "RANK" in os.environ and not exported.is_inherited()
-    if given_size is not None and (has_rank or given_size != str(task.size)):
+    fitting_sizes = (str(task.size), exported.inherited_size())  # the submitting job may have exported its own size
+    if given_size is not None and (has_rank or given_size not in fitting_sizes):
         return None
     return task if task.size > 1 else None
 
