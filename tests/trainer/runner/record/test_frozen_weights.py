@@ -136,6 +136,27 @@ def test_the_same_model_resumes(tmp_path, model, change):
     assert len(caught) == (change is not None and model is not random_base)
 
 
+def with_marker(path):
+    """Return a model with a buffer that only marks its dtype and device, and whose value was never initialized."""
+    model = from_file(path)
+    model.register_buffer("marker", torch.tensor([float(path.with_name("garbage").read_text())]))
+    return model
+
+
+def test_a_buffer_of_one_value_that_differs_only_warns(base):
+    def run_until(steps):
+        base.with_name("garbage").write_text(str(steps))
+        config = settings(steps=steps, checkpoint_every=2, out=base.parent / "run")
+        return train("ring", config, nodes=3, data=blobs(), model=partial(with_marker, base))
+
+    run_until(2)
+    with pytest.warns(RuntimeWarning, match="the frozen tensor marker differs.*never initialized"):
+        assert run_until(4).final["step"] == 4
+    edit(base, "0.bias", torch.neg)
+    with pytest.raises(InputError, match=r"the frozen tensor 0\.0\.bias differs"):
+        run_until(6)
+
+
 def test_a_released_run_warns_of_another_base(base):
     run(base, 2)
     edit_hashes(base.parent / "run", as_released)

@@ -66,16 +66,22 @@ def require_same_frozen_weights(stored: StoredRun, frozen: Mapping[str, Tensor],
             f"{reason}; if so, pass --overwrite"
         )
         return
-    if never_changed := [name for name, stored_hash in differing.items() if stored_hash == initial.get(name)]:
+    never_changed = [name for name, stored_hash in differing.items() if stored_hash == initial.get(name)]
+    if weights := [name for name in never_changed if not _may_be_marker(frozen[name])]:
         raise InputError(
-            f"the frozen tensor {never_changed[0]} differs from that of the run in {stored.folder}; load the "
+            f"the frozen tensor {weights[0]} differs from that of the run in {stored.folder}; load the "
             "pretrained weights that the run began with, and seed those that are random, or pass another --out or "
             "--overwrite"
         )
-    if differing:
-        _warn_of_difference(
-            next(iter(differing)), stored, "training has changed it, and it starts again from its initial value"
-        )
+    if changed := [name for name in differing if name not in never_changed]:
+        _warn_of_difference(changed[0], stored, "training has changed it, and it starts again from its initial value")
+    elif never_changed:
+        _warn_of_difference(never_changed[0], stored, "it is unused and was never initialized")
+
+
+def _may_be_marker(tensor: Tensor) -> bool:
+    """Return whether this is a buffer of one value. Some models leave one uninitialized, and use only its dtype."""
+    return tensor.numel() == 1 and not isinstance(tensor, torch.nn.Parameter)
 
 
 def _warn_of_difference(name: str, stored: StoredRun, other_cause: str) -> None:
