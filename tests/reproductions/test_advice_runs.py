@@ -21,6 +21,8 @@ from advice_runs import (
 from paper_runs import changed, settings_of
 from reproduce_papers import RESULTS
 
+from topokit_trainer.runner.local.data import DEBIAN_FASHION_MNIST
+
 pytestmark = pytest.mark.integration
 
 STORED = AdviceResults(RESULTS, lambda single: pytest.fail(f"this run is not stored: {settings_of(single)}"))
@@ -129,6 +131,8 @@ def test_the_recommended_active_nodes_train_as_well_as_all_and_a_cheaper_topolog
 @pytest.mark.slow
 @pytest.mark.parametrize("regime", ["SGD, sorted", "AdamW, Dirichlet"])
 def test_a_stored_run_can_be_repeated(regime):
+    if not DEBIAN_FASHION_MNIST.is_dir():
+        pytest.skip("needs Debian's package dataset-fashion-mnist")
     method = named_methods("weights")["sensors: metropolis, corrected"]
     stored = STORED.tuned(method, regime)[0]
     repeated = trained(changed(method, **stored["settings"]))

@@ -60,9 +60,8 @@ def pairs_of_ids(pairs: Any, graph: Graph, links: Links) -> Any:
 
 def _has_only_nodes_of(other: Graph, graph: Graph) -> bool:
     """Return whether `graph` has all nodes of `other`. A node with another label shows that the numbering differs."""
-    return all(
-        node in graph and label in (None, graph.nodes[node].get("label")) for node, label in other.nodes(data="label")
-    )
+    labels: Iterable[tuple[Any, Any]] = other.nodes(data="label")
+    return all(node in graph and label in (None, graph.nodes[node].get("label")) for node, label in labels)
 
 
 def _named_by_ids(graph: Graph, id_of: Mapping[Any, Name]) -> Graph:
