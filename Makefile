@@ -55,7 +55,7 @@ docs: .venv/ready
 	$(BIN)/zensical build --clean --strict
 
 clean:
-	rm -rf .venv .venv-floors .venv-trainer-floors .venv-oldest .venv-oldest-torch .venv-newest .venv-peers .cache build dist demo demo-text *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-floors .venv-trainer-floors .venv-oldest .venv-oldest-torch .venv-newest .venv-peers .cache build dist demo *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 
 # Benchmarks and reproductions
 
@@ -242,5 +242,3 @@ overlay = $(BIN)/python -m venv --clear --without-pip $(1) \
 .venv-newest/ready: .venv/ready
 	$(call overlay,$(@D))
 	touch $@
-
-include tests/old-targets.mk

@@ -30,12 +30,7 @@ def commands(*arguments):
     [
         (["bench", "NAME=real-size", "OPTIONS=--layers 2"], "tests/benchmarks/bench_real_size.py --layers 2"),
         (["reproduce", "NAME=plans", "MNIST=a b", "TEXT=c"], 'reproduce_plans.py --mnist "a b" --text "c"'),
-        (["bench-elastic", "MNIST=unused", "TEXT=my plays"], 'bench_elastic.py --text "my plays"'),
         (["bench"], "bench_proofs.py"),
-        (["bench-gpu", "DEVICE=cpu"], "bench_gpu.py --device cpu"),
-        (["soak", "SECONDS=5"], "soak.py --seconds 5"),
-        (["fault-tests"], "-m slow tests/faults"),
-        (["demo-text", "TEXT=plays"], 'compare_language_model.py "plays" demo-text'),
         (["types"], "mypy"),
         (["integrations"], "--junitxml build/durations/integrations.xml"),
         (["rounding"], "test_released_files.py"),
@@ -46,8 +41,7 @@ def test_variables_reach_the_command(arguments, expected):
 
 
 def test_a_platform_without_the_pinned_pytorch_keeps_the_other_pins(tmp_path):
-    (tmp_path / "tests").mkdir()
-    for name in ("Makefile", "tests/old-targets.mk", "constraints.txt", "pyproject.toml"):
+    for name in ("Makefile", "constraints.txt", "pyproject.toml"):
         shutil.copy(ROOT / name, tmp_path / name)
     python = tmp_path / ".venv" / "bin" / "python"
     python.parent.mkdir(parents=True)
