@@ -102,17 +102,6 @@ def test_the_advice_for_one_way_links_leads_to_a_schedule(run):
     assert run(*DESIGN, "--for", "exact-mean", "--undirected").status != 0  # here, it can only ask for symmetry
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("command", ["analyze", "compare"])
-def test_idle_rounds_take_no_time_and_keep_the_hash_of_the_file(run, command):
-    run("design", "grid", "-n", 6, "--max-degree", 1, "--for", "exact-mean", "-o", "mean.json")
-    network = ("--bandwidth", "1Gbit/s", "--latency", "0ms", "--model-size", "125MB")  # one second per round
-    found = json.loads(run(command, "mean.json", "--rounds-per-step", 10, *network, "--json").stdout)
-    report = found[0] if command == "compare" else found
-    mean = Schedule.load("mean.json")
-    assert (report["hash"], report["seconds_per_step"]) == (mean.content_hash, pytest.approx(mean.period))
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("has_begun_the_mean", [True, False])
 def test_a_race_that_began_with_the_tree_continues_after_the_same_design(run, monkeypatch, has_begun_the_mean):

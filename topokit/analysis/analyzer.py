@@ -39,7 +39,6 @@ from topokit.names import Name, ScheduleLike, Source
 from topokit.registry import TOPOLOGIES, WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_argument_types, is_weighting_name
-from topokit.schedule.shortened import padded_to_step
 from topokit.skew import LabelCounts, LabelCountsLike, data_disagreement
 from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.decay_factors import DEFAULT_DECAY
@@ -236,7 +235,6 @@ def lazy_report(
     schedule: Schedule, name: str, seed: int, counts: LabelCounts | None, memory: float | None, rounds_per_step: int = 1
 ) -> Report:
     """Return the report of `analyze` without its hash. It computes most metrics only when they are read."""
-    schedule = padded_to_step(schedule, rounds_per_step)
     memory, memory_notes = choose_decay([schedule], memory)
     with prefixing_errors(name, ScheduleError):
         optimality = check_optimality(schedule)

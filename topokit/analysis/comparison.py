@@ -69,7 +69,6 @@ from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.notes import labelled_notes
-from topokit.schedule.shortened import padded_to_step
 from topokit.skew import LabelCounts, LabelCountsLike
 from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell, notes_on_rounds_per_step
@@ -426,8 +425,7 @@ class _RowBuilder(NamedTuple):
         return rows
 
     def _build_row(self, name: str, schedule: Schedule, failures: Mapping[str, Any], facts: Facts) -> Compared:
-        report = self._build_report(name, schedule, facts.label_counts)  # with the hash of the given rounds
-        schedule = padded_to_step(schedule, self.rounds_per_step)
+        report = self._build_report(name, schedule, facts.label_counts)
         cells = dict(failures)
         if failures:
             can_fail = isinstance(schedule.rule, Failing) and (facts.measured or any(failures.values()))
@@ -463,7 +461,7 @@ class _RowBuilder(NamedTuple):
         """Return a lazy report if columns were chosen, and otherwise a full one."""
         if self.chosen_columns:
             metrics = Metrics(
-                padded_to_step(schedule, self.rounds_per_step).rule,
+                schedule.rule,
                 seed=self.seed,
                 label_counts=counts,
                 memory=self.memory,

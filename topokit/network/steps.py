@@ -26,7 +26,6 @@ from topokit.network.model import Network
 from topokit.network.quantities import parse_seconds, parse_size
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
-from topokit.schedule.shortened import padded_to_step
 
 Waiting = Literal["mixer", "warm", "published"]
 
@@ -98,7 +97,6 @@ def seconds_per_step(
         raise InputError("several rounds per step cannot overlap with the computation; omit one of the two")
     size = parse_size(message_bytes, "the size of a message")
     node_seconds = parse_seconds(step_seconds, "the time of a step") / _checked_speeds(speeds, schedule.nodes)
-    schedule = padded_to_step(schedule, rounds_per_step)
     if schedule.trees is None and not isinstance(schedule.rule, Pairwise):
         rounds = [schedule.rule.phases(t) for t in measured_round_indices(schedule.rule)]
         clocks = StepTimeSimulator(network_in_schedule_order(schedule, network), rounds, size, waiting)

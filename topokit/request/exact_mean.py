@@ -66,8 +66,7 @@ class ExactMeanRecommendation(Recommendation):
     To train with Adam on different labels, add ``correct_drift=True`` to them.
 
     On given links, factors, merged groups and known sequences are listed only if they save rounds over the tree, and
-    not with ``fewest="messages"``. Their weights are nonnegative fractions. A step that is longer than their period is
-    filled with idle rounds, so it gives the mean too.
+    not with ``fewest="messages"``. Their weights are nonnegative fractions.
 
     Attributes
     ----------

@@ -199,12 +199,6 @@ def _select_round_indices(schedule: Schedule, rounds: Iterable[int] | None) -> l
     return indices
 
 
-def _is_one_period_in_order(schedule: Schedule, indices: list[int]) -> bool:
-    """Return whether the indices select each round of the period once, from its first round to its last."""
-    period = len(indices)
-    return period == schedule.period and [t % period for t in indices] == list(range(period))
-
-
 def _node_send_receive_lists(W: MixingMatrix, copies: int) -> list[dict[str, Any]]:
     """Return what each node keeps, receives and sends in one round, in the format of `to_send_receive`."""
     n = W.nodes // copies
@@ -266,8 +260,6 @@ def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
     provenance = {**schedule.provenance, "rounds": indices, "of": schedule.content_hash}
     if len(indices) != schedule.period:
         provenance.pop("optimality", None)  # it describes one period
-    if not _is_one_period_in_order(schedule, indices):
-        provenance.pop("replaces", None)  # only a whole exact mean may fill a step with idle rounds
     return Schedule.cyclic(
         [schedule.round(t) for t in indices],
         copies=schedule.copies,

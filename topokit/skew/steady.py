@@ -23,7 +23,6 @@ from topokit.kinds.faults import find_wrong_sum
 from topokit.kinds.steps import LazyMatrixProduct, check_rounds_per_step, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
-from topokit.schedule.shortened import padded_to_step
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.skew.decay_factors import DEFAULT_DECAY, MAX_DECAY
 from topokit.skew.disagreement import OWN_BIAS_SQUARED_NORM
@@ -142,7 +141,7 @@ def estimate_distance(
     check_decay(memory)
     check_rounds_per_step(rounds_per_step)
     if isinstance(schedule, Schedule):
-        rule = padded_to_step(schedule, rounds_per_step).rule
+        rule = schedule.rule
         names = schedule.names
     else:
         rule = schedule
@@ -216,7 +215,7 @@ def notes_on_rounds_per_step(schedules: Iterable[Schedule], rounds_per_step: int
     notes = []
     for schedule in schedules:
         designed_rounds = schedule.origin.rounds_per_step
-        rule = padded_to_step(schedule, rounds_per_step).rule
+        rule = schedule.rule
         why = why_mean_changes(rule, rounds_per_step, ROUNDS_OPTION_TEMPLATE)
         if isinstance(rule, Pairwise) and rounds_per_step > 1:
             notes.append(f"the rounds per step do not apply to {schedule.name}, whose rates set its averagings")

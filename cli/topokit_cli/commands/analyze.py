@@ -117,7 +117,6 @@ def analyze(
       topokit design --nodes 24 -o - | topokit analyze - --plot spectrum.png
     """
     from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss
-    from topokit.schedule.shortened import padded_to_step
 
     _check_output_files(plot, html)
     if goal is None and rounds_per_step > 1:
@@ -158,8 +157,7 @@ def analyze(
             out.status(f"hashing {label}")
             report = report.having(hash=schedule.content_hash)
         if hosts is not None:
-            padded = padded_to_step(placed, rounds_per_step)
-            prediction = topokit.network.predict(padded, hosts, network.model_size or "", report=report)
+            prediction = topokit.network.predict(placed, hosts, network.model_size or "", report=report)
             report = report.having(prediction=prediction)
         reports.append(with_node_loss(report, loss))
     form.show(ReportsResult(reports, schedules))

@@ -2,7 +2,6 @@
 
 from copy import deepcopy
 
-import pytest
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -11,7 +10,6 @@ from topokit_trainer.ddp import register_hook
 from topokit_trainer.gossip import GossipMixer
 
 from support.gossip.workers import rank
-from support.released.older import older_state
 
 STEPS = 8
 
@@ -58,22 +56,6 @@ def with_mixer(schedule, rounds, options):
             descend(model, optimizer, step)
             mixer.mix()
         states = deepcopy([part.state_dict() for part in (model, optimizer, mixer)])
-    return values_of(model)
-
-
-def with_changed_design(first, second):
-    """Train as an older release with one schedule and its rounds per step, and resume with another such pair."""
-    model, optimizer = model_and_optimizer()
-    state = None
-    for (schedule, rounds), steps in ((first, range(1)), (second, range(1, STEPS))):
-        mixer = GossipMixer(model, schedule, rounds_per_step=rounds, broadcast=state is None)
-        if state is not None:
-            with pytest.warns(RuntimeWarning, match="older release"):
-                mixer.load_state_dict(older_state(state))
-        for step in steps:
-            descend(model, optimizer, step)
-            mixer.mix()
-        state = deepcopy(mixer.state_dict())
     return values_of(model)
 
 

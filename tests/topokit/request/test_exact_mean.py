@@ -9,10 +9,9 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit import Schedule, analyze, recommend, steady_distance
+from topokit import Schedule, recommend
 from topokit.errors import GraphError, InputError
 from topokit.network import Link, Network
-from topokit.schedule.export import materialise
 
 from support.cases.exact_mean import CLUSTERS, EXACT_ROUNDS_FILE, GRAPHS, benchmark_graphs, rails, shuffled, torus
 
@@ -161,33 +160,6 @@ def test_an_added_one_way_link_costs_no_rounds():
     graph = nx.cycle_graph(8).to_directed()
     graph.add_edge(0, 2)
     assert exact_mean(graph, max_degree=1).best.rounds == 4
-
-
-def test_a_step_as_long_as_the_tree_is_analysed_as_exact():
-    best, tree = exact_mean("grid", 12, max_degree=1).candidates
-    assert (best.rounds, tree.rounds) == (6, 7)
-    loaded = Schedule.loads(best.schedule.dumps())
-    assert steady_distance(loaded, rounds_per_step=7) == analyze(loaded, rounds_per_step=7).steady_distance == 0
-    # Runs of topokit 0.12 are recognized by this hash, so the search for trees must keep its results.
-    assert list(loaded.origin.replaces.values()) == [
-        "sha256:96ccb1ac35f8f199ae4a1185a0c1a7ddf6597e83838440482a7734d07f3388c5"
-    ]
-
-
-def test_selected_rounds_of_a_shorter_mean_get_no_idle_rounds():
-    part = materialise(exact_mean("torus", 36, max_degree=1).best.schedule, range(5))
-    plain = Schedule.of(part.rule)
-    assert steady_distance(part, rounds_per_step=9) == pytest.approx(steady_distance(plain, rounds_per_step=9))
-
-
-def test_a_period_of_a_shorter_mean_gets_idle_rounds_only_from_its_first_round():
-    mean = exact_mean("grid", 12, max_degree=1).best.schedule
-    step = mean.period + 1
-    shifted = materialise(mean, range(1, step))
-    plain = Schedule.of(shifted.rule)
-    assert steady_distance(shifted, rounds_per_step=step) == pytest.approx(steady_distance(plain, rounds_per_step=step))
-    second_period = materialise(mean, range(mean.period, 2 * mean.period))
-    assert steady_distance(second_period, rounds_per_step=step) == pytest.approx(0, abs=1e-9)
 
 
 def test_an_even_ring_in_any_order_reaches_its_diameter_with_symmetric_rounds():

@@ -54,9 +54,8 @@ def test_other_sizes_and_fewer_peers_keep_the_tree(graph, peers):
 
 
 @pytest.mark.parametrize(("name", "peers"), [("exponential", 1), ("de-bruijn", None)])
-def test_a_step_as_long_as_the_tree_stays_exact(name, peers):
-    best, tree = recommend(name, 32, goal="exact-mean", max_degree=peers).candidates
+def test_a_step_of_one_period_is_exact(name, peers):
+    best = recommend(name, 32, goal="exact-mean", max_degree=peers).best
     loaded = Schedule.loads(best.schedule.dumps())
     assert loaded.period == 5
-    assert list(loaded.origin.replaces.values()) == [tree.schedule.content_hash]
-    assert steady_distance(loaded, rounds_per_step=tree.rounds) == pytest.approx(0, abs=1e-9)
+    assert steady_distance(loaded, rounds_per_step=5) == pytest.approx(0, abs=1e-9)

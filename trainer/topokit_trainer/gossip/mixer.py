@@ -69,8 +69,6 @@ class GossipMixer(Mixer[FixedGroup]):
     rounds_per_step : int
         The consecutive rounds of plain gossip in each call of `mix`. Each adds its bytes and its latency.
         Their product must preserve the mean; single rounds need not, unless messages are rounded or lost.
-        A designed exact mean that is shorter than its graph's ``tree-mean`` fills a longer step with idle rounds,
-        unless its period divides the step.
     outer : OuterStep or str, optional
         Take an outer step with momentum after each ``every`` local steps, as DiLoCo does. Pass an `OuterStep`, or the
         name of one of its methods, such as ``"gossip-isoloco"`` or ``"isotropic"``. Call `mix` after every step.

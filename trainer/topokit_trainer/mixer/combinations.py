@@ -17,7 +17,6 @@ from topokit.kinds.failing import Failing
 from topokit.names import Name, ScheduleLike, as_schedule, is_name
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
-from topokit.schedule.shortened import padded_to_step
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.common.averaging.channels import require_fixed_symmetric_graphs
 from topokit_trainer.common.averaging.period import find_exact_round_order
@@ -140,7 +139,6 @@ def combine(
         return _on_sites(topology, settings, is_replay=group == "replay")
 
     def require(schedule: Schedule, way: Way) -> None:
-        schedule = padded_to_step(schedule, settings.rounds_per_step)  # a single rank passes it as it is
         if schedule.kind == "teleport" and not has_optimizer:
             raise InputError(NEEDS_OPTIMIZER)
         require_compatible(settings, schedule.kind, along_trees=schedule.trees is not None, has_mesh=has_mesh)
@@ -160,7 +158,7 @@ def combine(
         way = _way_on_ranks(settings, along_trees=_is_along_trees(topology), has_mesh=has_mesh)
         example = _require_some_size(topology, way, require)
         return Combination(settings, way, kind=None if example is None else example.kind, example=example)
-    schedule = padded_to_step(as_schedule(topology, group), settings.rounds_per_step)
+    schedule = as_schedule(topology, group)
     if schedule.nodes != group:
         raise InputError(
             f"{schedule.name} has {schedule.nodes} nodes, but {group} ranks gossip, and each rank is one node; start "

@@ -14,7 +14,6 @@ from torch.optim import Optimizer
 from topokit.convergence.stability import step_amplifies_error
 from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
-from topokit.schedule.shortened import padded_to_step
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
 from topokit_trainer.common.ranks.world import World
@@ -138,7 +137,7 @@ class Assembly:
     reason: str
     notes: list[str]
     given: dict[str, str]  # names of the objects that the script passed
-    schedule: Schedule  # with --for-data or idle rounds, this differs from the schedule that was passed
+    schedule: Schedule  # with --for-data, this differs from the schedule that was passed
     fingerprint: Fingerprint  # empty if there is neither another rank nor a run folder to compare it with
     loss_name: str
 
@@ -200,7 +199,6 @@ def assemble(
     ``continues_run=False`` if the nodes are only measured, so that their frozen weights need not be a stored run's.
     """
     config = with_problem(config, given.problem)
-    schedule = padded_to_step(schedule, config.rounds_per_step)
     if config.problem:
         return _assemble_problem(schedule, config, world, given, algorithm)
     require_known_optimum(config)

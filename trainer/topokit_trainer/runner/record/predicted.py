@@ -18,7 +18,6 @@ from topokit.network.steps import Waiting
 from topokit.planner.exchanges import Exchanges
 from topokit.planner.timing import all_reduce_step
 from topokit.schedule import Schedule
-from topokit.schedule.shortened import padded_to_step
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_clock
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option
@@ -270,7 +269,6 @@ def _exchange_seconds(
         if exchange_count_metric(config) == "step":  # the gradients are averaged in each step
             return all_reduce_step(pause, ring_seconds, size) - pause
         return ring_seconds
-    schedule = padded_to_step(schedule, config.rounds_per_step)
     messages = bytes_per_node(schedule, 1).mean
     if not messages:
         return 0.0
