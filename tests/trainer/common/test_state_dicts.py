@@ -63,3 +63,37 @@ def test_a_run_stores_a_tied_weight_once(tmp_path):
 @pytest.mark.dist
 def test_a_sharded_tied_weight_is_gathered_once():
     assert run_ranks(gather_tied_shards, 2, timeout=120) == [(["0.weight", "1.weight"], 0.0)] * 2
+
+
+class Versioned(nn.Linear):
+    """Refuses a state dict without its version, as torchvision's MNASNet does."""
+
+    _version = 7
+
+    def _load_from_state_dict(self, state, prefix, metadata, *others):
+        assert metadata["version"] == self._version
+        super()._load_from_state_dict(state, prefix, metadata, *others)
+
+
+def test_the_average_keeps_the_versions_of_modules(tmp_path):
+    model = nn.Sequential(Versioned(2, 2))
+    mixer = GossipMixer(model, "ring")
+    mixer.save_average(tmp_path / "model.pt")
+    for state in (torch.load(tmp_path / "model.pt"), mixer.average_state_dict()):
+        assert state._metadata == model.state_dict()._metadata
+        model.load_state_dict(state)
+
+
+@pytest.mark.filterwarnings("ignore:Sparse")
+@pytest.mark.parametrize("layout", [torch.sparse_coo, torch.sparse_csr])
+def test_a_sparse_buffer_is_saved(tmp_path, layout):
+    model = nn.Linear(2, 2)
+    model.register_buffer("adjacency", torch.eye(2).to_sparse(layout=layout))
+    mixer = GossipMixer(model, "ring")
+    mixer.save_average(tmp_path / "model.pt")
+    with pytest.warns(RuntimeWarning, match="adjacency is sparse"):
+        mixer.save_average(tmp_path / "model.safetensors")
+    for name in ("model.pt", "model.safetensors.pt"):
+        saved = torch.load(tmp_path / name)["adjacency"]
+        assert saved.layout == layout
+        assert torch.equal(saved.to_dense(), torch.eye(2))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections import OrderedDict
 from collections.abc import Collection, Hashable
-from copy import deepcopy
+from copy import copy, deepcopy
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ WRAPPER_PREFIXES = re.compile(r"^module\.|_orig_mod\.")  # what DDP and torch.co
 def full_state_dict(model: nn.Module, without: Collection[str] = ()) -> dict[str, Any]:
     """Return a CPU copy of the state dict, omitting the keys in `without`. Sharded tensors are gathered.
 
-    Tied weights keep all their keys, and share one copy.
+    Tied weights keep all their keys, and share one copy. The result keeps the modules' versions in ``_metadata``.
 
     Examples
     --------
@@ -32,17 +33,20 @@ def full_state_dict(model: nn.Module, without: Collection[str] = ()) -> dict[str
     True
     """
     state = model.state_dict()
+    metadata = getattr(state, "_metadata", {})
     sharded: dict[str, Hashable] = {}
     if any(hasattr(value, "full_tensor") for value in state.values()):
         from torch.distributed.checkpoint.state_dict import get_model_state_dict
 
         state = get_model_state_dict(model)  # these keys lack the prefixes that DDP and torch.compile add
         without = {*without, *(WRAPPER_PREFIXES.sub("", name) for name in without)}
+        metadata = {WRAPPER_PREFIXES.sub("", f"{name}.").removesuffix("."): each for name, each in metadata.items()}
         # All ranks must gather the same tensors, and the addresses of empty shards would make them disagree.
         named = model.state_dict(keep_vars=True).items()
         sharded = {WRAPPER_PREFIXES.sub("", name): id(x) for name, x in named if isinstance(x, nn.Parameter)}
     copies: dict[Hashable, Any] = {}
-    result = {}
+    result: OrderedDict[str, Any] = OrderedDict()
+    result._metadata = metadata  # type: ignore[attr-defined]
     for name, value in state.items():
         if name not in without:
             identity = sharded.get(name) or identity_of(value)
@@ -62,7 +66,7 @@ def identity_of(value: Any) -> Hashable:
 def with_separate_tensors(state: dict[str, Any]) -> dict[str, Any]:
     """Return the result of `full_state_dict` with a copy for each further name of a tensor, as safetensors requires."""
     seen = set()
-    result = {}
+    result = copy(state)  # with its _metadata
     for name, value in state.items():
         is_repeated = isinstance(value, Tensor) and id(value) in seen
         result[name] = value.clone() if is_repeated else value
@@ -82,7 +86,8 @@ def _copy_to_cpu(value: Any) -> Any:
     whole: Tensor = value
     if hasattr(value, "full_tensor"):
         whole = value.full_tensor()
-    return whole.detach().to("cpu", copy=True).contiguous()
+    on_cpu = whole.detach().to("cpu", copy=True)
+    return on_cpu.contiguous() if on_cpu.layout == torch.strided else on_cpu
 
 
 def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
@@ -115,6 +120,8 @@ def _why_not_safetensors(state: dict[str, Any]) -> str | None:
     for name, value in state.items():
         if not isinstance(value, Tensor):
             return f"can hold only tensors, and {name} is a {type(value).__name__}"
+        if value.layout != torch.strided:
+            return f"can hold only dense tensors, and {name} is sparse"
     for dtype in {value.dtype for value in state.values()}:
         try:
             save({"probe": torch.empty(1, dtype=dtype)})
