@@ -25,8 +25,9 @@ ADAM_COST_NOTE = "the drift correction also mixes Adam's second moment, which ad
 def has_second_moment(optimizer: Optimizer, option: str) -> bool:
     """Return True for Adam and AdamW, and False for SGD. For other optimizers, raise `InputError` about `option`."""
     if not isinstance(optimizer, SGD | Adam | AdamW):
+        name = f"{type(optimizer).__module__}.{type(optimizer).__name__}"  # other libraries have an AdamW too
         raise InputError(
-            f"{option} needs SGD, Adam or AdamW from torch.optim, and got {type(optimizer).__name__}; use one of "
+            f"{option} needs SGD, Adam or AdamW from torch.optim, and got {name}; use one of "
             "these (for a wrapper, pass its inner optimizer), or remove the option"
         )
     return not isinstance(optimizer, SGD)
