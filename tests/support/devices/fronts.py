@@ -102,8 +102,7 @@ def with_a_failure(training, schedule="complete", **options):
             training.step(batch)
             if (step, training.number) == (3, 1):
                 training.model[0].weight.data.fill_(torch.nan)
-            if mixer.mix().replaced:
-                training.optimizer.state.clear()
+            mixer.mix()
     return training.averaged(mixer)
 
 

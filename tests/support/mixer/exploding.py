@@ -49,7 +49,6 @@ def train(mixer_options, explodes_at=(), steps=STEPS, resumes_at=None, overlaps=
             done = mixer.finish() if overlaps else None
             optimizer.step()
             if (done or mixer.mix()).replaced:
-                optimizer.state.clear()
                 found["replaced"].append(step)
         with mixer.averaged(), torch.no_grad():
             found["loss"] = float(loss_of(model.eval(), seed=10_000, size=512))

@@ -11,10 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
 
-from topokit_trainer.callbacks.fixed_ranks import FixedRanks
-from topokit_trainer.gossip import GossipMixer, Round
 from topokit_trainer.mixer.sampling import RandomStates
 
 from support.callbacks import example_script, hugging_face_workers, invariants, page_workers
@@ -129,19 +126,6 @@ def test_a_model_that_is_not_whole_on_every_rank_is_refused(found):
 @pytest.mark.dist
 def test_the_mixer_alone_loads_no_library():
     assert run_ranks(page_workers.libraries_beside_the_mixer, 1) == [[]]
-
-
-def test_optimizers_begin_anew_with_the_values_of_peers(monkeypatch):
-    parameter = torch.nn.Parameter(torch.ones(1))
-    optimizer = torch.optim.SGD([parameter], lr=0.1, momentum=0.9)
-    parameter.grad = torch.tensor([torch.nan])
-    optimizer.step()
-    driver = FixedRanks(torch.nn.Linear(1, 1), "ring", {}, lambda: {"optimizer": optimizer})
-    driver.end_step()
-    assert optimizer.state[parameter]
-    monkeypatch.setattr(GossipMixer, "mix", lambda self: Round(1, replaced=True))
-    driver.end_step()
-    assert not optimizer.state
 
 
 @pytest.mark.dist

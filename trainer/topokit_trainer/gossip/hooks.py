@@ -61,8 +61,7 @@ def gossip(
     -----
     A step that `torch.amp.GradScaler` skips on this rank, because its gradients are not finite, counts like any
     other step, since the peers still wait for this rank. The dummy step with which `torch.distributed.checkpoint`
-    initializes the optimizer's state does not count. Put other dummy steps in `GossipMixer.paused`. After
-    parameters with NaN or Inf are replaced, the optimizer's state is cleared.
+    initializes the optimizer's state does not count. Put other dummy steps in `GossipMixer.paused`.
 
     With TELEPORTATION, ranks that are not `GossipMixer.active` must call ``optimizer.step()`` too. They may skip the
     forward and backward passes.
@@ -91,9 +90,10 @@ def gossip(
     def around_step(stepping: Optimizer) -> None:
         if not _is_training_step(stepping):
             return
-        result = mixer.finish() if overlap else mixer.mix()
-        if result.replaced:
-            stepping.state.clear()  # the NaN, Inf or explosion has probably reached the optimizer's momentum too
+        if overlap:
+            mixer.finish()
+        else:
+            mixer.mix()
 
     with ExitStack() as hooks:
         hooks.callback(mixer._replica.training.end)

@@ -42,7 +42,7 @@ class Round:
         Root mean square distance of the ranks' parameters from their mean after the round, if it was requested.
     replaced : bool
         Whether this rank's parameters were replaced, because they had NaN or Inf values or their update had exploded.
-        The optimizer's state should then be cleared.
+        The mixer has then reset the state of the model's optimizers too.
     """
 
     number: int
@@ -155,6 +155,8 @@ class Mixer(Generic[G]):
         self._undone.before_round()
         self._clamped.before_round()
         run_round()
+        if self._group.replaced and self._replica.outer is None:  # with outer steps, the `Guard` has done so
+            self._replica.training.reset_optimizers()
         if self.rounds != rounds:
             self._undone.after_round()
             self._clamped.after_round()

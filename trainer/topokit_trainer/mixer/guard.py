@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.mixing.finite import CLEAR_OPTIMIZER_ADVICE, ROUNDS_UNTIL_SECOND_WARNING, finite_rows
+from topokit_trainer.common.mixing.finite import ROUNDS_UNTIL_SECOND_WARNING, finite_rows
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.rows import real_values, writable_view
 from topokit_trainer.common.parameters.untrained import Kind
@@ -31,7 +31,7 @@ class Guard:
     total : callable
         Returns the sum of a number over the shards of the model, so that their ranks come to one verdict.
     optimizers : sequence of Optimizer
-        The optimizers to reset, if they are known. A bad update has spoilt their momentum too.
+        The optimizers to reset, besides those that have stepped. A bad update has spoilt their momentum too.
 
     Attributes
     ----------
@@ -79,8 +79,7 @@ class Guard:
         self._outer.undo_update(self._replica.stacks(), row=0)
         self._replica.write_back()
         self._restore_buffers()
-        for optimizer in self._optimizers:
-            optimizer.state.clear()
+        self._replica.training.reset_optimizers(self._optimizers)
         self.streak += 1
         if self.streak in (1, ROUNDS_UNTIL_SECOND_WARNING):
             again = (
@@ -88,8 +87,7 @@ class Guard:
                 if self.streak == ROUNDS_UNTIL_SECOND_WARNING
                 else ""
             )
-            optimizers = ", and its optimizer is reset" if self._optimizers else f"; {CLEAR_OPTIMIZER_ADVICE}"
-            warn(f"{problem}{again}; it returns to its last outer step{optimizers}")
+            warn(f"{problem}{again}; it returns to its last outer step, and its optimizer is reset")
 
     # Buffers and frozen parameters that change, such as BatchNorm's statistics, are spoilt with the parameters.
 

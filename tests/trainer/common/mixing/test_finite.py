@@ -90,5 +90,5 @@ def test_a_rank_that_stays_nonfinite_gets_a_second_warning(recwarn):
         finite.record_check(torch.tensor([[False]]), number)
     first, second = (str(one.message) for one in recwarn if one.category is RuntimeWarning)
     assert "rank 3 are not finite in round 1 of gossip; peers ignore them" in first
-    assert "in round 10 of gossip, for the 10th time in a row; peers ignore them, and the mixer replaces" in second
+    assert "in round 10 of gossip, for the 10th time in a row, so" in second
     assert "this rank's steps are being lost" in second

@@ -22,7 +22,6 @@ from topokit_trainer.common.mixing.rounding import NO_ROUNDING, Rounding
 from topokit_trainer.common.mixing.rounds import RoundPlan
 
 ROUNDS_UNTIL_SECOND_WARNING = 10  # warn a second time after this many consecutive rounds with non-finite parameters
-CLEAR_OPTIMIZER_ADVICE = "call optimizer.state.clear() whenever mix() or finish() returns a Round with replaced=True"
 
 
 def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
@@ -148,16 +147,12 @@ class NonFiniteGuard:
                 self._warn_not_finite(check.round_number)
 
     def _warn_not_finite(self, round_number: int) -> None:
+        again = ""
         if self._nonfinite_streak == ROUNDS_UNTIL_SECOND_WARNING:
-            again = f", for the {ROUNDS_UNTIL_SECOND_WARNING}th time in a row"
-            state = "this rank's steps are being lost, because its optimizer's state is"
-        else:
-            again = ""
-            state = "the state of this rank's optimizer may be"
+            again = f", for the {ROUNDS_UNTIL_SECOND_WARNING}th time in a row, so this rank's steps are being lost"
         warn(
             f"the parameters of rank {self.rank} are not finite in round {round_number} of gossip{again}; peers "
-            f"ignore them, and the mixer replaces them with finite values; {state} corrupted too: "
-            f"{CLEAR_OPTIMIZER_ADVICE}"
+            "ignore them. If finite values remain elsewhere, the mixer takes those, and resets this rank's optimizer"
         )
 
     def mix_(

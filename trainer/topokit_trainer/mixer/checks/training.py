@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary, finalize, ref
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import Adagrad, Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from topokit_trainer.common.messages import warn
@@ -92,11 +92,17 @@ class Training:
         with self._lock:
             others = self._living()
             Training._all = [ref(each) for each in (*others, self)]
-            if Training._hook is None and (checks_are_on() or keeps_state or tensors.frozen):
-                Training._hook = _install_hook()
+            if checks_are_on() or keeps_state or tensors.frozen:
+                self._observe_steps()
         finalize(self, self._uninstall_after_last)
         for other in others:  # a script may keep its old mixer, and go on with a new one
             other._is_superseded |= not other._given.isdisjoint(self._given)
+
+    @classmethod
+    def _observe_steps(cls) -> None:
+        with cls._lock:
+            if cls._hook is None:
+                cls._hook = _install_hook()
 
     @classmethod
     def _living(cls) -> list[Training]:
@@ -160,6 +166,13 @@ class Training:
         # Iterate over a copy, because another thread's optimizer may step meanwhile.
         living = [(each, self._seen[each]) for key in self._seen.keyrefs() if (each := key()) is not None]
         return [each for each, seen in living if seen.last_call >= since and seen.key]
+
+    def reset_optimizers(self, others: Iterable[Optimizer] = ()) -> None:
+        """Clear the state of the model's optimizers and of `others`, because a bad update has reached it too."""
+        # Without the checks, no optimizer may be known yet. It then spoils one more round, and is reset after that.
+        self._observe_steps()
+        for optimizer in {*self.optimizers(), *others}:
+            _reset_state(optimizer)
 
     def idle(self, parameters: Iterable[nn.Parameter]) -> set[nn.Parameter]:
         """Return the parameters that are frozen, have a learning rate of 0, or are in no optimizer of this round."""
@@ -274,6 +287,13 @@ def changed_only_by_steps(tensors: ModelTensors, parameters: Iterable[nn.Paramet
 def held_by(optimizer: Optimizer) -> list[Tensor]:
     """Return the tensors in all parameter groups of an optimizer."""
     return [x for group in optimizer.param_groups for x in group["params"]]
+
+
+def _reset_state(optimizer: Optimizer) -> None:
+    optimizer.state.clear()
+    if isinstance(optimizer, Adagrad):  # older versions of PyTorch create its state only in the constructor
+        options = {name: optimizer.defaults[name] for name in ("initial_accumulator_value", "fused")}
+        optimizer.state.update(Adagrad(held_by(optimizer), **options).state)
 
 
 def _has_learning_rate(group: dict[str, Any]) -> bool:
