@@ -22,7 +22,7 @@ from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_por
 
 from support.elastic.sites import FOREVER
 from support.processes.ranks import in_turn, run_ranks
-from support.released import runs, trainers
+from support.released import protocols, runs, trainers
 from support.released.commits import LAST_RELEASE
 from support.released.reloaded import flatten_and_convert
 from support.released.resumed import resume_mixer
@@ -32,10 +32,23 @@ pytestmark = pytest.mark.integration
 
 # Leaves room for another order of sums. A lost momentum, error feedback or message changes results by 1e-3 or more.
 CLOSE = {"rel": 1e-4, "abs": 1e-5}
+NEAR = 0.25  # the relative distance that another compression may cause
 
 
 def releases_from(first):
     return RELEASES[RELEASES.index(first) :]
+
+
+def has_other_arithmetic(release, name):
+    """Return whether a run continues with other compressed or isotropic steps than those of its release."""
+    return release not in releases_from("53790fec") and any(word in name for word in ("int4", "auto", "sparse"))
+
+
+def assert_same_weights(found, expected, release, name, tolerance=CLOSE):
+    if has_other_arithmetic(release, name):  # the same cases of later releases show that all state is loaded
+        assert np.linalg.norm(np.subtract(found, expected)) < NEAR * np.linalg.norm(expected), (release, name)
+    else:
+        assert found == pytest.approx(expected, **tolerance), (release, name)
 
 
 def elastic_cases():
@@ -47,11 +60,14 @@ def elastic_cases():
 
 
 ELASTIC_CASES = list(elastic_cases())
+PROTOCOL_CASES = [(protocols.archive_of(commit), name) for commit in protocols.PROTOCOLS for name in protocols.CASES]
+REPLAYED = releases_from("53790fec")  # their logs have protocol 8 or a later one
 
 
 @pytest.fixture(scope="module")
 def stored(tmp_path_factory):
-    return {release: runs.unpack(release, tmp_path_factory.mktemp(release)) for release in RELEASES}
+    archives = [*RELEASES, *map(protocols.archive_of, protocols.PROTOCOLS)]
+    return {archive: runs.unpack(archive, tmp_path_factory.mktemp(archive)) for archive in archives}
 
 
 def read(path):
@@ -112,6 +128,10 @@ def test_an_interrupted_run_resumes(stored, release, name, tmp_path):
     assert steps == list(range(saved_at + 1, runs.STEPS + 1))
     assert [row["step"] for row in metrics] == list(range(0, runs.STEPS + 1, 6))
     expected = read(folder / f"{name}.json")
+    if has_other_arithmetic(release, name):
+        assert metrics[-1]["round"] == expected["round"]
+        assert metrics[-1]["loss"] == pytest.approx(expected["loss"], rel=0.05)
+        return
     for key in ("round", "loss", "train_loss", "consensus_distance", "bytes_sent_per_node"):
         # Equal nodes move apart by their amplified rounding errors; see `mixer_tolerance`.
         has_equal_nodes = key == "consensus_distance" and expected[key] == 0
@@ -151,12 +171,13 @@ def check_mixers(stored, ranks, *, repeated):
         for name in cases_of(release, MIXERS)
         if MIXERS[name][1] == ranks and (MIXERS[name][0] != release) == repeated
     ]
+    release_of = {stored[release] / "mixers": release for release in RELEASES}
     for rank, results in enumerate(run_ranks(in_turn, ranks, [(resume_mixer, *case) for case in cases])):
         for (name, folder, dtype), result in zip(cases, results, strict=True):
             expected = read(folder / f"{name}.{rank}.json")
             tolerance = mixer_tolerance(name, dtype, expected["weights"])
             assert result["rounds"] == expected["rounds"], folder / name
-            assert result["weights"] == pytest.approx(expected["weights"], **tolerance), folder / name
+            assert_same_weights(result["weights"], expected["weights"], release_of[folder], name, tolerance)
 
 
 @pytest.mark.dist
@@ -216,7 +237,7 @@ def test_a_trainers_checkpoint_resumes_an_elastic_run(stored, release, library, 
 
 
 @pytest.mark.parametrize(("site", "is_converted"), [("a", False), ("other", False), ("a", True)])
-@pytest.mark.parametrize(("release", "name"), ELASTIC_CASES)
+@pytest.mark.parametrize(("release", "name"), ELASTIC_CASES + PROTOCOL_CASES)
 def test_an_elastic_checkpoint_resumes(stored, release, name, site, is_converted, tmp_path):
     """Site a saved it among others, in the middle of a round; now one site continues alone."""
     folder = stored[release] / "elastic"
@@ -227,10 +248,10 @@ def test_an_elastic_checkpoint_resumes(stored, release, name, site, is_converted
     result = runs.run_site(name, file, site=site)
     assert result["batches"] == expected["batches"]
     assert result["rounds"] == expected["rounds"]
-    assert result["weights"] == pytest.approx(expected["weights"], **CLOSE)
+    assert_same_weights(result["weights"], expected["weights"], release, name)
 
 
-@pytest.mark.parametrize(("release", "name"), ELASTIC_CASES)
+@pytest.mark.parametrize(("release", "name"), ELASTIC_CASES + PROTOCOL_CASES)
 def test_an_elastic_log_is_read(stored, release, name, capsys):
     sites = ELASTIC[name][1]
     assert main(["sites", str(stored[release] / "elastic" / name)]) == 0
@@ -240,22 +261,33 @@ def test_an_elastic_log_is_read(stored, release, name, capsys):
     assert all(f"{site} finished" in shown for site in sites)
 
 
-def rounds_as_stored(folder, release, name):
+@pytest.mark.parametrize(
+    ("release", "protocol"),
+    [(THIRD, 1), (FOURTH, 3), ("beedcdc", 4), ("805568e", 5), ("elastic-d91614f", 6), ("elastic-63d21be", 7)],
+)
+def test_replay_refuses_an_earlier_protocol_and_names_its_version(stored, release, protocol, capsys):
+    assert main(["replay", str(stored[release] / "elastic" / "exact"), "--", runs.__file__, "exact"]) == 1
+    error = " ".join(capsys.readouterr().err.split())
+    assert f"protocol {protocol}," in error
+    assert "replay it with topokit 0.16.0" in error
+
+
+def rounds_as_stored(folder, name):
     """Return whether this process computes the bits that the case's log holds."""
     if name.startswith("exact"):
         return True
     # MKL computes the eigenvalues of isotropic steps. Only its compatible mode rounds alike on different processors.
-    if runs.is_isotropic(name) and (release == THIRD or os.environ.get("MKL_CBWR") != "COMPATIBLE"):
+    if runs.is_isotropic(name) and os.environ.get("MKL_CBWR") != "COMPATIBLE":
         return False
     return read(folder / f"{name}.a.json")["processor"] == runs.processor()
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize(("release", "name"), ELASTIC_CASES)
+@pytest.mark.parametrize(("release", "name"), [case for case in ELASTIC_CASES if case.values[0] in REPLAYED])
 def test_an_elastic_log_replays(stored, release, name, tmp_path):
     """Each site compares its parameters with the log at every round, bit for bit."""
     folder = stored[release] / "elastic"
-    if not rounds_as_stored(folder, release, name):
+    if not rounds_as_stored(folder, name):
         pytest.skip("a replay needs the rounding and the PyTorch that wrote the log")
     shutil.copy(folder / name / "a.jsonl", tmp_path / "log.jsonl")
     sites = ELASTIC[name][1]
@@ -265,7 +297,7 @@ def test_an_elastic_log_replays(stored, release, name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.dist
-@pytest.mark.parametrize("release", releases_from(THIRD))
+@pytest.mark.parametrize("release", REPLAYED)
 def test_the_command_replays_an_elastic_log(stored, release, capsys, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)  # the script imports `support`
     log = stored[release] / "elastic" / "exact"

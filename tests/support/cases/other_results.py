@@ -94,7 +94,7 @@ def resume_mixers():
         assert torch.equal(four_steps(model, mixer), expected), (schedule, options)
         assert unpacked(mixer.state_dict())["schedule file"] == unpacked(state)["schedule file"]
 
-    released = {key: value for key, value in older_state(state).items() if key != "schedule file"}
+    released = older_state(state)
     ring = design("ring", 3, weights="fmmc")
     for schedule, saved in ((ring.recording(topology="path"), state), (ring, released), ("path", released)):
         with pytest.raises(InputError, match="was saved with the schedule"):

@@ -23,6 +23,7 @@ from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.messages import logger
 from topokit_trainer.ddp import register_hook
 from topokit_trainer.gossip import GossipMixer, gossip, init_process_group
+from topokit_trainer.mixer.state_keys import unpacked
 from topokit_trainer.runner.assembly import Overrides
 from topokit_trainer.runner.asynchronous.worker import AsyncWorker
 from topokit_trainer.runner.ranks.process_group import open_world
@@ -193,14 +194,14 @@ def resumed():
 
     states = [None] * 4
     dist.all_gather_object(states, mixer_on(HOSTS).state_dict())
-    released = mixer_on(NODES).state_dict()
-    released["version"] = tuple(entry for entry in released["version"] if entry[0] != ("process",))
+    released = unpacked(mixer_on(NODES).state_dict()) | {"version": 2}
+    del released["process"]
     return {
         "same": error_of(mixer_on(HOSTS).load_state_dict, states[rank()]),
         "by node": error_of(mixer_on(NODES).load_state_dict, states[HOSTS.index(NODES[rank()])]),
         "by rank": error_of(mixer_on(NODES).load_state_dict, states[rank()]),
         "as before": error_of(mixer_on(NODES, node=HOSTS[rank()]).load_state_dict, states[rank()]),
-        "released": error_of(mixer_on(["oslo", "bonn", "lima", "rome"]).load_state_dict, released),
+        "released": error_of(mixer_on(HOSTS).load_state_dict, released),
         "released in order": error_of(mixer_on(HOSTS, node="by-rank").load_state_dict, released),
     }
 

@@ -1,12 +1,11 @@
 """Loops with several rounds per step that count, fail, or disagree."""
 
 from io import BytesIO
-from unittest import mock
 
 import torch
 from torch import nn
 
-from topokit_trainer.gossip import GossipMixer, initial_sync
+from topokit_trainer.gossip import GossipMixer
 
 from support.gossip.workers import rank, said
 
@@ -63,8 +62,3 @@ def resumed_with(before, after):
 
 def unequal(odd_rank):
     return said(lambda: mixer_of(rounds=1 if rank() == odd_rank else ROUNDS))
-
-
-def with_old_ranks():
-    with mock.patch.object(initial_sync, "UNLISTED", {}):
-        return said(lambda: mixer_of(rounds=1, correct_drift=True))

@@ -452,7 +452,7 @@ def _mistake(how: str) -> None:
     if how == "scales":  # as in an 8-bit layer of bitsandbytes; the codes are equal
         model[0].weight = nn.Parameter(torch.ones(8, 8, dtype=torch.int8), requires_grad=False)
         model[0].weight.SCB = torch.full((8,), 2.0 if other else 1.0)
-    topology = "ring" if other and how in ("schedule", "version") else "one-peer-exponential"
+    topology = "ring" if other and how == "schedule" else "one-peer-exponential"
     if how == "loaded too early":
         saved = GossipMixer(model, topology, broadcast=False).state_dict() | {"rounds": 7}
     with mock.patch.object(topokit, "__version__", "9.9" if other and how == "version" else "1.0"):

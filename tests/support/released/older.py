@@ -5,7 +5,6 @@ from pathlib import Path
 
 from topokit.schedule.recipe import without_recipe
 from topokit_trainer.compat.stored_runs import RULES_KEY
-from topokit_trainer.gossip.saved_schedule import OLDER_RUN_KEY
 from topokit_trainer.mixer.state_keys import unpacked
 
 
@@ -20,4 +19,5 @@ def as_older_release(folder):
 
 
 def older_state(state):
-    return {key: value for key, value in unpacked(state).items() if key != OLDER_RUN_KEY}
+    """Return a mixer's state as topokit 0.12 saved it, with only the hash and the name of its schedule."""
+    return {key: value for key, value in unpacked(state).items() if key != "schedule file"} | {"version": 2}

@@ -71,10 +71,9 @@ def test_the_messages_name_the_floors_and_the_pins(lightning_names):
         assert f"\n{library.name}=={library.newest}." in (ROOT / "constraints.txt").read_text()
 
 
-@pytest.mark.parametrize(("is_old_run", "divisor"), [(False, 4), (True, 1)])
-def test_an_old_trainer_divides_by_its_own_micro_batches_only_in_an_old_run(monkeypatch, is_old_run, divisor):
+def test_an_old_trainer_keeps_its_own_divisor(monkeypatch):
     monkeypatch.setattr("topokit_trainer.callbacks.private_names.version", lambda _: TRANSFORMERS.oldest)
     trainer = SimpleNamespace(args=SimpleNamespace(gradient_accumulation_steps=4))
     with ExitStack() as patches:
-        divide_loss_by(patches, trainer, 1, is_old_run=is_old_run)
-        assert trainer.args.gradient_accumulation_steps == divisor
+        divide_loss_by(patches, trainer, 1)
+        assert trainer.args.gradient_accumulation_steps == 4

@@ -12,7 +12,7 @@ from topokit.registry import TOPOLOGIES, topology
 from topokit.schedule.recipe import hash_of_inputs, with_recipe
 from topokit_trainer import train
 from topokit_trainer.compat.stored_schedules import match_stored_schedule
-from topokit_trainer.gossip.saved_schedule import OLDER_RUN_KEY, require_saved_schedule
+from topokit_trainer.gossip.saved_schedule import require_saved_schedule
 
 from support.cases.other_results import group_on
 from support.released.older import as_older_release
@@ -63,6 +63,3 @@ def test_only_a_partial_recipe_of_the_same_request_gets_a_guess(build, released_
     state = group_on(stored).state_dict()
     with pytest.raises(InputError, match="was saved with the schedule"):
         require_saved_schedule(state, asked)
-    del state[OLDER_RUN_KEY]
-    with pytest.warns(RuntimeWarning, match="did not record all inputs"):
-        assert require_saved_schedule(state, asked) == stored

@@ -30,7 +30,7 @@ from topokit_trainer.runner.schedules import ScheduleCache
 from support.cases import other_results
 from support.cases.other_results import group_on, lazier, other_result, released_result
 from support.processes.ranks import run_ranks
-from support.released.older import as_older_release, older_schedule, older_state
+from support.released.older import as_older_release, older_schedule
 
 pytestmark = pytest.mark.integration
 
@@ -213,18 +213,11 @@ def test_only_a_run_of_an_older_release_gets_a_guess_and_it_warns_each_time(desi
             train(designs[0], out=tmp_path, **TASK | {"steps": steps})
 
 
-def test_only_a_state_of_an_older_release_gets_a_guess_and_it_warns_each_time(designs):
+def test_a_state_names_the_way_to_its_own_schedule(designs):
     state = group_on(released_result(designs[0])).state_dict()
     with pytest.raises(InputError, match=r"schedule_from_state\(state\)"):
         group_on(designs[0]).load_state_dict(state)
     group_on(schedule_from_state(state)).load_state_dict(state)
-    state = older_state(state)
-    for _ in range(2):
-        mixer = group_on(designs[0])
-        with pytest.warns(RuntimeWarning, match="older release"):
-            mixer.load_state_dict(state)
-        state = mixer.state_dict()
-        assert schedule_from_state(state) == released_result(designs[0])
     with pytest.raises(InputError, match="only the name of its schedule, ring-4"):
         schedule_from_state(group_on(design("ring", 4)).state_dict())
 

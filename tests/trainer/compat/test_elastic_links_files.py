@@ -1,4 +1,4 @@
-"""Links files in elastic runs: in the checkpoints and logs of topokit 0.1."""
+"""Links files in elastic runs: in the checkpoints of topokit 0.1."""
 
 import pytest
 import torch
@@ -6,7 +6,6 @@ import torch
 from topokit.errors import InputError
 from topokit.network import Network
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.quorum.replay import REPLAY
 
 from support.released import runs
 
@@ -48,14 +47,3 @@ def test_a_new_checkpoint_is_refused_with_other_links():
     checkpoint = mixer_with(EACH_PAIR_ONCE).state_dict()
     with pytest.raises(InputError, match="links file"):
         mixer_with(EACH_PAIR_ONCE.replace("3Gbit", "4Gbit")).load_state_dict(checkpoint)
-
-
-def test_a_released_log_replays_with_the_released_placement(stored, monkeypatch):
-    def neighbors_of_a():
-        schedules = mixer_with(EACH_PAIR_ONCE)._group.participant._averagings.schedules
-        return set(schedules.all_weights(0, dict.fromkeys("abcd", 1))["a"])
-
-    assert neighbors_of_a() == {"c", "d"}
-    monkeypatch.setenv(REPLAY, str(stored / "exact"))
-    monkeypatch.setenv("TOPOKIT_SITE", "a")
-    assert neighbors_of_a() == {"b", "d"}  # as 7966dce places them

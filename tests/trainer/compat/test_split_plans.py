@@ -4,7 +4,7 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from topokit_trainer.compat.formats import upgrade_gossip_state
+from topokit_trainer.compat.formats import upgrade_split_plan
 from topokit_trainer.mixer.split.plan import Broadcast, SplitPlan
 from topokit_trainer.mixer.split.status import Measurements
 
@@ -45,7 +45,7 @@ EXPECTED = SplitPlan(
 
 
 def loaded(plan):
-    return SplitPlan.from_dict(upgrade_gossip_state({"version": 2, "split": {"plan": plan}})["split"]["plan"])
+    return SplitPlan.from_dict(upgrade_split_plan({"plan": plan})["plan"])
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,5 @@
 """Sites that stop averaging exact gradients: they compress them, or take local steps."""
 
-from unittest import mock
-
 import numpy as np
 import pytest
 import torch
@@ -21,7 +19,7 @@ from support.elastic.split import (
     slow_link,
     starts,
 )
-from support.elastic.threads import assert_replays, cut_stream, run_sites
+from support.elastic.threads import cut_stream, run_sites
 from support.mixer.split import Centre, targets
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -97,17 +95,6 @@ def test_a_run_changes_to_local_steps(then, tmp_path, capsys):
     for site in found.values():
         assert (site.mixer.way, site.mixer.every, site.step) == ("local", 3, 60)
         assert_allclose(site.last, by_equations(found.values(), first, 3, floor=0.43), rtol=0, atol=1e-12)
-
-
-def test_a_log_of_protocol_5_replays_without_the_floor_of_the_momentum(tmp_path):
-    with slow_link(latency=6):
-        with (
-            mock.patch("topokit_trainer.elastic.group.PROTOCOL", 5),
-            mock.patch("topokit_trainer.mixer.split.plan.MOMENTUM_FLOOR", 0.0),
-        ):
-            found = run_sites("ab", log=tmp_path, **LOCAL)
-        assert_replays(tmp_path, found, **LOCAL)
-    assert_allclose(found["a"].last, by_equations(found.values(), first_local_step(tmp_path), 3), rtol=0, atol=1e-12)
 
 
 def test_a_script_that_resumes_with_every_takes_local_steps(tmp_path):

@@ -80,7 +80,7 @@ def test_states_resume_on_their_own_nodes_only(core):
     for rank, errors in enumerate(core["resumed"]):
         assert [name for name, error in errors.items() if error] == ["by rank", "released"]
         assert f"TOPOKIT_NODE={HOSTS[rank]}" in errors["by rank"]
-        assert "TOPOKIT_NODE=by-rank" in errors["released"]
+        assert f"TOPOKIT_NODE={NODES[rank]}" in errors["released"]
 
 
 @pytest.fixture(scope="module")

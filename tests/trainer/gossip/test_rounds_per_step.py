@@ -63,7 +63,7 @@ class TestRanks:
         calls["adam"] = partial(drift.with_bad_batch, rounds_per_step=ROUNDS), nan, False
         calls |= {"idle": (several_rounds.with_nan, PAIRS, 1), "always": (several_rounds.with_nan, "ring", 12)}
         calls |= {"counted": (several_rounds.counted,), "behind": (several_rounds.behind, 10)}
-        return run_all(RANKS, calls | {"old": (several_rounds.with_old_ranks,)}, timeout=300)
+        return run_all(RANKS, calls, timeout=300)
 
     def test_they_equal_the_equations(self, found, problem):
         for case in MAIN + ONLY_ON_RANKS:
@@ -115,7 +115,6 @@ class TestRanks:
             ((3, 1), "rounds_per_step was 3 and is 1; use the settings of the saved run"),
             (("unequal", 0), "and 1 on rank 0. All ranks need the same"),
             (("unequal", 2), "rounds_per_step is 1 on rank 2"),
-            ("old", "install the same version everywhere"),
         ],
     )
     def test_all_ranks_refuse_another_number(self, found, name, text):

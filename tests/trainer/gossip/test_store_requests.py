@@ -8,7 +8,6 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from topokit import InputError
 from topokit_trainer.common.ranks.waits import wait_log, waiting
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip import coordinator as module
@@ -40,7 +39,7 @@ class CountingStore:
 def create_ranks(monkeypatch):
     """Create the coordinators of all ranks in this process. They share a store, and have no connections."""
 
-    def create(size, other_name=None):
+    def create(size):
         store = CountingStore()
         liveness = mock.Mock(address=None, **{"lost.return_value": [], "first_lost.return_value": None})
         monkeypatch.setattr(module, "Liveness", lambda *_: liveness)
@@ -48,7 +47,7 @@ def create_ranks(monkeypatch):
         monkeypatch.setattr(module, "torch_private", mock.Mock())
         monkeypatch.setattr(module, "timeout_of", lambda _: 60)
         monkeypatch.setattr(module, "reset_mailbox_and_gather", lambda _, steps: [steps])
-        monkeypatch.setattr(World, "gather", lambda _, name: [name, other_name or name])
+        monkeypatch.setattr(World, "gather", lambda _, own: [own, own])
         return store, [Coordinator(World(rank=rank, size=size, device=torch.device("cpu"))) for rank in range(size)]
 
     return create
@@ -112,14 +111,6 @@ def test_a_wait_for_one_rank_costs_the_same_among_4_and_256(create_ranks, name):
         return store.counts["requests"], counts[-1]["keys"] - counts[1]["keys"]  # two polls read the keys of all ranks
 
     assert requests_and_later_keys(256) == requests_and_later_keys(4)
-
-
-def test_a_rank_with_an_older_version_is_seen_without_stamps(create_ranks):
-    store, (rank, _) = create_ranks(2, other_name="0123abcd null")
-    counts_by_poll(store, lambda: meet(rank), lambda: store.multi_set(["note meeting 0", "note meeting 1"], ["a", "b"]))
-    assert rank.collect("meeting") == ["a", "b"]
-    with pytest.raises(InputError, match="rank 1 has ended"):
-        counts_by_poll(store, lambda: join(rank), lambda: store.set("ended 1", "0"))
 
 
 @pytest.mark.parametrize(("absent", "max_requests"), [([], 3), ([77], 26)])

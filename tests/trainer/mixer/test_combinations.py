@@ -142,10 +142,8 @@ def test_one_rank_checks_a_schedule_and_its_compressor():
         combine("one-peer-exponential", compressed, 1)
 
 
-def test_sites_use_a_topology_wherever_it_exists_and_old_logs_replay_without_it():
+def test_sites_use_a_topology_wherever_it_exists():
     assert [schedule_of("petersen", sites).name for sites in (9, 10)] == ["euclid-9", "petersen-10"]
-    assert schedule_of("petersen", 10, protocol=4).name == "euclid-10"
-    assert combine("teleportation", Settings.of(None, "noloco", None, split_batch=True), "replay").way == "round"
 
 
 def test_each_site_says_once_that_its_topology_is_replaced(capsys):

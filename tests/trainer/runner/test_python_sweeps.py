@@ -316,7 +316,7 @@ def as_stored_by_0_10(folder, *, was_resumed):
     """Remove what 0.11 has added to a run's folder. Resuming writes the new settings again."""
     for file in folder.glob("checkpoints/*/run.json"):
         header = json.loads(file.read_text())
-        del header["progress"]["constants"], header["progress"]["link_groups"]
+        del header["progress"]["constants"]
         file.write_text(json.dumps(header))
     settings = json.loads((folder / "config.json").read_text())
     del settings[VERSION_KEY], settings[RULES_KEY]
@@ -339,6 +339,5 @@ def test_further_seeds_correct_the_drift_like_the_stored_ones(tmp_path, was_resu
     as_stored_by_0_10(tmp_path / "a-seed0", was_resumed=was_resumed)
     sweep({"a": swaps, "b": swaps}, seed=[0, 1], **task)
     assert [stored_progress(name)["constants"]["drift"] for name in ("a-seed1", "b-seed1")] == [old, new]
-    assert [stored_progress(name)["link_groups"] for name in ("a-seed1", "b-seed1")] == [1, None]
     sweep({"a": swaps}, seed=[0, 1], overwrite=True, **task)
     assert stored_progress("a-seed1")["constants"]["drift"] == new

@@ -109,7 +109,6 @@ class SplitSteps:
                 "GradientAccumulationScheduler or StochasticWeightAveraging"
             )
         source.length = int(trainer.num_training_batches)  # after limit_train_batches
-        source.pads_old_runs = False
         source.profile = self._profile
         scaler = _scaler_of(trainer.precision_plugin)
         source.loss_scale = None if scaler is None else scaler.get_scale

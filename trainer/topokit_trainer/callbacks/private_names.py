@@ -116,13 +116,11 @@ def mark_step(trainer: Any, *, is_skipped: bool) -> None:
     TRANSFORMERS.set(trainer.optimizer, _is_overflow=is_skipped)
 
 
-def divide_loss_by(patches: ExitStack, trainer: Any, batches: int, *, is_old_run: bool = False) -> None:
+def divide_loss_by(patches: ExitStack, trainer: Any, batches: int) -> None:
     """Set the number of batches by which the Trainer divides a loss that is not already a mean over the step."""
     # Older versions divide by gradient_accumulation_steps even in a shorter step, on one machine too.
     if TRANSFORMERS.has(trainer, "current_gradient_accumulation_steps"):
         TRANSFORMERS.replace(patches, trainer, "current_gradient_accumulation_steps", batches)
-    elif is_old_run:  # a run of topokit 0.3 takes the mean over this rank's own micro-batches
-        TRANSFORMERS.replace(patches, trainer.args, "gradient_accumulation_steps", batches)
 
 
 def skip_in_mean_loss(trainer: Any, steps: int) -> None:

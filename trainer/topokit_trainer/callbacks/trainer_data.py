@@ -35,7 +35,7 @@ class TrainerData:
 
     def __init__(self, trainer: Any, patches: ExitStack, options: Mapping[str, Any], *, as_site: bool) -> None:
         self.loader: SharedLoader | None = None
-        self.split = SplitSteps(trainer, patches, as_site=as_site) if options.get("split_batch") else None
+        self.split = SplitSteps(trainer, patches) if options.get("split_batch") else None
         self.steps_per_epoch = 0
         self._trainer = trainer
         self._patches = patches

@@ -33,13 +33,12 @@ class SplitSteps:
     _step: Step
     _count_tokens: Callable[[list[Any]], tuple[list[Any], Any]]
 
-    def __init__(self, trainer: Any, patches: ExitStack, *, as_site: bool) -> None:
+    def __init__(self, trainer: Any, patches: ExitStack) -> None:
         self.loss: float | None = None
         self._trainer = trainer
         self._items_left = 0
         self._is_profiling = False
-        # Every rank counts the tokens of the whole step. In a run of topokit 0.3, a site's ranks added their own.
-        self._old_runs_add_tokens = as_site and trainer.args.average_tokens_across_devices
+        # Every rank counts the tokens of the whole step.
         TRANSFORMERS.replace(patches, trainer.args, "average_tokens_across_devices", False)
         TRANSFORMERS.wrap(patches, trainer, "get_batch_samples", self._batches_of_step)
         TRANSFORMERS.wrap(patches, trainer, "training_step", self._training_step)
@@ -63,7 +62,6 @@ class SplitSteps:
         own = [item for item in islice(items, self._items_left) if not _is_left_out(item)]
         assert self._source.step is not None
         self._step = self._source.step
-        self._trainer.args.average_tokens_across_devices = self._old_runs_add_tokens and self._step.is_of_old_run
         batches, tokens = self._count_tokens(own + self._step.load_others())
         if own and tokens is None:
             self._source.counts_tokens = False
@@ -92,7 +90,7 @@ class SplitSteps:
             # The step multiplies the gradient by the fraction again, as it must for a model that ignores the tokens.
             tokens = None if num_items_in_batch is None else num_items_in_batch * step.fraction
             with ExitStack() as patches:
-                private_names.divide_loss_by(patches, self._trainer, step.batches, is_old_run=step.is_of_old_run)
+                private_names.divide_loss_by(patches, self._trainer, step.batches)
                 step.record([training_step(model, inputs, tokens)])
         self._items_left -= 1
         if self._items_left:

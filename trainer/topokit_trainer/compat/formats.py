@@ -4,10 +4,16 @@
 0.1.0   `GossipMixer` states of version 1; elastic checkpoints without a rank; logs of protocol 1
 0.2.0   `GossipMixer` states of version 1; elastic checkpoints with settings as text; logs of protocols 2 and 3
 0.3.0   elastic checkpoints with hashes of quantized weights, or with a topology that is now refused; logs of protocol 4
+0.3.0   split batches without the state of their sampler
 0.4.0   plans of a split batch without a phase
+0.9.0   `GossipMixer` states without the number of their process
+0.10.0  drift corrections without their scale and gain
+0.12.0  `GossipMixer` states with only the hash and the name of their schedule
+0.16.0  `GossipMixer` states of version 2; elastic checkpoints without a version
 ======  ================================================================================================================
 
-A field that an old log lacks has a default in `SiteReport`.
+Each row names the last release that wrote such files. Their runs continue with today's arithmetic and trees. A field
+that an old log lacks has a default in `SiteReport`.
 """
 
 from __future__ import annotations
@@ -20,21 +26,26 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from topokit.convergence.drift import drift_rule
 from topokit.errors import InputError, count
-from topokit.network import Network
-from topokit.network.measurements import MIRRORED_LINKS_NOTE
 from topokit.network.strategies import LOCAL
+from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.mixer.agreement import Description, short_hash
-from topokit_trainer.mixer.combinations import combine
+from topokit_trainer.mixer.combinations import combine, way_on_sites
 from topokit_trainer.mixer.description import quantized_parameters
 from topokit_trainer.mixer.fingerprints import digest, plain_tensors
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.sampling import RandomStates
 from topokit_trainer.mixer.settings import EVERY, Settings, check_resumed, outer_values
 
+GOSSIP_STATE_VERSION = 3
+ELASTIC_CHECKPOINT_VERSION = 1
+OLDEST_REPLAYED_PROTOCOL = 8
 LINKS_FILE_KEY = "links file"
 MAX_DIFFERING_CODE_FRACTION = 1e-3  # the fraction of a quantized tensor that another kernel may round differently
 RENAMED_VERSION_1_SETTINGS = {
@@ -46,12 +57,55 @@ RENAMED_VERSION_1_SETTINGS = {
 }
 
 
-def upgrade_gossip_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Convert the state of a `GossipMixer`, except for the entry ``"outer"``; see `upgrade_outer_state`."""
-    if state.get("split"):
-        state = state | {"split": _upgrade_split_plan(state["split"])}
-    if state.get("version", 1) > 1:
+def upgrade_gossip_state(
+    state: dict[str, Any], schedule: Schedule | None, settings: Settings, world: World
+) -> dict[str, Any]:
+    """Convert the state for a `GossipMixer` with these arguments. Its entry ``"outer"`` needs `upgrade_outer_state`."""
+    version = state.get("version", 1)
+    if version > GOSSIP_STATE_VERSION:
+        raise InputError(f"the mixer's state has version {version}; load it with the newer topokit that saved it")
+    if version == GOSSIP_STATE_VERSION:
         return state
+    if version == 1:
+        state = _upgrade_version_1(state)
+    rank = state.get("rank", world.process)  # the ranks played the nodes in order
+    state = {"rank": rank, "process": rank, "schedule file": None} | state
+    state["settings"] = {"correct_drift": False, "rounds_per_step": 1} | state["settings"]
+    if settings.split_batch:
+        state["split"] = _upgrade_split(state, world.size)
+    if schedule is not None:
+        state["schedule"] = _hash_to_continue_with(state, schedule)
+        if settings.correct_drift and state.get("drift") and "rule" not in state["drift"]:
+            rule = drift_rule(schedule.rule, schedule.name, scale_weights=settings.scale_weights)
+            state["drift"] = state["drift"] | {"rule": rule.to_dict() | {"scale_weights": settings.scale_weights}}
+    return state
+
+
+def _hash_to_continue_with(state: dict[str, Any], own: Schedule) -> str | None:
+    """Return the hash of `own` if it takes the place of the state's schedule, and otherwise the stored hash."""
+    stored: str | None = state["schedule"]
+    if own.has_hash(stored):
+        return own.content_hash
+    cannot_be_rebuilt = not state["schedule file"] and state.get("began before 0.14", True)
+    if not cannot_be_rebuilt or state["name"] != own.name:
+        return stored
+    warn(
+        f"an older release saved the state with other weights or links, {state['name']}, and it holds only their "
+        f"hash. Solvers and searches differ between processors and versions, so the run continues with this "
+        f"mixer's {own.name}; check that its graph and its options are those of the saved run"
+    )
+    return own.content_hash
+
+
+def _upgrade_split(state: dict[str, Any], ranks: int) -> dict[str, Any]:
+    """Return the entry ``"split"``. A run of 0.3 has only speeds. It goes on with local steps, and a new sampler."""
+    if state.get("split"):
+        return upgrade_split_plan(state["split"])
+    speeds = state.get("speeds") or [1.0] * ranks
+    return {"paces": [[speed, 0] for speed in speeds], "plan": None, "order": None}
+
+
+def _upgrade_version_1(state: dict[str, Any]) -> dict[str, Any]:
     settings = {RENAMED_VERSION_1_SETTINGS.get(name, name): value for name, value in state.get("settings", {}).items()}
     missing: dict[str, Any] = {
         "name": None,
@@ -64,7 +118,7 @@ def upgrade_gossip_state(state: dict[str, Any]) -> dict[str, Any]:
     return missing | state | {"parameters": settings.pop("parameters", None), "settings": settings}
 
 
-def _upgrade_split_plan(state: dict[str, Any]) -> dict[str, Any]:
+def upgrade_split_plan(state: dict[str, Any]) -> dict[str, Any]:
     """Convert the entry ``"plan"``. Phases that 0.4 stored alike, such as "train" and "calibrate", continue alike."""
     old = state.get("plan")
     if old is None or "phase" in old:
@@ -110,17 +164,15 @@ def upgrade_outer_state(state: dict[str, Any], outer: OuterSteps) -> dict[str, A
     return state | {"under way": exchange}
 
 
-def recorded_averaging(protocol: int, network: Network | None) -> tuple[Network | None, bool]:
-    """Return the links by which a recorded run has placed its sites, and whether it has gossiped with every method.
-
-    With protocol 1, diloco was gossip on the complete graph. A links file that lists each pair once had no reverse
-    links, so no placement was found.
-    """
-    if protocol > 1:
-        return network, False
-    if network is not None and MIRRORED_LINKS_NOTE in network.notes:
-        return None, True
-    return network, True
+def require_replayable(protocol: int, current_protocol: int) -> None:
+    """Raise `InputError` if a run of that elastic protocol has computed other bits than this version would."""
+    if protocol < OLDEST_REPLAYED_PROTOCOL:
+        raise InputError(
+            f"the log has rounds of protocol {protocol}, whose arithmetic this version no longer has; replay it with "
+            "topokit 0.16.0. 'topokit sites' still shows the log, and the run's checkpoints still resume"
+        )
+    if protocol > current_protocol:
+        raise InputError(f"the log has rounds of protocol {protocol}; replay it with the newer topokit that wrote it")
 
 
 def upgrade_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own: Description) -> dict[str, Any]:
@@ -128,11 +180,19 @@ def upgrade_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own
 
     Raise `InputError` if the checkpoint does not fit, because its tensors cannot be converted then.
     """
+    version = checkpoint.get("version", 0)
+    if version > ELASTIC_CHECKPOINT_VERSION:
+        raise InputError(f"the checkpoint has version {version}; load it with the newer topokit that saved it")
+    if version == ELASTIC_CHECKPOINT_VERSION:
+        return checkpoint
+    checkpoint = {"plan": None, "order": None, "shard": None} | checkpoint
+    if replica.settings.split_batch and checkpoint["order"] is None:
+        checkpoint["order"] = RandomStates.seeded().dumps()  # each site converts its own file, and all must agree
     if "description" in checkpoint:
         description = checkpoint["description"]
         settings = _replace_refused_topology(description["settings"], replica.settings, own)
         checkpoint = checkpoint | {"description": description | {"settings": settings}}
-        return _drop_old_quantized_hashes(_upgrade_split_plan(checkpoint), replica, own)
+        return _drop_old_quantized_hashes(upgrade_split_plan(checkpoint), replica, own)
     assert replica.tensors.model is not None
     assert replica.outer is not None
     settings = _replace_refused_topology(_parse_text_settings(checkpoint["settings"], own), replica.settings, own)
@@ -155,7 +215,7 @@ def _replace_refused_topology(saved: dict[str, Any], settings: Settings, own: De
     """Replace a topology that sites no longer accept by this site's, if sites average in the same way on both."""
     before = saved["topology"]
     current = str(own.settings["topology"])
-    if before == current or combine(before, settings, "replay").way != combine(current, settings, "replay").way:
+    if before == current or way_on_sites(before, settings) != way_on_sites(current, settings):
         return saved
     try:
         combine(before, settings, "sites")

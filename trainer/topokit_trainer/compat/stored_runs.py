@@ -60,10 +60,6 @@ class Rules:
         """Whether ``--compress-by model`` compresses each of the optimizer's groups separately."""
         return self.release not in RELEASES[RELEASES.index("0.14") :]
 
-    def link_groups(self, ranks: int) -> int | None:
-        """Return the number of groups in `GivenLinks`, or None if each node is its own group."""
-        return {"0.9": 1, "0.10": ranks}.get(self.release)
-
 
 CURRENT_RULES = Rules(RELEASES[-1])
 
@@ -100,9 +96,9 @@ def _predates_0_10(settings: Mapping[str, Any]) -> bool:
     return "node" not in settings  # 0.10 added this setting
 
 
-def unsaved_link_groups(settings: Mapping[str, Any], ranks: int) -> int:
-    """Return the number of groups in `GivenLinks` for a checkpoint of `ranks` ranks that does not store it."""
-    return 1 if _predates_0_10(settings) else ranks
+def upgrade_progress(progress: Mapping[str, Any]) -> dict[str, Any]:
+    """Drop the entries of a checkpoint's progress that selected the arithmetic and the trees of earlier releases."""
+    return {key: value for key, value in progress.items() if key not in ("arithmetic", "unscaled", "link_groups")}
 
 
 def averaged_local_layers(first_metrics: Mapping[str, Any], shared_bytes: int, algorithm: str) -> bool:

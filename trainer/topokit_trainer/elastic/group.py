@@ -15,7 +15,6 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.network import Network
-from topokit_trainer.common.averaging.arithmetic import MERGED_PAIRS_ARITHMETIC, UNSCALED_ARITHMETIC
 from topokit_trainer.common.messages import logger
 from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.compat import flattened, formats
@@ -29,15 +28,7 @@ from topokit_trainer.elastic.protocol.sync import SiteSync
 from topokit_trainer.elastic.quorum.lighthouse import PATIENCE, Lighthouse
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
-from topokit_trainer.elastic.quorum.reports import (
-    EXACT_PAIRS,
-    LOCKSTEP,
-    OBSERVING,
-    PROTOCOL,
-    SCALED,
-    VOTING,
-    SiteReport,
-)
+from topokit_trainer.elastic.quorum.reports import PROTOCOL, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.access import Access
 from topokit_trainer.elastic.site.description import (
@@ -112,13 +103,6 @@ class SiteGroup(Group):
         averagings = self._averagings(tensors, settings)
         alone = QuorumMembers(Quorum([identity]), self.site, self.ranks, mixing_device(tensors.device), None)
         self._replica = SiteReplica(tensors, master_weights, settings, averagings.of(alone, 1, settings.compressor))
-        if self._replay and self._replay.protocol < OBSERVING:
-            self._replica.use_old_rules()
-            self._replica.has_momentum_floor = False
-        if self._replay and self._replay.protocol < EXACT_PAIRS:
-            self._replica.outer.arithmetic = (
-                UNSCALED_ARITHMETIC if self._replay.protocol < SCALED else MERGED_PAIRS_ARITHMETIC
-            )
         self.state = RunState(self._replica, objects)
         self._plateau = PlateauWatch(objects)
         self.queue = BatchQueue(self.state, self.site, self.ranks)
@@ -154,10 +138,7 @@ class SiteGroup(Group):
 
     def _averagings(self, tensors: ModelTensors, settings: Settings) -> QuorumAveragings:
         options = self._options
-        protocol = self._replay.protocol if self._replay else PROTOCOL
-        network, always_gossips = formats.recorded_averaging(protocol, options.network)
-        gossips = options.gossips or always_gossips
-        return QuorumAveragings(options.topology, settings, network, tensors, gossips=gossips, protocol=protocol)
+        return QuorumAveragings(options.topology, settings, options.network, tensors, gossips=options.gossips)
 
     @property
     def rounds(self) -> int:
@@ -206,15 +187,14 @@ class SiteGroup(Group):
 
     def _begin_split(self) -> None:
         """Prepare the state of a split batch, in case that this site begins the run."""
-        if self.share is None or (self._replay and self._replay.protocol < LOCKSTEP):
+        if self.share is None:
             return
         self.state.order = self.ranks.first(RandomStates.current().dumps())
         if self._replica.settings.adapts:
             self.state.plan = SplitPlan(first=self.state.position.step)
 
     def _note_initial_buffers(self) -> None:
-        # Up to protocol 3, joining sites got all buffers.
-        if not self.state.history and not (self._replay and self._replay.protocol < VOTING):
+        if not self.state.history:
             self._replica.initial_buffers = self._replica.unsaved_fingerprints()
 
     def leave(self, error: BaseException | None) -> None:
@@ -381,6 +361,7 @@ class SiteGroup(Group):
         if is_training and loaded is not None and loaded.peek() is not None:
             self._follow_loaded()
         checkpoint = {
+            "version": formats.ELASTIC_CHECKPOINT_VERSION,
             **self.state.saved(),
             **self.participant.saved(training=is_training),
             "shard": self._replica.tensors.shard(),
@@ -402,7 +383,7 @@ class SiteGroup(Group):
         state = formats.upgrade_elastic_checkpoint(unpacked(state, "history"), self._replica, own)
         saved = Description.model_validate(state["description"])
         require_fitting_checkpoint(saved, own)
-        self._replica.tensors.require_shard(state.get("shard"))
+        self._replica.tensors.require_shard(state["shard"])
         if not self._replay:
             self._note_initial_buffers()
             self.participant.admission.describe(saved)

@@ -177,7 +177,7 @@ class ElasticMixer(Mixer[SiteGroup]):
             outer = "auto"  # both arguments are about local steps
         settings = Settings.of(every, outer, compressor, split_batch)
         replayed = os.environ.get(REPLAY)
-        combination = combine(topology, settings, "replay" if replayed else "sites")
+        combination = combine(topology, settings, "sites")
         options = SiteOptions(
             name=site_name(None if replayed else site),
             topology=topology,

@@ -68,7 +68,6 @@ MAX_SHARED_VALUES = 16
 MAX_STEP_DESCRIPTIONS = 256  # the number of a rank's last steps whose descriptions are kept, for the same reason
 MIN_POLL_SECONDS = 1e-3  # the pause between two polls of the store doubles from this value
 MAX_POLL_SECONDS = 0.1
-STAMPS_MARK = "+"  # begins the name of a rank that writes the stamps of `RankTexts`
 
 
 class StepCounters(NamedTuple):
@@ -125,13 +124,10 @@ class Coordinator:
         self.liveness = Liveness(world.rank, timeout_of(world))
         self.world = replace(world, liveness=self.liveness)
         self.overlapped = 0
-        # The store may hold keys of other mixers, and of an earlier attempt, so rank 0 chooses a unique prefix. Ranks
-        # with topokit 0.11 or earlier take part in this all-gather too, and send no address.
-        names = world.gather(f"{STAMPS_MARK}{uuid4().hex} {json.dumps(self.liveness.address)}")
+        # The store may hold keys of other mixers, and of an earlier attempt, so rank 0 chooses a unique prefix.
+        names, addresses = zip(*world.gather((uuid4().hex, self.liveness.address)), strict=True)
         self._store = PrefixStore(f"topokit gossip {names[0]}", torch_private.default_store())
-        has_older_ranks = not all(name.startswith(STAMPS_MARK) for name in names)
-        self._texts = RankTexts(self._store, world.rank, world.size, has_older_ranks=has_older_ranks)
-        addresses = [json.loads(name.partition(" ")[2] or "null") for name in names]
+        self._texts = RankTexts(self._store, world.rank, world.size)
         self.liveness.connect(addresses, self._store, world.group)
         self._counters = StepCounters()
         self._joins = 0

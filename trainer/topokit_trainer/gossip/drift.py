@@ -263,4 +263,4 @@ class CorrectedGroup(GossipGroup):
             copy_each_(self._correction.stacks, saved["stacks"])
             self._moments.load_unsaved_moments(saved["relayed"])
             self._rates = {(number, index): rate for number, index, rate in saved["rates"]}
-            self._scaled_rounds.load_rule(saved.get("rule"))
+            self._scaled_rounds.load_rule(saved["rule"])

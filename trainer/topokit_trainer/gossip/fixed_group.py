@@ -7,9 +7,8 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from typing import Any
 
-from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.assignment import BY_RANK, NODE_ENV_VARIABLE, node_name
+from topokit_trainer.common.assignment import NODE_ENV_VARIABLE, node_name
 from topokit_trainer.common.averaging.engine import RoundUnderWay, TrafficCounts
 from topokit_trainer.common.compression.function import arguments_of_function
 from topokit_trainer.common.outer import OuterSteps
@@ -17,19 +16,16 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.compat import formats
 from topokit_trainer.gossip.saved_schedule import (
-    OLDER_RUN_KEY,
     SCHEDULE_FILE_KEY,
-    began_in_older_release,
     file_to_save,
     require_saved_schedule,
     schedule_of_state,
-    with_rounds_of_shorter_mean,
 )
 from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.mixer.agreement import plain
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.mixer.settings import UNLISTED, check_resumed
+from topokit_trainer.mixer.settings import check_resumed
 
 
 class FixedGroup(Group):
@@ -49,7 +45,6 @@ class FixedGroup(Group):
     rounds = 0
     under_way: RoundUnderWay | OuterSteps | None = None
     share: RankShare | None
-    _began_in_older_release = False
 
     def __init__(self, world: World, schedule: Schedule | None, replica: Replica) -> None:
         self.world = world
@@ -125,11 +120,10 @@ class FixedGroup(Group):
     def state_dict(self) -> dict[str, Any]:
         """Return the counters, and what a mixer must have in common with this one to load them."""
         state: dict[str, Any] = {
-            "version": 2,
+            "version": formats.GOSSIP_STATE_VERSION,
             "schedule": None if self.schedule is None else self.schedule.content_hash,
             "name": None if self.schedule is None else self.schedule.name,
             SCHEDULE_FILE_KEY: self._schedule_file,
-            OLDER_RUN_KEY: self._began_in_older_release,
             "settings": self._given_settings.values(),
             "steps": self.steps,
             "rounds": self.rounds,
@@ -145,17 +139,12 @@ class FixedGroup(Group):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume from the result of `state_dict`."""
-        if not {"schedule", "steps", "rounds", "compressed"} <= state.keys():
-            raise InputError("the state does not come from GossipMixer.state_dict()")
-        state = formats.upgrade_gossip_state(state)
         schedule = require_saved_schedule(state, self.schedule)
-        state = with_rounds_of_shorter_mean(state, schedule, self._given_settings.rounds_per_step)
-        check_resumed(UNLISTED | state["settings"], UNLISTED | self._given_settings.values())
+        check_resumed(state["settings"], self._given_settings.values())
         check_resumed(state.get("compressor arguments", {}), self._compressor_arguments)
         if schedule is not None and schedule != self.schedule:
             self._switch_schedule(schedule)
         self._load_tensors(state)
-        self._began_in_older_release = began_in_older_release(state)
         self.steps = state["steps"]
         self.rounds = state["rounds"]
         if self.share is not None:
@@ -167,12 +156,7 @@ class FixedGroup(Group):
         schedule = self.schedule
         if schedule is None or schedule_of_state(state, schedule) is None:
             return ""
-        if "process" not in state and world.order:
-            return (
-                "the state was saved by topokit 0.9 or earlier, in which the ranks played the nodes in order; to "
-                f"resume that way, set {NODE_ENV_VARIABLE}={BY_RANK}, or pass node={BY_RANK!r}"
-            )
-        if state.get("process") != world.process or state["rank"] == world.rank:
+        if state["process"] != world.process or state["rank"] == world.rank:
             return ""
         saved_node = node_name(schedule, state["rank"])
         own_node = node_name(schedule, world.rank)

@@ -29,7 +29,6 @@ from topokit_trainer.mixer.description import (
 )
 from topokit_trainer.mixer.fingerprints import digests, plain_tensors
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.mixer.settings import UNLISTED
 
 
 class OverwrittenWeights(NamedTuple):
@@ -74,7 +73,7 @@ def verify_and_assign_nodes(
         "choice of the way to split the batch": settings.adapts,
         "scale_weights": settings.scale_weights,
     }
-    schedule, claims = verify_across_ranks(world, schedule, replica, UNLISTED | settings.values() | options, node)
+    schedule, claims = verify_across_ranks(world, schedule, replica, settings.values() | options, node)
     for group in shard_groups(*replica.tensors.parameters):  # the other shards raise the same errors
         shards = world_of(group, world.device)
         of_shards = shards.gather(claims)
@@ -99,37 +98,29 @@ def verify_across_ranks(
     if settings.get("broadcast"):  # it leaves out quantized weights, so they must agree already
         own.tensors |= quantized_forms(tensors)
         own.quantized = quantized_fingerprints(tensors)
-    schedule_identity = (schedule.content_hash, schedule.name, topokit.__version__)
     world = world.in_process_order()
-    everyone = world.gather((schedule_identity, own, Claim.of(schedule, node)))
-    schedules, descriptions, claims = map(list, zip(*everyone, strict=True))
-    if len({version for _, _, version in schedules}) == 1:  # an older version would not take part
-        schedule, claims = agree_on_schedule(schedule, claims, world.rank, world.gather)
-        schedules = [(claim.rounds, *identity[1:]) for claim, identity in zip(claims, schedules, strict=True)]
-    _require_same_schedule(schedules)
+    identity = (schedule.content_hash, schedule.name, topokit.__version__)
+    everyone = world.gather((identity, own, Claim.of(schedule, node)))
+    identities, descriptions, claims = map(list, zip(*everyone, strict=True))
+    _, names, versions = zip(*identities, strict=True)
+    _require_same_version(versions)
+    schedule, claims = agree_on_schedule(schedule, claims, world.rank, world.gather)
+    _require_same_schedule([(claim.rounds, name) for claim, name in zip(claims, names, strict=True)])
     _require_same_model_and_settings(descriptions)
-    if settings.get("correct_drift") or settings.get("rounds_per_step", 1) > 1:
-        _refuse_old_versions(descriptions)
     return schedule, claims
 
 
-def _refuse_old_versions(everyone: Sequence[Description]) -> None:
-    for rank, description in enumerate(everyone):
-        if "rounds_per_step" not in description.settings:
+def _require_same_version(versions: Sequence[str]) -> None:
+    for rank, version in enumerate(versions):
+        if version != versions[0]:
             raise InputError(
-                f"rank {rank} has topokit 0.10 or earlier, which lacks rounds_per_step=, and scales the weights "
-                "differently for correct_drift=True; install the same version everywhere"
+                f"rank {rank} has topokit {version}, rank 0 has {versions[0]}; install the same version everywhere"
             )
 
 
-def _require_same_schedule(everyone: Sequence[tuple[str, str, str]]) -> None:
-    first_hash, first_name, first_version = everyone[0]
-    for rank, (own_hash, name, version) in enumerate(everyone):
-        if own_hash != first_hash and version != first_version:
-            raise InputError(
-                f"rank {rank} has topokit {version}, rank 0 has {first_version}, and they disagree on the schedule "
-                f"{first_name}; install the same version everywhere, or use one schedule file on all ranks"
-            )
+def _require_same_schedule(everyone: Sequence[tuple[str, str]]) -> None:
+    first_hash, first_name = everyone[0]
+    for rank, (own_hash, name) in enumerate(everyone):
         if own_hash != first_hash:
             raise InputError(
                 f"rank {rank} has the schedule {name}, and rank 0 has {first_name} with other links or weights; use "

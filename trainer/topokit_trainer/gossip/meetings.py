@@ -35,10 +35,7 @@ class Purpose(IntEnum):
 
 
 class Request(NamedTuple):
-    """What a rank asks of a meeting. `sample` is the argument of `GossipMixer.consensus_distance`.
-
-    Ranks exchange pickles of this class, so renaming it would break runs that mix versions of topokit.
-    """
+    """What a rank asks of a meeting. `sample` is the argument of `GossipMixer.consensus_distance`."""
 
     purpose: Purpose
     sample: int | None = None

@@ -503,8 +503,7 @@ class GossipMixer(Mixer[FixedGroup]):
         The next step warns if the model or the optimizer was not saved with this state. The averaged model is accepted.
 
         If a solver or a search now gives another result for the same graph and options, the mixer continues with the
-        saved schedule. A state of topokit 0.12 or earlier does not hold it, so the mixer warns and keeps its own.
-        If the request has changed, `topokit_trainer.gossip.schedule_from_state` returns the schedule that continues.
+        saved schedule. If the request has changed, `topokit_trainer.gossip.schedule_from_state` returns that schedule.
 
         Raises
         ------
@@ -512,7 +511,7 @@ class GossipMixer(Mixer[FixedGroup]):
             If the state is not from a `GossipMixer`, or was saved with another node, model, schedule, outer step,
             compressor or ``rounds_per_step``.
         """
-        state = self._state_format.unpack(state)
+        state = self._state_format.unpack(state, self._group.schedule, self._group.world)
         if refusal := self._group.node_mismatch_message(state):
             raise InputError(refusal)
         super().load_state_dict(state)
@@ -520,7 +519,7 @@ class GossipMixer(Mixer[FixedGroup]):
         share = self._group.share
         averages_gradients = share is not None and share.sync.is_on
         ranks_are_equal = share is not None and averages_gradients and not share.left_out
-        is_own_state = state.get("rank") in (None, self._group.world.rank)
+        is_own_state = state["rank"] == self._group.world.rank
         if self._checkpoints is not None:
             # A state of step 0 fits any weights, and ranks that average gradients may get those of another rank.
             fits_any_weights = not state["steps"] or averages_gradients
@@ -529,7 +528,7 @@ class GossipMixer(Mixer[FixedGroup]):
                 saved_with = state.get("saved with")
             self._checkpoints.load_state_dict(saved_with, state["steps"])
         if not (is_own_state or ranks_are_equal):
-            warn(OTHER_RANK_WARNING.format(rank=self.rank, other=state.get("process", state["rank"])))
+            warn(OTHER_RANK_WARNING.format(rank=self.rank, other=state["process"]))
 
     # For trainer callbacks
 

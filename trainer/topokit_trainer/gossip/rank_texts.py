@@ -19,16 +19,12 @@ class _Reading(NamedTuple):
 
 
 class RankTexts:
-    """Writes this rank's texts, and reads those of all ranks.
+    """Writes this rank's texts, and reads those of all ranks."""
 
-    Ranks with topokit 0.12 or earlier write only their own keys. With `has_older_ranks`, each poll reads all of these.
-    """
-
-    def __init__(self, store: Any, rank: int, size: int, *, has_older_ranks: bool) -> None:
+    def __init__(self, store: Any, rank: int, size: int) -> None:
         self._store = store
         self._rank = rank
         self._size = size
-        self._has_older_ranks = has_older_ranks
         self._write_numbers = count()
         self._readings: dict[str, _Reading] = {}  # since this rank's last write
 
@@ -43,7 +39,7 @@ class RankTexts:
         """Return the texts of all ranks. If one is missing, `wait` for it, or return None."""
         stamp = None
         last = self._readings.get(name)
-        if last is not None and not self._has_older_ranks:  # the first poll often succeeds, and needs no stamp
+        if last is not None:  # the first poll often succeeds, and needs no stamp
             stamp = self._store.compare_set(f"stamp of {name}", "", "")  # unlike get, it waits for no missing key
             if stamp == last.stamp:
                 return last.texts
@@ -61,9 +57,6 @@ class RankTexts:
 
     def read_last_rounds(self) -> dict[int, int]:
         """Return the last round of each rank that has ended in good order."""
-        if self._has_older_ranks:
-            ended = [rank for rank in range(self._size) if self._store.check([f"ended {rank}"])]
-            return {rank: int(self._store.get(f"ended {rank}")) for rank in ended}
         if not self._store.check([LAST_ROUNDS_KEY]):
             return {}
         entries = [entry.split(b":") for entry in self._store.get(LAST_ROUNDS_KEY).split()]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from topokit.convergence.drift import DriftRule, drift_rule, legacy_drift_rule
+from topokit.convergence.drift import DriftRule, drift_rule
 from topokit.convergence.stability import Scaling, cause_of_divergence, overlap_scaling
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundEngine
@@ -37,14 +37,11 @@ class ScaledRounds:
         assert self.drift is not None
         return self.drift.to_dict() | {"scale_weights": bool(self._settings.scale_weights)}
 
-    def load_rule(self, saved: dict[str, Any] | None) -> None:
-        """Restore the result of `saved_rule`, unless ``scale_weights`` has changed. Up to topokit 0.10, it is None."""
-        if saved is None:
-            self.drift = legacy_drift_rule(self._schedule.rule, scale_weights=self._settings.scale_weights)
-        elif saved["scale_weights"] == self._settings.scale_weights:
-            self.drift = DriftRule.from_dict(saved)
-        else:
+    def load_rule(self, saved: dict[str, Any]) -> None:
+        """Restore the result of `saved_rule`, unless ``scale_weights`` has changed."""
+        if saved["scale_weights"] != self._settings.scale_weights:
             return
+        self.drift = DriftRule.from_dict(saved)
         scale = self.drift.scaling.scale
         if scale != self._engine.scale:
             self._log_on_rank_0(

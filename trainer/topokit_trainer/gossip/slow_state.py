@@ -12,12 +12,9 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.compressed import CompressedRounds
 from topokit_trainer.common.averaging.engine import RoundEngine
-from topokit_trainer.common.averaging.given_links import GivenLinks
-from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.mixing.finite import finite_rows
-from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.waits import format_ranks
 from topokit_trainer.compat import formats
 from topokit_trainer.mixer.checkpoints import NOT_LOADED
@@ -177,7 +174,6 @@ class SlowState:
             "parameters": self.layout(),
             "compressed": None if self.compressed is None else self.compressed.state_dict(),
             "outer": None if replica.outer is None else replica.outer.state_dict(),
-            "along links": self._engine.given_links is None,
             "loaded": None if loaded is None else [stack.to("cpu", copy=True) for stack in loaded],
         }
 
@@ -201,7 +197,6 @@ class SlowState:
             check_resumed({"model": state["parameters"]}, {"model": self.layout()})
         self.is_new = True
         if replica.outer is not None:
-            self._restore_link_choice(replica.outer, state)
             replica.outer.load_state_dict(formats.upgrade_outer_state(state["outer"], replica.outer))
             # Compressors such as sign also change the padding between parameters. The model's state dict lacks the
             # padding, so restore it here, or it would count as an outer gradient.
@@ -212,17 +207,6 @@ class SlowState:
             replica.loaded.resume(state["loaded"])
         else:  # a state from step 0 has no training history, so it can be combined with any weights
             replica.loaded.restart()
-
-    def _restore_link_choice(self, outer: OuterSteps, state: dict[str, Any]) -> None:
-        """Continue with the trees that the run began with. Before topokit 0.10, they ignored a graph's links."""
-        engine = self._engine
-        along_links = state.get("along links", "process" in state)
-        if along_links:
-            engine.given_links = None
-        else:
-            engine.given_links = GivenLinks(self._schedule, groups=1)
-        if isinstance(outer.averaging, TreeMean) and self._schedule.trees is None and self._world.routes is not None:
-            self._rebuild_from(self._replica.rows.gather())
 
     def _require_same_method(self, state: dict[str, Any]) -> None:
         """Check that a state has the same parts as this mixer, even if it records no settings."""

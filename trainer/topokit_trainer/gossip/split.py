@@ -40,7 +40,6 @@ class RankShare(BatchShare):
     """With local steps, divides each round's samples by the ranks' paces in the round before."""
 
     last_step = 0
-    is_old_run = False
     random_states: RandomStates | None = None  # those of rank 0 when the run first requested batches
 
     def __init__(self, world: World, replica: Replica, counter: Callable[[], int]) -> None:
@@ -70,7 +69,7 @@ class RankShare(BatchShare):
                 f"split_batch=True divides a batch of {load.batch} among {self._world.size} ranks, but each rank needs "
                 f"at least {least} per step; use a larger batch or fewer ranks, or pass by_step=True to loader()"
             )
-        if self.random_states is None and not self.is_old_run:
+        if self.random_states is None:
             self.random_states = RandomStates.loads(everyone[0][2])
             # The script of one machine seeds all ranks alike. They would add the same noise to their samples.
             if self._world.process and torch.equal(self.random_states.of_torch, torch.get_rng_state()):
@@ -107,7 +106,7 @@ class RankShare(BatchShare):
         if not self._counts and self.load is not None:
             load = self.load
             paces = [pace._replace(batch=load.batch, least=load.least) for pace in self._paces]
-            all_steps = self.is_old_run or not load.is_flexible
+            all_steps = not load.is_flexible
             self._counts = divide(load.batch * len(self._round()), len(self._round()), paces, all_steps=all_steps)
         return self._counts
 
@@ -123,7 +122,7 @@ class RankShare(BatchShare):
             members = self.sync.plan.counts
             return self._world.size / len(members) if self.name in members else 0.0
         assert self.load is not None
-        return 1.0 if self.is_old_run else self._world.size * samples / self.load.batch
+        return self._world.size * samples / self.load.batch
 
     # Local steps
 
@@ -171,7 +170,7 @@ class RankShare(BatchShare):
     def _advise_by_step(self) -> None:
         """Warn if the run would be clearly faster without a rank, to which its loop must give samples."""
         load = self.load
-        if load is None or load.is_flexible or self.is_old_run or self.step < WARM_UP:
+        if load is None or load.is_flexible or self.step < WARM_UP:
             return
         seconds = step_seconds(self._paces, divide(load.batch, 1, self._paces, all_steps=True))
         possible = step_seconds(self._paces, divide(load.batch, 1, self._paces))
@@ -192,17 +191,14 @@ class RankShare(BatchShare):
             "paces": [list(pace) for pace in self._paces],
             "plan": None if plan is None else asdict(plan),
             "order": None if self.random_states is None else self.random_states.dumps(),
-            "is old": self.is_old_run,
         }
         return {"speeds": [pace.speed for pace in self._paces], "split": split}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of `state_dict`. A run of topokit 0.3 has only speeds, and continues with local steps."""
-        speeds = state.get("speeds") or [1.0] * self._world.size
-        split = state.get("split") or {"paces": [[x, 0] for x in speeds], "plan": None, "order": None, "is old": True}
+        """Restore the result of `state_dict`."""
+        split = state["split"]
         self._paces = [Pace(*pace) for pace in split["paces"]]
         self._counts = []
-        self.is_old_run = split["is old"]
         self.random_states = None if split["order"] is None else RandomStates.loads(split["order"])
         plan = None if split["plan"] is None else SplitPlan.from_dict(split["plan"])
         if plan is not None and plan.way != LOCAL and self._world.size > 1:

@@ -161,7 +161,7 @@ class SplitGroup(GossipGroup):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume. The script's own number of local steps replaces one that the run has chosen."""
-        plan = (state.get("split") or {}).get("plan")
+        plan = state["split"]["plan"]
         if plan and plan["every"] and not self._given_settings.adapts:
             settings = state["settings"] | {EVERY: plan["every"]}
             split = state["split"] | {"plan": plan | {"every": self._given_settings.every}}
@@ -169,7 +169,7 @@ class SplitGroup(GossipGroup):
         super().load_state_dict(state)
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
-        saved = (state.get("split") or {}).get("plan")
+        saved = state["split"]["plan"]
         self._follow_plan(None if saved is None else SplitPlan.from_dict(saved))
         super()._load_tensors(state)
 

@@ -1,7 +1,7 @@
 """The keys of `GossipMixer.state_dict`.
 
-They depend only on the mixer's arguments, and every file since topokit 0.5 has them. Do not add any, or
-``torch.distributed.checkpoint`` refuses the stored files. A new entry of a state needs no key, because it is packed.
+They depend only on the mixer's arguments, and the stored files have them. Do not add or remove any, or
+``torch.distributed.checkpoint`` cannot load those files. A new entry of a state needs no key, because it is packed.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from topokit.errors import InputError
-from topokit_trainer.compat import flattened
+from topokit.schedule import Schedule
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.compat import flattened, formats
 from topokit_trainer.gossip.split import name_of
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.state_keys import KEPT, MOVED, Keys, is_excerpt, packed, unpacked
@@ -52,6 +54,7 @@ class StateFormat:
             keys["followed"] = {"leader": KEPT}
             keys["updates"] = {"recent": KEPT, "longest": KEPT}
         if "split" in state:
+            state = state | {"split": state["split"] | {"is old": False}}  # nothing reads it, but its key must stay
             keys["split"] = _keys_of_kind(("paces", "order", "is old"), KEPT) | {"plan": self._keys_of_plan()}
         if any(map(state.get, SHARD_SPECIFIC_KEYS)):
             state = state | {"shard": self._replica.tensors.shard()}
@@ -88,16 +91,20 @@ class StateFormat:
             "measured": _keys_of_kind(MEASUREMENT_KEYS, MOVED),
         }
 
-    def unpack(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Return the state that the group loads."""
+    def unpack(self, state: dict[str, Any], schedule: Schedule | None, world: World) -> dict[str, Any]:
+        """Return the state that the group with this schedule and world loads."""
         self._step_without_messages = None
         whole = unpacked(state, "version")
+        if not {"schedule", "steps", "rounds", "compressed"} <= whole.keys():
+            raise InputError("the state does not come from GossipMixer.state_dict()")
         self._replica.tensors.require_shard(whole.get("shard"))
-        if not is_excerpt(state, "version"):
-            return flattened.restore_empty_dicts(whole)
-        if flattened.may_lack_messages(whole):
-            self._step_without_messages = whole["steps"]
-        return flattened.complete_partial_state(whole, self._replica)
+        if is_excerpt(state, "version"):
+            if flattened.may_lack_messages(whole):
+                self._step_without_messages = whole["steps"]
+            whole = flattened.complete_partial_state(whole, self._replica)
+        else:
+            whole = flattened.restore_empty_dicts(whole)
+        return formats.upgrade_gossip_state(whole, schedule, self._settings, world)
 
     def require_saved_messages(self, steps: int) -> None:
         """Refuse to continue an overlapped round whose messages were left in the file."""

@@ -109,7 +109,7 @@ def require_overlap_with_peers(settings: Settings, schedule: Schedule) -> None:
 def combine(
     topology: ScheduleLike,
     settings: Settings,
-    group: int | Literal["sites", "replay"],
+    group: int | Literal["sites"],
     *,
     has_mesh: bool = False,
     has_optimizer: bool = False,
@@ -121,9 +121,8 @@ def combine(
 
     Parameters
     ----------
-    group : int, "sites" or "replay"
-        The number of fixed ranks, the sites of an elastic run, or those of a recorded run. A replay is never refused,
-        because an earlier release may have recorded it.
+    group : int or "sites"
+        The number of fixed ranks, or the sites of an elastic run.
     has_mesh : bool
         Whether the fixed ranks are one axis of a device mesh.
     has_optimizer : bool
@@ -136,7 +135,7 @@ def combine(
     ('compressed round', 'trees')
     """
     if isinstance(group, str):
-        return _on_sites(topology, settings, is_replay=group == "replay")
+        return _on_sites(topology, settings)
 
     def require(schedule: Schedule, way: Way) -> None:
         if schedule.kind == "teleport" and not has_optimizer:
@@ -209,25 +208,30 @@ def _require_constant_mean(schedule: Schedule, rounds_per_step: int) -> None:
         )
 
 
-def _on_sites(topology: ScheduleLike, settings: Settings, *, is_replay: bool) -> Combination:
+def _on_sites(topology: ScheduleLike, settings: Settings) -> Combination:
     if not isinstance(topology, str):
         raise InputError(
             "an elastic run needs the name of a topology, such as 'tree-packing', because its number of sites changes; "
             f"got a {type(topology).__name__}"
         )
     assert settings.outer is not None
-    way = settings.outer.way_of_averaging(settings.compressor, along_trees=topology.partition(":")[0] == TREE_PACKING)
-    if way not in ("round", "gather"):
-        # CHOCO-SGD's public estimates, the periods of exact schedules and an all-reduce all need a fixed set of nodes.
-        way = "trees"
-    if is_replay:
-        return Combination(settings, way)
+    way = way_on_sites(topology, settings)
     if not settings.outer.all_reduces:
         require_topology_of_sites(topology)
     if topology != "complete":  # sites weight their neighbours, which gives the right mean if all are neighbours
         _require_weighted_mean(settings, way, ". To resume from a checkpoint, change only the topology, to 'complete'")
     _require_some_size(topology, way, require_schedule)
     return Combination(settings, way)
+
+
+def way_on_sites(topology: str, settings: Settings) -> Way:
+    """Return how sites average on a topology. This does not check whether they accept it."""
+    assert settings.outer is not None
+    way = settings.outer.way_of_averaging(settings.compressor, along_trees=topology.partition(":")[0] == TREE_PACKING)
+    if way in ("round", "gather"):
+        return way
+    # CHOCO-SGD's public estimates, the periods of exact schedules and an all-reduce all need a fixed set of nodes.
+    return "trees"
 
 
 def require_topology_of_sites(topology: str) -> None:

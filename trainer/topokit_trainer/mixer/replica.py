@@ -12,7 +12,6 @@ from topokit_trainer.common.mixing.rounding import Rounding, roundings_of
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.layout import Layout
 from topokit_trainer.common.parameters.rows import ParameterRows, mixing_device, real_values
-from topokit_trainer.common.ranks.raw_bytes import FINGERPRINT_DIGITS
 from topokit_trainer.mixer.checks.training import Training
 from topokit_trainer.mixer.loaded_weights import LoadedWeights
 from topokit_trainer.mixer.master_weights import MasterWeights, masters_of
@@ -50,7 +49,6 @@ class Replica:
         self.loaded: LoadedWeights | None = None
         self._masters = masters_of(master_weights, tensors.given)
         self.training = Training(tensors, self._masters, keeps_state=settings.needs_state)
-        self._stepped = self.training.stepped
         self.untrained = UntrainedState(tensors, self.still_frozen, settings.steps_per_round)
 
     # Rows
@@ -97,12 +95,7 @@ class Replica:
     def trained_since_start(self) -> list[int]:
         """Return `unfrozen`, and the indices of the frozen parameters that require gradients or were stepped."""
         mixed = set(self.unfrozen)
-        return [k for k, p in self.frozen.items() if p.requires_grad or k in mixed or p in self._stepped]
-
-    def use_old_rules(self) -> None:
-        """Overlook the optimizers' steps and permuted values, as the run of an old log did."""
-        self._stepped = set()
-        self.untrained.digits = FINGERPRINT_DIGITS
+        return [k for k, p in self.frozen.items() if p.requires_grad or k in mixed or p in self.training.stepped]
 
     def resting(self, *, trains: bool = True) -> list[int]:
         """Return the indices of the mixed parameters that are no longer trained, and equal their slow weights."""
@@ -163,12 +156,10 @@ class Replica:
         """Change `settings`, and begin the outer steps anew from the present weights. The rounds count on."""
         assert self.outer is not None
         rounds = self.outer.rounds
-        arithmetic = self.outer.arithmetic
         self.settings = settings
         self.outer = None
         outer = self.start_outer_steps(averaging, self.rows.gather())
         outer.rounds = rounds
-        outer.arithmetic = arithmetic
 
     def watch_loads(self) -> LoadedWeights:
         """Create `loaded`, so that loaded weights are not mistaken for an outer gradient."""

@@ -25,8 +25,6 @@ from topokit_trainer.mixer.agreement import plain
 
 LOCAL_STEPS = 30  # the default number of local steps between two outer steps
 EVERY = "number of local steps"
-# `Settings.values` omits these defaults, so that it equals the values in older files.
-UNLISTED = {"correct_drift": False, "rounds_per_step": 1}
 # A resumed run may change these settings, because the saved tensors keep their meaning.
 ADJUSTABLE = frozenset(
     {EVERY, "outer lr", "outer momentum", "outer overlap"}
@@ -150,10 +148,8 @@ class Settings:
         values["trigger"] = None if self.trigger is None else str(self.trigger)
         values["message_dtype"] = self.message_dtype
         values["momentum_mixing"] = self.momentum_mixing
-        if self.correct_drift:
-            values["correct_drift"] = True
-        if self.rounds_per_step > 1:
-            values["rounds_per_step"] = self.rounds_per_step
+        values["correct_drift"] = bool(self.correct_drift)
+        values["rounds_per_step"] = self.rounds_per_step
         return {name: plain(value) for name, value in values.items()}
 
     def _normalized_compressor(self) -> str | None:

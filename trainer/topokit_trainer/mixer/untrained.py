@@ -24,7 +24,7 @@ from topokit_trainer.common.parameters.untrained import (
     classify_untrained_tensors,
     warn_state_may_not_fit_mean,
 )
-from topokit_trainer.common.ranks.raw_bytes import FINGERPRINT_DIGITS, ordered_fingerprints
+from topokit_trainer.common.ranks.raw_bytes import ordered_fingerprints
 from topokit_trainer.common.torch_private import names_of_unset_buffers
 from topokit_trainer.mixer.fingerprints import plain_tensors
 from topokit_trainer.mixer.model_tensors import ModelTensors
@@ -46,7 +46,6 @@ class UntrainedState:
     """
 
     def __init__(self, tensors: ModelTensors, frozen: Callable[[], list[nn.Parameter]], steps_per_round: int) -> None:
-        self.digits = 2 * FINGERPRINT_DIGITS  # of a fingerprint; the replay of an old log uses the first half
         self._tensors = tensors
         self._frozen = frozen
         self._longest_pause = max(LONGEST_PAUSE // steps_per_round, 2)
@@ -132,8 +131,7 @@ class UntrainedState:
     def fingerprints(self, names: Iterable[str]) -> dict[str, str]:
         """Return the present fingerprints of `values`."""
         values = self.values(names)
-        hashes = ordered_fingerprints(values.values())
-        return {name: found[: self.digits] for name, found in zip(values, hashes, strict=True)}
+        return dict(zip(values, ordered_fingerprints(values.values()), strict=True))
 
     # Changes
 
@@ -177,8 +175,6 @@ class UntrainedState:
         """Return the fingerprints of those of the tensors that have changed since they were last recorded."""
         # A buffer without a fingerprint is new, whereas such a parameter has only not been hashed yet.
         now = self.fingerprints(name for name in names if name in self._seen or self.is_buffer(name))
-        # An older state has only the first half of each fingerprint.
-        self._seen |= {name: found for name, found in now.items() if found[:FINGERPRINT_DIGITS] == self._seen.get(name)}
         changes = {name: found for name, found in now.items() if found != self._seen.get(name)}
         frozen = [name for name in changes if not self.is_buffer(name) and self._kinds[name] is Kind.FOLLOWED]
         if self._is_base_model(frozen):

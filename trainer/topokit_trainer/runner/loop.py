@@ -19,7 +19,6 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.survivors import SurvivorRounds
 from topokit_trainer.common.assignment import Claim, agree_on_schedule, assign_nodes_to_ranks
-from topokit_trainer.common.averaging.given_links import GivenLinks
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.mixing.operators import preload_mixing_kernels
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
@@ -88,7 +87,6 @@ from topokit_trainer.runner.stored_run import (
     SUMMARY_FILE,
     FolderInUseError,
     StoredRun,
-    rules_of_run,
 )
 
 Result = TypeVar("Result")
@@ -272,7 +270,7 @@ class Trainer:
         saved = None
         if self.checkpoints and stored:
             saved = self.checkpoints.progress()
-        self.progress = saved or self._initial_progress()
+        self.progress = saved or RunProgress()
         self._is_resumed = saved is not None
         if saved:
             self._code.require_same()
@@ -311,20 +309,12 @@ class Trainer:
                 self.schedule = self._original_schedule
                 self._set_up(given)
 
-    def _initial_progress(self) -> RunProgress:
-        """Return the progress of a new run. A further seed of a stored sweep gets the `GivenLinks` of the others."""
-        rules = rules_of_run(self.config.out, self.config.overwrite)
-        return RunProgress(link_groups=rules.link_groups(self.world.size))
-
     def _prepare_algorithm(self, notes: list[str]) -> None:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
         config = self.config
-        self.nodes.arithmetic = self.progress.arithmetic
         self.nodes.constants = self.progress.constants
         if any(claim.has_given_links for claim in self._claims):
-            self.nodes.given_links = GivenLinks(
-                self._original_schedule, self.progress.link_groups or self._original_schedule.nodes
-            )
+            self.nodes.given_links = self._original_schedule
         self._seeded_algorithm = SeededAlgorithm(self.algorithm, self.nodes, config, self.given)
         self._seeded_algorithm.prepare(self.progress.step)
         notes += notes_on_schedule(self.schedule, config, self.algorithm)

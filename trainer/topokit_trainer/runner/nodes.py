@@ -16,7 +16,6 @@ from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds
-from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.consensus import accumulation_dtype, consensus_distance, row_norms
@@ -127,7 +126,6 @@ class Nodes(RoundEngine):
         self.states: dict[str, AlgorithmState] = {}
         self.seed = 0  # of the run
         self.pace = Slowdown()
-        self.arithmetic = CURRENT_ARITHMETIC  # see `OuterSteps`
         self.constants: dict[str, Any] = {}  # JSON values that the algorithm chooses once; a resumed run keeps them
         self.roundings: list[Rounding] | None = None  # of each stack, in `mix` and `start_mixing`
         self.recovery: Recovery | None = None  # if ranks are lost during a round, repeats it without them

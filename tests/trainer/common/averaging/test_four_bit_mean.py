@@ -13,7 +13,6 @@ from topokit.designer import design
 from topokit.kinds.trees import Tree, Trees, even_trees
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, train
-from topokit_trainer.common.averaging.arithmetic import UNSCALED_ARITHMETIC
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitPlan, TileShare
 from topokit_trainer.common.averaging.tree_routes import advance_stages, plan_tree_route
@@ -127,15 +126,6 @@ def test_a_node_sends_its_sum_without_a_lost_child_and_passes_on_that_the_mean_i
     assert not x.any()
     FourBitMean(plan, x, None, 3).take_mean(sent[0])
     torch.testing.assert_close(x, torch.full_like(x, 1 / 3))
-
-
-def test_a_released_run_keeps_its_rules_through_further_checkpoints():
-    first, second = (outer_steps_of(design("complete", 2), [(4, 4)], OuterStep("auto"))[0] for _ in range(2))
-    state = first.state_dict()
-    assert state.pop("arithmetic") > UNSCALED_ARITHMETIC
-    first.load_state_dict(state)
-    second.load_state_dict(first.state_dict())
-    assert second.arithmetic == UNSCALED_ARITHMETIC
 
 
 # With int:4, the last table is still behind averaging after these steps; the manual names that limit.

@@ -67,17 +67,11 @@ def test_nodes_without_an_update_do_not_count_as_senders(dtype):
 
 
 @pytest.mark.parametrize("width", [33, 64, 256])
-@pytest.mark.parametrize("is_released", [False, True])
-def test_two_entries_are_sent_exactly_unless_a_released_version_began_the_run(width, is_released):
+def test_two_entries_are_sent_exactly(width):
     x, outer = steps_of_rows(2, width, torch.float64)
-    if is_released:
-        state = outer.state_dict() | {"unscaled": False}
-        del state["arithmetic"]
-        outer.load_state_dict(state)
-    outer.load_state_dict(outer.state_dict())
     expected = x.clone()
     x[:, :2] += torch.tensor([0.5, -0.25])
-    expected[:, :2] += 0.125 if is_released else torch.tensor([0.5, -0.25])
+    expected[:, :2] += torch.tensor([0.5, -0.25])
     outer.after(1, [x])
     torch.testing.assert_close(x, expected)
 

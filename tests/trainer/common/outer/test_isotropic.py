@@ -138,16 +138,6 @@ def test_tf32_can_still_be_turned_off_for_all_backends_after_a_step(precisions):
         torch.backends.fp32_precision = "none"
 
 
-def test_the_legacy_step_has_the_bits_of_single_matrices_in_float32():
-    G = with_spectrum(SPECTRA["steep"]).repeat(2, 1, 1)
-    layout = Layout.of_rows(ParameterRows(map(nn.Parameter, G.clone())), None)
-    legacy, refined = G.reshape(1, -1).clone(), G.reshape(1, -1).clone()
-    isotropy.make_isotropic_([legacy], layout, legacy=True)
-    isotropy.make_isotropic_([refined], layout)
-    assert torch.equal(legacy.view_as(G)[:1], isotropic(G[:1], refine=False))
-    assert not torch.equal(legacy, refined)
-
-
 def test_zero_and_nan_matrices_do_not_affect_the_rest_of_the_batch():
     G = normal(3, 9, 4)
     G[0], G[1, 0, 0] = 0, torch.nan

@@ -12,13 +12,11 @@ from numpy.testing import assert_allclose, assert_array_equal
 from torch import nn
 
 from topokit.network import Host, Link, Network
-from topokit_trainer.common.averaging.arithmetic import MERGED_PAIRS_ARITHMETIC
 from topokit_trainer.common.outer import slow_weights as outer_steps
 from topokit_trainer.common.outer.methods import METHODS
 from topokit_trainer.elastic.connections.downloads import AHEAD
 from topokit_trainer.elastic.protocol import joining, participant, repair
 from topokit_trainer.elastic.quorum.entries import read_log
-from topokit_trainer.elastic.quorum.reports import PROTOCOL
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.transfers.encoding import PIECE
 from topokit_trainer.elastic.transfers.outbox import Outbox
@@ -170,17 +168,12 @@ def test_the_senders_of_a_sparse_entry_count_as_much_as_they_have_trained():
     assert are_equal(sites.values(), EVERY)
 
 
-@pytest.mark.parametrize("protocol", [7, PROTOCOL])
-def test_a_log_replays_with_its_own_rounding_of_two_sparse_entries(protocol, tmp_path, monkeypatch):
+def test_two_sparse_entries_keep_their_values_and_replay(tmp_path):
     options = {"model": tall, "outer": "sparseloco", "compressor": "sparse:0.05", "steps": EVERY}  # 2 of 32 biases
-    with monkeypatch.context() as released:
-        if protocol == 7:
-            released.setattr("topokit_trainer.elastic.group.PROTOCOL", 7)
-            released.setattr(outer_steps, "CURRENT_ARITHMETIC", MERGED_PAIRS_ARITHMETIC)
-        sites = run_sites("a", log=tmp_path, **options)
+    sites = run_sites("a", log=tmp_path, **options)
     assert_replays(tmp_path, sites, **options)
     changed = sites["a"].model.bias[sites["a"].model.bias != 1]
-    assert (len(changed), len(changed.unique())) == (2, 1 if protocol == 7 else 2)
+    assert (len(changed), len(changed.unique())) == (2, 2)
 
 
 # Faults

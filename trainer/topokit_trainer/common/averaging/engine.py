@@ -15,7 +15,7 @@ from topokit.convergence.stability import scale_towards_identity
 from topokit.kinds.trees import Tree
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds
-from topokit_trainer.common.averaging.given_links import GivenLinks
+from topokit_trainer.common.averaging.given_links import routes_along_links
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.mixing.finite import NonFiniteGuard, mark_nonfinite_rows_
 from topokit_trainer.common.mixing.rounding import NO_ROUNDING, Rounding
@@ -105,15 +105,15 @@ class RoundEngine:
         data is recorded in `counts` instead.
     scale : float
         The `plans` mix with I + scale (W - I).
-    given_links : GivenLinks or None
-        The links of `mean_trees`. None stands for those between the ranks.
+    given_links : Schedule or None
+        The schedule whose links `mean_trees` follows. None stands for the links between the ranks.
     """
 
     def __init__(self, schedule: Schedule, exchange: Exchange) -> None:
         self.bytes_per_node = 0.0
         self.counts = TrafficCounts()
         self.scale = 1.0
-        self.given_links: GivenLinks | None = None
+        self.given_links: Schedule | None = None
         self.take_over(schedule, exchange, schedule.copies)
 
     def take_over(self, rounds: Schedule | SurvivorRounds, exchange: Exchange, copies: int = 1) -> None:
@@ -201,7 +201,7 @@ class RoundEngine:
     def mean_trees(self) -> tuple[Tree, ...]:
         """Return the trees of an exact mean, for a schedule that has none."""
         if self.given_links is not None:
-            routes = self.given_links.routes(self.world)
+            routes = routes_along_links(self.given_links, self.world)
             if routes is not None:
                 return shallowest_trees(self.living, routes.linked.item)
         elif self.world.routes is not None:

@@ -26,7 +26,6 @@ from torch import Tensor
 
 from topokit.kinds.trees import Tree
 from topokit.trees.gather import BroadcastRoutes, gather_routes
-from topokit_trainer.common.averaging.arithmetic import MERGED_PAIRS_ARITHMETIC
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership, Results
 from topokit_trainer.common.batches import copies_on_cpu, to_device
 from topokit_trainer.common.compression.sparse_codec import SparseCodec
@@ -123,8 +122,7 @@ class SparseGather(Averaging):
 
     def _make_codec(self, block: ExchangeBlock) -> SparseCodec:
         pieces = block.shape.layout.pieces(block.dtypes)
-        merges_pairs = block.arithmetic <= MERGED_PAIRS_ARITHMETIC
-        return SparseCodec(pieces, self._sparsity.density, self._sparsity.bits, merges_pairs)
+        return SparseCodec(pieces, self._sparsity.density, self._sparsity.bits)
 
     def _share_byte_ranges(self, size: int) -> list[slice]:
         """Split a message of `size` bytes into byte ranges, one for each share that is routed separately."""

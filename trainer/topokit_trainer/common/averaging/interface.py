@@ -11,7 +11,6 @@ from typing import Literal, Protocol, TypeAlias
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC
 from topokit_trainer.common.parameters.layout import Fragment
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.interface import Receive, Transport
@@ -67,8 +66,6 @@ class ExchangeBlock:
         The values to average in place. They are allocated only while the block is being exchanged.
     errors : list of Tensor
         The accumulated compression error. Empty without error feedback.
-    arithmetic : int
-        The version of the arithmetic. With `UNSCALED_ARITHMETIC`, ``int:4`` stands for ``int:4,64``.
     """
 
     turn: int
@@ -78,7 +75,6 @@ class ExchangeBlock:
     pieces: int = 1
     values: list[Tensor] = field(default_factory=list)
     errors: list[Tensor] = field(default_factory=list)
-    arithmetic: int = CURRENT_ARITHMETIC
 
 
 class Averaging(ABC):
@@ -102,10 +98,6 @@ class Averaging(ABC):
     weights : list of float
         The weight of each node in an exact mean, in any unit. Unequal weights need one node per rank, and are used by
         trees, gathers and all-reduces.
-    counts_nodes : bool
-        Whether `effective_nodes` ignores the weights, as in the elastic runs of released versions.
-    legacy_isotropy : bool
-        Whether the isotropic step of this exchange rounds as in the elastic runs of topokit 0.3.
     """
 
     exact: bool = False
@@ -114,8 +106,6 @@ class Averaging(ABC):
     unit: Literal["numbers", "tensors"] = "numbers"
     stages: int = 1
     shares: int = 1
-    counts_nodes: bool = False
-    legacy_isotropy: bool = False
 
     def __init__(self, members: Membership) -> None:
         self.members = members
@@ -124,7 +114,7 @@ class Averaging(ABC):
     @property
     def effective_nodes(self) -> float:
         """The number of equal nodes whose mean has as little noise as the weighted mean."""
-        if self.counts_nodes or len(set(self.weights)) == 1:
+        if len(set(self.weights)) == 1:
             return self.members.living
         return fsum(self.weights) ** 2 / fsum(weight * weight for weight in self.weights)
 

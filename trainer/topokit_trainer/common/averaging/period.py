@@ -23,7 +23,6 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging.arithmetic import UNSCALED_ARITHMETIC
 from topokit_trainer.common.averaging.gossip import start_sending_rows
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership
 from topokit_trainer.common.compression import Codec, make_compressor
@@ -91,7 +90,7 @@ class PeriodMean(Averaging):
         """Run the rounds of the period in order."""
         values = block.values
         rows = len(values[0])
-        if self._is_four_bits and block.arithmetic > UNSCALED_ARITHMETIC:
+        if self._is_four_bits:
             codec = four_bit_codec(block.shape.matrices, block.dtypes)
         else:
             codec = Codec(block.shape.layout.pieces(block.dtypes), self._make_compressor, seed=block.number)

@@ -25,7 +25,6 @@ from torch import Tensor
 
 from topokit.kinds.trees import Tree
 from topokit.network.tree_cost import piece_count, pipeline_stage_lag
-from topokit_trainer.common.averaging.arithmetic import UNSCALED_ARITHMETIC
 from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitPlan, TileShare, divide_tiles
 from topokit_trainer.common.averaging.interface import MIN_PIPELINE_LAG, Averaging, ExchangeBlock, Membership, Results
 from topokit_trainer.common.averaging.tree_routes import (
@@ -139,7 +138,7 @@ class TreeMean(Averaging):
     def receives(self, block: ExchangeBlock, piece: int) -> list[list[Receive]]:
         """Return, for each stage, the sender's rank and the size of every message received for a piece."""
         stages: list[list[Receive]] = [[] for _ in range(self.stages)]
-        if self._uses_four_bit_tiles(block):
+        if self._is_four_bits:
             shares = [plan.receives for plan in self._four_bit_plans(block)[piece].values()]
         else:
             shares = [cut.route.receives(cut.codec.size) for cut in self._assign_columns_to_trees(block, piece)]
@@ -180,11 +179,8 @@ class TreeMean(Averaging):
         for x, error in zip_longest(block.values, block.errors):
             if factor != 1:
                 x.mul_(factor)
-            if error is not None and not self._uses_four_bit_tiles(block):
+            if error is not None and not self._is_four_bits:
                 x.add_(error)
-
-    def _uses_four_bit_tiles(self, block: ExchangeBlock) -> bool:
-        return self._is_four_bits and block.arithmetic > UNSCALED_ARITHMETIC
 
     def _four_bit_plans(self, block: ExchangeBlock) -> list[dict[int, FourBitPlan]]:
         """Return, for each piece of a block, the plan of each stack that has tiles in it."""
@@ -204,7 +200,7 @@ class TreeMean(Averaging):
     def _make_shares(
         self, block: ExchangeBlock, piece: int, *, sends_views: bool = False
     ) -> Sequence[TreeShare | FourBitMean]:
-        if self._uses_four_bit_tiles(block):
+        if self._is_four_bits:
             means = []
             for stack, plan in self._four_bit_plans(block)[piece].items():
                 stack_errors = block.errors[stack] if block.errors else None

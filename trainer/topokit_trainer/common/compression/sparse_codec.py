@@ -55,11 +55,11 @@ class SparseEntries(NamedTuple):
 class SparseCodec:
     """Encodes the largest entries of the given tensors in one message of `size` bytes per node. See `quantize`."""
 
-    def __init__(self, pieces: Sequence[Piece], density: float, bits: int, merges_pairs: bool = False) -> None:
+    def __init__(self, pieces: Sequence[Piece], density: float, bits: int) -> None:
         by_stack = group_by((piece for piece in pieces if piece.shape.numel()), lambda piece: piece.stack)
         self._stack_codecs: dict[int, _StackCodec] = {}
         for tensors in by_stack:
-            self._stack_codecs[tensors[0].stack] = _StackCodec(tensors, density, bits, merges_pairs)
+            self._stack_codecs[tensors[0].stack] = _StackCodec(tensors, density, bits)
         self.size = sum(code.size for code in self._stack_codecs.values())
 
     @torch.no_grad()
@@ -80,11 +80,10 @@ class SparseCodec:
 class _StackCodec:
     """Encodes and decodes the part of a message that belongs to one stack. `tensors` must be sorted by column."""
 
-    def __init__(self, tensors: Sequence[Piece], density: float, bits: int, merges_pairs: bool) -> None:
+    def __init__(self, tensors: Sequence[Piece], density: float, bits: int) -> None:
         self._tensors = tensors
         self._density = density
         self._bits = bits
-        self._merges_pairs = merges_pairs
         self._dtype = tensors[0].dtype
         self._ends = np.array([tensor.columns.stop for tensor in tensors])
         self._width = tensors[-1].columns.stop
@@ -108,9 +107,7 @@ class _StackCodec:
         return torch.stack([self._pack_entries(*entries) for entries in _selected_entries(stack, selected)])
 
     def _pack_entries(self, columns: IntArray, values: FloatArray) -> Tensor:
-        bins, levels = quantize(
-            values, self._tensor_indices_of(columns), len(self._tensors), self._bits, self._merges_pairs
-        )
+        bins, levels = quantize(values, self._tensor_indices_of(columns), len(self._tensors), self._bits)
         unused = self._slots - len(columns)
         positions = np.concatenate([columns, self._width + np.arange(unused)])
         parts = [
@@ -154,12 +151,8 @@ def _selected_entries(stack: Tensor, selected: Tensor) -> Iterator[tuple[IntArra
         yield columns[first:last].astype(np.int64), values[first:last]
 
 
-def quantize(
-    values: FloatArray, tensor_of: IntArray, tensors: int, bits: int, merges_pairs: bool = False
-) -> tuple[IntArray, FloatArray]:
+def quantize(values: FloatArray, tensor_of: IntArray, tensors: int, bits: int) -> tuple[IntArray, FloatArray]:
     """Return the bin of each value, and the ``2**bits`` levels of each tensor, one tensor after another.
-
-    With `merges_pairs`, two values get no special treatment, as in the runs that topokit 0.8 or earlier began.
 
     Examples
     --------
@@ -169,8 +162,7 @@ def quantize(
     """
     count = 1 << bits
     sizes = np.bincount(tensor_of, minlength=tensors)
-    min_divisor = 1 if merges_pairs else 2  # with 2, the deviation of two values is half their distance
-    divisors = np.maximum(sizes - 1, min_divisor)
+    divisors = np.maximum(sizes - 1, 2)  # the deviation of two values is then half their distance
     with np.errstate(over="ignore", invalid="ignore"):  # diverging float64 weights can overflow here
         centered = values - _group_means(values, tensor_of, tensors)[tensor_of]
         deviations = np.sqrt(np.bincount(tensor_of, centered**2, tensors) / divisors)

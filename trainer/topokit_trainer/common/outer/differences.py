@@ -20,7 +20,6 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.averaging.arithmetic import UNSCALED_ARITHMETIC
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.common.averaging.pipeline import Pipeline, split_into_blocks
 from topokit_trainer.common.averaging.trees import compressed_bytes_per_value
@@ -103,7 +102,7 @@ class DifferenceCodec:
         self._blocks = [
             BlockSelector(part, shape) for part in outer.fragments for shape in part.blocks(by_tensor=False)
         ]
-        if is_four_bits(compressor) and outer.arithmetic > UNSCALED_ARITHMETIC:
+        if is_four_bits(compressor):
             dtypes = [x.dtype for x in outer.slow]
             self._codecs = [four_bit_codec(block.shape.matrices, dtypes) for block in self._blocks]
         else:

@@ -43,12 +43,7 @@ MAX_SINGULAR_VALUE = 1.01  # they accept singular values up to this, because rou
 
 
 def make_isotropic_(
-    gradients: list[Tensor],
-    layout: Layout,
-    momenta: Sequence[Tensor] = (),
-    *,
-    halfway: bool = False,
-    legacy: bool = False,
+    gradients: list[Tensor], layout: Layout, momenta: Sequence[Tensor] = (), *, halfway: bool = False
 ) -> None:
     """Equalize the singular values of every matrix in `gradients`, in place and separately for each node.
 
@@ -58,14 +53,9 @@ def make_isotropic_(
     ----------
     momenta : sequence of Tensor
         The outer momentum, in the shapes of `gradients`. With it, the step is `scaled_halfway_`, and not `isotropic`.
-    legacy : bool
-        Whether to round as topokit 0.3 did, whose elastic logs replay bit for bit. A CPU then takes one tensor at a
-        time, because threads round a batch differently, and never turns to float64.
     """
 
     def batching_key(entry: ParameterEntry) -> Hashable:
-        if legacy:
-            return entry
         if gradients[entry.stack].device.type == "cpu":  # transposing would take longer than a second call
             return matrix_batch_key(entry)
         return entry.stack, entry.matrices, *sorted(matrix_shape(entry))
@@ -74,7 +64,7 @@ def make_isotropic_(
         stack = gradients[group[0].stack]
         for entries in batches_of(group, group[0].parameter.numel(), stack):
             forms = list(group_by(entries, matrix_batch_key))
-            step = partial(isotropic, halfway=halfway, refine=not legacy)
+            step = partial(isotropic, halfway=halfway)
             if momenta:
                 V = cat_or_single(
                     [_transpose_if_tall(MatrixBatch(momenta[group[0].stack], alike).matrices) for alike in forms]
@@ -158,11 +148,10 @@ def _scaled_polar_factor(G: Tensor, columns: Tensor) -> Tensor:
     return P.mul_(rows / torch.linalg.matrix_norm(P, keepdim=True).clamp_(min=MIN_NORM)).mul_(columns)
 
 
-def isotropic(G: Tensor, *, halfway: bool = False, refine: bool = True) -> Tensor:
+def isotropic(G: Tensor, *, halfway: bool = False) -> Tensor:
     """Return mean(S) U Vᵀ for each matrix in a batch, where U S Vᵀ is the matrix's singular value decomposition.
 
     With `halfway`, return the matrix that has the norm of G, and points halfway between G and U Vᵀ.
-    Without `refine`, a CPU keeps the eigenvalues in float32 even if they are too inexact.
 
     Examples
     --------
@@ -171,10 +160,10 @@ def isotropic(G: Tensor, *, halfway: bool = False, refine: bool = True) -> Tenso
     (tensor([4., 4.]), tensor([6.3246, 3.1623]))
     """
     if G.shape[1] > G.shape[2]:
-        return isotropic(G.mT, halfway=halfway, refine=refine).mT
+        return isotropic(G.mT, halfway=halfway).mT
     with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), full_precision():
         norm = torch.linalg.matrix_norm(G, keepdim=True)
-        P = _polar_factor(G, norm, refine)
+        P = _polar_factor(G, norm)
     if halfway:
         P.masked_fill_(G == 0, 0.0)
         return _scale_to_norm_(_scale_to_norm_(P, norm).add_(G), norm)
@@ -187,17 +176,9 @@ def _scale_to_norm_(X: Tensor, norm: Tensor) -> Tensor:
     return X.mul_(torch.where(current_norm > 0, norm / current_norm, 1.0))
 
 
-def _polar_factor(G: Tensor, norm: Tensor, refine: bool) -> Tensor:
-    if G.device.type != "cpu":
-        return polar_by_newton_schulz(_divide_by_norm(G, norm))
-    X = _divide_by_norm(G, norm)
-    if refine:
-        return polar_by_eigenvalues(X)
-    return _inverse_square_root(*_gram_eigh(X)) @ X
-
-
-def _divide_by_norm(G: Tensor, norm: Tensor) -> Tensor:
-    return (G / norm).nan_to_num_(0.0, 0.0, 0.0)
+def _polar_factor(G: Tensor, norm: Tensor) -> Tensor:
+    X = (G / norm).nan_to_num_(0.0, 0.0, 0.0)
+    return polar_by_eigenvalues(X) if G.is_cpu else polar_by_newton_schulz(X)
 
 
 def polar_by_eigenvalues(X: Tensor, *, transposed: bool = False) -> Tensor:

@@ -18,7 +18,6 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.system.garbage import release_freed_memory
-from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC, UNSCALED_ARITHMETIC, arithmetic_version_of
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.common.averaging.pipeline import Pipeline
 from topokit_trainer.common.mixing.consensus import accumulation_dtype
@@ -85,8 +84,6 @@ class OuterSteps:
         The parts of the rows that are exchanged in rotation.
     rounds : int
         The number of completed exchanges.
-    arithmetic : int
-        The version of the arithmetic with which the run began; see `averaging.arithmetic`.
     """
 
     def __init__(
@@ -98,7 +95,6 @@ class OuterSteps:
         self.layout = layout
         self.pace = every // step.fragments
         self.rounds = 0
-        self.arithmetic = CURRENT_ARITHMETIC
         self.momentum_floor = 0.0  # see `momentum_for`
         self._choose_optimizer(averaging.members.living, averaging.effective_nodes, turn=0)
         self._devices = [stack.device for stack in stacks]
@@ -151,7 +147,6 @@ class OuterSteps:
         """Copy the state of the parameters that `other` also has, for example after a layer was unfrozen."""
         other.wait_for_device()
         self.rounds = other.rounds
-        self.arithmetic = other.arithmetic
         old_entries = {entry.parameter: entry for entry in other.layout.entries}
         for own, theirs in ((self.slow, other.slow), (self.kept, other.kept), (self.errors, other.errors)):
             if not own:
@@ -311,7 +306,7 @@ class OuterSteps:
         dtypes = [x.dtype for x in self.slow]
         shapes = self._blocks[index]
         blocks = [
-            ExchangeBlock(turn, k, shape, dtypes, self.averaging.pieces(shape, fragment), arithmetic=self.arithmetic)
+            ExchangeBlock(turn, k, shape, dtypes, self.averaging.pieces(shape, fragment))
             for k, shape in enumerate(shapes)
         ]
         messages = [BlockTensors() for _ in shapes]
@@ -371,12 +366,8 @@ class OuterSteps:
             message.sent = [x.clone() for x in message.values]
 
     def _make_isotropic(self, block: BlockSelector, message: BlockTensors, kept: Sequence[Tensor]) -> None:
-        legacy = self.averaging.legacy_isotropy
         halfway = self.step.kind.halfway
-        momenta: Sequence[Tensor] = []
-        if halfway and self.arithmetic > UNSCALED_ARITHMETIC:
-            momenta = kept
-        make_isotropic_(message.values, block.shape.layout, momenta, halfway=halfway, legacy=legacy)
+        make_isotropic_(message.values, block.shape.layout, kept if halfway else (), halfway=halfway)
 
     def _apply_averaged_values(self, block: BlockSelector, message: BlockTensors, stacks: Sequence[Tensor]) -> None:
         """Update slow weights, state and parameters with the averaged values, and free those."""
@@ -413,7 +404,7 @@ class OuterSteps:
                 state[name] = [stack.to("cpu", copy=True) for stack in stacks]
             else:
                 state[name] = list(stacks)
-        return state | {"rounds": self.rounds, "arithmetic": self.arithmetic, "under way": self._exchange_state_dict()}
+        return state | {"rounds": self.rounds, "under way": self._exchange_state_dict()}
 
     def _exchange_state_dict(self) -> dict[str, Any] | None:
         """Join the blocks to a whole fragment, so that a state does not depend on the size of blocks."""
@@ -442,7 +433,6 @@ class OuterSteps:
         self._drop_exchange()
         self.wait_for_device()
         self.rounds = state["rounds"]
-        self.arithmetic = arithmetic_version_of(state)
         for own, saved in zip(self.slow + self.kept + self.errors, state["slow"] + state["kept"] + errors, strict=True):
             if own.shape[1] and saved.shape[1]:
                 own.copy_(saved)

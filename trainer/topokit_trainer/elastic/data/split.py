@@ -55,11 +55,6 @@ class SiteShare(BatchShare):
         return self._state.last_step
 
     @property
-    def is_old_run(self) -> bool:
-        """Whether topokit 0.3 began the run."""
-        return self._state.order is None
-
-    @property
     def random_states(self) -> RandomStates | None:
         """The states of the random generators on the first site, when it began the run."""
         return None if self._state.order is None else RandomStates.loads(self._state.order)

@@ -14,9 +14,8 @@ from topokit_trainer.common.averaging.subset import Subset
 from topokit_trainer.common.averaging.trees import TreeMean, compressed_bytes_per_value
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.outer import OuterStep
-from topokit_trainer.common.specs import is_four_bits, parse_sparsity
+from topokit_trainer.common.specs import parse_sparsity
 from topokit_trainer.elastic.protocol.members import QuorumGossip, QuorumMembers
-from topokit_trainer.elastic.quorum.reports import BY_SAMPLES, SCALED
 from topokit_trainer.elastic.routing.links import relayed_pairs
 from topokit_trainer.elastic.routing.schedules import (
     FALLBACK,
@@ -42,30 +41,20 @@ class QuorumAveragings:
         The model, whose size determines the trees.
     gossips : bool
         Whether the sites gossip, instead of computing the exact mean.
-    protocol : int
-        The current protocol, or that of a recorded run.
     """
 
     def __init__(
-        self,
-        topology: str,
-        settings: Settings,
-        network: Network | None,
-        tensors: ModelTensors,
-        *,
-        gossips: bool,
-        protocol: int,
+        self, topology: str, settings: Settings, network: Network | None, tensors: ModelTensors, *, gossips: bool
     ) -> None:
         assert settings.outer is not None
         self._step = settings.outer
         self._topology = "complete" if self._step.all_reduces else topology
         self._gossips = gossips
-        self._protocol = protocol
         self._replaced_sizes: set[int] = set()
         self._has_told_weights = False
         numbers = sum(parameter.numel() for parameter in tensors.parameters if parameter.requires_grad)
         size = _message_bytes(self._step, settings.compressor, numbers // self._step.fragments)
-        self.schedules = QuorumSchedules(self._topology, network, max(size, 1), self._step.is_sparse, protocol)
+        self.schedules = QuorumSchedules(self._topology, network, max(size, 1), self._step.is_sparse)
         if self._gossips:
             self.schedules.prepare_gossip()
 
@@ -74,8 +63,6 @@ class QuorumAveragings:
         trees = self._trees(members) if len(sites) == members.living else even_trees(len(sites))
         if len(sites) > 1:
             members.channel = short_hash(repr(trees))
-        if members.quorum.leader.protocol < SCALED and is_four_bits(compressor):
-            compressor = "int:4,64"
         return TreeMean(Subset(members, list(map(members.sites.index, sites))), trees, compressor)
 
     def of(self, members: QuorumMembers, round_number: int, compressor: str | None) -> Averaging:
@@ -93,13 +80,12 @@ class QuorumAveragings:
         mean = (SparseGather if self._step.is_sparse else TreeMean)(members, trees, compressor)
         unit = max(weights.values()) if self._step.is_sparse else 1  # a gather multiplies its values in float32
         mean.weights = [weights[site] / unit for site in members.sites]
-        mean.counts_nodes = members.quorum.leader.protocol < BY_SAMPLES
         return mean
 
     def _tell_replacement(self, members: QuorumMembers) -> None:
         """Log, once for each number of sites, that another topology is used."""
         sites = len(members.sites)
-        reason = obstacle(self._topology, sites, self._protocol)
+        reason = obstacle(self._topology, sites)
         if reason and sites not in self._replaced_sizes:
             self._replaced_sizes.add(sites)
             logger.info(f"{members.site} gossips on {FALLBACK}, because {self._topology} {reason}")

@@ -33,7 +33,7 @@ from topokit_trainer.elastic.connections.messages import LONGEST_REQUEST
 from topokit_trainer.elastic.protocol.members import QuorumMembers
 from topokit_trainer.elastic.protocol.templates import Templates
 from topokit_trainer.elastic.quorum.entries import RECENT_LINES, Entry, first_number, quorum_of, run_of
-from topokit_trainer.elastic.quorum.reports import BATCHED, BY_SAMPLES, Download, SiteReport
+from topokit_trainer.elastic.quorum.reports import Download, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.schedules import trees_as_lists, trees_of_lists
 from topokit_trainer.elastic.site.state import RunState
@@ -96,8 +96,6 @@ def _recorded(result: dict[str, Any], members: QuorumMembers, compressor: str | 
     else:
         mean = RecordedTreeMean(bystander, trees_of_lists(result["trees"]), compressor)
     mean.weights = result["weights"]
-    mean.counts_nodes = members.quorum.leader.protocol < BY_SAMPLES
-    mean.legacy_isotropy = members.quorum.leader.protocol < BATCHED
     mean.results = result["messages"]
     return mean
 

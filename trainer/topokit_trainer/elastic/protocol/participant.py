@@ -31,7 +31,7 @@ from topokit_trainer.elastic.quorum.entries import Entry
 from topokit_trainer.elastic.quorum.lighthouse import HEARTBEAT
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
-from topokit_trainer.elastic.quorum.reports import BATCHED, BY_SAMPLES, DATA, FINISHED, VOTING, Routes, SiteReport
+from topokit_trainer.elastic.quorum.reports import DATA, FINISHED, Routes, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.rerouting import Rerouter
 from topokit_trainer.elastic.site.ranks import SiteRanks
@@ -253,8 +253,6 @@ class Participant:
     def _fingerprint(self) -> str:
         """Hash the parameters. Equal ranks count once, so that sites with different numbers of ranks can be equal."""
         of_ranks = self._ranks.gather([fingerprint(x) for x in self._state.replica.stacks()])
-        if self._replay and self._replay.protocol < VOTING:
-            return short_hash(repr(of_ranks))
         return short_hash(repr([one for rank, one in enumerate(of_ranks) if one not in of_ranks[:rank]]))
 
     def _routes(self) -> Routes | None:
@@ -334,9 +332,7 @@ class Participant:
     def _publish_model(self) -> None:
         self._live = True
         self.guard.remember_buffers()
-        # Up to protocol 3, the averaged model was the unweighted mean of whole models.
-        is_old = self._replay is not None and self._replay.protocol < BY_SAMPLES
-        weights = None if is_old else self.members.quorum.weights()
+        weights = self.members.quorum.weights()
         if self.sync is not None:
             weights = self.sync.weights(self.members.quorum)
         self.model = PublishedModel(self.members, self._state.replica, weights, is_stale=self._is_stale())
@@ -409,7 +405,6 @@ class Participant:
         if isinstance(averaging, joining.Recordable) and joining.has_followers(self.members):
             averaging.results = {}
             self._recorded_mean = averaging
-        averaging.legacy_isotropy = self.members.quorum.leader.protocol < BATCHED
         self._state.begin_exchange(averaging, self.members.quorum.resting)
         self._after_advance()
 

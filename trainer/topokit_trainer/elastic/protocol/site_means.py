@@ -18,7 +18,6 @@ from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.ranks.raw_bytes import fingerprints, ordered_fingerprints
 from topokit_trainer.elastic.protocol.followed import template_of
 from topokit_trainer.elastic.protocol.members import QuorumMembers
-from topokit_trainer.elastic.quorum.reports import FOLLOWING
 from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.site.replica import SiteReplica
 from topokit_trainer.elastic.transfers.encoding import AtMost
@@ -45,19 +44,18 @@ class PublishedModel:
 
     Parameters
     ----------
-    weights : mapping or None
-        The weight of each site that counts. With None, sites count equally, and always download whole models.
+    weights : mapping
+        The weight of each site that counts.
     is_stale : bool
         Whether this site's slow weights may differ from those of the others by more than rounding.
     """
 
     def __init__(
-        self, members: QuorumMembers, replica: SiteReplica, weights: Mapping[str, float] | None, *, is_stale: bool
+        self, members: QuorumMembers, replica: SiteReplica, weights: Mapping[str, float], *, is_stale: bool
     ) -> None:
         self._members = members
         self._replica = replica
         self._has_last_state = False
-        self._averages_buffers = members.quorum.leader.protocol < FOLLOWING  # all of them, in the replay of an old log
         self._weights = weights or dict.fromkeys(members.sites, 1.0)
         outer = replica.outer
         outer.wait_for_device()
@@ -75,7 +73,7 @@ class PublishedModel:
         self._parts: dict[str, Any] = {"model": rows, "buffers": buffers}
         self._summary = {"model": _site_fingerprint(members.ranks, rows), "buffers": self._hash(state)}
         self._summary |= {"slow": None, "stale": is_stale}
-        if weights is not None and outer.averaging.exact and members.living > 1:
+        if outer.averaging.exact and members.living > 1:
             self._compress(replica, is_slow=is_slow)
         for what, part in self._parts.items():
             members.ranks.publish(what, part, borrowed=True)
@@ -83,8 +81,6 @@ class PublishedModel:
 
     def _own_state(self, changed: set[str]) -> dict[str, Tensor]:
         untrained = self._replica.untrained
-        if self._averages_buffers:
-            return untrained.values(filter(untrained.is_buffer, untrained.names(*Kind)))
         return untrained.values(sorted(changed.union(untrained.names(Kind.STATISTIC))))
 
     def _hash(self, state: Mapping[str, Tensor]) -> str:
@@ -138,7 +134,7 @@ class PublishedModel:
         summaries = self._summaries(place)
         slow = None if exact else self._slow_weights(summaries, final)
         rows = [_Mean() for _ in own_rows]
-        state = _StateMean(untrained, final=final, averages_all=self._averages_buffers)
+        state = _StateMean(untrained, final=final)
         for site in sorted(self._weights):
             if site == place:
                 model: AveragedModel | None = AveragedModel(self._as_peers_see(own_rows, slow), own_state)
@@ -262,8 +258,7 @@ class _Mean:
 class _StateMean:
     """Combines the sites' untrained tensors. Those without a mean come from the first site if the model is `final`."""
 
-    def __init__(self, untrained: UntrainedState, *, final: bool, averages_all: bool) -> None:
-        self._averages_all = averages_all
+    def __init__(self, untrained: UntrainedState, *, final: bool) -> None:
         self._untrained = untrained
         self._final = final
         self._means: dict[str, _Mean] = defaultdict(_Mean)
@@ -277,7 +272,7 @@ class _StateMean:
                 self._unequal.add(name)
             elif has_nan([tensor]):
                 continue
-            elif self._untrained.kind(name).has_mean(own) or (self._averages_all and own.is_floating_point()):
+            elif self._untrained.kind(name).has_mean(own):
                 self._means[name].add(tensor, weight)
             elif self._final:
                 self._first.setdefault(name, tensor)

@@ -26,7 +26,7 @@ from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
 from topokit_trainer.elastic.protocol.members import QuorumMembers
 from topokit_trainer.elastic.protocol.templates import Templates
 from topokit_trainer.elastic.quorum.replay import Replay
-from topokit_trainer.elastic.quorum.reports import FINISHED, OBSERVING
+from topokit_trainer.elastic.quorum.reports import FINISHED
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.state import RunState
 from topokit_trainer.mixer.split.gradients import Contribution
@@ -57,8 +57,6 @@ class SiteSync(GradientSync):
         self._state = state
         self._averagings = averagings
         self._replay = replay
-        if replay is not None and replay.protocol < OBSERVING:  # timed passes draw random numbers
-            share.least_timed = share.least_per_batch
         self._may_wait = True
         self._before_void_step: dict[str, Any] | None = None
         if scalers := [one for one in state.objects if isinstance(one, GradScaler) and one.is_enabled()]:

@@ -73,7 +73,7 @@ def _number_of(line: str | bytes) -> int:
 def run_of(lines: Sequence[str | bytes]) -> str:
     """Return the identity of a log's run, which is the digest of its first quorum, or "" if `lines` is not a log."""
     try:
-        # The first quorum, and the quorums of topokit 0.1, do not name their run.
+        # The first quorum does not name its run.
         return quorum_of(lines[-1]).leader.run or quorum_of(lines[0]).digest
     except (ValueError, IndexError):
         return ""

@@ -24,9 +24,10 @@ from tempfile import TemporaryDirectory
 import torch.distributed as dist
 
 from topokit.errors import CheckError, InputError, TopokitError
+from topokit_trainer.compat.formats import require_replayable
 from topokit_trainer.elastic.quorum.entries import Entry, read_log
-from topokit_trainer.elastic.quorum.reports import FINISHED, SiteReport
-from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.quorum.reports import FINISHED, PROTOCOL, SiteReport
+from topokit_trainer.elastic.quorum.roles import Quorum, leader_of
 
 REPLAY = "TOPOKIT_REPLAY"  # an environment variable: the folder with the log and the sites' rendezvous store
 
@@ -54,11 +55,6 @@ class Replay:
             return quorum.current.get(self._site)
         ends = (self._site, FINISHED, self._quorums[self._last].digest)
         return next((r for r in quorum.reports if (r.site, r.leaves, r.head) == ends), None)
-
-    @property
-    def protocol(self) -> int:
-        """The protocol of the recorded run."""
-        return self._quorums[0].leader.protocol
 
     def is_due(self, steps: int) -> bool:
         """Return whether, in the recorded run, this site's next regular round came after `steps` local steps."""
@@ -135,6 +131,8 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
 
     Raise `CheckError` if any site's parameters differ from the fingerprints in the log.
     """
+    for entry in entries:
+        require_replayable(leader_of(entry.reports).protocol, PROTOCOL)
     if entries[0].number:
         raise InputError(
             f"the log begins at round {entries[0].round}, because its site joined late, and a replay needs all rounds; "

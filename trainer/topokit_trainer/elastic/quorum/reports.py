@@ -12,16 +12,7 @@ from topokit_trainer.mixer.explosions import Update
 from topokit_trainer.mixer.split.status import Status
 
 FINISHED = "finished"
-PROTOCOL = 8  # sites with different protocol versions cannot exchange messages
-VOTING = 4  # the first protocol in which the majority decides how a run begins
-BY_SAMPLES = 4  # the first protocol in which sites are weighted by their samples, and not by their steps
-KEEPS_TOPOLOGY = 5  # the first protocol in which sites use a topology such as petersen wherever it exists
-FOLLOWING = 5  # the first protocol in which state without a mean is copied from one site, and not averaged
-BATCHED = 5  # the first protocol whose isotropic steps take batches of matrices, and float64 where they need it
-LOCKSTEP = 5  # the first protocol in which a split batch averages gradients, and uses the script's sampler
-OBSERVING = 6  # the first protocol in which the steps of optimizers show what is trained, and permutations are found
-SCALED = 7  # the first protocol in which auto and int:4 follow the scales of rows and columns
-EXACT_PAIRS = 8  # the first protocol in which sparse messages keep both values, if a tensor selects only two
+PROTOCOL = 9  # sites with different protocol versions cannot exchange messages
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
 DATA = "data (samples, batch size)"  # a key of `SiteReport.settings`
 
@@ -64,13 +55,13 @@ class SiteReport(BaseModel):
 
     site: str = Field(pattern=NAME)
     replica: str  # an identifier that changes whenever the site restarts
-    protocol: int = 1  # 1 in the logs of topokit 0.1
+    protocol: int = 1  # a log leaves out defaults, so this one must never change
     addresses: list[tuple[str, int]] = []  # the host and port of each of the site's ranks
     # For each peer without a direct connection: the site that relays the bytes, or "" for the lighthouse's host.
     relayed: dict[str, str] = {}
     grouped: bool = False  # whether the site's ranks have a process group
     threads: int = 1
-    settings: dict[str, str] = {}  # the part of the description that may come later; up to protocol 3, all of it
+    settings: dict[str, str] = {}  # the part of the description that may come later
     described: str = ""  # the digest of the site's description
     description: Description | None = None  # sent only if the digests in a quorum differ; see `admission`
     gives_up: bool = False  # whether the site has waited long enough for another site to break a tie
@@ -89,7 +80,7 @@ class SiteReport(BaseModel):
     update: Update | None = None  # the norm of those steps' change, and of the site's earlier changes
     outsized: int = 0  # the number of earlier rounds in a row in which its update was far longer than the others'
     not_finite: bool = False  # whether the site has discarded those steps because of NaN or Inf
-    used_batches: int | None = None  # since that quorum; None in old logs, meaning one per step. See `Shares`
+    used_batches: int | None = None  # since that quorum; None stands for one per step. See `Shares`
     prefetched_batches: int = 0  # batches that the site has prefetched, and keeps for the next round
     fetched: dict[str, dict[str, bool]] = {}  # for each item and peer, whether the download succeeded
     lost_at: dict[str, int] = {}  # for each site whose message broke off, the first transfer that was lost

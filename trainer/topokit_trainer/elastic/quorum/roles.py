@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from topokit.errors import join_with_and
-from topokit_trainer.elastic.quorum.reports import BY_SAMPLES, FINISHED, VOTING, Download, Routes, SiteReport
+from topokit_trainer.elastic.quorum.reports import FINISHED, Download, Routes, SiteReport
 from topokit_trainer.mixer.agreement import (
     SHOWN,
     Description,
@@ -177,8 +177,6 @@ class Quorum:
         assumed to have equal batches.
         """
         reports = self.current
-        if self.leader.protocol < BY_SAMPLES:
-            return {site: max(r.steps, 1) for site, r in reports.items()}
         if all(r.weight for r in reports.values()):
             return {site: (r.weight or 0) * (1 if r.steps else IDLE) for site, r in reports.items()}
         if all(r.samples for r in reports.values() if r.steps):
@@ -278,7 +276,7 @@ def _voters(reports: Sequence[SiteReport], first: SiteReport) -> list[SiteReport
 
     A run that is training is right, and sites without a checkpoint cannot outvote a checkpoint.
     """
-    if first.live or first.leaves or not any(r.described for r in reports):  # up to protocol 3, there was no vote
+    if first.live or first.leaves or not any(r.described for r in reports):
         return []
     return [r for r in reports if r.run == first.run and not r.leaves]
 
@@ -301,7 +299,7 @@ def leader_of(reports: Sequence[SiteReport]) -> SiteReport:
     heads = Counter(r.head for r in reports)
     training = Counter(r.run for r in reports if r.live and not r.leaves)  # live runs outrank checkpoints
     described = [(r.described, r.settings) for r in reports]
-    initial = Counter(r.fingerprint for r in reports if r.protocol >= VOTING and not r.quorums)
+    initial = Counter(r.fingerprint for r in reports if not r.quorums)
 
     def precedence(r: SiteReport) -> tuple[int, ...]:
         sound = r.leaves in ("", FINISHED)

@@ -20,7 +20,7 @@ from topokit.schedule import Schedule
 from topokit.trees import Tree, gather_seconds, pack_trees, tree_seconds
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.released_schedules import as_designed_by_old_release
-from topokit_trainer.elastic.quorum.reports import KEEPS_TOPOLOGY, PROTOCOL, Routes
+from topokit_trainer.elastic.quorum.reports import Routes
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.links import Pair, host_name, relayed_pairs, site_of_host, usable_links, with_links
 from topokit_trainer.mixer.combinations import require_schedule, require_topology_of_sites
@@ -31,16 +31,16 @@ ASSUMED_LATENCY = 0.02  # seconds, used without a links file; it keeps trees sha
 
 
 @cache
-def schedule_of(topology: str, sites: int, protocol: int = PROTOCOL) -> Schedule:
+def schedule_of(topology: str, sites: int) -> Schedule:
     """Return the schedule of a named topology for `sites` nodes, or that of `FALLBACK` if there is an `obstacle`."""
-    if obstacle(topology, sites, protocol):
+    if obstacle(topology, sites):
         return design(FALLBACK, sites)
     schedule = _if_it_exists(topology, sites)
     assert schedule is not None
     return schedule
 
 
-def obstacle(topology: str, sites: int, protocol: int = PROTOCOL) -> str:
+def obstacle(topology: str, sites: int) -> str:
     """Return why `sites` sites do not gossip on a topology, or an empty string if they do.
 
     Examples
@@ -55,8 +55,7 @@ def obstacle(topology: str, sites: int, protocol: int = PROTOCOL) -> str:
     if schedule.claims.exact_averaging:
         return ""
     usual = _if_it_exists(topology, PREPARED)
-    # Earlier protocols also replaced a topology that exists for these sites, but not for `PREPARED` sites.
-    should_be_exact = protocol < KEEPS_TOPOLOGY if usual is None else usual.claims.exact_averaging
+    should_be_exact = usual is not None and usual.claims.exact_averaging
     return f"does not average exactly on {sites} sites" if should_be_exact else ""
 
 
@@ -76,31 +75,21 @@ class QuorumSchedules:
     ----------
     gathers : bool
         Whether the trees forward each site's sparse message, instead of carrying sums.
-    protocol : int
-        The current protocol, or that of a recorded run.
     """
 
-    def __init__(
-        self,
-        topology: str,
-        network: Network | None,
-        message_bytes: int,
-        gathers: bool = False,
-        protocol: int = PROTOCOL,
-    ) -> None:
+    def __init__(self, topology: str, network: Network | None, message_bytes: int, gathers: bool = False) -> None:
         require_topology_of_sites(topology)  # text from an invitation must never import a module
         if network is not None and len(network.hosts) != network.nodes:
             raise InputError("the links file has a host with several nodes; each site must be one host with one node")
         self._topology = topology
         self._network = None if network is None else _without_window(network)
         self._gathers = gathers
-        self._protocol = protocol
         self.message_bytes = message_bytes
         self._order = cache(self._placed)
         self.trees = cache(self._default_trees)
 
     def _gossip_schedule(self, sites: int) -> Schedule:
-        return schedule_of(self._topology, sites, self._protocol)
+        return schedule_of(self._topology, sites)
 
     def prepare_gossip(self) -> None:
         """Design the schedules that are likely to be needed, so that a bad topology is refused before the run."""

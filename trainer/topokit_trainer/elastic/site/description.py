@@ -31,7 +31,9 @@ DERIVED_FROM_ARGUMENTS = ("max_lrs", "min_lrs", "total_size", "step_ratio")
 def mixer_settings(topology: str, settings: Settings, network: Network | None) -> dict[str, Any]:
     """Return the settings of a mixer that must be equal on all sites of a run, and that its checkpoints record."""
     links = _digest_of_links(network) if network else "none"
-    return {"topology": topology, **settings.values(), "links file": links}
+    values = settings.values()
+    del values["correct_drift"], values["rounds_per_step"]  # only fixed ranks have these options
+    return {"topology": topology, **values, "links file": links}
 
 
 def _digest_of_links(network: Network) -> str:

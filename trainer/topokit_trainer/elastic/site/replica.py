@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 import torch
@@ -40,7 +39,6 @@ class SiteReplica(Replica):
     """
 
     outer: OuterSteps
-    has_momentum_floor = True  # false in the replay of an old log
 
     def __init__(
         self, tensors: ModelTensors, master_weights: MasterWeights | None, settings: Settings, averaging: Averaging
@@ -59,8 +57,6 @@ class SiteReplica(Replica):
 
     def change_settings(self, settings: Settings) -> None:
         """Begin the outer steps anew, if `settings` differ from the present ones. Both must use trees."""
-        if not self.has_momentum_floor:
-            settings = replace(settings, momentum_floor=0.0)
         if settings != self.settings:
             assert isinstance(self._averaging, TreeMean)
             self._averaging = TreeMean(self._averaging.members, self._averaging.trees, settings.compressor)

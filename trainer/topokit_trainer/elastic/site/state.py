@@ -78,7 +78,7 @@ class RunState:
     plan : SplitPlan or None
         The last plan of a split batch, unless it has always taken local steps.
     order : str or None
-        With a split batch, the `RandomStates` from which the script's sampler draws. None if topokit 0.3 began the run.
+        With a split batch, the `RandomStates` from which the script's sampler draws.
     """
 
     def __init__(self, replica: SiteReplica, objects: Sequence[Any]) -> None:
@@ -152,7 +152,7 @@ class RunState:
     def follow_plan(self, saved: dict[str, Any] | None = None) -> None:
         """Use the local steps and the compressor that the run has chosen. `saved` are `books` with another plan."""
         if saved is not None:
-            self.plan = None if saved.get("plan") is None else SplitPlan.from_dict(deepcopy(saved["plan"]))
+            self.plan = None if saved["plan"] is None else SplitPlan.from_dict(deepcopy(saved["plan"]))
         self.replica.change_settings(self._given if self.plan is None else self.plan.settings(self._given))
         every = self.replica.settings.every
         if not self._given.adapts and every != self._given.every:  # other sites cannot tell it from the default
@@ -197,7 +197,7 @@ class RunState:
         self._stepped_batches = self.position.used_batches
         self.shares = Shares(**deepcopy(saved["shares"]))
         self.history = list(saved["history"])
-        self.order = saved.get("order")
+        self.order = saved["order"]
 
     def saved(self) -> dict[str, Any]:
         """Return the whole state except the frozen parameters. The tensors are not copied."""

@@ -57,8 +57,6 @@ class SplitSource:
         Set by a trainer that uses a gradient scaler: returns its scale.
     counts_tokens : bool
         Set by a trainer that divides the loss by the tokens of a whole step; see `Step.load_others`.
-    pads_old_runs : bool
-        Whether `pads` also applies to a run that topokit 0.3 began.
     """
 
     profile: Callable[[Any], object]
@@ -86,7 +84,6 @@ class SplitSource:
         self.step: Step | None = None
         self.loss_scale: Callable[[], float] | None = None
         self.counts_tokens = False
-        self.pads_old_runs = True
         self._has_fixed_order = has_fixed_order or own_data
         self._ends_epochs = ends_epochs
         self._order: FixedOrder | ScriptOrder | None = None
@@ -109,11 +106,12 @@ class SplitSource:
         """Return the order of the run's samples."""
         if self._order is not None:
             return self._order
-        states = share.random_states
-        if states is None or self._has_fixed_order:
+        if self._has_fixed_order:
             indexed = self.indexed
             self._order = FixedOrder(indexed.samples, indexed.batch_size, self.accumulation, shuffle=self._shuffle)
         else:
+            states = share.random_states
+            assert states is not None
             self._order = ScriptOrder(
                 self.original, states, self.length, self.accumulation, ends_epochs=self._ends_epochs
             )
@@ -121,9 +119,8 @@ class SplitSource:
 
     def batches(self, share: BatchShare) -> Generator[Any]:
         """Yield `accumulation` items for each step. With `pads`, empty dicts come first, for those left out."""
-        is_flexible = self.pads and (self.pads_old_runs or not share.is_old_run)
-        with closing(self._reader(share, is_flexible)) as reader:
-            yield from self._padded(reader) if is_flexible else self._plain(reader)
+        with closing(self._reader(share, self.pads)) as reader:
+            yield from self._padded(reader) if self.pads else self._plain(reader)
 
     def steps(self, share: BatchShare) -> Generator[Iterator[Any]]:
         """Yield an iterator for each step. It yields the step's batches, and then completes the gradients."""

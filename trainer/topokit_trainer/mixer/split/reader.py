@@ -152,7 +152,7 @@ class Reader:
         sync = share.sync
         epoch = self._order.epoch_of(share.step)
         upcoming = range(share.step, share.step + PLANNED_AT_ONCE)
-        steps = takewhile(lambda step: share.is_old_run or self._order.epoch_of(step) == epoch, upcoming)
+        steps = takewhile(lambda step: self._order.epoch_of(step) == epoch, upcoming)
         if not sync.is_on:
             for _, places in zip(steps, share.steps()[share.position[1] :], strict=False):
                 yield self._local_part(places)
@@ -164,7 +164,7 @@ class Reader:
             yield self._cutter.part_of(batches, places, share.rank, share.ranks)
 
     def _local_part(self, places: Sequence[int]) -> LocalBatch:
-        is_weighted = self._cutter.is_flexible and not self.share.is_old_run
+        is_weighted = self._cutter.is_flexible
         others = []
         if is_weighted and places and self._counts_tokens():
             # With its neighbours in the order, a local batch is like a batch of one machine.
@@ -177,7 +177,7 @@ class Reader:
         share = self.share
         original = self._indexed.original
         epoch = self._order.epoch_of(share.step)
-        if epoch != self._epoch and not share.is_old_run:
+        if epoch != self._epoch:
             self._epoch = epoch
             if hasattr(original.dataset, "set_epoch"):
                 original.dataset.set_epoch(epoch)
@@ -185,7 +185,7 @@ class Reader:
                 self._loader = None
         if self._loader is None:
             own = repr((torch.initial_seed(), share.name, share.rank, share.step))
-            seed = None if share.is_old_run else int(short_hash(own), 16)
+            seed = int(short_hash(own), 16)
             self._loader = self._indexed.of(self._planned, persistent=True, seed=seed)
         self._planned[:] = batches
         self._parts.clear()

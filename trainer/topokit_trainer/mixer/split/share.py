@@ -194,13 +194,8 @@ class BatchShare(ABC):
 
     @property
     @abstractmethod
-    def is_old_run(self) -> bool:
-        """Whether topokit 0.3 began the run. It then keeps its order of the data and its weights of micro-batches."""
-
-    @property
-    @abstractmethod
     def random_states(self) -> RandomStates | None:
-        """The states from which the script's sampler draws, after `declare`. None in an old run."""
+        """The states from which the script's sampler draws. None before `declare`."""
 
     @property
     @abstractmethod

@@ -63,11 +63,6 @@ class Step:
         return self._begun == self.micro_batches
 
     @property
-    def is_of_old_run(self) -> bool:
-        """Whether topokit 0.3 began the run, in which a trainer counts only the tokens of its own machine."""
-        return self._share.is_old_run
-
-    @property
     def log_weight(self) -> float:
         """The factor for `totals` with which a trainer's mean over its ranks is the value of the whole step."""
         return self._share.log_weight(self.samples)

@@ -78,7 +78,6 @@ class OuterGossip(Configured):
             mean = [nodes.world.sum(sum_of_rows(x)) / nodes.living for x in slow]
             slow = [row.to(x.dtype).expand_as(x) for row, x in zip(mean, slow, strict=True)]
         self.outer = OuterSteps(self.outer_step, self.local_steps, slow, averaging, nodes.stacks.layout())
-        self.outer.arithmetic = nodes.arithmetic
         if self.outer.errors:
             nodes.keep("compression error", self.outer.errors)
         nodes.keep("slow weights", self.outer.slow)

@@ -26,12 +26,11 @@ from topokit.schedule import Schedule
 from topokit.schedule.difference import UNKNOWN_DIFFERENCE, describe_difference
 from topokit.text.commands import command_line
 from topokit.text.files import open_atomic_write, parse_json, read_bytes
-from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC, arithmetic_version_of
 from topokit_trainer.common.averaging.engine import TrafficCounts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.saved_state import RefusedTypeError, load_saved_state
-from topokit_trainer.compat.stored_runs import unsaved_link_groups
+from topokit_trainer.compat.stored_runs import upgrade_progress
 from topokit_trainer.runner.config import TrainConfig, drop_unused_slowmo_defaults
 from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.nodes import Losses, Nodes
@@ -50,9 +49,7 @@ class RunProgress:
     seconds: float = 0.0  # the training time, summed over restarts, without evaluations and checkpoints
     engine: str = ""  # the name of the gradient engine
     data: Fingerprint = field(default_factory=dict)  # empty in the checkpoints of topokit 0.6 and before
-    arithmetic: int = CURRENT_ARITHMETIC  # see `OuterSteps`
     constants: dict[str, Any] = field(default_factory=dict)  # see `Nodes`
-    link_groups: int | None = None  # of a run that topokit 0.10 or earlier began; see `GivenLinks`
     outcomes: dict[str, int | None] = field(default_factory=dict)  # see `Evaluator`
     longest_seconds: float = 0.0  # of a step or an evaluation; see `StallLimit`
 
@@ -160,19 +157,7 @@ class RunCheckpoints:
         header = read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
         self._newest = _FoundCheckpoint(path, header, advice)
         self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory, self._schedule)
-        progress = header["progress"] | {"arithmetic": arithmetic_version_of(header["progress"])}
-        progress.pop("unscaled", None)
-        if "link_groups" not in progress:
-            progress["link_groups"] = self._infer_and_save_link_groups(path, header)
-        return RunProgress(**progress)
-
-    def _infer_and_save_link_groups(self, path: Path, header: dict[str, Any]) -> int:
-        """Infer an entry that old checkpoints lack from config.json. Save it, as resuming rewrites that file."""
-        ranks = len(header["places"])
-        groups = unsaved_link_groups(self._stored.salvaged_settings(), ranks)
-        if groups != ranks and self.world.rank == 0:
-            write_json(path / "run.json", header | {"progress": header["progress"] | {"link_groups": groups}})
-        return groups
+        return RunProgress(**upgrade_progress(header["progress"]))
 
     def load(self, nodes: Nodes) -> list[int]:
         """Load the checkpoint that `progress` found, and return the nodes that had been lost before it was saved.
