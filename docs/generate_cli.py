@@ -46,10 +46,7 @@ def page() -> str:
     group = get_command(app)
     top = group.make_context("topokit", [], resilient_parsing=True)
     commands = [group.get_command(top, name) for name in group.list_commands(top)]
-    options = [
-        [p for p in command.params if p.param_type_name == "option" and p.name not in command.unlisted]
-        for command in commands
-    ]
+    options = [[p for p in command.params if p.param_type_name == "option"] for command in commands]
     commands_by_record = defaultdict(list)
     for command, own in zip(commands, options, strict=True):
         for option in own:
@@ -62,7 +59,7 @@ def page() -> str:
     parts = [HEAD, _section("topokit", about), _section("Options shared by several commands", formatter.getvalue())]
     for command, own in zip(commands, options, strict=True):
         others = [option for option in own if option.get_help_record(top) in shared]
-        command.unlisted = [*command.unlisted, "help", "help_all", *(option.name for option in others)]
+        command.unlisted = ["help", "help_all", *(option.name for option in others)]
         context = command.make_context(command.name, [], parent=top, resilient_parsing=True)
         text = command.get_help(context).partition("\n\n")[2]  # without the line on usage
         names = f"Shared options: {', '.join(option.opts[0] for option in others)}"

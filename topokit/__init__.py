@@ -12,13 +12,10 @@ Names are imported on first use, so importing the package is fast.
 
 from __future__ import annotations
 
-import sys
 from pkgutil import iter_modules
 from typing import TYPE_CHECKING
 
 import lazy_loader
-
-from topokit.compat.import_paths import MovedModuleFinder, former_submodules
 
 if TYPE_CHECKING:
     from topokit.analysis.analyzer import analyze, spectral_gap, steady_distance
@@ -134,10 +131,8 @@ _EXPORTS_BY_MODULE = {
 
 _SUBMODULES = [module.name for module in iter_modules(__path__)]
 
-sys.meta_path.insert(0, MovedModuleFinder())
-__getattr__, _, _ = lazy_loader.attach(__name__, _SUBMODULES + former_submodules(__name__), _EXPORTS_BY_MODULE)
+__getattr__, _, _ = lazy_loader.attach(__name__, _SUBMODULES, _EXPORTS_BY_MODULE)
 
 
 def __dir__() -> list[str]:
-    # Without the superseded modules, which would warn when a tool inspects the package.
     return sorted({*__all__, *_SUBMODULES})

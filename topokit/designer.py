@@ -21,7 +21,6 @@ from topokit.building.links import (
     read_links,
 )
 from topokit.building.named import Seed, design_named_topology
-from topokit.compat import getattr_for_moved_names
 from topokit.convergence.failures import slow_convergence_warning
 from topokit.errors import InputError, warn_user
 from topokit.facts import Facts, read_facts
@@ -40,9 +39,7 @@ from topokit.text.frames import Frame, frame_node_names, is_frame
 if TYPE_CHECKING:
     import topokit.schedule.given
 
-__all__ = ["ScheduleLike", "as_schedule", "design", "design_graph", "design_matrix"]  # noqa: F822
-
-__getattr__ = getattr_for_moved_names(__name__, {"ScheduleLike": "topokit.names", "as_schedule": "topokit.names"})
+__all__ = ["design", "design_graph", "design_matrix"]
 
 
 @checks_argument_types

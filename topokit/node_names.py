@@ -15,7 +15,6 @@ from numbers import Integral
 from typing import Any, NamedTuple, TypeAlias
 from unicodedata import normalize
 
-from topokit.compat import deprecated_property
 from topokit.errors import InputError, did_you_mean, join_with_and
 from topokit.system.pickling import PickledWithoutCaches
 
@@ -236,8 +235,6 @@ class NodeNames(PickledWithoutCaches):
             if _names_conflict(row_names, _strip_common_prefix(own_names)):
                 return None
         return RowMatch(order, _matched_by_position_note(what, ordered_rows, own_names))
-
-    spellings = deprecated_property("spellings", "name_lists")
 
 
 def name_as_integer(name: object) -> int | None:

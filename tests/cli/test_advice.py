@@ -42,7 +42,7 @@ def follow(command, words):
         "list topologies",
         "train ring -n 4 --steps 2 --out run",
         pytest.param("active-nodes -n 100 -T 4", marks=pytest.mark.slow),
-        pytest.param("design -n 4 --step-time 1s", marks=pytest.mark.slow),
+        pytest.param("plan -n 4 --step-time 1s", marks=pytest.mark.slow),
     ],
 )
 def test_the_advice_on_a_terminal_runs(screen, rough_bounds, monkeypatch, line):

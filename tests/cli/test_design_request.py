@@ -215,12 +215,8 @@ def test_refusals_name_only_options_that_exist():
     assert set(named) - {part.name for part in fields(Request)} == {"graph", "plot", "where"}  # the last is a variable
 
 
-def test_the_released_members_of_a_request_keep_their_values():
+def test_a_request_knows_its_search_and_its_facts():
     request = Request.of("grid", 9, weights="fmmc", place=True, time_limit=10, label_counts=np.eye(9))
-    old = {"ranks": False, "search": None, "is_free": False, "for_training": False, "busiest": 8, "avoids": False}
-    for name, value in (old | {"shares": pytest.approx((8, 2))}).items():
-        with pytest.warns(DeprecationWarning, match=f"Request.{name} is deprecated"):
-            assert getattr(request, name) == value
     assert Request.of(6, learn=True, period=3).form.search == "sequence"
     assert request.facts() & {"learn", "pin", "place", "weights=fmmc"} == {"place", "weights=fmmc"}
 

@@ -78,7 +78,7 @@ def test_help_explains_the_common_options_and_help_all_explains_every_option(scr
     command = once(get_command)(app).commands[name]
     options = [each for each in command.params if each.param_type_name == "option"]
     for option in options:
-        assert option.name in command.unlisted or set(option.opts) & set(explained_flags(full))
+        assert set(option.opts) & set(explained_flags(full))
     if name not in SHORT_HELPS:
         assert short == full
         return

@@ -258,7 +258,7 @@ torch.save((trainer.callback_handler.callbacks[-1].mixer.rounds, model.state_dic
 def test_the_printed_lines_run_under_the_printed_torchrun_command(run, tmp_path):
     pytest.importorskip("transformers")
     (tmp_path / "links.csv").write_text("from,to,bandwidth\nlocalhost,other,10Mbit/s\n")
-    said = run("design", "--links", "links.csv", *FINE_TUNING[5:], "-o", "my plan.json").stdout
+    said = run("plan", "--links", "links.csv", *FINE_TUNING[5:], "-o", "my plan.json").stdout
     *set_up, mix = lines_under("add to your", said)
     assert 'outer="auto"' in set_up[-1]
     steps = int(re.search(r"train for (\d+) steps", said)[1])
@@ -419,13 +419,3 @@ def test_the_printed_commands_and_lines_of_sites_train_one_model(run, tmp_path):
     (steps, first), (_, second) = (torch.load(tmp_path / site) for site in ("a", "b"))
     assert steps == 45
     torch.testing.assert_close(first, second)
-
-
-@pytest.mark.parametrize("form", [(), ("--json",)])
-def test_design_with_a_step_time_is_the_same_command(run, form):
-    words = "-n", 3, "--step-time", "1s", "--speeds", "1,2:0.5", "-T", 300, "--max-degree", 1, *form
-    old = run("design", *words)
-    new = run("plan", *words)
-    assert (old.status, old.stdout, old.stderr) == (0, new.stdout, new.stderr)
-    assert "--speeds" not in run("design", "--help-all").stdout
-    assert "omit --round-length" in run("design", *words, "--round-length", 5).stderr

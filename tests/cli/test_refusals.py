@@ -56,14 +56,13 @@ REFUSED = """
 2 | design -n 10 -t ring --keep ring.json --pin x | there is no node x: pass a number from 0 to 9, or a host
 2 | design -n 8 -t ring --avoid c | it names a host of a links file: pass --links FILE
 2 | design -n 8 --edges 9 | it only applies with --learn: add --learn
-2 | design -n 8 --explain | it only applies to training plans: run `topokit plan`
+2 | design -n 8 --explain | No such option: --explain
 2 | train ring -n 1 | with --algorithm allreduce
 2 | plan -n 8 | pass the time of a training step
 2 | plan -n 8 --step-time 1s --json -o - | both write to standard output
-2 | design -n 8 --step-time 1s -t ring | it ranks complete training plans
-2 | design -n 8 --step-time 1s --keep ring.json | omit --keep; you can then pass it with the plan's --topology
-2 | design --step-time 1s | pass the number of nodes
-2 | design -n 8 --step-time 1s --speeds 9:0.5 | there is no node 9
+2 | design -n 8 --step-time 1s | to compare gossip with DDP and outer steps, run `topokit plan`
+2 | plan --step-time 1s | pass the number of nodes
+2 | plan -n 8 --step-time 1s --speeds 9:0.5 | there is no node 9
 2 | design -n 8 --learn -t ring | pass only one of them
 1 | design -n 8 --learn --objective speed | unknown objective 'speed'; known: laplacian,
 2 | design -n 8 --learn --objective seconds | predicting seconds requires a network

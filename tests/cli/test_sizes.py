@@ -30,7 +30,7 @@ TOO_LARGE = {
     "design -t matcha -n 1000000": sizes.MATCHA_NODES_LIMIT,
     "design -n 1000000000": sizes.RANKING_NODES_LIMIT,
     "design --learn -n 1000000 --max-degree 3": sizes.SEARCH_NODES_LIMIT,
-    f"design -n 1000000 {NETWORK} --step-time 1s": sizes.PLAN_NODES_LIMIT,
+    f"plan -n 1000000 {NETWORK} --step-time 1s": sizes.PLAN_NODES_LIMIT,
     f"design -t ring -n 1000000 {NETWORK} --place": sizes.PLACEMENT_NODES_LIMIT,
     f"compare ring -n 10000000 {NETWORK}": sizes.NETWORK_NODES_LIMIT,
     "compare ring -n 2:1000000000:1": sizes.SCHEDULE_NODES_LIMIT,

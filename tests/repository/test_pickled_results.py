@@ -6,18 +6,25 @@ import pickle
 import tarfile
 from dataclasses import fields, is_dataclass
 from functools import cache, cached_property
+from importlib.util import find_spec
+from pathlib import Path
+from pkgutil import resolve_name
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import pytest
 
 import topokit
+from topokit.compat import load_pickle
+from topokit.compat.pickles import MOVED_MODULES, MOVED_NAMES
 from topokit.learned import Limits, learn
 from topokit.pictures import plot_active_nodes
+from topokit.weights.optimal.weights import optimal_weights
 
 from support.released.commits import LAST_RELEASE, ROOT
 from support.released.pickled_results import RESULTS, plain_values
 
-pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:topokit.* is deprecated")]
+pytestmark = pytest.mark.integration
 
 DESCRIPTIONS = ("__str__", "__repr__", "_repr_html_", "to_dict", "lines", "sentence", "to_latex", "to_csv")
 # Values that are true of results from before these attributes existed, although today's results have others.
@@ -35,8 +42,26 @@ def stored_files():
         return {member.name: archive.extractfile(member).read() for member in archive if member.isfile()}
 
 
+def unpickled(content):
+    with TemporaryDirectory() as folder:
+        file = Path(folder, "result.pickle")
+        file.write_bytes(content)
+        return load_pickle(file)
+
+
 def load(release, name):
-    return pickle.loads(stored_files()[f"{release}/{name}.used.pickle"])
+    return unpickled(stored_files()[f"{release}/{name}.used.pickle"])
+
+
+class WithState:
+    """Pickles as an instance of a class with a given state."""
+
+    def __init__(self, kind, state):
+        self.kind = kind
+        self.state = state
+
+    def __reduce__(self):
+        return object.__new__, (self.kind,), self.state
 
 
 def released_results(name):
@@ -44,7 +69,7 @@ def released_results(name):
     for path, content in stored_files().items():
         stem = path.partition(".")[0]
         if stem.endswith(f"/{name}") and path.endswith(".pickle"):
-            yield path, pickle.loads(content), json.loads(stored_files()[f"{stem}.json"])
+            yield path, unpickled(content), json.loads(stored_files()[f"{stem}.json"])
 
 
 def objects_in(result):
@@ -104,7 +129,7 @@ def test_a_released_result_has_its_own_numbers_or_todays(name):
 
 @pytest.mark.parametrize("name", RESULTS)
 def test_a_field_that_was_added_later_is_unknown_or_true(name):
-    """If this fails for a new field, give it the default None, or derive its value in ``__setstate__``."""
+    """If this fails for a new field, give it the default None, or add a repair to `topokit.compat.pickles`."""
     present = objects_in(todays(name))
     for path, result, _ in released_results(name):
         for old in objects_in(result):
@@ -121,8 +146,8 @@ def test_caches_are_neither_saved_nor_loaded(name):
     by_class = {type(value): value for value in objects_in(result)}
     for kind, value in by_class.items():
         if stale := dict.fromkeys(cache_names(value), "stale"):
-            twin = kind.__new__(kind)
-            twin.__setstate__(vars(value) | stale)
+            old = pickle.dumps(WithState(kind, vars(value) | stale))
+            twin = unpickled(old)
             assert stale.keys().isdisjoint(vars(twin))
             vars(twin).update(stale)
             assert b"stale" not in pickle.dumps(twin)
@@ -147,6 +172,35 @@ def test_an_old_lower_bound_claims_nothing_about_more_peers():
 
 def test_plans_that_were_chosen_by_hand_are_no_cache():
     ranking = todays("plans")
-    with pytest.warns(DeprecationWarning, match="considered="):
-        chosen = topokit.Plans(ranking.considered, plans=ranking.plans[-1:])
-    assert pickle.loads(pickle.dumps(chosen)).best.label == ranking.plans[-1].label != ranking.best.label
+    chosen = unpickled(pickle.dumps(WithState(topokit.Plans, ranking.__getstate__() | {"plans": ranking.plans[-1:]})))
+    assert chosen.best.label == ranking.plans[-1].label != ranking.best.label
+
+
+@pytest.mark.parametrize(
+    ("old", "present"),
+    [
+        ("topokit.analysis.shortcuts\nslem", topokit.slem),
+        ("topokit.optimal.weights\noptimal_weights", optimal_weights),
+    ],
+)
+def test_a_function_of_a_moved_module_loads(old, present):
+    assert unpickled(f"c{old}\n.".encode()) is present
+
+
+def test_all_moved_modules_and_names_exist():
+    assert all(map(find_spec, MOVED_MODULES.values()))
+    for place in MOVED_NAMES.values():
+        resolve_name(place)
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (b"", "the file ends too early"),
+        (b"{}", "the file is not a pickle"),
+        (b"cmy_experiment\nResult\n.", "it needs my_experiment.Result, which cannot be imported"),
+    ],
+)
+def test_a_file_that_cannot_be_loaded_is_named(content, message):
+    with pytest.raises(topokit.InputError, match=f"result.pickle: {message}"):
+        unpickled(content)

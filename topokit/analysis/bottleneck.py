@@ -63,11 +63,6 @@ class Bottleneck:
     weighted_by: tuple[str, ...]
     relative_weight: float
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        pairs = state["pairs"]  # older pickles have an unweighted cut, whose pairs are labels
-        vars(self).update(pair_names=pairs, pair_ids=pairs, weighted_by=(), relative_weight=state["relative_density"])
-        vars(self).update(state)
-
     @property
     def is_narrow(self) -> bool:
         """Whether the cut is much sparser than the graph."""

@@ -143,7 +143,7 @@ class ReportFields:
             return self.simulated_rounds
         return expected_rounds(self.expectation.value, ERROR_REDUCTION_FACTOR)
 
-    # Columns read the next properties by name, also in pickled comparisons.
+    # Columns read the next properties by name.
 
     @property
     def _distance_cell(self) -> float | Mean | None:

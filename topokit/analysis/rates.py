@@ -11,7 +11,6 @@ from typing import NamedTuple
 import numpy as np
 
 from topokit.analysis.structure import ReportOrMetrics, StructureMetrics, is_one_sided
-from topokit.compat.pickled_names import getattr_for_pickled_names
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, simulated_rounds, worst_case_rounds
 from topokit.convergence.expectation import Expectation, expectation_or_reason
@@ -49,8 +48,6 @@ SLEM_SUBJECT = "the SLEM"
 GAP_LOWER_BOUND_NOTE = (
     "the spectral gap may be larger: following the error far enough, with enough digits, takes too long"
 )
-
-__getattr__ = getattr_for_pickled_names(__name__)
 
 
 @dataclass(frozen=True)

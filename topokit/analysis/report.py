@@ -30,7 +30,6 @@ from topokit.analysis.metrics import Metrics
 from topokit.analysis.pairwise import heading_with_unit, lockstep_cell_in_steps, shown_gap_per_step, shown_steps
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
-from topokit.compat import warn_deprecated
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.errors import factor as format_factor
 from topokit.kinds import Kind
@@ -136,25 +135,21 @@ class Report(ReportFields):
     def of(cls, rule: Kind | Metrics, **known: Any) -> Self:
         """Create a lazy report for a rule, which computes each metric on first access.
 
-        Keyword arguments set attributes of the report directly. Reading `notes` computes all metrics.
+        Keyword arguments set fields of the report directly. Reading `notes` computes all metrics.
         """
         metrics = rule if isinstance(rule, Metrics) else Metrics(rule, notes=known.pop("notes", ()))
         inputs = {name: value for name, value in known.items() if metrics.computes(name) or metrics.has_value(name)}
         metrics = metrics.with_values(**inputs)
 
         names = [each.name for each in fields(cls)]
-        values = {name: value for name, value in known.items() if name in names}
+        values = {name: value for name, value in known.items() if name in names or name not in inputs}
         for name in names:
             if metrics.has_value(name):
                 values[name] = getattr(metrics, name)
             elif metrics.computes(name):
                 values[name] = partial(getattr, metrics, name)
         values["notes"] = partial(_compute_all_notes, metrics, names)
-        report = cls(**values)
-        for name in sorted(known.keys() - names):
-            warn_deprecated(f"Report.of({name}=)", "only the fields of a report")
-            vars(report)[name] = known[name]
-        return _attach_source(report, metrics)
+        return _attach_source(cls(**values), metrics)
 
     def figures(self) -> dict[str, Any]:
         """Compute all metrics, and return them by name."""
@@ -182,7 +177,7 @@ class Report(ReportFields):
         return {name: value for name, value in values.items() if not isinstance(value, partial)}
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the format of all releases: the known fields, and the context and the rule under private names."""
+        """Return the known fields, and the context and the rule under private names."""
         state = self._known_fields()
         for name, value in context_of(self)._asdict().items():
             state[f"_{name}"] = value
@@ -198,9 +193,9 @@ class Report(ReportFields):
         context = {name: state[f"_{name}"] for name in ReportContext._fields if f"_{name}" in state}
         source: Metrics | ReportContext = ReportContext(**context)
         if "_rule" in state:
-            metrics = Metrics(state["_rule"], label_counts=state.get("_label_counts")).with_values(**context)
-            details = state.get("_graph_details", metrics.graph_details)
-            lazy = self.of(metrics.with_values(labels=state.get("_labels"), graph_details=details), **known)
+            metrics = Metrics(state["_rule"], label_counts=state["_label_counts"]).with_values(**context)
+            metrics = metrics.with_values(labels=state["_labels"], graph_details=state["_graph_details"])
+            lazy = self.of(metrics, **known)
             known = unevaluated_fields(lazy)
             source = lazy._source
         for name, value in known.items():

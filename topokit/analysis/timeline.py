@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from topokit.compat import deprecated_property
 from topokit.errors import count
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
@@ -80,9 +79,6 @@ class Timeline:
         if self.seconds:
             return f"{format_duration(self.seconds)}, {words}"
         return words
-
-    needing = deprecated_property("needing", "with_rounds_to_agree")
-    verdict = deprecated_property("verdict", "time_to_agree_text")
 
 
 def best_time_unit(seconds: float) -> str:

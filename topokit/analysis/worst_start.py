@@ -29,4 +29,4 @@ def cell_from_worst_start(key: str, value: Any, report: Any) -> Any:
         return failures.worst_case
     if key == "seconds_to_shrink":
         return failures.worst_case * report.prediction.round.seconds
-    return failures.worst_case_messages or AtLeast(value)  # an older pickle has none
+    return failures.worst_case_messages

@@ -36,8 +36,6 @@ MAX_RELATIVE_WIDTH = 1e-6
 MAX_GRAM_WORK = 1e8  # limit on the multiplications that compute E[W^T W] from sparse matrices
 MAX_FAILING_PERIOD_WORK = 2e8  # the same for a period in which links fail
 
-__path__: list[str] = []  # pickles of topokit 0.1 name a submodule; see `topokit.compat.pickled_names`
-
 
 @dataclass(frozen=True)
 class Expectation:

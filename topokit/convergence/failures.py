@@ -16,7 +16,6 @@ from typing import Any, Literal
 
 import numpy as np
 
-from topokit.compat import deprecated_property
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.consensus import push_sum_error, worst_case_rounds
 from topokit.convergence.failing_products import TARGET_SQUARED_ERROR, ErrorTrend, FailingProducts
@@ -135,8 +134,6 @@ class UnderFailures:
             return "none, the mean is preserved"
         about = "" if self.method == "exact" else "about "
         return f"the mean moves by {about}{self.drift:.2g} times the initial consensus error"
-
-    pace = deprecated_property("pace", "describe_convergence")
 
 
 def convergence_under_failures(rule: Failing, *, rough: bool = False) -> UnderFailures:

@@ -47,8 +47,6 @@ NUM_SAMPLED_ROUNDS = 200  # number of rounds that are sampled if there is no for
 Method = Literal["closed form", "Fourier", "eigenvalues", "Lyapunov", "stochastic trace", "simulation"]
 CovarianceMap: TypeAlias = Callable[[FloatArray], FloatArray]  # X -> E[W X W^T]
 
-__path__: list[str] = []  # pickles of topokit 0.1 name a submodule; see `topokit.compat.pickled_names`
-
 
 @dataclass(frozen=True)
 class EffectiveNeighbours:

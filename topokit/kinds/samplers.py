@@ -14,13 +14,10 @@ from typing import Any
 
 import numpy as np
 
-from topokit.compat.pickled_names import getattr_for_pickled_names
 from topokit.errors import ScheduleError, prefixing_errors
 from topokit.kinds.draws import Words
 from topokit.kinds.kind import Mixing, found_value, fraction_of_text, means_within, round_of_parts, shortened
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
-
-__getattr__ = getattr_for_pickled_names(__name__)
 
 
 @dataclass(frozen=True)

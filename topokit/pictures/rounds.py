@@ -302,8 +302,6 @@ def _with_bottleneck(drawing: ScheduleDrawing, schedule: Schedule, report: Repor
     if bottleneck is None or not bottleneck.is_narrow or not bottleneck.pairs:
         return drawing
     number = {node_id: node for node, node_id in enumerate(schedule.names.ids)}
-    if any(u not in number or v not in number for u, v in bottleneck.pair_ids):
-        return drawing  # an older pickle has only labels, which do not say which nodes are meant if they repeat
     pairs = np.array([(number[u], number[v]) for u, v in bottleneck.pair_ids])
     return replace(drawing, marked={**drawing.marked, "bottleneck": pairs})
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
-from topokit.compat.pickled_names import getattr_for_pickled_names
 from topokit.network.strategies import COMPRESSOR, LOCAL_STEPS
 from topokit.planner.devices import DEVICES, Device
 
@@ -53,8 +52,6 @@ STEP_PASSES = 20  # assumed: a training step takes at least this many passes, wh
 HOOK_PASSES = {FP16_HOOK: 5, POWER_SGD: 17}
 # Per byte and replica, counted on an emulated GPU: outside of the hook, each tree's share is compressed separately.
 TREE_LAUNCHES = 330 / (25 * 2**20)
-
-__getattr__ = getattr_for_pickled_names(__name__)
 
 
 class PlanMethod(NamedTuple):

@@ -8,11 +8,10 @@ from typing import Any
 
 import numpy as np
 
-from topokit.compat import accepts_deprecated_keywords, init_plan_from_old_keywords
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.network.strategies import LOCAL, StrategyName
-from topokit.planner.methods import ALL_REDUCE, DDP_LABELS, POWER_SGD, UNCHECKED, WITHOUT_GOSSIP, PlanMethod
+from topokit.planner.methods import ALL_REDUCE, DDP_LABELS, UNCHECKED, WITHOUT_GOSSIP, PlanMethod
 from topokit.planner.scripts import (
     DDP_IMPORT,
     FSDP_IMPORT,
@@ -43,7 +42,6 @@ def single_node() -> Schedule:
     return Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))], provenance={"topology": "alone"})
 
 
-@accepts_deprecated_keywords(init_plan_from_old_keywords, instead="method= and task=")
 @dataclass(frozen=True)
 class Plan:
     """One way to train, and how long it is predicted to take.
@@ -111,14 +109,6 @@ class Plan:
         schedule = single_node() if self.schedule is None else self.schedule
         machines = self.machines or tuple(range(schedule.nodes * self.team))
         vars(self).update(schedule=schedule, task=self.task or Task(), machines=machines)
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        if "algorithm" in state:  # from topokit 0.1
-            init_plan_from_old_keywords(Plan.__init__, self, **state)
-        else:
-            vars(self).update(state)
-        if self.algorithm == POWER_SGD and not self.options:  # topokit 0.5 and 0.6 planned only this rank
-            vars(self)["method"] = self.method._replace(options={"rank": 4})
 
     @property
     def algorithm(self) -> str:

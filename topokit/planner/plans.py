@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from html import escape
 from math import inf
 from typing import Any
 
-from topokit.compat import accepts_deprecated_keywords, init_plans_from_old_keywords
 from topokit.errors import InputError, count
 from topokit.network import Network, format_rate, format_seconds, format_size
 from topokit.planner.devices import device_named
@@ -27,7 +25,6 @@ FINER = 1.25  # the factor from one noise scale that `sensitivity` tries to the 
 TRIES = 42  # which reaches 10,000 times more or less
 
 
-@accepts_deprecated_keywords(init_plans_from_old_keywords, instead="considered=")
 @dataclass(frozen=True)
 class Plans(PickledWithoutCaches):
     """All plans that the network allows, the fastest first.
@@ -58,17 +55,6 @@ class Plans(PickledWithoutCaches):
             raise InputError("there are no plans; pass at least one")
         if self.network is None:  # only its number of nodes is used
             vars(self)["network"] = Network.uniform(1 + max(max(plan.machines) for plan in self.considered), inf)
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__(state)
-        self.__post_init__()  # topokit 0.1 stored no network
-
-    @classmethod
-    def _without_caches(cls, state: Mapping[str, Any]) -> dict[str, Any]:
-        kept = super()._without_caches(state)
-        if "plans" in state and "_serving" not in state:  # they were passed to the constructor, and not computed
-            kept["plans"] = state["plans"]
-        return kept
 
     @cached_property
     def plans(self) -> tuple[Plan, ...]:

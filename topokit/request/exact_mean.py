@@ -80,11 +80,6 @@ class ExactMeanRecommendation(Recommendation):
     lower_bound: LowerBound
     bound_condition: str = WITHIN_LIMITS
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__(state)
-        if "bound_condition" not in state and not self.on_links:  # topokit 0.12 did not store which of the two holds
-            vars(self)["bound_condition"] = f"{WITHIN_LIMITS} and without more peers"
-
     @property
     def reaches_bound(self) -> bool:
         """Whether the best candidate is proved to have the fewest rounds."""

@@ -15,7 +15,6 @@ from topokit.building.find_topology import find_topology, user_function_path
 from topokit.building.find_weighting import find_weighting
 from topokit.building.links import design_links
 from topokit.building.named import design_named_topology
-from topokit.compat import deprecated_property
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit.facts import Facts, read_facts, with_names_from_counts
@@ -355,14 +354,6 @@ class Request(
         values |= {"parameters": self.parameters or None, "pin": self.pin or None}
         texts = [f"{name}={value}" for name, value in values.items() if isinstance(value, str)]
         return {*options_that_are_set(**values), *texts}
-
-    ranks = deprecated_property("ranks", "form.ranks")
-    search = deprecated_property("search", "form.search")
-    is_free = deprecated_property("is_free", "form.is_free")
-    for_training = deprecated_property("for_training", "form.for_training")
-    busiest = deprecated_property("busiest", "possible_peers")
-    avoids = deprecated_property("avoids", "omits_hosts")
-    shares = deprecated_property("shares", "design_time_limit", "placement_time_limit")
 
 
 class Task(Flag):

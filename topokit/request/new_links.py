@@ -76,10 +76,6 @@ class AddedEdges:
             if not vars(self).get(name):
                 object.__setattr__(self, name, list(self.added))
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        self.__post_init__()  # older pickles have only `added`
-
     def describe_added(self) -> list[str]:
         """Write each new link so that its nodes can be identified."""
         return describe_links(self.added_names, self.added_ids)

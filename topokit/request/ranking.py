@@ -113,13 +113,7 @@ class Candidate:
         return unevaluated_fields(self)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        # Pickles of released versions may lack these fields.
-        added = {
-            "settings": {},
-            "is_cut_short": STOP_REASON_SUFFIXES["time"] in state["why"],
-            "is_bound": UPPER_BOUND_NOTE in state["why"],
-        }
-        for name, value in (added | state).items():
+        for name, value in state.items():
             object.__setattr__(self, name, value)
 
     @property
@@ -165,7 +159,7 @@ def with_deferred_schedule(candidate: Candidate) -> Candidate:
 
 
 def _edited(edit: Callable[[Schedule], Schedule], build: Callable[[], Schedule]) -> Schedule:
-    """Build a schedule and edit it. Pickled candidates refer to this function by name."""
+    """Build a schedule and edit it. Unlike a closure, this function can be pickled."""
     return edit(build())
 
 
@@ -192,11 +186,6 @@ class Recommendation:
     fewest: Fewest = "messages"
     on_links: bool = False
     exact_mean: Candidate | None = field(default=None, kw_only=True)
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        if "fewest" not in state and self.all_reduce is not None:  # topokit 0.1 ranked by seconds on any network
-            vars(self)["fewest"] = "seconds"
 
     @property
     def best(self) -> Candidate | None:

@@ -197,7 +197,8 @@ def _time_prediction_refusals(request: Request) -> Refusals:
         yield "network", "designing for a network needs one graph, but these links change by round"
     if request.form.task is not Task.TRAINING_ON_NETWORK:
         for option in options_that_are_set(step_seconds=request.step_seconds, waiting=request.waiting != "mixer"):
-            yield option, "to predict the time to a target loss, pass {goal=training}, {network} and {step_seconds}"
+            why = "to predict the time to a target loss, pass {goal=training}, {network} and {step_seconds}"
+            yield option, why + "; to compare gossip with DDP and outer steps, run `topokit plan`"
     elif request.step_seconds is None:
         yield "network", "to predict the time to a target loss, pass the time of a step as {step_seconds}"
 

@@ -76,8 +76,6 @@ class Spectrum:
     method
         "circulant", "Fourier" (over a product of cycles), "dense", "Lanczos", "inertia" (Lanczos, proved by the signs
         of pivots), or "components" (the norm is 1 because the graph is disconnected or bipartite).
-    residual
-        Unused; kept for backward compatibility.
     reason
         Why there is no SLEM, or why its bounds are wider than requested.
     bounds
@@ -92,7 +90,6 @@ class Spectrum:
     beta: float
     normal: bool
     method: str
-    residual: float | None = None
     reason: str | None = None
     bounds: Bounds = field(kw_only=True)
     ends: tuple[float, float] | None = field(default=None, kw_only=True)

@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from topokit.constructions.products import kronecker_with_identities as kronecker_with_identities  # a released path
 from topokit.errors import InputError, count
 from topokit.graphs.adjacency import sorted_edges
 from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix

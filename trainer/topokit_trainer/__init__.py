@@ -24,8 +24,6 @@ from typing import TYPE_CHECKING
 
 import lazy_loader
 
-from topokit.compat.import_paths import former_submodules
-
 if TYPE_CHECKING:
     from topokit_trainer.common.outer import OuterStep
     from topokit_trainer.elastic.mixer import ElasticMixer
@@ -73,9 +71,8 @@ _HOMES = {
     "runner.record.telemetry": ["RunResult"],
     "runner.sweeps.api": ["SweepResult", "sweep"],
 }
-__getattr__, _, _ = lazy_loader.attach(__name__, ["ddp", *former_submodules(__name__)], _HOMES)
+__getattr__, _, _ = lazy_loader.attach(__name__, ["ddp"], _HOMES)
 
 
 def __dir__() -> list[str]:
-    # Without the superseded modules, which would warn when a tool inspects the package.
     return sorted(__all__)

@@ -27,20 +27,17 @@ class CommandEntry(NamedTuple):
         The command's group in the help.
     short_help : str or None
         The line in the help; by default, the first sentence of the function's docstring.
-    command_class : str or None
-        The module's subclass of `Command`, if it has one.
     """
 
     module: str
     function: str
     heading: str
     short_help: str | None = None
-    command_class: str | None = None
 
 
 # The help lists the commands in this order, which follows a typical workflow.
 COMMANDS = {
-    "design": CommandEntry("design.command", "design", WORKFLOW_HEADING, "Create a mixing schedule.", "DesignCommand"),
+    "design": CommandEntry("design.command", "design", WORKFLOW_HEADING, "Create a mixing schedule."),
     "analyze": CommandEntry(
         "analyze", "analyze", WORKFLOW_HEADING, "Report the spectral gap, and check exact averaging."
     ),
@@ -65,12 +62,9 @@ def load_command(name: str) -> Any:
     """Import a command's module, and let Typer build its options."""
     entry = COMMANDS[name]
     module = import_module(f"topokit_cli.commands.{entry.module}")
-    command_class = Command
-    if entry.command_class is not None:
-        command_class = getattr(module, entry.command_class)
     # Typer builds all commands of an application at once, so each command has an application of its own.
     app = typer.Typer(add_completion=False, rich_markup_mode=None)
-    register = app.command(name, cls=command_class, short_help=entry.short_help, rich_help_panel=entry.heading)
+    register = app.command(name, cls=Command, short_help=entry.short_help, rich_help_panel=entry.heading)
     register(expand_dataclass_options(getattr(module, entry.function)))
     return get_command(app)
 

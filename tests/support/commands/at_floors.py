@@ -35,7 +35,7 @@ COMMANDS = [
     ("analyze de-bruijn -n 8", "exact after 3 rounds"),
     ("design --learn -n 6 --max-degree 3 --time-limit 1 -o learned.json", "wrote learned.json"),
     (f"design -t complete -n 5 --weights fdla {NETWORK} -o fast.json", "wrote fast.json"),
-    (f"design -n 4 --step-time 100ms {NETWORK}", "as fast as one"),
+    (f"plan -n 4 --step-time 100ms {NETWORK}", "as fast as one"),
     (f"compare ring hypercube matcha pairwise -n 8 {NETWORK} --csv", "all-reduce (ring)"),
     ("compare ring torus -n 9,16 --plot gaps.pdf", "wrote gaps.pdf"),
     ("export best.json --to graphml -o best.graphml", "wrote best.2.graphml"),

@@ -11,6 +11,7 @@ import pytest
 import topokit
 from topokit.analysis.analyzer import lazy_report
 from topokit.analysis.bottleneck import find_bottleneck
+from topokit.compat import load_pickle
 from topokit.page import PageEntry, render_page
 from topokit.schedule.survivors import remove_lost_nodes
 from topokit.schedule.unused_links import find_unused_links
@@ -171,9 +172,10 @@ def test_links_at_zero_still_count_after_a_node_is_lost():
     assert topokit.analyze(schedule).bottleneck == topokit.analyze(graph, without=[7]).bottleneck
 
 
-def test_a_pickle_without_the_newer_attributes_loads_whole():
+def test_a_pickle_without_the_newer_attributes_loads_whole(tmp_path):
     found = topokit.analyze(LAB).bottleneck
     released = ("links", "nodes", "other_nodes", "pairs", "relative_density", "proved")
     old = object.__new__(type(found))
     vars(old).update({name: getattr(found, name) for name in released})
-    assert pickle.loads(pickle.dumps(old)) == found
+    (tmp_path / "old.pickle").write_bytes(pickle.dumps(old))
+    assert load_pickle(tmp_path / "old.pickle") == found

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import topokit
+from topokit.compat import load_pickle
 from topokit.errors import InputWarning
 from topokit.page import PageEntry, render_page
 
@@ -129,8 +130,9 @@ def test_pictures_identify_the_nodes_and_mark_the_right_link(file, monkeypatch):
     assert [sorted(pair) for pair in marked[0].tolist()] == [[3, 4]]
 
 
-def test_added_links_that_were_pickled_without_ids_load_whole():
+def test_added_links_that_were_pickled_without_ids_load_whole(tmp_path):
     result = topokit.add_edges(nx.path_graph("abcde"), 1)
     old = object.__new__(type(result))
     vars(old).update({name: value for name, value in vars(result).items() if not name.startswith("added_")})
-    assert pickle.loads(pickle.dumps(old)) == result
+    (tmp_path / "old.pickle").write_bytes(pickle.dumps(old))
+    assert load_pickle(tmp_path / "old.pickle") == result

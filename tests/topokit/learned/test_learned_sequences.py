@@ -7,6 +7,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
+from topokit.constructions.products import kronecker_with_identities
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.errors import InputError
 from topokit.learned.sequences import period_fit
@@ -22,7 +23,6 @@ from topokit.learned.sequences.period_fit import (
 from topokit.learned.sequences.sequences import learn_sequence
 from topokit.network import Network
 from topokit.topologies import base_graph, one_peer_exponential
-from topokit.topologies.common import kronecker_with_identities
 from topokit.topologies.euclid import euclid_sequence
 
 from support.oracles.fraction_products import dense_norm, wrong_entries

@@ -273,21 +273,14 @@ def test_a_row_with_its_own_loss_rates_keeps_its_name(tmp_path):
     (tmp_path / "survey.csv").write_text("source,target,loss\na,b,0.1\nb,c,0.2\nc,d,0.3\nd,a,0.1\n")
     runs = sweep([tmp_path / "survey.csv", "ring"], nodes=4, problem="quadratic", lr=0.001, steps=2)
     assert list(runs.curves("distance_to_optimum")) == ["survey", "ring"]
-    curves = runs.curves("distance_to_optimum")
-    with pytest.deprecated_call():
-        assert curves["survey, own loss rates"] is curves["survey"]
-    with pytest.raises(KeyError):
-        curves["ring, own loss rates"]
     assert [label.endswith(", own loss rates") for label in runs.labels.values()] == [True, False]
 
 
-def test_a_labelled_row_with_its_own_loss_rates_keeps_its_released_key(tmp_path):
+def test_a_labelled_row_with_its_own_loss_rates_keeps_its_label(tmp_path):
     (tmp_path / "survey.csv").write_text("source,target,loss\na,b,0.1\nb,c,0.2\nc,d,0.3\nd,a,0.1\n")
     runs = sweep({"Ours": tmp_path / "survey.csv", "Ring": "ring"}, nodes=4, problem="quadratic", lr=0.001, steps=2)
     assert runs.labels == {"Ours": "Ours", "Ring": "Ring"}
-    curves = runs.curves("distance_to_optimum")
-    with pytest.deprecated_call():
-        assert curves["Ours, own loss rates"] is curves["Ours"]
+    assert list(runs.curves("distance_to_optimum")) == ["Ours", "Ring"]
 
 
 def test_a_sweep_warns_if_its_rows_are_tested_on_different_classes(tmp_path):

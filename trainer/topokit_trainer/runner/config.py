@@ -304,9 +304,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Undo `__getstate__`."""
-        vars(self).update({"lr": DEFAULT_LR, "_default_batch": False} | state)
-        if isinstance(self.batch_size, AutomaticSize):  # from topokit 0.11.0
-            vars(self).update(batch_size=int(self.batch_size), _default_batch=True)
+        vars(self).update({"lr": DEFAULT_LR} | state)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as plain JSON values."""

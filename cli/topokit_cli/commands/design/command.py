@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import fields, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
 from topokit.request.caller import RefusedError
@@ -19,14 +19,11 @@ from topokit_cli.commands.design.on_network import NetworkTrainingResult
 from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.commands.design.race import RACE_FILE, save_race
 from topokit_cli.commands.design.ranking import RankingResult
-from topokit_cli.commands.design.request import is_two_way_only_by_option, read_request, refuse_mixed_plan_options
+from topokit_cli.commands.design.request import is_two_way_only_by_option, read_request
 from topokit_cli.commands.design.result import ScheduleResult
 from topokit_cli.commands.design.training import TrainingResult
 from topokit_cli.commands.design.weight_notes import note_weights
-from topokit_cli.commands.plan.command import plan
-from topokit_cli.commands.plan.options import TaskOptions
 from topokit_cli.exit_status import InterruptedWithResultError
-from topokit_cli.options.help import Command
 from topokit_cli.options.shared import refuse
 from topokit_cli.options.sources import (
     check_figure_path,
@@ -46,12 +43,6 @@ if TYPE_CHECKING:
     from topokit.request.ranking import Candidate, Recommendation
     from topokit.request.training import TrainingRecommendation
     from topokit.schedule import Schedule
-
-
-class DesignCommand(Command):
-    """The design command, which accepts the options of `topokit plan` without listing them."""
-
-    unlisted = tuple(field.name for field in fields(TaskOptions) if field.name != "step_time")
 
 
 def design(options: DesignOptions) -> None:
@@ -100,11 +91,7 @@ def design(options: DesignOptions) -> None:
     """
     options = options.normalized()
     try:
-        refuse_mixed_plan_options(options)
-        if options.runs_planner:
-            plan(options.as_plan_options())
-        else:
-            _run_design(options)
+        _run_design(options)
     except RefusedError as error:
         refuse(error.option, error.why)
 

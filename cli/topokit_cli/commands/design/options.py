@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
-from topokit_cli.commands.plan.options import MAX_DEGREE, SYMMETRIC, PlanOptions, TaskOptions
+from topokit_cli.commands.plan.options import MAX_DEGREE, STEP_TIME, SYMMETRIC
 from topokit_cli.options.formats import ScheduleFormat
 from topokit_cli.options.network import NetworkOptions, TimingOptions
 from topokit_cli.options.shared import (
@@ -164,7 +164,7 @@ class DesignOptions:
         "HOST",
     )
 
-    task: TaskOptions  # hidden, except --step-time; see `runs_planner`
+    step_time: str | None = STEP_TIME
 
     form: ScheduleFormat
     plot: str | None = option(
@@ -229,13 +229,3 @@ class DesignOptions:
         values = {field.name: getattr(self, field.name) for field in fields(LinkOptions)}
         values["directed"] = directed
         return LinkOptions(**values)
-
-    @property
-    def runs_planner(self) -> bool:
-        """Whether the command is `topokit plan`, because it has a step time, but not the goal of training."""
-        has_data = self.label_counts is not None and self.goal is None
-        return self.task.step_time is not None and not (self.goal == "training" or has_data)
-
-    def as_plan_options(self) -> PlanOptions:
-        """Return the options that `topokit plan` has too."""
-        return PlanOptions(**{field.name: getattr(self, field.name) for field in fields(PlanOptions)})

@@ -12,7 +12,6 @@ from topokit.errors import InputError
 from topokit.request.caller import Caller
 from topokit.text.tables import is_terminal
 from topokit_cli.commands.design.options import DesignOptions
-from topokit_cli.commands.plan.options import PlanOptions, TaskOptions
 from topokit_cli.options.shared import header_for_table, refuse
 from topokit_cli.options.sources import read_links, read_schedule, refuse_graph_options_for_names
 from topokit_cli.printing.output import ProgressPrinter, out
@@ -62,34 +61,6 @@ class CommandLineCaller(Caller):
         out.advise(purpose, command)
 
 
-def refuse_mixed_plan_options(options: DesignOptions) -> None:
-    """Refuse the options of `topokit plan` without --step-time, and the others with it."""
-    shared = {field.name for field in fields(PlanOptions)}
-    # A plan reads only a links file, and its goal has always been accepted as "agreement".
-    if header_for_table("links", options.header):
-        shared.add("header")
-    if options.goal == "agreement":
-        shared.add("goal")
-    design_only = [name for name in _passed_option_names(options) if name not in shared]
-    plan_only = [name for name in _passed_option_names(options.task) if name != "step_time"]
-    caller = CommandLineCaller(options)
-    if options.runs_planner and design_only:
-        why = f"it ranks complete training plans, so omit {caller.name(design_only[0])}"
-        refuse("--step-time", f"{why}; you can then pass it with the plan's --topology")
-    if plan_only and not options.runs_planner:
-        refuse(caller.name(plan_only[0]), "it only applies to training plans: run `topokit plan`")
-
-
-def _passed_option_names(options: DesignOptions | TaskOptions) -> list[str]:
-    """Return the options whose values differ from their defaults. Groups of options have no default."""
-    names = []
-    for field in fields(options):
-        declaration: Any = field.default  # Typer's description of the option
-        if hasattr(declaration, "default") and getattr(options, field.name) != declaration.default:
-            names.append(field.name)
-    return names
-
-
 def read_request(options: DesignOptions) -> Request:
     """Read the files that the options name, and return the request."""
     from topokit.request import Request
@@ -134,7 +105,7 @@ def _copied_arguments(options: DesignOptions) -> dict[str, Any]:
 
     names = [field.name for field in fields(Request) if field.name not in CONVERTED_OPTIONS]
     arguments = {name: getattr(options, name) for name in names if hasattr(options, name)}
-    return arguments | {"parameters": options.param, "step_seconds": options.task.step_time}
+    return arguments | {"parameters": options.param, "step_seconds": options.step_time}
 
 
 def _facts_of_own_function(options: DesignOptions, inputs: Inputs) -> Facts | None:

@@ -11,6 +11,7 @@ from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import SEED, option, refuse
 
 MAX_DEGREE = option(None, "--max-degree", "Maximum peers per node, round and direction.", "K", "Limits", min=1)
+STEP_TIME = option(None, "--step-time", "Compute time per step, such as 120ms.", "TIME", "Training")
 SYMMETRIC = option(False, "--undirected", "Allow only symmetric mixing matrices.")
 
 
@@ -18,7 +19,7 @@ SYMMETRIC = option(False, "--undirected", "Allow only symmetric mixing matrices.
 class TaskOptions:
     """The options that describe the training to plan, and the machines that compute it."""
 
-    step_time: str | None = option(None, "--step-time", "Compute time per step, such as 120ms.", "TIME", "Training")
+    step_time: str | None = STEP_TIME
     optimizer: Literal["sgd", "adamw"] = option("sgd", "--optimizer", "'sgd' or 'adamw'.", "NAME")
     heterogeneity: float = option(
         0.0,

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from topokit import InputError, design
+from topokit.compat import load_pickle
 from topokit_trainer import TrainConfig, Trainer, sweep, train
 from topokit_trainer.compat.stored_runs import RULES_FILE
 from topokit_trainer.runner.config import arguments_from_config, config_from_arguments
@@ -38,11 +39,12 @@ def test_torch_loads_a_checkpoint_with_the_default_batch(tmp_path):
     assert torch.load(tmp_path / "checkpoint.pt", weights_only=True) == {"batch_size": 32}
 
 
-def test_a_pickle_of_0_11_0_keeps_its_default_batch():
+def test_a_pickle_of_0_11_0_keeps_its_default_batch(tmp_path):
     released = TrainConfig()
     del vars(released)["_default_batch"]
     vars(released)["batch_size"] = AutomaticSize(32)
-    config = pickle.loads(pickle.dumps(released))
+    (tmp_path / "old.pickle").write_bytes(pickle.dumps(released))
+    config = load_pickle(tmp_path / "old.pickle")
     assert type(config.batch_size) is int
     assert with_default_batch(config, RING)[0].batch_size == 1437 // 48
 

@@ -18,7 +18,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from topokit.compat import deprecated_property
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.fused import load_verified_kernels
 from topokit_trainer.common.mixing.consensus import accumulation_dtype, row_blocks
@@ -53,8 +52,6 @@ class Rounding:
     def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, own: Tensor) -> None:
         """Add (W - I) Q(x) to `target`, given the messages of other ranks and this rank's `own`."""
         plan.mix_(target, received, own)
-
-    checked = deprecated_property("checked", "columns_to_check")
 
 
 NO_ROUNDING = Rounding()

@@ -23,7 +23,6 @@ from typing import Any, Literal
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
-from topokit.compat import deprecated_property
 from topokit.errors import TopokitError
 from topokit_trainer.common.ranks.interfaces import is_loopback, open_listener, own_host
 from topokit_trainer.common.ranks.world import backend_error_reason
@@ -299,5 +298,3 @@ class Peers:
         if kind == "lost":
             self._drops[rank] += 1
         self._changed.notify_all()
-
-    beat_now = deprecated_property("beat_now", "send_heartbeat_now")

@@ -27,7 +27,6 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
 
-from topokit.compat import deprecated_property
 from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds
@@ -250,5 +249,3 @@ class Recovery:
     def _have_others_finished(self) -> bool:
         others = [rank for rank in self._members if rank != self.peers.rank]
         return all(self.peers.status_of(r).get("finished") or r not in self.peers.living() for r in others)
-
-    settle = deprecated_property("settle", "wait_for_commit")

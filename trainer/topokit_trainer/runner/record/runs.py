@@ -18,7 +18,6 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from topokit.compat import with_deprecated_keys
 from topokit.errors import InputError, join_with_and
 from topokit.kinds import Teleport
 from topokit.matrix import FloatArray
@@ -52,7 +51,6 @@ from topokit_trainer.runner.record.seed_draws import hash_of_seed_0_draw, notes_
 from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric
 from topokit_trainer.runner.stored_run import METHOD_FILE, RATE_AND_SEED_SUFFIX, StoredRun, read_metrics
 
-RENAMED_COLUMNS = {"MB sent a node": "MB sent per node"}  # earlier names that `Runs.table` still accepts
 MB_SENT_HEADING = "MB sent per node"
 ACTIVE_NODES_HEADING = "active nodes"
 
@@ -354,10 +352,7 @@ class Runs:
             by_seed = [(metric_column(rows, "step"), metric_column(rows, metric)) for rows in align_evaluations(seeds)]
             steps, values = np.mean(by_seed, axis=0)
             curves[name] = steps, values
-        suffix = ", own loss rates"  # topokit 0.11.0 had it in the name of a row too
-        renamed = {name + suffix: name for name, label in self.labels.items() if label.endswith(suffix)}
-        renamed |= {name + suffix: name for name in _rows_with_loss_rates(self.methods)}  # users' labels lack it
-        return with_deprecated_keys(curves, renamed)
+        return curves
 
     @property
     def further_metrics(self) -> list[str]:
@@ -443,7 +438,7 @@ class Runs:
         readers |= usual
         keys = []
         for name in columns or ():
-            key = RENAMED_COLUMNS.get(name, name)
+            key = name
             if key not in readers:
                 key = find_column(key, {heading: heading for heading in usual})
             keys.append(key)

@@ -1,0 +1,286 @@
+"""Load the pickles of earlier versions: find the classes that have moved, and repair the fields of their objects."""
+
+from __future__ import annotations
+
+import os
+import pickle
+from collections.abc import Callable
+from functools import cached_property
+from math import inf
+from pkgutil import resolve_name
+from typing import Any, ClassVar
+
+from topokit.errors import InputError
+
+State = dict[str, Any]
+
+# Old modules with their present names. Their submodules have moved with them.
+MOVED_MODULES = {
+    "topokit.analysis.shortcuts": "topokit.analysis.single_metrics",
+    "topokit.answers": "topokit.text.answers",
+    "topokit.averaging": "topokit.convergence.averaging",
+    "topokit.columns": "topokit.text.columns",
+    "topokit.draws": "topokit.kinds.draws",
+    "topokit.export": "topokit.schedule.export",
+    "topokit.files": "topokit.text.files",
+    "topokit.free_memory": "topokit.system.free_memory",
+    "topokit.garbage": "topokit.system.garbage",
+    "topokit.graphs.counts_line": "topokit.readers.counts_line",
+    "topokit.graphs.edge_rows": "topokit.readers.edge_rows",
+    "topokit.graphs.edge_tables": "topokit.readers.edge_tables",
+    "topokit.graphs.files": "topokit.readers.files",
+    "topokit.graphs.matrix_files": "topokit.readers.matrix_files",
+    "topokit.graphs.pajek": "topokit.readers.pajek",
+    "topokit.graphs.table_extras": "topokit.readers.table_extras",
+    "topokit.graphs.times": "topokit.text.times",
+    "topokit.graphs.traces": "topokit.readers.traces",
+    "topokit.graphs.unclear_columns": "topokit.readers.unclear_columns",
+    "topokit.learned.for_training": "topokit.request.training",
+    "topokit.metrics.acid": "topokit.convergence.acid",
+    "topokit.metrics.active_nodes": "topokit.topologies.active_nodes",
+    "topokit.metrics.neighbours": "topokit.convergence.neighbours",
+    "topokit.metrics.transient": "topokit.convergence.transient",
+    "topokit.optimal": "topokit.weights.optimal",
+    "topokit.own_code": "topokit.system.own_code",
+    "topokit.pipes": "topokit.system.pipes",
+    "topokit.ranking": "topokit.request.ranking",
+    "topokit.recommender": "topokit.request.recommender",
+    "topokit.report": "topokit.analysis.report",
+    "topokit.search": "topokit.system.search",
+    "topokit.sizes": "topokit.system.sizes",
+    "topokit.tables": "topokit.text.tables",
+    "topokit.threads": "topokit.system.threads",
+    "topokit_trainer.algorithms": "topokit_trainer.runner.algorithms",
+    "topokit_trainer.catalog": "topokit_trainer.runner.catalog",
+    "topokit_trainer.config": "topokit_trainer.runner.config",
+    "topokit_trainer.gossip.hugging_face": "topokit_trainer.callbacks.hugging_face",
+    "topokit_trainer.gossip.lightning": "topokit_trainer.callbacks.lightning",
+    "topokit_trainer.local.gpt": "topokit_trainer.runner.local.gpt",
+    "topokit_trainer.local.text": "topokit_trainer.runner.local.text",
+    "topokit_trainer.outer": "topokit_trainer.common.outer",
+    "topokit_trainer.search": "topokit_trainer.runner.search",
+}
+# Old modules and names, with their present places in the notation of `pkgutil.resolve_name`.
+MOVED_NAMES = {
+    ("topokit.analysis.rates", "Degree"): "topokit.analysis.structure:Degree",
+    ("topokit.analysis.summary", "ResistanceSummary"): "topokit.convergence.acid:Resistances",
+    ("topokit.convergence.expectation.closed_form", "Expectation"): "topokit.convergence.expectation:Expectation",
+    (
+        "topokit.convergence.neighbours.effective",
+        "EffectiveNeighbours",
+    ): "topokit.convergence.neighbours:EffectiveNeighbours",
+    ("topokit.kinds.cyclic", "Cyclic"): "topokit.kinds:Cyclic",
+    ("topokit.kinds.matchings", "Matchings"): "topokit.kinds:Matchings",
+    ("topokit.kinds.pairwise", "Pairwise"): "topokit.kinds:Pairwise",
+    ("topokit.kinds.sampled", "Drawn"): "topokit.kinds:Drawn",
+    ("topokit.kinds.sampled", "Sampled"): "topokit.kinds:Sampled",
+    # These two are the values of an attribute that nothing reads, so any object will do.
+    ("topokit.kinds.samplers", "_gap_of_shifts"): "builtins:None",
+    ("topokit.kinds.samplers", "_no_gap"): "builtins:None",
+    ("topokit.metrics.expectation.closed_form", "Expectation"): "topokit.convergence.expectation:Expectation",
+    (
+        "topokit.metrics.neighbours.effective",
+        "EffectiveNeighbours",
+    ): "topokit.convergence.neighbours:EffectiveNeighbours",
+    ("topokit.metrics.summary", "ResistanceSummary"): "topokit.convergence.acid:Resistances",
+    ("topokit.planner.methods", "Method"): "topokit.compat.pickles:_OldPlanMethod",
+    ("topokit_trainer.loop", "RunResult"): "topokit_trainer:RunResult",
+    ("topokit_trainer.record.result", "RunResult"): "topokit_trainer:RunResult",
+    ("topokit_trainer.record.telemetry", "RunResult"): "topokit_trainer:RunResult",
+}
+
+
+def load_pickle(path: str | os.PathLike[str]) -> Any:
+    """Load a pickle with results of this or any earlier version of topokit.
+
+    `pickle.load` is enough only for the version that wrote the file, because classes move and gain fields. Like
+    `pickle.load`, this function can run any code that the file names, so load only files that you trust.
+
+    Parameters
+    ----------
+    path : str or path
+        A file that `pickle.dump` has written. It may hold other objects beside topokit's.
+
+    Returns
+    -------
+    object
+        The stored object, with today's classes and the numbers that were stored.
+
+    Raises
+    ------
+    InputError
+        If the file is not a whole pickle, or names a class that cannot be imported.
+
+    Examples
+    --------
+    >>> import pathlib, pickle, tempfile, topokit
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     file = pathlib.Path(folder, "report.pickle")
+    ...     _ = file.write_bytes(pickle.dumps(topokit.analyze("ring", 4)))
+    ...     print(f"{load_pickle(file).spectral_gap:.3f}")
+    0.667
+    """
+    with open(path, "rb") as file:
+        try:
+            return _Unpickler(file).load()
+        except (pickle.UnpicklingError, EOFError) as error:
+            raise InputError(f"cannot load {os.fspath(path)}: {str(error) or 'the file ends too early'}") from error
+
+
+class _Opcodes(dict[int, Any]):
+    def __missing__(self, opcode: int) -> Any:
+        raise pickle.UnpicklingError("the file is not a pickle, or is damaged")
+
+
+class _Unpickler(pickle._Unpickler):
+    """The unpickler that is written in Python, because the one in C has no hook for the state of an object."""
+
+    stack: list[Any]
+
+    def find_class(self, module: str, name: str) -> Any:
+        try:
+            if (module, name) in MOVED_NAMES:
+                return resolve_name(MOVED_NAMES[module, name])
+            return super().find_class(_present_module(module), name)
+        except (ImportError, AttributeError) as error:
+            raise pickle.UnpicklingError(f"it needs {module}.{name}, which cannot be imported ({error})") from error
+
+    def _repair_and_build(self) -> None:
+        """Repair the state on top of the stack, before it is given to the object below it."""
+        instance, state = self.stack[-2:]
+        if isinstance(state, dict):
+            self.stack[-1] = _repaired(type(instance), state)
+        pickle._Unpickler.dispatch[pickle.BUILD[0]](self)
+
+    dispatch: ClassVar[dict[int, Any]] = _Opcodes(pickle._Unpickler.dispatch | {pickle.BUILD[0]: _repair_and_build})
+
+
+def _present_module(module: str) -> str:
+    for old, new in MOVED_MODULES.items():
+        if module == old or module.startswith(f"{old}."):
+            return new + module.removeprefix(old)
+    return module
+
+
+def _repaired(cls: type, state: State) -> State:
+    """Return the state that today's version would have stored for an object. Other libraries' objects keep theirs."""
+    own_classes = [base for base in cls.__mro__ if base.__module__.partition(".")[0] in ("topokit", "topokit_trainer")]
+    if not own_classes:
+        return state
+    state = dict(state)
+    for base in own_classes:
+        if base.__name__ in REPAIRS:
+            REPAIRS[base.__name__](state)
+    # Another version may have computed a cached value differently.
+    for base in own_classes:
+        for name, member in vars(base).items():
+            if isinstance(member, cached_property):
+                state.pop(name, None)
+    return state
+
+
+class _OldPlanMethod:
+    """Creates a `PlanMethod` from the named tuple of topokit 0.2, or from the longer one of 0.1."""
+
+    def __new__(cls, algorithm: str, options: Any, exchange: str, extra: float, *others: Any) -> Any:
+        """Return the method. `others` is ``(kept,)`` or ``(optimizer, kept, published)``."""
+        from topokit.planner.methods import PlanMethod
+
+        kept = others[0] if len(others) == 1 else others[1]
+        return PlanMethod(algorithm, options, exchange, extra, kept)
+
+
+# Each repair changes a state in place, and leaves one of today's form as it is. It imports only when it is needed.
+
+
+def _repair_added_edges(state: State) -> None:
+    state.setdefault("added_names", list(state["added"]))
+    state.setdefault("added_ids", list(state["added"]))
+
+
+def _repair_bottleneck(state: State) -> None:
+    """Up to 0.15, cuts were not weighted, and their pairs were labels."""
+    state.setdefault("pair_names", state["pairs"])
+    state.setdefault("pair_ids", state["pairs"])
+    state.setdefault("weighted_by", ())
+    state.setdefault("relative_weight", state["relative_density"])
+
+
+def _repair_candidate(state: State) -> None:
+    from topokit.request.ranking import STOP_REASON_SUFFIXES, UPPER_BOUND_NOTE
+
+    state.setdefault("settings", {})
+    state.setdefault("is_cut_short", STOP_REASON_SUFFIXES["time"] in state["why"])
+    state.setdefault("is_bound", UPPER_BOUND_NOTE in state["why"])
+
+
+def _repair_config(state: State) -> None:
+    from topokit_trainer.runner.settings import AutomaticSize
+
+    state.setdefault("_default_batch", False)
+    if isinstance(state["batch_size"], AutomaticSize):  # as 0.11 marked the default
+        state.update(batch_size=int(state["batch_size"]), _default_batch=True)
+
+
+def _repair_exact_mean_ranking(state: State) -> None:
+    if not state.get("on_links"):  # 0.12 did not store which of the two conditions holds
+        state.setdefault("bound_condition", "within these limits and without more peers")
+
+
+def _repair_plan(state: State) -> None:
+    from topokit.planner import Plan
+    from topokit.planner.methods import ALL_REDUCE, POWER_SGD
+    from topokit.planner.steps import Task
+
+    if "algorithm" in state:  # 0.1 had these fields in place of `method` and `task`
+        method = ALL_REDUCE._replace(algorithm=state.pop("algorithm"), options=state.pop("options"))
+        task = Task(optimizer=state.pop("optimizer", "sgd"), known_factor=state.pop("steps"))
+        state.update(vars(Plan(method=method, task=task, **state)))
+    if state["method"].algorithm == POWER_SGD and not state["method"].options:  # 0.5 and 0.6 planned only this rank
+        state["method"] = state["method"]._replace(options={"rank": 4})
+
+
+def _repair_plans(state: State) -> None:
+    from topokit.network import Network
+
+    if "plans" in state and "_serving" not in state:  # they were passed to the constructor, and not computed
+        state["considered"] = state["plans"]
+    if "network" not in state:  # 0.1 stored none, and only its number of nodes is used
+        last_machine = max(max(plan.machines) for plan in state["considered"])
+        state["network"] = Network.uniform(last_machine + 1, inf)
+
+
+def _repair_ranking(state: State) -> None:
+    if state["all_reduce"] is not None:  # 0.1 ranked by seconds on any network
+        state.setdefault("fewest", "seconds")
+
+
+def _repair_report(state: State) -> None:
+    """Add the inputs of a report that has its rule, and drop the metrics that it must compute again."""
+    from topokit.analysis.metrics import Metrics
+    from topokit.node_names import have_repeats
+
+    if "_rule" not in state:
+        return
+    state.setdefault("_label_counts", None)
+    state.setdefault("_labels", None)
+    state.setdefault("_graph_details", Metrics.graph_details)
+    failures = state.get("failures")
+    if failures is not None and failures.worst_case is not None and failures.worst_case_messages is None:
+        del state["failures"]
+    bottleneck = state.get("bottleneck")
+    if bottleneck is not None and bottleneck.pair_ids == bottleneck.pair_names and have_repeats(state["_labels"] or ()):
+        del state["bottleneck"]  # it has only labels, which do not say which nodes are meant
+
+
+REPAIRS: dict[str, Callable[[State], None]] = {
+    "AddedEdges": _repair_added_edges,
+    "Bottleneck": _repair_bottleneck,
+    "Candidate": _repair_candidate,
+    "ExactMeanRecommendation": _repair_exact_mean_ranking,
+    "Plan": _repair_plan,
+    "Plans": _repair_plans,
+    "Recommendation": _repair_ranking,
+    "Report": _repair_report,
+    "TrainConfig": _repair_config,
+}
