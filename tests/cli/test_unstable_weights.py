@@ -1,4 +1,4 @@
-"""Weights that diverge with momentum: `design` and `train` warn of them, and the printed remedy trains."""
+"""Weights that diverge with momentum: `design` warns of them, and `train` repairs them."""
 
 import inspect
 import json
@@ -27,7 +27,8 @@ GRAPHS = {
     "grid": nx.grid_2d_graph(4, 4),
     "ring": nx.cycle_graph(12),
 }
-MAX_TRAINED_LOSS = 1.0  # the initial loss is 2.3, and Metropolis-Hastings weights end below 0.4
+REPAIR = "shrinks the weights of the hubs' edges"
+MAX_LOSS_OVER_METROPOLIS = 1.3
 
 
 def write_graph(graph):
@@ -111,37 +112,30 @@ def test_only_milder_negative_weights_keep_their_note(screen):
         ("", 0),
     ],
 )
-def test_train_notes_it_only_for_local_momentum_and_unscaled_weights(run, options, notes):
+def test_train_repairs_only_unscaled_weights_with_local_momentum(run, options, notes):
     outcome = run("train", *STAR, "--steps", 2, "--gradients", "vmap", *options.split())
     assert (outcome.status, outcome.stderr.count(WARNING)) == (0, notes)
+    assert (REPAIR in outcome.stderr) == (notes and "--scale-weights no" not in options)
 
 
 @pytest.mark.integration
 def test_train_names_the_same_cause_before_the_first_step_and_after_the_divergence(run):
-    lines = run("train", *STAR, "--momentum", 0.9, "--steps", 60).stderr.splitlines()
+    lines = run("train", *STAR, "--momentum", 0.9, "--steps", 60, "--scale-weights", "no").stderr.splitlines()
     first, last = (k for k, line in enumerate(lines) if WARNING in line)
     steps = [k for k, line in enumerate(lines) if line.startswith("step ")]
     assert first < steps[0] < last
     assert lines[last].endswith(lines[first].removeprefix("note: "))
-    assert lines[first].endswith("--weights fmmc")
+    assert lines[first].endswith("--scale-weights auto repairs that")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("weights", ["metropolis", "laplacian", "sdp", "fmmc"])
 @pytest.mark.parametrize("name", GRAPHS)
-def test_each_design_trains_or_is_warned_of_and_trains_with_the_remedy(run, name, weights):
-    def train():
-        outcome = run("train", "s.json", "--momentum", 0.9, "--steps", 200, "--eval-every", 200, "--json")
-        return json.loads(outcome.stdout)["node_loss_mean"] or np.inf, WARNING in outcome.stderr
-
+def test_each_design_trains_without_an_option(run, name):
     write_graph(GRAPHS[name])
-    designed = run("design", "my net.txt", "--weights", weights, "-o", "s.json")
-    loss, is_warned = train()
-    assert is_warned == (WARNING in designed.stderr)
-    if is_warned:
-        assert weights in ("laplacian", "sdp")
-        assert name not in ("grid", "ring")
-        assert run(*remedy(designed)).status == 0
-        loss, is_warned = train()
-    assert not is_warned
-    assert loss < MAX_TRAINED_LOSS
+    losses = {}
+    for weights in ("metropolis", "laplacian", "sdp", "fmmc"):
+        designed = run("design", "my net.txt", "--weights", weights, "-o", "s.json")
+        trained = run("train", "s.json", "--momentum", 0.9, "--steps", 200, "--eval-every", 200, "--json")
+        assert (REPAIR in trained.stderr) == (WARNING in designed.stderr)
+        losses[weights] = json.loads(trained.stdout)["node_loss_mean"]
+    assert max(losses.values()) <= MAX_LOSS_OVER_METROPOLIS * losses["metropolis"], losses

@@ -3,6 +3,9 @@
 A node with a negative self weight overshoots its peers in every round, and SGD's momentum pushes it further in the next
 step. Laplacian and SDP weights give such a weight to hubs. The smallest eigenvalue does not predict this: a ring trains
 well at -0.97, and a star diverges at -0.85. Plain SGD, Adam, shared momentum and scaled weights are not affected.
+
+The trainer repairs such weights with `shrink_hub_edges`. Scaling all weights towards the identity would also stop the
+divergence, but it slows the mixing in the rest of the graph.
 """
 
 from __future__ import annotations
@@ -11,14 +14,16 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
+from scipy import sparse
 
-from topokit.convergence.stability import step_amplifies_error
+from topokit.convergence.stability import scale_towards_identity, step_amplifies_error
 from topokit.convergence.steps import guaranteed_round_sequences, without_failures
 from topokit.kinds import Cyclic, Kind, Sampled, Teleport
 from topokit.kinds.faults import find_property_violation
 from topokit.kinds.steps import LazyMatrixProduct
 from topokit.matrix import MixingMatrix
 from topokit.node_names import NodeNames
+from topokit.spectral import is_symmetric
 
 # With the momentum 0.9 and the trainer's default rate, small classifiers diverge only below this self weight.
 MIN_STABLE_SELF_WEIGHT = -0.4
@@ -77,6 +82,31 @@ def describe_unstable_self_weight(rule: Kind, names: NodeNames, rounds_per_step:
     else:
         node = f"node {names.display_names()[lowest.node]}"
     return f"{node} has the self weight {lowest.weight:.2f}, so training with SGD's momentum can diverge"
+
+
+def shrink_hub_edges(matrix: MixingMatrix) -> MixingMatrix:
+    """Shrink the edges of the nodes whose positive edge weights add up to more than 1, so no self weight is negative.
+
+    Each edge is divided by the larger of its two ends' sums, if that exceeds 1. The sums of the rows and the columns do
+    not change. That needs a symmetric matrix, so any other one is scaled towards the identity as a whole.
+
+    Examples
+    --------
+    >>> shrink_hub_edges(MixingMatrix.from_matrix([[-0.5, 0.75, 0.75], [0.75, 0.25, 0], [0.75, 0, 0.25]])).to_dense()
+    array([[0. , 0.5, 0.5],
+           [0.5, 0.5, 0. ],
+           [0.5, 0. , 0.5]])
+    """
+    W = matrix.to_csr()
+    if not is_symmetric(matrix):
+        return scale_towards_identity(matrix, 1 / max(1.0, 1 - float(W.diagonal().min())))
+    edges = sparse.coo_array(W - sparse.diags_array(W.diagonal()))
+    sums = np.maximum(1, edges.maximum(0).sum(axis=1))
+    divisors = np.maximum(sums[edges.row], sums[edges.col])
+    # A negative edge shrinks at least as much as any positive one. Otherwise it could push the nodes apart.
+    divisors[edges.data < 0] = sums.max()
+    edges.data /= divisors
+    return MixingMatrix.from_matrix(edges + sparse.diags_array(W.sum(axis=1) - edges.sum(axis=1)))
 
 
 def _self_weight_of_step(rounds: Sequence[MixingMatrix]) -> SelfWeight:

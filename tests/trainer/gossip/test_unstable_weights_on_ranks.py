@@ -1,42 +1,43 @@
-"""A mixer warns if the script's optimizer has a momentum with which its weights can diverge."""
+"""A mixer repairs weights that diverge with momentum, unless it knows that the optimizer has none."""
 
 import pytest
 
-from support.gossip.unstable import RANKS, warnings_of_loop
+from support.gossip.unstable import RANKS, warnings_of_divergence, weight_of_hub
 from support.gossip.workers import run_all
 
 pytestmark = [pytest.mark.slow, pytest.mark.dist]
 
-WARNING = (
-    "in star-6, node 0 has the self weight -0.43, so training with SGD's momentum can diverge; "
-    "design the schedule with --weights fmmc"
-)
-WARNED = {
-    "observed optimizer": (),
-    "given optimizer": ("momentum", {}),
-    "overlapped, unscaled": ("momentum", {"scale_weights": False}, "laplacian", True),
+REPAIRED = {
+    "unknown optimizer": ("plain",),
+    "momentum": ("momentum", {}),
+    "momentum on one rank": ("on one rank", {}),
+    "momentum from a scheduler": ("one cycle", {}),
+    "state of a repaired run": ("plain", {}, {"shrinks hubs": True}),
 }
-QUIET = {
-    "plain": ("plain",),
-    "adamw": ("adamw",),
+KEPT = {
+    "plain": ("plain", {}),
+    "adamw": ("adamw", {}),
     "mixed": ("momentum", {"momentum_mixing": "mixed"}),
-    "corrected": ("momentum", {"correct_drift": True}),
-    "two rounds": ("momentum", {"rounds_per_step": 2}),
-    "fmmc": ("momentum", None, "fmmc"),
+    "turned off": ("momentum", {"scale_weights": False}),
+    "state of version 2": ("momentum", {}, {"version": 2}),
 }
 
 
 @pytest.fixture(scope="module")
 def results():
-    arguments = WARNED | QUIET | {"diverging": ("momentum", None, "laplacian", False, 1e200)}
-    return run_all(RANKS, {name: (warnings_of_loop, *each) for name, each in arguments.items()}, timeout=600)
+    jobs = {name: (weight_of_hub, *each) for name, each in (REPAIRED | KEPT).items()}
+    return run_all(RANKS, jobs | {"diverging": (warnings_of_divergence,)}, timeout=600)
 
 
-@pytest.mark.parametrize("name", [*WARNED, *QUIET])
-def test_each_rank_warns_once_of_local_momentum_on_unscaled_weights(results, name):
-    expected = [WARNING] if name in WARNED else []
-    assert list(results[name]) == [expected] * RANKS
+@pytest.mark.parametrize("name", [*REPAIRED, *KEPT])
+def test_all_ranks_mix_with_the_same_weights_and_record_them(results, name):
+    weights, recorded = zip(*results[name], strict=True)
+    edge = 1 / 5 if name in REPAIRED else 2 / 7
+    assert weights == pytest.approx([1 - 5 * edge, *[edge] * 5])
+    assert set(map(bool, recorded)) == {name in REPAIRED}
 
 
-def test_a_divergence_names_the_same_cause(results):
-    assert f"if the run has diverged, a likely cause is that {WARNING}" in results["diverging"][0]
+def test_a_divergence_names_the_hub(results):
+    assert any(
+        "a likely cause is that in star-6, node 0 has the self weight -0.43" in x for x in results["diverging"][0]
+    )

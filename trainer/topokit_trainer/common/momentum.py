@@ -25,24 +25,25 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from torch import Tensor
-from torch.optim import SGD, Optimizer
+from torch.optim import Optimizer
 
 from topokit.convergence.self_weights import describe_unstable_self_weight
 from topokit.schedule import Schedule
 from topokit_trainer.common.torch_private import add_each_, scale_each_
 
 MOMENTUM_BUFFER_KEY = "momentum_buffer"  # the key of the momentum in the state of torch's optimizers
+HUB_REPAIR_NOTE = "This run therefore shrinks the weights of the hubs' edges until no self weight is negative"
 
 
-def local_momentum_warning(schedule: Schedule, optimizers: Iterable[Optimizer], rounds_per_step: int) -> str:
-    """Say that the schedule's unscaled weights can diverge with these optimizers, or return an empty string."""
-    sgd_groups = [group for optimizer in optimizers if isinstance(optimizer, SGD) for group in optimizer.param_groups]
-    if not any(group.get("momentum") for group in sgd_groups):  # a subclass may have no such option
-        return ""
+def has_momentum(optimizers: Iterable[Optimizer]) -> bool:
+    """Return whether a parameter group has a nonzero ``momentum``, as SGD's may. Adam's ``betas`` do not count."""
+    return any(group.get("momentum") for optimizer in optimizers for group in optimizer.param_groups)
+
+
+def describe_unstable_hub(schedule: Schedule, rounds_per_step: int) -> str:
+    """Say that the schedule's weights can diverge if each node has its own momentum, or return an empty string."""
     fault = describe_unstable_self_weight(schedule.rule, schedule.names, rounds_per_step)
-    if not fault:
-        return ""
-    return f"in {schedule.name}, {fault}; design the schedule with --weights fmmc"
+    return f"in {schedule.name}, {fault}" if fault else ""
 
 
 def update_quasi_global_(momenta: Sequence[Tensor], descents: Sequence[Tensor], beta: float, eta: float) -> None:

@@ -69,7 +69,7 @@ def upgrade_gossip_state(
     if version == 1:
         state = _upgrade_version_1(state)
     rank = state.get("rank", world.process)  # the ranks played the nodes in order
-    state = {"rank": rank, "process": rank, "schedule file": None} | state
+    state = {"rank": rank, "process": rank, "schedule file": None, "shrinks hubs": False} | state
     state["settings"] = {"correct_drift": False, "rounds_per_step": 1} | state["settings"]
     if settings.split_batch:
         state["split"] = _upgrade_split(state, world.size)

@@ -128,6 +128,7 @@ class FixedGroup(Group):
             "steps": self.steps,
             "rounds": self.rounds,
             "unfrozen": self._replica.unfrozen,
+            "shrinks hubs": None,
             "compressed": None,
             "outer": None,
         }

@@ -38,12 +38,12 @@ from topokit_trainer.gossip.coordinator import (
 )
 from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.followed import FollowedState
+from topokit_trainer.gossip.hubs import HubRepair
 from topokit_trainer.gossip.ranks import DEFAULT_TIMEOUTS, require_links, sum_over_shards
 from topokit_trainer.gossip.scaling import ScaledRounds
 from topokit_trainer.gossip.sites import SiteExchange
 from topokit_trainer.gossip.slow_state import SlowState
 from topokit_trainer.mixer.checks.equal_steps import EqualSteps
-from topokit_trainer.mixer.checks.unstable_weights import UnstableWeights
 from topokit_trainer.mixer.combinations import require_overlap_with_peers
 from topokit_trainer.mixer.explosions import Update, explosion
 from topokit_trainer.mixer.guard import Guard
@@ -74,7 +74,7 @@ class GossipGroup(FixedGroup):
 
     **Construction** is collective, and calls no overridden method. In order, it creates the `Coordinator`, broadcasts
     the model, and creates `FollowedState` and `SlowState`. Subclasses call it first. Then `CorrectedGroup` and
-    `TeleportGroup` each add an all-gather.
+    `TeleportGroup` each add an all-gather. So does `HubRepair.use_optimizers`, if the weights need it.
 
     **A step with** `GossipMixer.mix`::
 
@@ -178,14 +178,14 @@ class GossipGroup(FixedGroup):
         self._followed = FollowedState(self.exchange, schedule if uses_links else None, replica.untrained)
         self._is_shadowing = False
         self._engine = RoundEngine(schedule, self.exchange)
-        self._scaled_rounds = ScaledRounds(schedule, self._engine, self._settings)
+        self.hubs = HubRepair(world, schedule, self._settings)
+        self._scaled_rounds = ScaledRounds(schedule, self._engine, self._settings, self.hubs)
         self._slow_state = SlowState(schedule, self._engine, replica, consensus_step, in_sync=broadcast)
         self._guard = Guard(replica, partial(sum_over_shards, tensors.parameters, world.device))
         if outer is not None:
             self._guard.remember_buffers()
         self._finite_guard = NonFiniteGuard(world.process)
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
-        self._unstable_weights = UnstableWeights(schedule, self._settings, replica.training)
         self._long_waits = SlowRoundAdvisor(
             self._settings,
             can_overlap=not world.shares_nccl,
@@ -214,7 +214,6 @@ class GossipGroup(FixedGroup):
     def _advance_step(self) -> None:
         self.steps += 1
         self.coordinator.announce_step(self.steps)
-        self._unstable_weights.after_step(self._engine.scale)
 
     def end_step(self) -> None:
         """Sample the parameters, to check whether the next step leaves all ranks equal."""
@@ -280,7 +279,7 @@ class GossipGroup(FixedGroup):
                 under_way = self._engine.start_rounded(plan, stacks, roundings, keep=overlaps, mark=True)
         self._finite_guard.begin(under_way.fine, round_index + 1)
         if self._finite_guard.is_failing:
-            self._scaled_rounds.explain_divergence(self._unstable_weights.warning)
+            self._scaled_rounds.explain_divergence()
         return under_way
 
     def _finish_gossip(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
@@ -595,7 +594,8 @@ class GossipGroup(FixedGroup):
         if self._awaits_finish:
             raise InputError("a round is in progress; call finish() before the state is saved")
         checks = {"weights": initial_sync.weights_fingerprint(self._replica), "updates": self._guard.state_dict()}
-        communication = {"followed": self._followed.state_dict(), "messages": self._messages_to_save()}
+        communication: dict[str, Any] = {"followed": self._followed.state_dict(), "messages": self._messages_to_save()}
+        communication["shrinks hubs"] = self.hubs.decision
         return super().state_dict() | checks | communication | self._slow_state.state_dict()
 
     def _messages_to_save(self) -> list[Tensor] | None:
@@ -609,8 +609,8 @@ class GossipGroup(FixedGroup):
     def _switch_schedule(self, schedule: Schedule) -> None:
         super()._switch_schedule(schedule)
         self._engine.take_over(schedule, self.exchange, schedule.copies)
-        self._scaled_rounds = ScaledRounds(schedule, self._engine, self._settings)
-        self._unstable_weights = UnstableWeights(schedule, self._settings, self._replica.training)
+        self._scaled_rounds = ScaledRounds(schedule, self._engine, self._settings, self.hubs)
+        self.hubs.change_schedule(schedule)
         self._slow_state.change_schedule(schedule)
         self._followed.change_schedule(schedule)
 
@@ -627,6 +627,7 @@ class GossipGroup(FixedGroup):
             self._saved_messages = state.get("messages")
         else:  # the round begins anew
             self._saved_messages = None
+        self.hubs.load_decision(state["shrinks hubs"])
         self._guard.load_state_dict(state["updates"])
         self._followed.load_state_dict(state.get("followed"), state["steps"] // self._settings.steps_per_round)
         self.coordinator.resume(state["steps"])

@@ -26,6 +26,16 @@ def create_group(
     world: World, schedule: Schedule | None, replica: Replica, optimizers: list[Optimizer], **options: Any
 ) -> FixedGroup:
     """Create the group of the method that the schedule and the settings select."""
+    group = _group_of_method(world, schedule, replica, optimizers, **options)
+    if isinstance(group, GossipGroup):
+        with group.coordinator.naming_lost_rank():
+            group.hubs.use_optimizers(optimizers)
+    return group
+
+
+def _group_of_method(
+    world: World, schedule: Schedule | None, replica: Replica, optimizers: list[Optimizer], **options: Any
+) -> FixedGroup:
     settings = replica.settings
     # These come first, because a single rank checks its optimizers too.
     learning_rates = None

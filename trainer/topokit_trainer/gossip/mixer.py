@@ -110,6 +110,8 @@ class GossipMixer(Mixer[FixedGroup]):
         Whether `start` scales the mixing weights towards the identity if their smallest eigenvalue is below -0.75, or
         below -0.6 with mixed momentum. Such weights can make overlapped steps diverge. `mix` scales them only with
         `correct_drift`, whose threshold is -1/3, and which also shrinks large weights. Saved states keep that scale.
+        If an unscaled self weight is below -0.4, which can diverge with momentum, the rounds shrink the edges of such
+        hubs. They do not if you pass an `optimizer` without a ``momentum``, such as Adam. Saved states keep that too.
     master_weights : iterable of Tensor, dict or callable, optional
         The optimizer's own copies of the parameters, if it keeps any, such as float32 master weights. The mixer
         averages these copies, and writes the result to the model too. Pass a list in the order of the parameters, a

@@ -10,13 +10,15 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.mixing.rounds import RoundPlan
+from topokit_trainer.gossip.hubs import HubRepair
 from topokit_trainer.mixer.settings import Settings
 
 
 class ScaledRounds:
     """Plans the rounds of plain gossip. Their scale is saved only with the drift correction."""
 
-    def __init__(self, schedule: Schedule, engine: RoundEngine, settings: Settings) -> None:
+    def __init__(self, schedule: Schedule, engine: RoundEngine, settings: Settings, hubs: HubRepair) -> None:
+        self._hubs = hubs
         self._schedule = schedule
         self._engine = engine
         self._settings = settings
@@ -51,8 +53,11 @@ class ScaledRounds:
 
     def plan(self, round_number: int, *, overlaps: bool) -> RoundPlan:
         """Return this rank's plan for a round."""
-        if self.drift is None:
-            self._engine.scale_weights(self._overlapped_scale() if overlaps else 1.0)
+        if self.drift is not None:
+            scale = self.drift.scaling.scale
+        else:
+            scale = self._overlapped_scale() if overlaps else 1.0
+        self._engine.scale_weights(scale, shrinks_hubs=scale == 1 and self._hubs.is_on())
         return self._engine.plans(round_number)
 
     def _overlapped_scale(self) -> float:
@@ -71,12 +76,12 @@ class ScaledRounds:
         if world.global_rank(world.rank) == 0:
             logger.info(message)
 
-    def explain_divergence(self, earlier_warning: str) -> None:
+    def explain_divergence(self) -> None:
         """Warn, once, if the weights are a likely reason why the parameters are not finite."""
-        if self._has_explained or self._engine.scale != 1:
+        if self._has_explained or self._engine.scale != 1 or self._engine.shrinks_hubs:
             return
         self._has_explained = True
-        if earlier_warning:
-            warn(f"if the run has diverged, a likely cause is that {earlier_warning}")
+        if self._hubs.fault:
+            warn(f"if the run has diverged, a likely cause is that {self._hubs.fault}")
         elif cause := cause_of_divergence(self._schedule.rule, self._schedule.name, self._settings.rounds_per_step):
             warn(f"if the run has diverged, {cause}")

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from topokit.convergence.self_weights import shrink_hub_edges
 from topokit.errors import TopokitError
 from topokit.kinds import Teleport
 from topokit.matrix import IntArray
@@ -103,8 +104,12 @@ class TeleportGroup(GossipGroup):
         before = self._active_ranks_after(self.rounds)
         after = self._active_ranks_after(self.rounds + 1)
         self.replaced = False
+        shrinks_hubs = self.hubs.is_on()  # idle ranks decide too, because their states record it
         if self.world.rank in before or self.world.rank in after:
-            self._mix_and_move_models(TokenMovePlan(self._team.round(self.rounds), before, after, self.world.rank))
+            matrix = self._team.round(self.rounds)
+            if shrinks_hubs:
+                matrix = shrink_hub_edges(matrix)
+            self._mix_and_move_models(TokenMovePlan(matrix, before, after, self.world.rank))
         else:
             self.coordinator.skip_round(self.rounds + 1)
         self.rounds += 1

@@ -220,8 +220,9 @@ def _likely_cause_of_divergence(nodes: Nodes, config: TrainConfig, algorithm: Al
     if schedule.mixing == "column-stochastic":  # push-sum has noted small weights, but that has scrolled away
         return "; ".join(algorithm.notes())
     has_plain_rounds = schedule.copies == 1 and schedule.kind not in ("teleport", "pairwise")
-    uses_weights = _is_gossip_algorithm(config) and config.algorithm != "relay-sgd" and nodes.scale == 1
-    if not (has_plain_rounds and uses_weights):
+    uses_weights = _is_gossip_algorithm(config) and config.algorithm != "relay-sgd"
+    is_repaired = nodes.scale != 1 or nodes.shrinks_hubs
+    if is_repaired or not (has_plain_rounds and uses_weights):
         return ""
     return cause_of_divergence(schedule.rule, schedule.name, config.rounds_per_step)
 

@@ -214,7 +214,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         home="push_sum:PushSum",
         summary="SGP: dsgd on directed graphs, which need only column-stochastic weights",
         needs="column-stochastic (or doubly stochastic) rounds: cyclic or sampled",
-        options=("local_steps", "outer_every", "outer_momentum", "outer_lr"),
+        options=("local_steps", "outer_every", "outer_momentum", "outer_lr", "scale_weights"),
         kept=1,
         memory="one model more: the parameters before a step (none on doubly stochastic rounds); two more with "
         "outer steps",
@@ -255,7 +255,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         home="teleportation:Teleportation",
         summary="k models move among n nodes and gossip with each other: convergence and traffic do not depend on n",
         needs="a teleport schedule: topology teleportation",
-        options=("local_steps", "handover", "search_active"),
+        options=("local_steps", "handover", "search_active", "scale_weights"),
         memory="none; a rank stores only the models that can be active on it at once",
         sent=1,
         traffic="one model per message, sent directly to the next active nodes; plus the optimizer state, except "

@@ -218,7 +218,7 @@ class AlgorithmSettings:
     scale_weights: Literal["auto", "no"] = option(
         "auto",
         "'auto' scales the mixing weights towards the identity if their smallest eigenvalue is too low for --order awc "
-        "or for the algorithm; 'no' uses them as they are",
+        "or for the algorithm, and shrinks those of hubs that diverge with --momentum; 'no' uses them as they are",
     )
     outer_step: str = option(
         "auto",

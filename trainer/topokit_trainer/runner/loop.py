@@ -12,7 +12,6 @@ from typing import Any, TypeVar
 
 from torch import nn
 
-from topokit.convergence.stability import scale_towards_identity
 from topokit.errors import InputError, prefixing_errors
 from topokit.names import ScheduleLike
 from topokit.schedule import Schedule
@@ -636,8 +635,7 @@ class Trainer:
         nodes = self.nodes
         if nodes.contraction is None or self.world.process != 0 or self.algorithm.packs or nodes.roundings:
             return {"contraction_bound": None, "contraction_expected": None}
-        matrix = scale_towards_identity(nodes.rounds.round(round_number), nodes.scale)
-        return predicted_contraction(matrix)
+        return predicted_contraction(nodes.matrix(round_number))
 
     def _save_checkpoint(self) -> None:
         if not self.checkpoints:

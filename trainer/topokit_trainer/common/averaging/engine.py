@@ -5,14 +5,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Self
 
 from torch import Tensor
 
+from topokit.convergence.self_weights import shrink_hub_edges
 from topokit.convergence.stability import scale_towards_identity
 from topokit.kinds.trees import Tree
+from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds
 from topokit_trainer.common.averaging.given_links import routes_along_links
@@ -105,6 +108,10 @@ class RoundEngine:
         data is recorded in `counts` instead.
     scale : float
         The `plans` mix with I + scale (W - I).
+    shrinks_hubs : bool
+        Whether they mix with the result of `shrink_hub_edges` instead.
+    matrix : callable
+        Returns the weights with which a round mixes.
     given_links : Schedule or None
         The schedule whose links `mean_trees` follows. None stands for the links between the ranks.
     """
@@ -113,6 +120,7 @@ class RoundEngine:
         self.bytes_per_node = 0.0
         self.counts = TrafficCounts()
         self.scale = 1.0
+        self.shrinks_hubs = False
         self.given_links: Schedule | None = None
         self.take_over(schedule, exchange, schedule.copies)
 
@@ -122,15 +130,16 @@ class RoundEngine:
         self.living = rounds.nodes
         self.exchange = exchange
         self.world = exchange.world
-        scale = self.scale  # the plans must not refer to the engine, or its buffers would be freed late
-        self.plans = RoundPlans(
-            lambda t: scale_towards_identity(rounds.round(t), scale), rounds.period, self.world, copies
-        )
+        # The plans must not refer to the engine, or its buffers would be freed late.
+        adjust = shrink_hub_edges if self.shrinks_hubs else partial(scale_towards_identity, scale=self.scale)
+        self.matrix: Callable[[int], MixingMatrix] = lambda t: adjust(rounds.round(t))
+        self.plans = RoundPlans(self.matrix, rounds.period, self.world, copies)
 
-    def scale_weights(self, scale: float) -> None:
-        """Mix with I + scale (W - I) from the next round on. Each node must have one copy of the model."""
-        if scale != self.scale:
+    def scale_weights(self, scale: float, *, shrinks_hubs: bool = False) -> None:
+        """Set `scale` and `shrinks_hubs` from the next round on. Each node must have one copy of the model."""
+        if (scale, shrinks_hubs) != (self.scale, self.shrinks_hubs):
             self.scale = scale
+            self.shrinks_hubs = shrinks_hubs
             self.take_over(self.rounds, self.exchange)
 
     def start(

@@ -9,7 +9,6 @@
 `rare_rows`                 sparse embeddings that learn more slowly than with DDP
 `equal_steps`               ranks that stay identical without gossip
 `equal_rates`               learning rates that differ despite the drift correction
-`unstable_weights`          mixing weights that can diverge with SGD's momentum
 `shared_gpus`               ranks that share a GPU while others are idle
 `long_waits`                ranks that make different calls
 `reductions`, `schedulers`  losses and schedulers with which a split batch differs from one machine

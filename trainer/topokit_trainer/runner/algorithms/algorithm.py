@@ -12,7 +12,7 @@ from topokit.convergence.steps import why_mean_changes
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.drift import has_second_moment
-from topokit_trainer.common.momentum import local_momentum_warning
+from topokit_trainer.common.momentum import HUB_REPAIR_NOTE, describe_unstable_hub, has_momentum
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
@@ -159,11 +159,19 @@ class Configured(Algorithm):
         nodes.scale_weights(scaling.scale)
         self._notes = [f"{scaling.sentence(name, method)}; --scale-weights no turns this off"]
 
-    def _check_local_momentum(self, nodes: Nodes) -> None:
-        """Set `instability` if the weights can diverge with each node's own momentum. Call this after any scaling."""
-        if self.config.momentum_mixing == "local" and nodes.scale == 1:
-            optimizers = [nodes.optimizer.optimizer]
-            self.instability = local_momentum_warning(nodes.schedule, optimizers, self.config.rounds_per_step)
+    def _repair_hubs(self, nodes: Nodes, step: int) -> None:
+        """Repair weights that can diverge with each node's own momentum. Call this after any scaling."""
+        config = self.config
+        if config.momentum_mixing != "local" or nodes.scale != 1 or not has_momentum([nodes.optimizer.optimizer]):
+            return
+        fault = describe_unstable_hub(nodes.schedule, config.rounds_per_step)
+        if fault and step == 0 and config.scale_weights == "auto":  # a resumed run keeps the weights that it began with
+            nodes.constants["shrinks_hubs"] = True
+        if nodes.constants.get("shrinks_hubs"):
+            nodes.scale_weights(1.0, shrinks_hubs=True)
+            self._notes = [*self._notes, f"{fault}. {HUB_REPAIR_NOTE}; --scale-weights no turns this off"]
+        elif fault:
+            self.instability = f"{fault}; a new run with --scale-weights auto repairs that"
 
 
 class LocalUpdates(Configured):

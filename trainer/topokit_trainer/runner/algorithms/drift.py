@@ -152,7 +152,7 @@ class CorrectedDsgd(Corrected):
         nodes.constants["drift"] = self._rule.to_dict()
         self.gain = self._rule.gain(overlaps=self.config.order == "awc", adaptive=self.is_adaptive)
         self._scale_weights(nodes, self._rule.scaling, "the drift correction")
-        self._check_local_momentum(nodes)
+        self._repair_hubs(nodes, step)
         if self.is_adaptive:
             self._notes = [*self._notes, ADAM_COST_NOTE]
         nodes.round_messages(self.config.message_dtype)

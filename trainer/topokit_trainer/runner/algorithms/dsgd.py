@@ -75,11 +75,11 @@ class Dsgd(Configured):
             require_momentum(optimizer, "mixed")
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Set how the messages are rounded, and scale weights that are unstable in overlapped steps."""
+        """Set how the messages are rounded, and repair weights that are unstable."""
         if self.order == "awc":
             scaling = overlap_scaling(nodes.schedule.rule, mixed_momentum=self.mixes_momentum)
             self._scale_weights(nodes, scaling, "overlapped steps")
-        self._check_local_momentum(nodes)
+        self._repair_hubs(nodes, step)
         nodes.round_messages(self.config.message_dtype)
 
     def step(self, nodes: Nodes, step: int) -> None:

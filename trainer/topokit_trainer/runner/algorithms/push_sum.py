@@ -19,6 +19,7 @@ D. Kempe, A. Dobra, J. Gehrke, Gossip-based computation of aggregate information
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import lru_cache, partial
 
 import numpy as np
@@ -74,7 +75,7 @@ class PushSum(LocalUpdates):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize each node's push-sum weight to 1."""
-        self._check_local_momentum(nodes)
+        self._repair_hubs(nodes, step)
         self.has_unequal_weights = nodes.schedule.mixing == "column-stochastic"
         if self.has_unequal_weights:
             ones = torch.ones((nodes.stacks.rows, 1), dtype=torch.float64, device=nodes.world.device)
@@ -82,7 +83,7 @@ class PushSum(LocalUpdates):
             self.start = [torch.empty_like(x) for x in nodes.parameters]
             # The weights converge and then repeat exactly, so the plans can be cached.
             self.plan = lru_cache(4 * (nodes.schedule.period or 1))(
-                partial(_plan_debiased_round, nodes.schedule, nodes.world)
+                partial(_plan_debiased_round, nodes.matrix, nodes.world)
             )
 
     def _take_local_step(self, nodes: Nodes, step: int) -> None:
@@ -117,10 +118,10 @@ class PushSum(LocalUpdates):
 
 
 def _plan_debiased_round(
-    schedule: Schedule, world: World, round_number: int, weights: bytes
+    matrix: Callable[[int], MixingMatrix], world: World, round_number: int, weights: bytes
 ) -> tuple[RoundPlan, FloatArray]:
     """Return a round's plan for mixing z with the matrix P, and the push-sum weights after the round."""
-    A = schedule.round(round_number)
+    A = matrix(round_number)
     before = np.frombuffer(weights)
     after = _weights_after_round(A, before, round_number)
     P = MixingMatrix.from_entries(A.nodes, A.target, A.source, A.weight * before[A.source] / after[A.target])

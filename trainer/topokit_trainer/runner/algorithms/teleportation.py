@@ -30,6 +30,7 @@ import torch
 from scipy import sparse
 from torch import Tensor
 
+from topokit.convergence.self_weights import shrink_hub_edges
 from topokit.errors import InputError
 from topokit.kinds import Teleport
 from topokit.matrix import IntArray, MixingMatrix
@@ -94,13 +95,17 @@ class Teleportation(LocalUpdates):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Cache the tokens' mixing matrices for one period."""
-        self._check_local_momentum(nodes)
+        self._repair_hubs(nodes, step)
+        self._shrinks_hubs = nodes.shrinks_hubs
         self._period = lcm(*(len(team.rounds) for team in self.kind.teams))
         self._matrix = cache(self._token_matrix)
         self._plans = RoundPlans(self._matrix, self._period, nodes.world)
 
     def _token_matrix(self, t: int) -> MixingMatrix:
-        teams = sparse.block_diag([team.round(t).to_csr() for team in self.kind.teams])
+        rounds = [team.round(t) for team in self.kind.teams]
+        if self._shrinks_hubs:
+            rounds = [shrink_hub_edges(matrix) for matrix in rounds]
+        teams = sparse.block_diag([matrix.to_csr() for matrix in rounds])
         return MixingMatrix.from_matrix(sparse.csr_array(teams))
 
     def _take_local_step(self, nodes: Nodes, step: int) -> None:
