@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -55,6 +54,7 @@ from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.local.stacks import LossFunction
 from topokit_trainer.runner.nodes import Losses
 from topokit_trainer.runner.own_draws import SeededAlgorithm
+from topokit_trainer.runner.own_files import AVERAGED_MODEL_FILE, refuse_foreign_files, remove_states_and_results
 from topokit_trainer.runner.problems.default_rate import with_default_lr
 from topokit_trainer.runner.problems.loading import ProblemLike
 from topokit_trainer.runner.ranks.folder_lock import locking_folder, locking_folder_for_ranks
@@ -82,7 +82,6 @@ from topokit_trainer.runner.record.telemetry import EvaluationCallback, Metrics,
 from topokit_trainer.runner.schedules import schedule_of_run
 from topokit_trainer.runner.stop_step import StopStep, signals_to_defer
 from topokit_trainer.runner.stored_run import (
-    CHECKPOINTS_FOLDER,
     SUMMARY_FILE,
     FolderInUseError,
     StoredRun,
@@ -332,6 +331,8 @@ class Trainer:
         out = self.config.out
         if out is None:
             return None
+        if self.world.process == 0:
+            refuse_foreign_files(out)
         StoredRun(out).refuse_search()
         if stored is not None and stored.has_metrics and not stored.has_checkpoint_folder:
             raise InputError(
@@ -430,7 +431,7 @@ class Trainer:
         """Open the run's folder, and report the starting step. A new run also evaluates its initial model."""
         config = self.config
         if config.overwrite and config.out is not None and self.world.process == 0:
-            shutil.rmtree(config.out / CHECKPOINTS_FOLDER, ignore_errors=True)
+            remove_states_and_results(config.out)
         if self.checkpoints and config.checkpoint_every:
             self.checkpoints.open()  # do this first: a folder with metrics but no checkpoints cannot be resumed
             self._state_check.before_first_step()
@@ -666,7 +667,7 @@ class Trainer:
             self.nodes.stacks.warn_of_misfit()
         out = self.config.out
         if out is not None and self.world.process == 0:
-            write_state_dict(out / "averaged-model.pt", full_state_dict(model))
+            write_state_dict(out / AVERAGED_MODEL_FILE, full_state_dict(model))
             summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}
             summary["loss_function"] = self._assembly.loss_name
             if self.recovery is not None:

@@ -33,6 +33,7 @@ from topokit_trainer.compat.stored_schedules import Guess
 from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import Trainer
+from topokit_trainer.runner.own_files import refuse_foreign_files
 from topokit_trainer.runner.record.runs import read_record, split_metrics_by_team, team_sizes
 from topokit_trainer.runner.record.seed_draws import keeps_earlier_reading, warn_of_guess
 from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key, write_json
@@ -278,6 +279,9 @@ def search_active(
         settings = config_of_search_runs(with_problem(config, parts.get("problem")))
         plan = _plan_or_resume_search(schedule, config, all_powers, inner, extra)
         settings = _match_stored_search(settings, config)
+        if config.out and world.process == 0:
+            for name in ("", *plan.runs):
+                refuse_foreign_files(config.out / name)
     metrics: dict[str, list[Metrics]] = {}
     for name, run_schedule in plan.runs.items():
         sizes = " + ".join(map(str, team_sizes(run_schedule)))

@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 import torch
 
+from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer.elastic.protocol import joining
 from topokit_trainer.elastic.quorum.entries import RECENT_LINES, Entry, read_log
@@ -130,3 +131,16 @@ def test_only_logs_of_the_same_run_supply_the_earlier_quorums(tmp_path, other):
     (tmp_path / "b.jsonl").write_text("".join(lines[3:]))
     (tmp_path / "other.jsonl").write_text(other)
     assert read_log(tmp_path) == [Entry.model_validate_json(line) for line in lines]
+
+
+@pytest.mark.parametrize("name", ["oslo.jsonl", "oslo.waiting"])
+def test_a_site_refuses_to_replace_a_file_of_the_user(tmp_path, name):
+    (tmp_path / name).write_text('{"time": 3, "loss": 0.5}\n')
+    with pytest.raises(InputError, match=f"would replace .*{name}, which topokit has not written"):
+        LogFile(tmp_path / "oslo.jsonl")
+
+
+def test_a_site_that_was_killed_while_it_waited_starts_again(tmp_path):
+    LogFile(tmp_path / "oslo.jsonl").note("oslo waits")
+    LogFile(tmp_path / "oslo.jsonl").clear_notes()
+    assert not list(tmp_path.iterdir())

@@ -73,7 +73,7 @@ def test_nodes_are_tested_on_their_classes_unless_a_released_run_resumes(tmp_pat
 
     config = TrainConfig(partition={0: {3: 40, 7: 1}, 1: {3: 1, 7: 40}}, validate=True, out=tmp_path, gradients="loop")
     assert classes() == [[3, 7]] * 2
-    (tmp_path / "config.json").write_text("{}")
+    (tmp_path / "config.json").write_text('{"engine": "loop", "keep_checkpoints": 2}')
     (tmp_path / RULES_FILE).write_text("0.10")
     assert classes() == [list(range(10))] * 2
 

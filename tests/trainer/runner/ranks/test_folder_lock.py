@@ -5,9 +5,10 @@ import fcntl
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from filelock import FileLock
@@ -83,9 +84,31 @@ def test_without_locks_a_run_continues_with_a_note(tmp_path, monkeypatch, capsys
         raise OSError(code, "no locks here")
 
     monkeypatch.setattr(fcntl, "flock", refuse)
-    train(RING, settings(tmp_path), on_step=lambda step: (tmp_path / LOCK_FILE).exists() and pytest.fail("a lock file"))
+    train(RING, settings(tmp_path))
     assert StoredRun(tmp_path).is_finished
     assert capsys.readouterr().err.count(f"note: cannot lock {tmp_path}") == 1
+
+
+def test_a_run_without_locks_leaves_the_lock_of_a_live_run(tmp_path):
+    with in_use(tmp_path):
+        with mock.patch("fcntl.flock", side_effect=OSError(errno.ENOLCK, "no locks here")):
+            train(RING, settings(tmp_path))
+        assert REFUSAL in error_of(train, RING, settings(tmp_path))
+
+
+def test_a_run_does_not_lock_a_file_that_was_just_removed(tmp_path):
+    """After this run has opened the file, its holder ends, and a third run locks a new one."""
+    flock = fcntl.flock
+    with ExitStack() as third_run:
+
+        def late_flock(file, operation):
+            with mock.patch("fcntl.flock", flock):
+                (tmp_path / LOCK_FILE).unlink()
+                flock(third_run.enter_context((tmp_path / LOCK_FILE).open("ab")), fcntl.LOCK_EX)
+                flock(file, operation)
+
+        with mock.patch("fcntl.flock", late_flock):
+            assert REFUSAL in error_of(train, RING, settings(tmp_path))
 
 
 def test_readers_and_other_runs_of_a_sweep_are_not_refused(tmp_path, capsys):

@@ -369,6 +369,46 @@ def test_damaged_checkpoints_are_named(finished, name, damage, message):
     assert trainer_for(finished).progress.step == 8
 
 
+def test_damaged_values_are_found_by_their_checksum(finished):
+    file = finished / "checkpoints" / "step-00000010" / "rank-00000.pt"
+    values = torch.load(file)["nodes"][1]["parameters"][0].numpy().tobytes()
+    file.write_bytes(file.read_bytes().replace(values, bytes(len(values))))
+    with pytest.raises(InputError, match=r"rank-00000.pt cannot be read \(Bad CRC.*an older one, step-00000008"):
+        trainer_for(finished)
+    shutil.rmtree(finished / "checkpoints" / "step-00000008")
+    with pytest.raises(InputError, match="there is no older checkpoint"):
+        trainer_for(finished)
+
+
+def test_a_script_may_turn_the_checksums_off(tmp_path):
+    torch.serialization.set_crc32_options(False)
+    try:
+        trainer_for(tmp_path, {"steps": 4}).run()
+    finally:
+        torch.serialization.set_crc32_options(True)
+    assert trainer_for(tmp_path).progress.step == 4
+
+
+@pytest.mark.parametrize(
+    ("entry", "change"),
+    [
+        ("progress", {"added_later": 1}),
+        ("progress", {"step": "10"}),
+        ("progress", {"step": 9}),
+        ("progress", {"data": []}),
+        ("trajectory", {"steps": "10"}),
+        ("places", {"rank-00000.pt": 3}),
+    ],
+)
+def test_an_edited_header_is_named(finished, entry, change):
+    file = finished / "checkpoints" / "step-00000010" / "run.json"
+    header = json.loads(file.read_text())
+    header[entry] |= change
+    file.write_text(json.dumps(header))
+    with pytest.raises(InputError, match=r"run\.json is damaged.*to resume from an older one"):
+        trainer_for(finished)
+
+
 def test_incomplete_checkpoints_are_ignored(finished):
     folder = finished / "checkpoints"
     shutil.copytree(folder / "step-00000010", folder / ".step-00000014.tmp")

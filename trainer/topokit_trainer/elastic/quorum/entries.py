@@ -17,6 +17,7 @@ from topokit_trainer.elastic.quorum.roles import Quorum, leader_of
 RECENT_LINES = 250  # the number of lines of the log that a joining site downloads
 LOG_FOLDER = "sites"  # the subfolder of a trainer's output folder in which the callbacks write the log
 NOTES = ".waiting"  # the suffix of the file in which a site notes refusals, and what it waits for
+NOTES_HEADING = "# the notes of a waiting site"  # its first line, which tells it from a file of the user
 
 
 class Entry(BaseModel):
@@ -118,7 +119,7 @@ def read_notes(path: Path) -> dict[str, list[str]]:
         with suppress(FileNotFoundError):  # a site removes its notes when its wait is over
             if file.stat().st_mtime >= logged:
                 lines = file.read_bytes().decode(errors="replace").splitlines()
-                notes[file.stem] = list(dict.fromkeys(map(printable, lines)))
+                notes[file.stem] = list(dict.fromkeys(printable(line) for line in lines if line != NOTES_HEADING))
     return notes
 
 

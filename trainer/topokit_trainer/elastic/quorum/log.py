@@ -6,14 +6,24 @@ missed more than that moves its log to the subfolder ``earlier``, and starts a n
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
 from topokit.errors import InputError
 from topokit.text.files import read_bytes, rename_atomically, write_text
-from topokit_trainer.elastic.quorum.entries import NOTES, Entry, first_number, log_files, parse_entries, quorum_of
+from topokit_trainer.elastic.quorum.entries import (
+    NOTES,
+    NOTES_HEADING,
+    Entry,
+    first_number,
+    log_files,
+    parse_entries,
+    quorum_of,
+)
 
 EARLIER = "earlier"  # the subfolder for logs that a returning site cannot continue
+LOG_LINE_PATTERN = re.compile(rb'\{"time":.*"reports":')  # in the logs of all releases
 
 
 class LogFile:
@@ -22,6 +32,8 @@ class LogFile:
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._written = 0
+        if path is not None:
+            _refuse_foreign_files(path)
 
     def require_new(self) -> None:
         """Raise `InputError` if starting a new run would overwrite an existing log."""
@@ -33,6 +45,8 @@ class LogFile:
         if self._path is not None:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             with self._path.with_suffix(NOTES).open("a", encoding="utf-8") as file:
+                if not file.tell():
+                    file.write(f"{NOTES_HEADING}\n")
                 file.write(f"{text}\n")
 
     def clear_notes(self) -> None:
@@ -54,6 +68,26 @@ class LogFile:
             with self._path.open("a", encoding="utf-8", newline="") as file:
                 file.writelines(history[self._written :])
         self._written = len(history)
+
+
+def _refuse_foreign_files(log: Path) -> None:
+    """Raise `InputError` if a site would replace or delete a file that topokit has not written."""
+    notes = log.with_suffix(NOTES)
+    foreign = None
+    if first_line := _first_line_of(log):
+        if not LOG_LINE_PATTERN.match(first_line):
+            foreign = log
+    elif _first_line_of(notes) not in (b"", NOTES_HEADING.encode()):
+        foreign = notes
+    if foreign:
+        raise InputError(f"this site would replace {foreign}, which topokit has not written; use another log folder")
+
+
+def _first_line_of(path: Path) -> bytes:
+    if not path.is_file():
+        return b""
+    with path.open("rb") as file:
+        return next((line.strip() for line in file if line.strip()), b"")
 
 
 def _keep_earlier_lines(path: Path, first_line: str) -> str:

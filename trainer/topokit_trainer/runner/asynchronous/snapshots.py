@@ -8,7 +8,6 @@ evaluation. Ranks do not wait for each other, so a slow rank may skip a snapshot
 from __future__ import annotations
 
 import re
-import shutil
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,7 @@ from topokit.schedule import Schedule
 from topokit.text.files import open_atomic_write
 from topokit_trainer.common.saved_state import RefusedTypeError
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
+from topokit_trainer.runner.own_files import remove_states_and_results
 from topokit_trainer.runner.record.checkpoint import read_header, read_node_states_file, require_same_settings
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
 from topokit_trainer.runner.stored_run import StoredRun
@@ -56,10 +56,7 @@ class Snapshots:
         header = self.folder / "run.json"
         resumed = False
         if overwrite:
-            for folder in (self.folder, self.out / "checkpoints", self.out / "ranks"):
-                shutil.rmtree(folder, ignore_errors=True)
-            for name in ("summary.json", "averaged-model.pt", "plot.png"):
-                (self.out / name).unlink(missing_ok=True)
+            remove_states_and_results(self.out)
         elif header.exists():
             resumed = True
             saved = read_header(header, VERSION, ("trajectory",), "use another --out or --overwrite")

@@ -23,6 +23,7 @@ from topokit_trainer.runner.checks import algorithm_for
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option, arguments_from_config
 from topokit_trainer.runner.launch.command import FAILED, INTERRUPTED, REFUSED
 from topokit_trainer.runner.launch.rank_processes import POLL_SECONDS, RankExit, RankProcesses
+from topokit_trainer.runner.own_files import LAUNCHER_LOG
 from topokit_trainer.runner.ranks.folder_lock import locking_folder
 from topokit_trainer.runner.ranks.process_group import configured_device
 from topokit_trainer.runner.ranks.signals import TERMINATED, StopSignals
@@ -160,7 +161,7 @@ class Launcher:
         self._finish_time: float | None = None  # the time at which the first rank exited successfully
         self._log_file: Path | None = None
         if survival and config.out:
-            self._log_file = config.out / "launcher.jsonl"
+            self._log_file = config.out / LAUNCHER_LOG
             make_folder(config.out)
             if config.overwrite:
                 self._log_file.unlink(missing_ok=True)

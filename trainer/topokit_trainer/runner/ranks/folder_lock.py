@@ -4,25 +4,24 @@ Rank 0 holds the operating system's lock on a file in the folder, or with ``--pr
 ranks may be restarted. The lock ends with its process; if the run goes on, the lowest living rank takes the lock.
 A file that a killed run has left behind means nothing.
 
-The package filelock is not used here. Depending on its version, forked children keep its lock, a file system without
-locks looks like a folder in use, or it falls back to a file that outlives a killed run.
+Hosts do not see each other's locks on NFS with the mount option ``local_lock``, or on Lustre with ``localflock``.
 """
 
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from threading import get_ident
-from typing import BinaryIO
 
+from filelock import BaseFileLock, FileLock, Timeout
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.world import ALL_RANKS_ERROR_MARK, World, using_store
+from topokit_trainer.runner.own_files import refuse_foreign_files
 from topokit_trainer.runner.stored_run import FolderInUseError
 
 LOCK_FILE = ".topokit.lock"
@@ -30,7 +29,6 @@ LOCKED_FOLDER_VARIABLE = "TOPOKIT_LOCKED_FOLDER"  # tells a rank which folder it
 REFUSAL_KEY = "folder in use"  # in the store: rank 0's error, or nothing
 
 _held: set[tuple[Path, int, int]] = set()  # each locked folder, with the process and the thread that hold it
-_open_files: set[BinaryIO] = set()  # the files that this process has locked
 
 
 @contextmanager
@@ -75,7 +73,8 @@ def _raise_refusal_of_rank_0(refusal: str, world: World) -> None:
 def locking_folder(out: Path | None) -> Iterator[None]:
     """Lock a run's folder, unless this thread or its launcher already has. Raise `FolderInUseError` if another has.
 
-    A missing folder is created, and removed again if it stays empty.
+    A missing folder is created, and removed again if it stays empty. Raise `InputError` if the user's files are in the
+    way of a run.
     """
     if out is None:
         yield
@@ -87,73 +86,38 @@ def locking_folder(out: Path | None) -> Iterator[None]:
         return
     with ExitStack() as cleanup:
         cleanup.callback(_remove_empty_folders, _create_folder(out))
-        if file := _acquire(out, folder / LOCK_FILE):
-            cleanup.callback(_release, file)
+        if lock := _acquire(out, folder / LOCK_FILE):
+            cleanup.callback(_release, lock)
+        refuse_foreign_files(out)
         _held.add(holder)
         cleanup.callback(_held.remove, holder)
         yield
 
 
-def _acquire(out: Path, path: Path) -> BinaryIO | None:
-    """Return the locked file, or None if the file system has no locks."""
-    with ExitStack() as on_failure:
-        try:
-            file = on_failure.enter_context(open(path, "ab", buffering=0))
-            is_locked = _try_to_lock(file)
-        except (OSError, ImportError) as error:
-            with suppress(OSError):
-                path.unlink()
-            reason = getattr(error, "strerror", None) or "the system has no locks"
-            NoteLogger()(f"note: cannot lock {out} ({reason}); make sure that no other run writes to it")
-            return None
-        if not is_locked:
-            raise FolderInUseError(
-                f"another run is writing to {out}; give each run its own --out, or wait until that run has ended"
-            )
-        if not path.exists():  # the previous holder has removed the file, after this process opened it
-            return _acquire(out, path)
-        on_failure.pop_all()
-    _open_files.add(file)
-    return file
-
-
-def _try_to_lock(file: BinaryIO) -> bool:
-    """Lock a file until it is closed. Return False if it is locked already."""
+def _acquire(out: Path, path: Path) -> BaseFileLock | None:
+    """Return the acquired lock, or None if the file system has no locks."""
+    # The fallback would be a file that outlives a killed run.
+    lock = FileLock(path, blocking=False, thread_local=False, fallback_to_soft=False)
     try:
-        if sys.platform == "win32":
-            import msvcrt
-
-            msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
-        else:
-            import fcntl
-
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):  # Windows and some network file systems raise the second
-        return False
-    return True
+        lock.acquire()
+    except Timeout:
+        raise FolderInUseError(
+            f"another run is writing to {out}; give each run its own --out, or wait until that run has ended"
+        ) from None
+    except OSError as error:  # the file stays, because a run on a host with locks may hold it
+        NoteLogger()(f"note: cannot lock {out} ({error.strerror}); make sure that no other run writes to it")
+        return None
+    return lock
 
 
-def _release(file: BinaryIO) -> None:
-    if file.closed:  # this is a forked child, and the file is its parent's
+def _release(lock: BaseFileLock) -> None:
+    if not lock.is_locked:  # this is a forked child, and the lock is its parent's
         return
-    _open_files.remove(file)
-    # Remove the file while it is still locked, so that it cannot be the next run's. Windows instead refuses to remove
-    # a file that any process has open.
-    if sys.platform == "win32":
-        file.close()
+    # Remove the file while it is still locked, so that it cannot be the next run's.
     with suppress(OSError):
-        os.unlink(file.name)
-    file.close()
-
-
-def _close_files_in_child() -> None:
-    """Keep a forked child from sharing its parent's locks, which would then outlive a killed parent."""
-    while _open_files:
-        _open_files.pop().close()
-
-
-if hasattr(os, "register_at_fork"):  # Windows does not fork
-    os.register_at_fork(after_in_child=_close_files_in_child)
+        if not os.path.getsize(lock.lock_file):  # otherwise another program has written it
+            os.unlink(lock.lock_file)
+    lock.release()
 
 
 def _create_folder(out: Path) -> list[Path]:

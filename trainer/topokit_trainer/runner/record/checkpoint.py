@@ -7,9 +7,11 @@ folder is renamed to its final name only when all files are on disk, so every ch
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import uuid
+import zipfile
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import cache
@@ -19,6 +21,7 @@ from pickle import UnpicklingError
 from typing import Any, NamedTuple
 
 import torch
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from torch import Tensor, nn
 
 from topokit.errors import InputError
@@ -34,10 +37,12 @@ from topokit_trainer.compat.stored_runs import upgrade_progress
 from topokit_trainer.runner.config import TrainConfig, drop_unused_slowmo_defaults
 from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.nodes import Losses, Nodes
+from topokit_trainer.runner.own_files import UNFINISHED_CHECKPOINT_PATTERN, remove_entries
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
 from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, RUN_FILE, SCHEDULE_FILE, StoredRun
 
 VERSION = 3
+CRC_CHUNK_BYTES = 2**20
 MODEL_FILE = "model.safetensors" if find_spec("safetensors") else "model.pt"
 
 
@@ -52,6 +57,18 @@ class RunProgress:
     constants: dict[str, Any] = field(default_factory=dict)  # see `Nodes`
     outcomes: dict[str, int | None] = field(default_factory=dict)  # see `Evaluator`
     longest_seconds: float = 0.0  # of a step or an evaluation; see `StallLimit`
+
+
+class _Header(BaseModel):
+    """The types of the entries of a checkpoint's run.json."""
+
+    model_config = ConfigDict(strict=True, extra="forbid")
+
+    version: int
+    trajectory: dict[str, Any]
+    progress: RunProgress
+    places: dict[str, list[int]] = Field(min_length=1)  # the nodes in each rank's file
+    lost: list[int] = []
 
 
 class _FoundCheckpoint(NamedTuple):
@@ -91,11 +108,7 @@ class RunCheckpoints:
         if self.world.rank == 0:
             make_folder(self.folder.parent)
             self.folder.mkdir(exist_ok=True)
-            for leftover in self.folder.glob(".*"):  # from a killed run
-                if leftover.is_dir():
-                    shutil.rmtree(leftover)
-                else:
-                    leftover.unlink()
+            remove_entries(self.folder, UNFINISHED_CHECKPOINT_PATTERN)  # from a killed run
             marker.touch()
         self.world.barrier()
         with self.world.raising_on_all_ranks():
@@ -153,8 +166,11 @@ class RunCheckpoints:
         if not checkpoints:
             return None
         path = checkpoints[-1]
-        advice = f"remove {path} to resume from an older one"
+        advice = "there is no older checkpoint, so pass --overwrite to start again"
+        if len(checkpoints) > 1:
+            advice = f"remove {path} to resume from an older one, {checkpoints[-2].name}"
         header = read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
+        _require_valid_header(header, path, advice)
         self._newest = _FoundCheckpoint(path, header, advice)
         self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory, self._schedule)
         return RunProgress(**upgrade_progress(header["progress"]))
@@ -179,7 +195,7 @@ class RunCheckpoints:
         if own_keys.intersection(revived):
             states |= dict.fromkeys(revived, _average_states(list(states.values())))
         if missing := [key for key in nodes.keys if key not in states]:
-            raise InputError(f"{path} holds no state of node {missing[0]}; remove it to resume from an older one")
+            raise InputError(f"{path} holds no state of node {missing[0]}; {advice}")
         load_node_states(nodes, [states[key] for key in nodes.keys], next(iter(states.values())))
         first_file = read(needed_files[0])
         nodes.bytes_per_node = first_file["bytes_per_node"]
@@ -198,19 +214,48 @@ def read_header(path: Path, version: int, needed: Collection[str], advice: str) 
         if header["version"] == version:
             if missing := set(needed) - set(header):
                 raise KeyError(*missing)
+            if not isinstance(header["trajectory"]["steps"], int) or not isinstance(header.get("data", {}), dict):
+                raise TypeError
             return header
     except (ValueError, TypeError, KeyError) as error:
         raise InputError(f"{path} is damaged; {advice}") from error
     raise InputError(f"{path.parent} has version {header['version']}, this topokit reads version {version}")
 
 
+def _require_valid_header(header: dict[str, Any], checkpoint: Path, advice: str) -> None:
+    """Raise `InputError` if a checkpoint's header has an unknown entry, a wrong type, or another step's number."""
+    damaged = f"{checkpoint / 'run.json'} is damaged"
+    if isinstance(header["progress"], dict):
+        progress = {name: value for name, value in header["progress"].items() if name != "unscaled"}
+        header = header | {"progress": progress}
+    try:
+        step = _Header.model_validate_json(json.dumps(header)).progress.step
+    except ValidationError as error:
+        entry = ".".join(map(str, error.errors()[0]["loc"]))
+        raise InputError(f"{damaged} (at its entry {entry!r}); {advice}") from error
+    if checkpoint.name != f"step-{step:08d}":
+        raise InputError(f"{damaged} (it has the step {step}); {advice}")
+
+
+def _check_crc(file: Path) -> None:
+    """Raise `BadZipFile` if a file of ``torch.save`` does not match its checksums, which ``torch.load`` ignores."""
+    with zipfile.ZipFile(file) as archive:
+        for entry in archive.infolist():
+            if not entry.CRC:  # the script has called torch.serialization.set_crc32_options(False)
+                continue
+            with archive.open(entry) as content:
+                while content.read(CRC_CHUNK_BYTES):
+                    pass
+
+
 def read_node_states_file(file: Path, advice: str, *, mmap: bool = False) -> dict[str, Any]:
     """Load the saved state of nodes. Raise `InputError` with `advice` if the file is damaged."""
     try:
+        _check_crc(file)
         return load_saved_state(file, mmap=mmap)
     except RefusedTypeError:
         raise  # `advice` would not help, because older files hold the same type
-    except (OSError, RuntimeError, EOFError, ValueError, KeyError, UnpicklingError) as error:
+    except (OSError, RuntimeError, EOFError, ValueError, KeyError, UnpicklingError, zipfile.BadZipFile) as error:
         reason = (str(error) or type(error).__name__).splitlines()[0]
         raise InputError(f"{file} cannot be read ({reason}); {advice}") from error
 

@@ -416,6 +416,7 @@ def _options_of_algorithm(options: Mapping[str, Any], schedules: ScheduleCache) 
 
 def place_in_sweep_folders(runs: Sequence[SweepRun], note: NoteCallback) -> list[SweepRun]:
     """Return the runs as a sweep trains them: each search as several runs, and each run in a subfolder of ``--out``."""
+    from topokit_trainer.runner.own_files import refuse_foreign_files
     from topokit_trainer.runner.stored_run import StoredRun
 
     runs = _expand_active_node_searches(runs, note)
@@ -428,6 +429,8 @@ def place_in_sweep_folders(runs: Sequence[SweepRun], note: NoteCallback) -> list
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
     runs = _adopt_names_of_longer_means(runs, folder)
     placed = [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
+    for run in runs:
+        refuse_foreign_files(folder / run.name)
     placed = [run.with_schedule_of_seed() for run in placed]
     continued = _continue_stored_schedules(placed, note)
     return _adopt_stored_learning_rates(_adopt_rounds_of_longer_means(placed, continued, note))
