@@ -35,8 +35,19 @@ from topokit_trainer import TrainConfig, train
 from support.released.compressors import random_entries, signs
 
 RELEASED = Path(__file__).resolve().parents[2] / "data" / "released"
-RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced", "beedcdc", "805568e", "53790fec", "0ff35776", "24bf7727"]
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH = RELEASES
+RELEASES = [
+    "6c6a918",
+    "a561b70",
+    "7966dce",
+    "9af4ced",
+    "beedcdc",
+    "805568e",
+    "53790fec",
+    "0ff35776",
+    "24bf7727",
+    "368d2d37",
+]
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH = RELEASES
 STEPS = 24
 
 
