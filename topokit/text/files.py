@@ -6,6 +6,7 @@ import csv
 import json
 import os
 import re
+import stat
 import time
 import unicodedata
 from collections import Counter
@@ -349,7 +350,7 @@ def open_atomic_write(path: str | Path) -> Iterator[BinaryIO]:
 
     The bytes are written to a temporary file in the same folder, flushed to disk, and renamed. Readers therefore see
     either the old file or the new one, even after a crash or on a full disk. Devices and pipes (``/dev/stdout``) are
-    written directly, and symbolic links are followed.
+    written directly, and symbolic links are followed. A file that is replaced keeps its mode.
     """
     try:
         target = Path(os.path.realpath(path))
@@ -361,7 +362,7 @@ def open_atomic_write(path: str | Path) -> Iterator[BinaryIO]:
             return
         temporary = target.with_name(f".{target.name[:100]}.{token_hex(6)}.tmp")
         try:
-            with temporary.open("xb") as file:
+            with _create_replacement(temporary, target) as file:
                 yield file
                 file.flush()
                 os.fsync(file.fileno())
@@ -375,6 +376,19 @@ def open_atomic_write(path: str | Path) -> Iterator[BinaryIO]:
         if not isinstance(cause, OSError):
             raise
         raise InputError(f"cannot write {path}: {_describe_os_error(cause, folder=Path(path).parent)}") from error
+
+
+@contextmanager
+def _create_replacement(temporary: Path, target: Path) -> Iterator[BinaryIO]:
+    """Create the file `temporary`, with the mode of `target` if that exists."""
+    if not target.exists():
+        with temporary.open("xb") as file:
+            yield file
+        return
+    # The file is private from the start, because whoever has opened it can still read it after its mode changes.
+    with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        yield file
+    temporary.chmod(stat.S_IMODE(target.stat().st_mode))
 
 
 def rename_atomically(source: Path, target: Path) -> None:

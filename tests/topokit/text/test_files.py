@@ -14,6 +14,18 @@ def test_errors_give_the_line_of_unmatched_quotes():
         read_table('a,b\n"c,d\n')
 
 
+@pytest.mark.skipif(os.name == "nt", reason="Windows has no modes")
+@pytest.mark.parametrize("mode", [0o600, 0o640, 0o444, 0o775])
+def test_a_replaced_file_keeps_its_mode_and_is_private_while_it_is_written(tmp_path, mode):
+    path = tmp_path / "s.json"
+    write_text(path, "old")
+    path.chmod(mode)
+    with open_atomic_write(path) as file:
+        file.write(b"new")
+        assert not os.fstat(file.fileno()).st_mode & 0o077
+    assert (path.read_text(), path.stat().st_mode & 0o777) == ("new", mode)
+
+
 def test_a_failing_write_leaves_the_old_file(tmp_path, monkeypatch):
     path = tmp_path / "s.json"
     write_text(path, "old")
