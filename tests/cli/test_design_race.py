@@ -12,6 +12,7 @@ import pytest
 
 from topokit import Schedule, design, recommend, with_failures
 from topokit.convergence.drift import MIN_GAIN_LIMIT
+from topokit.errors import InputError
 from topokit.network.losses import as_link_failures
 from topokit.pictures import plot_steady_distance
 from topokit.request import Request
@@ -19,9 +20,9 @@ from topokit.request.ranking import Candidate
 from topokit.request.settings import settings_for
 from topokit.request.training import TrainingRecommendation
 from topokit.skew import as_label_counts
-from topokit_cli.commands.design.race import FILE_LIST_PREFIX, save_race
+from topokit_cli.commands.design.race import save_race
 from topokit_cli.commands.train.race import plan_race, tune_lr_and_repeat_seeds
-from topokit_cli.exit_status import INTERRUPTED
+from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED
 from topokit_cli.printing.race import RaceResult
 from topokit_trainer import TrainConfig, compare_runs, plot_runs, sweep
 from topokit_trainer.runner.config_file import settings_to_toml
@@ -101,6 +102,45 @@ def test_a_race_on_reliable_links_has_the_exact_mean_with_the_dtype_of_the_other
     assert f"With {schedule.period} rounds per step, the exact mean{rounding} has" in said
     assert "The reference, all-reduce, has" in said
     assert not said.startswith("exact mean")
+
+
+def ring_ranking(*rivals):
+    known = {"max_degree": 2, "messages_per_round": 2, "steady_distance": 1}
+    candidates = [Candidate(name, {}, True, "", design(name, 8), **known) for name in ("torus", *rivals)]
+    return TrainingRecommendation(8, tuple(candidates), peers_tried=(2,))
+
+
+def race_files():
+    return {path.name: path.read_bytes() for path in Path("best-race").iterdir()}
+
+
+def test_a_new_race_replaces_the_unedited_files_of_the_last_one_and_no_others():
+    save_race(ring_ranking("ring"), Request(8), "best.json")
+    Path("best-race/notes.txt").write_text("mine")
+    assert "ring.json" in race_files()
+    save_race(ring_ranking(), Request(8), "best.json")
+    assert set(race_files()) == {"race.toml", "notes.txt"}
+
+
+@pytest.mark.parametrize("name", ["race.toml", "ring.json"])
+def test_a_design_refuses_an_edited_race_before_it_writes_anything(run, name):
+    save_race(ring_ranking("ring"), Request(8), "best.json")
+    with Path("best-race", name).open("a") as file:
+        file.write("\n")
+    before = race_files()
+    outcome = run(*["design", "-n", "8", "--for", "training", "-o", "best.json"])
+    assert outcome.status == BAD_INPUT
+    assert str(Path("best-race", name)) in outcome.stderr
+    assert race_files() == before
+    assert not Path("best.json").exists()
+
+
+def test_a_race_does_not_replace_a_file_that_no_race_has_written():
+    Path("best-race").mkdir()
+    Path("best-race/ring.json").write_text("mine")
+    with pytest.raises(InputError, match=r"would replace best-race.ring\.json"):
+        save_race(ring_ranking("ring"), Request(8), "best.json")
+    assert race_files() == {"ring.json": b"mine"}
 
 
 def test_each_of_at_most_six_rows_has_its_own_settings():
@@ -240,7 +280,7 @@ def test_the_paths_of_a_released_race_start_in_the_current_folder(run):
     design("ring", 6).recording(labels=NAMES).save("a/b.json")
     methods = {"ring": {"schedule": "a/b.json"}, "all-reduce": {"schedule": "a/b.json", "algorithm": "allreduce"}}
     Path("a/b-race/race.toml").write_text(
-        f"{FILE_LIST_PREFIX}[]\n{settings_to_toml({'partition': 'counts.csv'}, methods)}"
+        f"# `topokit design` replaces this file and these: []\n{settings_to_toml({'partition': 'counts.csv'}, methods)}"
     )
     rows = json.loads(succeed(run, f"train a/b-race/race.toml {SHORT} --json").stdout)
     assert [row["method"] for row in rows] == list(methods)
@@ -276,8 +316,6 @@ def test_a_new_design_removes_the_files_of_the_last_one_and_nothing_else(run):
     succeed(run, DESIGN)
     for name in ("mine.json", "race.pdf"):
         Path("best-race", name).write_text("kept")
-    with Path("best-race/race.toml").open("a") as file:
-        file.write('[methods.mine]\nschedule = "best-race/mine.json"\n')
     succeed(run, "design path -n 4 --for training --max-degree 1 -o best.json")
     used = {Path(method["schedule"]).name for method in race()["methods"].values()} - {"best.json"}
     assert {path.name for path in Path("best-race").iterdir()} == {*used, "race.toml", "mine.json", "race.pdf"}
@@ -290,7 +328,7 @@ def test_a_file_of_the_user_is_not_replaced(run, own):
     Path(own).write_text("kept")
     outcome = run("design", "path", "-n", 4, "--for", "training", "-o", "best.json")
     assert outcome.status
-    assert "best.json was saved, but not its race in best-race" in outcome.stderr
+    assert own in outcome.stderr
     assert Path(own).read_text() == "kept"
 
 

@@ -25,12 +25,18 @@ if TYPE_CHECKING:
 
     from topokit_trainer.runner.ranks.measure import Measurement, StepCost
 
+DEFAULT_FILE = "links.csv"
 NOTABLE_JITTER = 0.05  # smaller jitter does not change the plan, so --jitter is not suggested
 StepOptions: Any = make_settings_dataclass(("data", "data_path", "batch_size", "optimizer", "lr", "momentum", "steps"))
 
 
 def measure(
-    path: str = option("links.csv", "--out -o", "Links file to write (.csv).", "FILE"),
+    path: str | None = option(
+        None,
+        "--out -o",
+        "Links file to write (.csv); default: links.csv, unless it holds your edits.",
+        "FILE",
+    ),
     size: str | None = option(
         None,
         "--size",
@@ -116,7 +122,9 @@ def measure(
             )
             return
         report = out.note if is_rank_zero else lambda line: None
-        measurement = run_measurement(settings, path, report, measure_step_cost)
+        is_named = path is not None
+        path = path or DEFAULT_FILE
+        measurement = run_measurement(settings, path, report, measure_step_cost, is_named=is_named)
     except TopokitError:
         if is_rank_zero:
             raise

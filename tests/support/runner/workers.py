@@ -145,11 +145,11 @@ def failing_setup(folder: Path, options: dict | None = None) -> str:
     return str(raised.value)
 
 
-def measure_here(settings: MeasureSettings, path: Path | None = None, model: str = "") -> Measurement | str:
+def measure_here(settings: MeasureSettings, path: Path | None = None, model: str = "", is_named=True):
     """Measure the network between the ranks, and a step of a model; give the message of an error."""
     step = partial(measure_step, TrainConfig(model=model, algorithm="dsgd")) if model else None
     try:
-        return run_measurement(settings, path, lambda line: None, step)
+        return run_measurement(settings, path, lambda line: None, step, is_named=is_named)
     except TopokitError as error:
         return str(error)
 

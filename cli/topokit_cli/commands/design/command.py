@@ -17,7 +17,7 @@ from topokit_cli.commands.design.conditions import (
 from topokit_cli.commands.design.exact_mean import ExactMeanResult
 from topokit_cli.commands.design.on_network import NetworkTrainingResult
 from topokit_cli.commands.design.options import DesignOptions
-from topokit_cli.commands.design.race import RACE_FILE, save_race
+from topokit_cli.commands.design.race import RACE_FILE, replaceable_race_files, save_race
 from topokit_cli.commands.design.ranking import RankingResult
 from topokit_cli.commands.design.request import is_two_way_only_by_option, read_request
 from topokit_cli.commands.design.result import ScheduleResult
@@ -70,7 +70,7 @@ def design(options: DesignOptions) -> None:
     With --for training, a network and --step-time, it ranks by the predicted time to a target loss, and says if outer
     steps are clearly faster. Every ranking for training prints the settings to train with. With -o best.json, it also
     writes best-race/race.toml, on which `topokit train` compares the winner with its rivals and the baselines. A new
-    design replaces the race's files, and keeps its runs.
+    design replaces the race's files unless you have edited them, and keeps its runs.
 
     With --for exact-mean, it finds few rounds whose product is the mean, and a lower bound. The links must be reliable.
     If --undirected makes a file's links two-way, symmetric rounds are only preferred.
@@ -100,6 +100,8 @@ def _run_design(options: DesignOptions) -> None:
     check_schedule_path(options.form.out)
     check_figure_path(options.plot)
     request = read_request(options)
+    if request.form.for_training and options.form.out not in (None, "-"):
+        replaceable_race_files(options.form.out)  # refuses an edited race before its winner's file is replaced
     from topokit.request.recommender import NothingFitsError  # late, so that --help does not wait for NumPy
 
     try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import errno
 import io
 import json
 import math
@@ -13,8 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from topokit.errors import InputError
-from topokit.text.files import write_text
-from topokit.text.tables import escape_spreadsheet_formula
+from topokit.system.own_files import checksum, is_sealed, sealed
+from topokit.text.files import read_bytes, write_bytes
+from topokit.text.tables import escape_formulas_in_plain_csv, escape_spreadsheet_formula
 from topokit_cli.printing.race import EXACT_MEAN_LABEL, WINNER_COMMENT, race_folder
 from topokit_trainer.runner.config_file import settings_to_toml
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 RACE_FILE = "race.toml"
 PLAN_FILE = "plan.json"
 EXACT_MEAN_FILE = "exact-mean.json"
-FILE_LIST_PREFIX = "# `topokit design` replaces this file and these: "
+FILE_LIST_PREFIX = "# The files of this race, with their checksums: "
 USAGE_COMMENT = """\
 # Run `topokit train` on this file. Its paths start beside the folder that `race` names. Options override it:
 #   --model package.module:function --data package.module:function    your own task
@@ -75,48 +75,72 @@ def save_race(ranking: TrainingRecommendation, request: Request, file: str, save
     `saved` is the schedule in that file, which `--keep` may have renumbered. The race records its hash.
     """
     folder = race_folder(file)
+    contents = _race_contents(ranking, request, file, saved)
+    previous_files = replaceable_race_files(file)
+    for name, data in contents.items():
+        path = folder / name
+        # An interrupted design may have left a file that has the right contents already.
+        if path.exists() and path not in previous_files and read_bytes(path) != data:
+            raise InputError(f"{file} was saved, but not its race: {_foreign_file_advice(path)}")
     try:
         folder.mkdir(exist_ok=True)
-        _remove_previous_race(folder)
+        for path in previous_files:
+            path.unlink()
     except OSError as error:
         raise InputError(f"{file} was saved, but not its race in {folder}: {error.strerror}") from None
+    for name, data in contents.items():
+        write_bytes(folder / name, data)
+    return list(contents)
+
+
+def replaceable_race_files(file: str) -> list[Path]:
+    """Return the files of the previous race beside the winner's `file`. Raise `InputError` if one has been edited."""
+    race_file = race_folder(file) / RACE_FILE
+    if not race_file.exists():
+        return []
+    text = read_bytes(race_file)
+    if not is_sealed(text):
+        raise InputError(_foreign_file_advice(race_file))
+    first_line = text.decode().partition("\n")[0]
+    checksums = json.loads(first_line.removeprefix(FILE_LIST_PREFIX))
+    listed = [path for path in race_file.parent.iterdir() if path.name in checksums]
+    for path in listed:
+        if checksum(read_bytes(path)) != checksums[path.name]:
+            raise InputError(_foreign_file_advice(path))
+    return [*listed, race_file]
+
+
+def _foreign_file_advice(path: Path) -> str:
+    return f"a new race would replace {path}, which may hold your own work; pass another -o, or rename {path.parent}"
+
+
+def _race_contents(
+    ranking: TrainingRecommendation, request: Request, file: str, saved: Schedule | None
+) -> dict[str, bytes]:
+    """Return the contents of the race's files by their names. The first is the file that lists the others."""
+    folder = race_folder(file).name
     winner = ranking.candidates[0]
     all_reduce = _all_reduce_baseline(request, Path(file).name)
     methods = {winner.label: {"schedule": Path(file).name, **winner.settings}}
-    file_names = []
+    contents = {}
     max_rivals = MAX_RACE_ROWS - 1 - len(all_reduce)
     for entry in [*_rival_entries(ranking, max_rivals), *_exact_mean_entries(ranking)]:
-        file_names.append(entry.file_name)
-        entry.schedule.save(folder / entry.file_name)
-        methods[entry.label] = {"schedule": f"{folder.name}/{entry.file_name}", **entry.settings}
+        contents[entry.file_name] = entry.schedule.dumps().encode()
+        methods[entry.label] = {"schedule": f"{folder}/{entry.file_name}", **entry.settings}
     methods |= all_reduce
-    inputs = {key: path.name for key, path in _save_inputs(request, folder)}
-    file_names += inputs.values()
-    shared = {"race": folder.name, "momentum": 0.9, **_shared_run_settings(request)}
-    if "label_counts" not in inputs:
+    shared = {"race": folder, "momentum": 0.9, **_shared_run_settings(request)}
+    if request.label_counts is None:
         shared |= NON_IID_SETTINGS
-    for key, name in inputs.items():
-        shared[key] = f"{folder.name}/{name}"
-    shared["plot"] = f"{folder.name}/race.pdf"
-    header = f"{FILE_LIST_PREFIX}{json.dumps(file_names)}\n"
+    for key, name, text in _input_files(request):
+        contents[name] = text.encode()
+        shared[key] = f"{folder}/{name}"
+    shared["plot"] = f"{folder}/race.pdf"
+    checksums = {name: checksum(data) for name, data in contents.items()}
+    header = f"{FILE_LIST_PREFIX}{json.dumps(checksums)}\n"
     if saved is not None:
         header += f"{WINNER_COMMENT}{saved.content_hash}\n"
-    write_text(folder / RACE_FILE, f"{header}{USAGE_COMMENT}{settings_to_toml(shared, methods)}")
-    return [RACE_FILE, *file_names]
-
-
-def _remove_previous_race(folder: Path) -> None:
-    """Remove the files that the first line of the last race lists. All others stay, including the runs."""
-    if not (folder / RACE_FILE).exists():
-        return
-    first_line = (folder / RACE_FILE).read_bytes().decode("utf-8-sig", "replace").partition("\n")[0]
-    if not first_line.startswith(FILE_LIST_PREFIX):
-        raise FileExistsError(
-            errno.EEXIST, f"`topokit design` did not write its {RACE_FILE}; rename that, or pass another -o"
-        )
-    for path in folder.iterdir():
-        if json.dumps(path.name) in first_line:
-            path.unlink()
+    race = f"{header}{USAGE_COMMENT}{settings_to_toml(shared, methods)}"
+    return {RACE_FILE: sealed(race.encode()), **contents}
 
 
 def _rival_entries(ranking: TrainingRecommendation, rows: int) -> Iterator[RaceEntry]:
@@ -184,8 +208,8 @@ def _shared_run_settings(request: Request) -> Settings:
     return TARGET_LOSS_SETTINGS | {"eval_every": EVALUATION_INTERVAL} | failures | timing | {"waiting": request.waiting}
 
 
-def _save_inputs(request: Request, folder: Path) -> Iterator[tuple[str, Path]]:
-    """Save the labels, the loss rates and the network as the request has read them, and yield each with its key."""
+def _input_files(request: Request) -> Iterator[tuple[str, str, str]]:
+    """Yield the key, the file name and the text of the request's labels, loss rates and network."""
     names = request.names or range(request.nodes)
     counts = request.label_counts
     if counts is not None:
@@ -193,19 +217,18 @@ def _save_inputs(request: Request, folder: Path) -> Iterator[tuple[str, Path]]:
         shares = (counts.counts / counts.counts.sum(axis=1, keepdims=True) / counts.nodes).tolist()
         rows = ([name, *row] for name, row in zip(names, shares, strict=True))
         classes = counts.classes or range(len(shares[0]))
-        yield "label_counts", _write_csv(folder / "shares.csv", ["node", *classes], rows)
+        yield "label_counts", "shares.csv", _csv_text(["node", *classes], rows)
     if not isinstance(request.link_failures, float | int):
         links = zip(*request.link_failures.content().values(), strict=True)
         rows = ([names[source], names[target], loss] for source, target, loss in links)
-        yield "link_failures", _write_csv(folder / "losses.csv", ["source", "target", "loss"], rows)
+        yield "link_failures", "losses.csv", _csv_text(["source", "target", "loss"], rows)
     if request.network is not None:
-        request.network.save(folder / "links.csv")  # `train` lacks options such as --avoid and --sites
-        yield "links", folder / "links.csv"
+        # The network is saved as it was read, because `train` lacks options such as --avoid and --sites.
+        yield "links", "links.csv", escape_formulas_in_plain_csv(request.network.dumps())
 
 
-def _write_csv(path: Path, headings: Sequence[object], rows: Iterable[Sequence[object]]) -> Path:
+def _csv_text(headings: Sequence[object], rows: Iterable[Sequence[object]]) -> str:
     text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n")  # in quotes, #1 is no comment
     writer.writerows(map(escape_spreadsheet_formula, row) for row in [headings, *rows])
-    write_text(path, text.getvalue())
-    return path
+    return text.getvalue()

@@ -14,6 +14,7 @@ from tuned_steps import ALONE
 
 from topokit.errors import InputError
 from topokit.network import Network
+from topokit.system.own_files import sealed
 from topokit.text.commands import options_to_argv
 from topokit_cli.commands.measure import _format_train_options, _replace_inf_with_unlimited, _report_step_cost
 from topokit_cli.main import main
@@ -110,6 +111,19 @@ def measured(tmp_path_factory):
         (MeasureSettings(time_limit=0.01, device="cpu"),),
     ]
     return folder, run_ranks(in_turn, 2, [(measure_here, *call) for call in calls])
+
+
+def test_without_a_named_file_only_an_unedited_measurement_is_replaced(tmp_path):
+    settings = MeasureSettings(size=1000, repeats=1, device="cpu")
+    measured, edited, by_hand = (tmp_path / name for name in ("links.csv", "edited.csv", "by-hand.csv"))
+    by_hand.write_text("from,to,bandwidth,latency\noslo,lima,1Gbit/s,90ms\n")
+    edited.write_bytes(sealed(by_hand.read_bytes()).replace(b"90ms", b"80ms"))
+    before = by_hand.read_bytes(), edited.read_bytes()
+    calls = [(measure_here, settings, path, "", False) for path in (measured, measured, edited, by_hand)]
+    for _, second, *refusals in run_ranks(in_turn, 2, calls):
+        assert Network.load(measured).dumps() == second.network.dumps()
+        assert all("which may hold your own work; pass --out" in refusal for refusal in refusals)
+    assert (by_hand.read_bytes(), edited.read_bytes()) == before
 
 
 def test_limits_that_do_not_exist_are_shown_as_unlimited():

@@ -24,6 +24,9 @@ from topokit.matrix import FloatArray
 from topokit.network import Host, Link, Network, Site, message_seconds
 from topokit.network.parts import RESERVED_HOST_NAMES
 from topokit.network.sites import find_sites
+from topokit.system.own_files import is_sealed, sealed
+from topokit.text.files import read_bytes, write_bytes
+from topokit.text.tables import escape_formulas_in_plain_csv
 from topokit_trainer.common.batches import group_by
 from topokit_trainer.common.ranks.launchers import given_ranks
 from topokit_trainer.common.ranks.world import CollectiveFailedError, PeerLostError, World, backend_error_reason
@@ -115,8 +118,13 @@ def run_measurement(
     path: str | Path | None,
     report: Callable[[str], None],
     step: Callable[[World], StepCost] | None = None,
+    *,
+    is_named: bool = True,
 ) -> Measurement:
-    """Join the launcher's ranks, measure a training step and the network, and write the links file on rank 0."""
+    """Join the launcher's ranks, measure a training step and the network, and write the links file on rank 0.
+
+    Unless the user has named `path`, it replaces only an unedited measurement.
+    """
     if given_ranks() < 2:
         raise InputError(
             "measuring a network needs several ranks, but this process is alone; start it with srun or mpirun, or "
@@ -127,13 +135,14 @@ def run_measurement(
     try:
         with open_world(config) as world:
             with world.raising_on_all_ranks():
-                if world.rank == 0 and path is not None and not Path(path).parent.is_dir():
-                    raise InputError(f"cannot write {path}: the folder {Path(path).parent} does not exist")
+                if world.rank == 0 and path is not None:
+                    _require_writable(Path(path), is_named)
             cost = None if step is None else step(world)
             measurement = replace(measure(world, settings, report), step=cost)
             with world.raising_on_all_ranks():
                 if world.rank == 0 and path is not None:
-                    measurement.network.save(path)
+                    data = escape_formulas_in_plain_csv(measurement.network.dumps()).encode()
+                    write_bytes(path, data if is_named else sealed(data))
             world.barrier()
     except (RuntimeError, CollectiveFailedError) as error:
         cause = error.__cause__ or error
@@ -145,6 +154,16 @@ def run_measurement(
             f"measuring failed: a rank is lost, or took longer than --timeout ({reason}); start all ranks again"
         ) from error
     return measurement
+
+
+def _require_writable(path: Path, is_named: bool) -> None:
+    if not path.parent.is_dir():
+        raise InputError(f"cannot write {path}: the folder {path.parent} does not exist")
+    if not is_named and path.exists() and not is_sealed(read_bytes(path)):
+        raise InputError(
+            f"the measurement would replace {path}, which may hold your own work; pass --out {path} to replace it, or "
+            "--out with another name"
+        )
 
 
 def measure(world: World, settings: MeasureSettings, report: Callable[[str], None] = lambda line: None) -> Measurement:
