@@ -42,7 +42,7 @@ nav:
       - Measure a network: network.md
   - Train across sites:
       - Sites that join and leave: elastic.md
-      - Invitations, encryption and NAT: security.md
+      - Ports, invitations and encryption: security.md
   - Notebooks:
       - Weights for your hosts: notebooks/hosts.md
       - The figures of a paper: notebooks/paper.md

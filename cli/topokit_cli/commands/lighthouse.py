@@ -85,12 +85,12 @@ def _start_torchft_server(stack: ExitStack, bind: str, heartbeat: float, join: f
 
 
 def _start_unencrypted(stack: ExitStack, bind: str, heartbeat: float, join: float) -> str:
-    from topokit_trainer.elastic.connections.addresses import is_local
+    from topokit_trainer.common.addresses import is_loopback
     from topokit_trainer.elastic.quorum.lighthouse import host_and_port
 
     host = host_and_port(bind)[0]
     name, port = _start_torchft_server(stack, bind, heartbeat, join)
-    if not is_local(host):
+    if not is_loopback(host):
         out.note("warning: anybody who reaches this port can download the model or replace it; use --invite HOST")
     if host not in ("0.0.0.0", "::"):
         name = bind.rpartition(":")[0]  # as the user wrote it, with the brackets of an IPv6 address

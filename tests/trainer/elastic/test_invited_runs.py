@@ -193,7 +193,7 @@ def test_only_a_plain_site_beyond_loopback_warns(run, monkeypatch):
         Access("127.0.0.1:1", invitation).open("a", 0, True, iter, WAIT).close()
 
     open_and_close(None)
-    monkeypatch.setattr(access, "is_local", lambda _: False)
+    monkeypatch.setattr(access, "is_loopback", lambda _: False)
     open_and_close(run.invitation)
     with pytest.warns(RuntimeWarning, match="neither encrypted nor authenticated") as caught:
         open_and_close(None)

@@ -25,6 +25,7 @@ from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel, lis
 from topokit_trainer.callbacks.options import fixed_rank_options
 from topokit_trainer.common.parameters.rows import writable_view
 from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
+from topokit_trainer.common.ranks.loopback import groups_on_loopback
 from topokit_trainer.common.ranks.raw_bytes import fingerprint, ordered_fingerprints
 from topokit_trainer.common.ranks.waits import waiting
 from topokit_trainer.gossip.mixer import GossipMixer
@@ -323,7 +324,7 @@ def ranks_beside(mesh: DeviceMesh | None) -> dist.ProcessGroup:
     known = _subgroups.setdefault(dist.group.WORLD, {})
     key = repr(groups)
     if key not in known:
-        with waiting():
+        with waiting(), groups_on_loopback():
             known[key] = dist.new_subgroups_by_enumeration(groups)[0]
     return known[key]
 

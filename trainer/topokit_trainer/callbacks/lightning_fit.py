@@ -32,8 +32,8 @@ from topokit_trainer.callbacks.shared_loader import SharedLoader, shares_data
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
 from topokit_trainer.common.parameters.state_dicts import identity_of
-from topokit_trainer.common.ranks.interfaces import temporary_environment
 from topokit_trainer.common.ranks.launchers import current_task
+from topokit_trainer.common.ranks.loopback import temporary_environment
 from topokit_trainer.elastic.site.schedulers import PeriodicScheduler
 
 SITE_KEY = "topokit_elastic"  # the checkpoint key that holds the state of an elastic run

@@ -15,6 +15,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from torch.distributed.constants import default_pg_timeout
 
 from topokit_trainer.common import torch_private
+from topokit_trainer.common.ranks.loopback import groups_on_loopback
 
 _message_groups: WeakKeyDictionary[Any, dist.ProcessGroup] = WeakKeyDictionary()
 
@@ -55,7 +56,8 @@ def _duplicate_gloo_group(group: dist.ProcessGroup, timeout: timedelta) -> dist.
     dist.broadcast_object_list(name, ranks[0], group, torch.device("cpu"))
     store = PrefixStore(f"topokit messages {name[0]}", torch_private.default_store())
     twin = dist.ProcessGroup(store, group.rank(), len(ranks))
-    torch_private.register_gloo(twin, dist.ProcessGroupGloo(store, group.rank(), len(ranks), timeout))
+    with groups_on_loopback():
+        torch_private.register_gloo(twin, dist.ProcessGroupGloo(store, group.rank(), len(ranks), timeout))
     torch_private.register_ranks(twin, ranks)
     return twin
 

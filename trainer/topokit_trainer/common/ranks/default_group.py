@@ -14,14 +14,15 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from topokit.errors import InputError
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.firewalls import Reachability, probe_connections
-from topokit_trainer.common.ranks.interfaces import (
+from topokit_trainer.common.ranks.interfaces import check_interface, choose_interface
+from topokit_trainer.common.ranks.launchers import given_ranks
+from topokit_trainer.common.ranks.loopback import (
     GLOO_INTERFACE_VARIABLE,
+    LOOPBACK_INTERFACE,
     NCCL_INTERFACE_VARIABLE,
-    check_interface,
-    choose_interface,
+    groups_on_loopback,
     temporary_environment,
 )
-from topokit_trainer.common.ranks.launchers import given_ranks
 from topokit_trainer.common.ranks.routed_group import ROUTED_BACKEND, reachability_of, register_backend
 from topokit_trainer.common.ranks.run_store import agree_on_run_name, gather, launcher_store
 from topokit_trainer.common.ranks.world import World
@@ -87,8 +88,8 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
         os.environ.setdefault("TORCH_NCCL_USE_COMM_NONBLOCKING", "0")
     variables = {}
     if reachability is not None and reachability.hidden[rank]:
-        variables[GLOO_INTERFACE_VARIABLE] = "lo"
-    with temporary_environment(variables):
+        variables[GLOO_INTERFACE_VARIABLE] = LOOPBACK_INTERFACE
+    with groups_on_loopback(), temporary_environment(variables):
         dist.init_process_group(
             backend_name,
             # Give the process group its own connection to the store: a blocking wait on a shared connection would lock

@@ -18,7 +18,8 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
 from topokit.matrix import BoolArray
-from topokit_trainer.common.ranks.interfaces import gloo_listen_address, open_listener
+from topokit_trainer.common.ranks.interfaces import gloo_listen_address
+from topokit_trainer.common.ranks.loopback import open_listener
 from topokit_trainer.common.ranks.run_store import gather
 
 CONNECT_TIMEOUT = 4.0  # seconds; long enough for TCP to make three connection attempts

@@ -6,18 +6,20 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from ipaddress import ip_address
+from contextlib import suppress
 
 import torch.distributed as dist
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
+from topokit_trainer.common.addresses import LOOPBACK, is_loopback
+from topokit_trainer.common.ranks.loopback import (
+    GLOO_INTERFACE_VARIABLE,
+    NCCL_INTERFACE_VARIABLE,
+    is_on_one_machine,
+)
 from topokit_trainer.common.ranks.run_store import gather
 
-GLOO_INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
-NCCL_INTERFACE_VARIABLE = "NCCL_SOCKET_IFNAME"
 SIOCGIFADDR = 0x8915  # Linux: the IPv4 address of an interface
 
 
@@ -26,20 +28,16 @@ def configured_interface() -> str:
     return os.environ.get(GLOO_INTERFACE_VARIABLE, "").split(",")[0]
 
 
-def is_loopback(host: str) -> bool:
-    """Return whether an address is a loopback address, which other hosts cannot reach."""
-    return ip_address(host.split("%")[0]).is_loopback
-
-
 def own_host(towards: str | None = None) -> str:
     """Return the address at which other ranks can reach this machine.
 
     That is the address of the interface in ``GLOO_SOCKET_IFNAME``, if set. Otherwise it is the local address that
-    routes to the host `towards`, which defaults to ``MASTER_ADDR``.
+    routes to the host `towards`, which defaults to loopback for a run on one machine, and otherwise to
+    ``MASTER_ADDR``.
     """
-    return _interface_address(configured_interface()) or _local_address_towards(
-        towards or os.environ.get("MASTER_ADDR", "127.0.0.1")
-    )
+    if towards is None:
+        towards = LOOPBACK if is_on_one_machine() else os.environ.get("MASTER_ADDR", LOOPBACK)
+    return _interface_address(configured_interface()) or _local_address_towards(towards)
 
 
 def check_interface() -> None:
@@ -78,30 +76,11 @@ def choose_interface(store: Store, rank: int, size: int) -> None:
     os.environ.setdefault(NCCL_INTERFACE_VARIABLE, f"={name}")
 
 
-@contextmanager
-def temporary_environment(variables: dict[str, str]) -> Iterator[None]:
-    """Temporarily set environment variables, which gloo reads when it creates a process group."""
-    before = {name: os.environ[name] for name in variables if name in os.environ}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name in variables:
-            del os.environ[name]
-        os.environ.update(before)
-
-
 def gloo_listen_address() -> str:
     """Return the address at which gloo listens."""
-    if configured_interface():
+    if configured_interface() or is_on_one_machine():
         return own_host()
     return _address_of_hostname()
-
-
-def open_listener(host: str) -> socket.socket:
-    """Open a TCP socket that listens on a free port."""
-    family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-    return socket.create_server(address[:2], family=family, backlog=128)
 
 
 def _gloo_can_use(interface: str) -> bool:

@@ -9,9 +9,9 @@ import sys
 from typing import NamedTuple
 
 from topokit.errors import InputError
+from topokit_trainer.common.addresses import LOOPBACK
 from topokit_trainer.common.ranks import ancestors, exported
 
-LOOPBACK = "127.0.0.1"
 MAX_PORT = 65535
 JOIN_TIMEOUT_SECONDS = 600.0  # for the tasks of srun or mpirun to start, which may load PyTorch from a busy disk
 
@@ -154,10 +154,10 @@ def given_port() -> int | None:
 
 def possible_hosts(task: Task) -> list[str]:
     """Return the hosts on which task 0 may run. It is usually on the first."""
+    if task.local_size == task.size:  # even with a MASTER_ADDR, no other machine needs to reach these tasks
+        return [LOOPBACK]
     if address := exported.given("MASTER_ADDR"):
         return [address]
-    if task.local_size == task.size:
-        return [LOOPBACK]
     if host_list := os.environ.get("SLURM_STEP_NODELIST" if task.launcher == "srun" else "SLURM_JOB_NODELIST"):
         return expand_host_list(host_list)
     options = "-x MASTER_ADDR=HOST" if _are_set(OPEN_MPI) else "-genv MASTER_ADDR HOST -genv MASTER_PORT 29500"

@@ -26,8 +26,10 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from topokit_trainer.common import torch_private
+from topokit_trainer.common.addresses import is_loopback
 from topokit_trainer.common.ranks.firewalls import CONNECT_TIMEOUT
-from topokit_trainer.common.ranks.interfaces import gloo_listen_address, is_loopback, open_listener, own_host
+from topokit_trainer.common.ranks.interfaces import gloo_listen_address, own_host
+from topokit_trainer.common.ranks.loopback import is_on_one_machine, open_listener
 from topokit_trainer.common.ranks.routed_group import reachability_of
 
 MAX_CONNECTIONS = 32  # that one rank opens, so that a large run stays within the limit on open files
@@ -239,7 +241,7 @@ if hasattr(os, "register_at_fork"):  # Windows does not fork
 def _reachable_host() -> str:
     """Return gloo's address, or if other hosts cannot reach that, the address that leads to the store."""
     announced = gloo_listen_address()
-    if not is_loopback(announced):
+    if is_on_one_machine() or not is_loopback(announced):
         return announced
     store = torch_private.default_store() if dist.is_initialized() else None
     while isinstance(store, PrefixStore):

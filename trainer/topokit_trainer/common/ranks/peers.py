@@ -24,7 +24,9 @@ from typing import Any, Literal
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import TopokitError
-from topokit_trainer.common.ranks.interfaces import is_loopback, open_listener, own_host
+from topokit_trainer.common.addresses import is_loopback
+from topokit_trainer.common.ranks.interfaces import own_host
+from topokit_trainer.common.ranks.loopback import open_listener
 from topokit_trainer.common.ranks.world import backend_error_reason
 
 HEARTBEATS_PER_TIMEOUT = 6  # the number of heartbeats that a rank sends in `lost_after` seconds

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from topokit.errors import TopokitError, join_with_and
+from topokit_trainer.common.addresses import LOOPBACK
 from topokit_trainer.common.ranks import exported, launchers
 from topokit_trainer.common.ranks.launchers import APART_ADVICE, Task
 from topokit_trainer.common.ranks.run_store import host_store, require_multi_rank_support
@@ -117,6 +118,7 @@ class _Meeting:
         self._task = task
         self._name = name
         self._hosts = hosts
+        self._is_private = task.local_size == task.size
         self._ports = ports
         self._timeout = timeout
         self._report = report
@@ -146,14 +148,25 @@ class _Meeting:
                     self._accept(listener, callers, connections)
                     if missing := [rank for rank in range(1, self._task.size) if rank not in callers]:
                         error = self._check_wait(format_ranks(missing))
-            outcome = _Outcome(error=error) if error else _decide(settings, list(callers.values()))
+            outcome = _Outcome(error=error) if error else self._decide(settings, list(callers.values()))
             for caller in callers.values():
                 with suppress(OSError):  # the process group reports a task that has died since
                     caller.connection.send(outcome._asdict())
         return outcome
 
+    def _decide(self, settings: dict[str, str], callers: Sequence[_Caller]) -> _Outcome:
+        """Open the store if all tasks have the same settings."""
+        differences = [name for name in settings if any(one.settings.get(name) != settings[name] for one in callers)]
+        if differences:
+            return _Outcome(differences=differences)
+        host = callers[0].host
+        try:
+            return _Outcome(host, host_store(host, launchers.given_port() or 0, is_private=self._is_private).port)
+        except TopokitError as error:
+            return _Outcome(error=str(error))
+
     def _listen(self) -> socket.socket:
-        interface = launchers.LOOPBACK if self._hosts == [launchers.LOOPBACK] else ""
+        interface = LOOPBACK if self._is_private else ""
         has_ipv6 = not interface and socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
         for port in self._ports:
@@ -192,7 +205,7 @@ class _Meeting:
         first, *others = self._hosts
         further_hosts = itertools.cycle(others)
         awaited = "rank 0"
-        if first != launchers.LOOPBACK:
+        if first != LOOPBACK:
             awaited += f" on {first} (MASTER_ADDR can name another address)"
         while True:
             hosts = [first, next(further_hosts)] if others else [first]
@@ -211,15 +224,3 @@ class _Meeting:
                 return None
             connection.send([self._task.rank, host, settings])
             return _Outcome(**connection.receive(self._timeout + REPLY_SECONDS))
-
-
-def _decide(settings: dict[str, str], callers: Sequence[_Caller]) -> _Outcome:
-    """Open the store if all tasks have the same settings."""
-    differences = [name for name in settings if any(caller.settings.get(name) != settings[name] for caller in callers)]
-    if differences:
-        return _Outcome(differences=differences)
-    host = callers[0].host
-    try:
-        return _Outcome(host, host_store(host, launchers.given_port() or 0).port)
-    except TopokitError as error:
-        return _Outcome(error=str(error))

@@ -23,7 +23,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.ranks.firewalls import Reachability
-from topokit_trainer.common.ranks.interfaces import GLOO_INTERFACE_VARIABLE, temporary_environment
+from topokit_trainer.common.ranks.loopback import GLOO_INTERFACE_VARIABLE, temporary_environment
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.run_store import FAILURE_KEY
 

@@ -6,6 +6,7 @@ uses its own prefix, which its ranks agree on at the rendezvous.
 
 from __future__ import annotations
 
+import errno
 import itertools
 import json
 import os
@@ -20,6 +21,8 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError
+from topokit_trainer.common.addresses import is_loopback
+from topokit_trainer.common.ranks.loopback import is_on_one_machine, store_at
 from topokit_trainer.common.ranks.waits import waiting
 
 FAILURE_KEY = "failed"  # the store key that holds the reason for the first failure of a rank
@@ -72,7 +75,7 @@ def launcher_store(timeout: float) -> TCPStore:
     port = int(os.environ["MASTER_PORT"])
     place = f"{host}:{port} (MASTER_ADDR and MASTER_PORT)"
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True" and os.environ["RANK"] == "0":
-        host_store(host, port)
+        host_store(host, port, is_private=is_loopback(host) and is_on_one_machine())
     try:
         with waiting([0]):
             return TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeout))
@@ -81,13 +84,24 @@ def launcher_store(timeout: float) -> TCPStore:
 
 
 @cache
-def host_store(host: str, port: int) -> TCPStore:
-    """Host the store until this process exits, because other ranks may start the next run before this one does."""
+def host_store(host: str, port: int, is_private: bool) -> TCPStore:
+    """Host the store until this process exits, because other ranks may start the next run before this one does.
+
+    A private store listens only at `host`, and any other on all interfaces.
+    """
+    failure = f"rank 0 cannot listen at {host}:{port} (MASTER_ADDR and MASTER_PORT)"
+    try:
+        if is_private:
+            return store_at(host, port)
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise TopokitError(f"{failure}: {error.strerror}") from error
+    # If the port is taken, PyTorch shares the store that this process has there. It fails for any other listener.
     try:
         return TCPStore(host, port, is_master=True, wait_for_workers=False, multi_tenant=True)
     except dist.DistNetworkError as error:
         why = str(error).splitlines()[0].rpartition("message: ")[2]
-        raise TopokitError(f"rank 0 cannot listen at {host}:{port} (MASTER_ADDR and MASTER_PORT): {why}") from error
+        raise TopokitError(f"{failure}: {why}") from error
 
 
 def agree_on_run_name(store: Store, timeout: float) -> str:

@@ -10,6 +10,7 @@ from typing import TypeAlias
 from urllib.parse import urlsplit
 
 from topokit.errors import InputError
+from topokit_trainer.common.addresses import is_loopback
 
 Address: TypeAlias = tuple[str, int]
 
@@ -46,20 +47,12 @@ def joined_address(address: Address) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def is_local(host: str) -> bool:
-    """Return whether `host` is ``localhost`` or a loopback address."""
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
-
-
 def interfaces_for(host: str) -> str:
     """Return the address to bind to, so that peers can reach this machine as `host`.
 
     Unless `host` is local, the result is the wildcard address, since `host` may be a port-forwarding router.
     """
-    if is_local(host):
+    if is_loopback(host):
         return host
     try:
         uses_ipv6 = ip_address(host).version == 6

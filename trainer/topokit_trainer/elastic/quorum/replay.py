@@ -24,6 +24,8 @@ from tempfile import TemporaryDirectory
 import torch.distributed as dist
 
 from topokit.errors import CheckError, InputError, TopokitError
+from topokit_trainer.common.addresses import LOOPBACK
+from topokit_trainer.common.ranks.loopback import local_rank_variables, store_at
 from topokit_trainer.compat.formats import require_replayable
 from topokit_trainer.elastic.quorum.entries import Entry, read_log
 from topokit_trainer.elastic.quorum.reports import FINISHED, PROTOCOL, SiteReport
@@ -141,7 +143,8 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
     sites = {site: report for entry in entries for site, report in Quorum(entry.reports).members.items()}
     with TemporaryDirectory() as folder, ExitStack() as stack:
         Path(folder, "log.jsonl").write_text("".join(f"{e.model_dump_json()}\n" for e in entries), encoding="utf-8")
-        running = {}
+        running = {}  # the site of each process
+        stores = []  # a store ends with its last reference
         errors = Path(folder, "stderr")
         stderr = stack.enter_context(errors.open("ab"))
         # Show stderr only once a site has created its mixer, which opens the store. Earlier errors get one line.
@@ -154,20 +157,27 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
                 sys.stderr.write(unread.read())
 
         for site, report in sites.items():
-            ranks = len(report.addresses)
-            torchrun = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"]
-            command = [sys.executable, *(torchrun if report.grouped else []), *script]
             environment = os.environ | {REPLAY: folder, "TOPOKIT_SITE": site, "OMP_NUM_THREADS": str(report.threads)}
-            process = subprocess.Popen(command, env=environment, stderr=stderr)
-            running[site] = stack.enter_context(process)
-            stack.callback(running[site].terminate)
+            variables_of_ranks: list[dict[str, str]] = [{}]
+            if report.grouped:
+                # torchrun would open its store to other machines.
+                stores.append(store_at(LOOPBACK))
+                size = len(report.addresses)
+                variables_of_ranks = [local_rank_variables(rank, size, stores[-1]) for rank in range(size)]
+            for variables in variables_of_ranks:
+                process = subprocess.Popen([sys.executable, *script], env=environment | variables, stderr=stderr)
+                running[stack.enter_context(process)] = site
+                stack.callback(process.terminate)
         while running:
             time.sleep(0.05)
             show_stderr()
-            for site in [site for site, process in running.items() if process.poll() is not None]:
+            for process in [process for process in running if process.poll() is not None]:
                 if (differs := Path(folder, "differs")).exists():
                     raise CheckError(differs.read_text())
-                if (status := running.pop(site).returncode) or not Path(folder, f"{site}.done").exists():
+                site = running.pop(process)
+                status = process.returncode
+                has_ended = site not in running.values()
+                if status or (has_ended and not Path(folder, f"{site}.done").exists()):
                     why = f"{site} did not complete the replay: {script[0]} ended with status {status}"
                     raise TopokitError(why if started() else why + _before_start(errors.read_text(errors="replace")))
 

@@ -10,13 +10,13 @@ from numbers import Integral
 from pathlib import Path
 
 from topokit.errors import InputError
+from topokit_trainer.common.addresses import is_loopback
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.interfaces import own_host
 from topokit_trainer.elastic.connections.addresses import (
     LAST_PORT,
     Address,
     interfaces_for,
-    is_local,
     joined_address,
     split_address,
 )
@@ -90,7 +90,7 @@ class Access:
         if self.public is not None and talks:
             public = (self.public[0], _shifted(self.public[1], rank))
             host = interfaces_for(public[0])
-        if self.invitation is None and not rank and not is_local(host):
+        if self.invitation is None and not rank and not is_loopback(host):
             warn(NOT_ENCRYPTED)
         try:
             return Endpoint(name, (host, port), answer, timeout, self.invitation, public)

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 from torch import Tensor
 
+from topokit_trainer.common.ranks.loopback import groups_on_loopback
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.connections.connection import in_background
@@ -54,7 +55,8 @@ class SiteRanks:
         self.timeout = timeout
         self._site = ""
         self._is_thread_safe = all(p.device.type in THREAD_SAFE for p in parameters)
-        self._group = dist.new_group(backend="gloo", timeout=timedelta(days=1)) if self.size > 1 else None
+        with groups_on_loopback():
+            self._group = dist.new_group(backend="gloo", timeout=timedelta(days=1)) if self.size > 1 else None
         self._layouts = {encoding.layout_of(p): p for p in parameters if hasattr(p, "placements")}
         self.shards = self.size if self._layouts else 1
 

@@ -17,10 +17,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from torch.distributed import TCPStore  # type: ignore[attr-defined]
-
 from topokit.system.threads import usable_cores
+from topokit_trainer.common.addresses import LOOPBACK
 from topokit_trainer.common.ranks.error_file import ERROR_FILE_VARIABLE, read_error_reason
+from topokit_trainer.common.ranks.loopback import local_rank_variables, store_at
 from topokit_trainer.common.ranks.run_store import require_multi_rank_support
 from topokit_trainer.runner.launch.command import LAUNCHED_ENV_VAR
 from topokit_trainer.runner.launch.forked import start_program
@@ -66,21 +66,14 @@ class RankProcesses:
         self.size = size
         self._locked_folder = locked_folder
         self.running: dict[int, BaseProcess] = {}
-        self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        self._store = store_at(LOOPBACK)
         self._error_files = TemporaryDirectory()
 
     def start(self, rank: int) -> int | None:
         """Start or restart a rank; return its process id."""
         self._error_file(rank).unlink(missing_ok=True)
         environment = os.environ | {
-            "RANK": str(rank),
-            "LOCAL_RANK": str(rank),
-            "WORLD_SIZE": str(self.size),
-            "LOCAL_WORLD_SIZE": str(self.size),
-            "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": str(self._store.port),
-            "TORCHELASTIC_USE_AGENT_STORE": "True",
-            "TORCHELASTIC_RESTART_COUNT": "0",  # a restarted rank must use the same store keys as the others
+            **local_rank_variables(rank, self.size, self._store),
             ERROR_FILE_VARIABLE: str(self._error_file(rank)),
             # Ranks share the cores of this machine; without this each would start a thread for every core.
             "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // self.size))),

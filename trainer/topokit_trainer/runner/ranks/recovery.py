@@ -30,6 +30,7 @@ from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined
 from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds
+from topokit_trainer.common.ranks.loopback import groups_on_loopback, store_at
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective, is_lost_contact
 from topokit_trainer.runner.config import TrainConfig
@@ -84,7 +85,7 @@ class Recovery:
         self.peers = Peers(world.rank, world.size, world.store, lost_after=config.lost_after, timeout=self._timeout)
         self.agreement = SurvivorAgreement(self.peers)
         # The store for the next group, in case this rank is the lowest survivor.
-        self._store = TCPStore(self.peers.host, 0, is_master=True, wait_for_workers=False)
+        self._store = store_at(self.peers.host)
         self.peers.publish(store=[self.peers.host, self._store.port])
         self._members = tuple(range(world.size))
         self._generation = 0
@@ -205,13 +206,14 @@ class Recovery:
             store = TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
             with self._lock:  # from now on, the watchdog closes the store's connection if a member is lost
                 self._connections = tcp_connections() - before
-            dist.init_process_group(
-                "gloo",
-                store=PrefixStore(f"generation {outcome.generation}", store),
-                rank=world.process,
-                world_size=len(members),
-                timeout=timeout if can_extend else for_training,
-            )
+            with groups_on_loopback():
+                dist.init_process_group(
+                    "gloo",
+                    store=PrefixStore(f"generation {outcome.generation}", store),
+                    rank=world.process,
+                    world_size=len(members),
+                    timeout=timeout if can_extend else for_training,
+                )
         except RuntimeError:
             if dist.is_initialized():
                 dist.destroy_process_group()
