@@ -2,8 +2,11 @@
 
 import numpy as np
 import pytest
+import torch
+from torch import nn
 
 from topokit import design
+from topokit_trainer.gossip import GossipMixer
 from topokit_trainer.gossip.coordinator import MAX_CATCH_UP_STEPS
 
 from support.gossip.uneven_loops import average_apart, loop, resumed
@@ -77,3 +80,27 @@ def test_states_of_different_steps_are_refused_before_the_first_round():
     assert found["alike"] == ([], [], [])
     for (told,) in found["apart"]:
         assert "the states of different steps (rank 1: 2; ranks 0, 2: 4)" in told
+
+
+def statistics_after_join(steps):
+    """Give the running mean of the averaged model after rank 0's last step, and this rank's own after the block."""
+    model = nn.BatchNorm1d(1, momentum=1.0)
+    mixer = GossipMixer(model, "complete")
+    inside = None
+    with mixer.join():
+        for _ in range(steps[mixer.rank]):
+            model(torch.full((2, 1), 1.0 + mixer.rank))
+            mixer.mix()
+        if mixer.rank == 0:
+            with mixer.averaged():
+                inside = model.running_mean.item()
+    return inside, model.running_mean.item()
+
+
+@pytest.mark.dist
+def test_the_statistics_of_an_idle_rank_fade():
+    found = run_all(2, {missed: (statistics_after_join, [2 + missed, 2]) for missed in (0, 1, 80)})
+    assert found[0] == ((1.5, 1.0), (None, 2.0))
+    for missed, mean in [(1, (1 + 0.9 * 2) / 1.9), (80, 1.0)]:
+        expected = pytest.approx(mean, abs=1e-3)
+        assert found[missed] == ((expected, expected), (None, expected))

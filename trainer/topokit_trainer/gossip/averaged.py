@@ -30,10 +30,19 @@ from topokit_trainer.mixer.fingerprints import plain_tensors
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.untrained import UntrainedState, has_nan
 
+STATISTICS_DECAY = 0.9  # in each step, BatchNorm keeps this fraction of its statistics by default
+
 
 @contextmanager
 def averaged(
-    replica: Replica, engine: RoundEngine, schedule: Schedule, weight: float, leader: int | None, *, exact: bool
+    replica: Replica,
+    engine: RoundEngine,
+    schedule: Schedule,
+    weight: float,
+    leader: int | None,
+    *,
+    exact: bool,
+    missed_steps: int = 0,
 ) -> Iterator[None]:
     """Replace the model by the mean over all ranks, and restore it on exit.
 
@@ -48,6 +57,8 @@ def averaged(
         The rank whose state that has no mean is used, unless that rank is left out. None if rounds copy no state.
     exact : bool
         Whether to average the parameters in float64, even if the ranks share their slow weights. One rank suffices.
+    missed_steps : int
+        The steps that other ranks have trained since this rank's last batch. Its statistics then count less.
     """
     world = engine.world
     rows = replica.rows
@@ -57,7 +68,7 @@ def averaged(
     to_copy = {name: x for name, x in state.items() if name not in to_average}
     own_share = _share_of_mean(world, stacks, weight)
     rows_of_state = [_as_row(x, world) for x in to_average.values()]
-    weight_of_state = 0.0 if has_nan(to_copy.values()) else weight
+    weight_of_state = 0.0 if has_nan(to_copy.values()) else weight * _freshness(missed_steps)
     share_of_state = _share_of_mean(world, rows_of_state, weight_of_state)
     source = world.rank_of(0) if leader is None else leader
     if to_copy:
@@ -81,6 +92,22 @@ def averaged(
                 broadcast_differing(world, tensors, find_differing_tensors(world, tensors, source), source)
             rows.scatter()
         yield
+
+
+@torch.no_grad()
+def replace_stale_statistics(world: World, untrained: UntrainedState, weight: float, missed_steps: int) -> None:
+    """If some rank has missed steps, give all ranks the statistics of the averaged model. All ranks call this."""
+    if not any(world.gather(missed_steps)):
+        return
+    state = _state_differing_across_ranks(world, untrained)
+    own = {name: real_values(x) for name, x in state.items() if untrained.kind(name).has_mean(x)}
+    rows = [_as_row(x, world) for x in own.values()]
+    _average_untrained_state(world, untrained, own, _share_of_mean(world, rows, weight * _freshness(missed_steps)))
+
+
+def _freshness(missed_steps: int) -> float:
+    """Return how much a rank's statistics count. Without batches, they do not follow the parameters that it gets."""
+    return max(STATISTICS_DECAY**missed_steps, 1e-9)  # a weight of 0 would mean that they are not finite
 
 
 def _state_to_restore(replica: Replica, differing: dict[str, Tensor], *, is_broken: bool) -> list[Tensor]:

@@ -28,7 +28,7 @@ from topokit_trainer.common.transport.exchange import NO_OVERLAP_WARNING
 from topokit_trainer.common.transport.mailbox import reset_mailbox_and_gather
 from topokit_trainer.gossip import initial_sync
 from topokit_trainer.gossip.advice import SlowRoundAdvisor, warn_before_first_round
-from topokit_trainer.gossip.averaged import averaged
+from topokit_trainer.gossip.averaged import averaged, replace_stale_statistics
 from topokit_trainer.gossip.coordinator import (
     WAIT_TO_AVERAGE,
     WAIT_TO_JOIN,
@@ -177,6 +177,7 @@ class GossipGroup(FixedGroup):
         replica.untrained.restart(0)
         self._followed = FollowedState(self.exchange, schedule if uses_links else None, replica.untrained)
         self._is_shadowing = False
+        self._missed_steps = 0  # since this rank's last batch
         self._engine = RoundEngine(schedule, self.exchange)
         self.hubs = HubRepair(world, schedule, self._settings)
         self._scaled_rounds = ScaledRounds(schedule, self._engine, self._settings, self.hubs)
@@ -213,6 +214,10 @@ class GossipGroup(FixedGroup):
 
     def _advance_step(self) -> None:
         self.steps += 1
+        if self._is_shadowing:
+            self._missed_steps += 1
+        else:
+            self._missed_steps = 0
         self.coordinator.announce_step(self.steps)
 
     def end_step(self) -> None:
@@ -538,7 +543,9 @@ class GossipGroup(FixedGroup):
         exact = exact or not self.steps  # before the first step, weights may have been set in place
         leader = self._followed.leader if self._followed.is_needed else None
         try:
-            with averaged(self._replica, self._engine, self.schedule, weight, leader, exact=exact):
+            with averaged(
+                self._replica, self._engine, self.schedule, weight, leader, exact=exact, missed_steps=self._missed_steps
+            ):
                 tensors.reshard()
                 yield
         finally:
@@ -559,8 +566,12 @@ class GossipGroup(FixedGroup):
         while self._meet_all_ranks(WAIT_TO_JOIN):
             with self.coordinator.naming_lost_rank(), self._mean_of_all(exact=False):
                 pass
+        missed_steps = self._missed_steps
         while self.under_way is not None:
             self._step_without_training(self.count_started_step, self.finish_round)
+        with self.coordinator.naming_lost_rank():
+            replace_stale_statistics(self._engine.world, self._replica.untrained, float(self.active), missed_steps)
+        self._missed_steps = 0
 
     def _meet_all_ranks(self, purpose: str) -> bool:
         return self.coordinator.join(purpose, self.rounds, self._shadow_step, self.consensus_distance)
@@ -622,6 +633,7 @@ class GossipGroup(FixedGroup):
                 pass  # the round is discarded, but the peers still need its messages
         self.under_way = None
         self._started_step = -1
+        self._missed_steps = 0
         self._slow_state.load_state_dict(state)
         if state["settings"] == self._given_settings.values() and state.get("parameters") == self._slow_state.layout():
             self._saved_messages = state.get("messages")

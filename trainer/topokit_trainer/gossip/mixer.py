@@ -443,6 +443,9 @@ class GossipMixer(Mixer[FixedGroup]):
 
         All ranks must enter the block, as with the ``Join`` of DistributedDataParallel.
 
+        A rank without batches gets new parameters, but its BatchNorm statistics go stale. Each step that it misses
+        therefore reduces their weight in the averaged model by a tenth. After the block, all ranks have that mean.
+
         Examples
         --------
         >>> with GossipMixer(nn.Linear(4, 2), "ring").join():
