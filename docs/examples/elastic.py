@@ -29,7 +29,7 @@ if "RANK" in os.environ:
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
 
-mixer = ElasticMixer(model, "one-peer-exponential", state=[optimizer, scheduler], every=500, seconds=1, log="run")
+mixer = ElasticMixer(model, "tree-packing", state=[optimizer, scheduler], every=500, seconds=1, log="run")
 with mixer:
     for batch in mixer.batches(1400, 32, steps=STEPS):
         optimizer.zero_grad()

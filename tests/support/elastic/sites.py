@@ -47,7 +47,7 @@ def train(site, steps=12, hook=None, wrap=None, saved=None, batch_size=2, dropou
     forward = wrap(model) if wrap else model
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.95)
-    options = {"every": 4, "timeout": 100, "state": [optimizer, scheduler], **options}
+    options = {"every": 4, "outer": "gossip-diloco", "timeout": 100, "state": [optimizer, scheduler], **options}
     mixer, batches, losses = ElasticMixer(model, "one-peer-exponential", site=site, **options), {}, {}
     if saved:
         mixer.load_state_dict(saved)

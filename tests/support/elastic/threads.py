@@ -126,6 +126,8 @@ class Site:
         if hasattr(self.optimizer, "masters"):
             options["master_weights"] = self.optimizer.masters
         defaults = {"topology": "one-peer-exponential", "every": EVERY, "timeout": WAIT, "state": [self.optimizer]}
+        if not options.get("split_batch"):
+            defaults["outer"] = "gossip-diloco"
         replayed = {REPLAY: run.replayed, "TOPOKIT_SITE": name} if run.replayed else {}
         with ENVIRONMENT, mock.patch.dict(os.environ, replayed):
             self.mixer = ElasticMixer(self.model, site=name, lighthouse="127.0.0.1:9", **defaults | options)

@@ -1,5 +1,7 @@
 """What the mixers accept, and the manual's table of differences between fixed ranks and sites."""
 
+from copy import deepcopy
+
 import numpy as np
 import pytest
 import torch
@@ -58,14 +60,11 @@ def verdict(topology, options, group):
 
 
 def test_the_manual_has_the_real_defaults():
-    rows = {
-        "Defaults of the mixer": mixers(),
-        "Defaults of a callback": mixers_of_callbacks(),
-    }
-    for name, made in rows.items():
+    for made in (mixers(), mixers_of_callbacks()):
         for column, mixer in enumerate(made):
             outer = mixer._replica.settings.outer
-            assert arguments(TABLE[name][column]) == ({"outer": outer and outer.method, "every": mixer.every},)
+            cell = TABLE["Defaults, also of a callback"][column]
+            assert arguments(cell) == ({"outer": outer and outer.method, "every": mixer.every},)
 
 
 def test_a_split_batch_has_the_same_defaults_on_ranks_and_on_sites():
@@ -91,10 +90,10 @@ def distance(mixer, steps=60):
     return weight.item() - start
 
 
-@pytest.mark.parametrize(("outer", "of_site"), [("gossip-diloco", 0.3 * (1.7 + 2.19)), ("average", 0.6)])
+@pytest.mark.parametrize(("outer", "of_site"), [("gossip-diloco", 0.3 * (1.7 + 2.19)), ("average", 0.6), (None, 0.6)])
 def test_alone_only_a_site_takes_outer_steps(outer, of_site):
     """With a momentum of 0.7, Nesterov's first two steps are 1.7 and 2.19 times the outer gradient."""
-    assert '`outer="average"`' in TABLE["Alone"][1]
+    assert '`outer="auto"`' in TABLE["Alone"][1]
     rank, site = mixers(outer=outer)
     with site:
         assert [distance(rank), distance(site)] == pytest.approx([0.6, of_site], rel=1e-4)
@@ -173,18 +172,34 @@ def one_sample(site):
     site.mixer.report(samples=1)
 
 
+@pytest.mark.parametrize("method", ["gossip-diloco", "average"])
+def test_without_a_method_a_site_continues_with_that_of_its_checkpoint(method):
+    with ElasticMixer(model(), "ring", state=[], site="a", every=2, outer=method) as whole:
+        distance(whole, 3)
+        checkpoint = deepcopy(whole.state_dict())
+        distance(whole, 5)
+    resumed = ElasticMixer(model(), "ring", state=[], site="a", every=2)
+    resumed.load_state_dict(checkpoint)
+    with resumed:
+        distance(resumed, 5)
+    assert resumed.model.weight.item() == whole.model.weight.item()
+    other = ElasticMixer(model(), "ring", state=[], site="a", every=2, outer="auto")
+    assert f"the outer step was '{method}'" in error_of(other.load_state_dict, checkpoint)
+
+
 def checkpoint_on(topology, **options):
     """Return a checkpoint after one round, as a release that accepted any topology has saved it, and its weight."""
     with ElasticMixer(model(), "complete", state=[], site="a", every=2, **options) as site:
         distance(site, 2)
         checkpoint = unpacked(site.state_dict(), "history")
+    del checkpoint["version"]
     checkpoint["description"]["settings"]["topology"] = topology
     return checkpoint, site.model.weight.item()
 
 
 @pytest.mark.parametrize(
     ("topology", "options"),
-    [("teleportation", {}), ("pairwise", {"outer": "average"})],
+    [("teleportation", {"outer": "gossip-diloco"}), ("pairwise", {"outer": "average"})],
 )
 def test_a_checkpoint_with_a_topology_that_is_now_refused_resumes_on_another(topology, options):
     checkpoint, weight = checkpoint_on(topology, **options)
@@ -197,7 +212,8 @@ def test_a_checkpoint_with_a_topology_that_is_now_refused_resumes_on_another(top
 @pytest.mark.parametrize(("saved", "topology"), [("ring", "path"), ("teleportation", "tree-packing")])
 def test_a_checkpoint_keeps_an_accepted_topology_and_its_way_of_averaging(saved, topology):
     site = ElasticMixer(model(), topology, state=[], site="a", every=2)
-    assert f"the topology was '{saved}'" in error_of(site.load_state_dict, checkpoint_on(saved)[0])
+    checkpoint, _ = checkpoint_on(saved, outer="gossip-diloco")
+    assert f"the topology was '{saved}'" in error_of(site.load_state_dict, checkpoint)
 
 
 def test_the_refusal_of_a_split_batch_with_gossip_says_how_to_resume():
@@ -206,6 +222,7 @@ def test_the_refusal_of_a_split_batch_with_gossip_says_how_to_resume():
         ElasticMixer(model(), "ring", **options)
     with ElasticMixer(model(), "complete", **options) as site:
         checkpoint = unpacked(site.state_dict(), "history")
+    del checkpoint["version"]
     checkpoint["description"]["settings"]["topology"] = "ring"
     with pytest.warns(RuntimeWarning, match="resumes on 'complete'"):
         ElasticMixer(model(), "complete", **options).load_state_dict(checkpoint)

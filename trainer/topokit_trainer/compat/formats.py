@@ -42,6 +42,7 @@ from topokit_trainer.mixer.fingerprints import digest, plain_tensors
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.sampling import RandomStates
 from topokit_trainer.mixer.settings import EVERY, Settings, check_resumed, outer_values
+from topokit_trainer.mixer.state_keys import unpacked
 
 GOSSIP_STATE_VERSION = 3
 ELASTIC_CHECKPOINT_VERSION = 1
@@ -223,6 +224,16 @@ def _replace_refused_topology(saved: dict[str, Any], settings: Settings, own: De
         warn(f"the checkpoint's topology {before!r} is refused with these settings; the run resumes on {current!r}")
         return saved | {"topology": current}
     return saved
+
+
+def outer_method_of(checkpoint: dict[str, Any]) -> str | None:
+    """Return the outer method of an elastic checkpoint of any version, or None if it records none."""
+    whole = unpacked(checkpoint, "history")
+    if "description" in whole:
+        method: str | None = whole["description"]["settings"].get("outer step")
+        return method
+    found = re.search(r"'method': '([\w-]+)'", str(whole.get("settings", {}).get("outer step")))  # a dict as text
+    return found[1] if found else None
 
 
 def _parse_text_settings(texts: Mapping[str, str], own: Description) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
@@ -16,6 +17,7 @@ from topokit.errors import InputError
 from topokit.network import Network
 from topokit.system.integers import to_python_number
 from topokit_trainer.common.outer import OuterStep
+from topokit_trainer.compat.formats import outer_method_of
 from topokit_trainer.elastic.arguments import (
     check_arguments,
     checked_weight,
@@ -52,7 +54,7 @@ class ElasticMixer(Mixer[SiteGroup]):
     every : int, optional
         Local steps between two outer steps. Default: 30, or 15 with `split_batch`.
     outer : OuterStep or str, optional
-        As for `GossipMixer`. Default: ``"gossip-diloco"``, or ``"auto"`` with `split_batch`.
+        As for `GossipMixer`. Default: ``"auto"``, or the method of a checkpoint that is loaded.
     compressor : str, optional
         As for `GossipMixer`, such as ``"int:4"``. With any compressor except ``"bf16"``, every outer
         method uses the exact mean.
@@ -104,7 +106,7 @@ class ElasticMixer(Mixer[SiteGroup]):
     -----
     The updates are those of `GossipMixer`, with these exceptions:
 
-    - A single site takes its outer steps too. For plain training, pass ``outer="average"`` and no compressor.
+    - A single site takes its outer steps too. With ``"auto"`` or ``"average"`` and no compressor, they change nothing.
     - A round follows `every` steps after the previous round, and after the run's last step.
     - Any site may unfreeze a layer. The first round of that layer is a plain mean.
     - Each round reseeds PyTorch from the run's seed, the site, the rank and the step.
@@ -171,10 +173,11 @@ class ElasticMixer(Mixer[SiteGroup]):
         timeout: float = 5.0,
     ) -> None:
         check_arguments(model, state, seconds, timeout)
-        if outer is None and not split_batch:
-            outer = "gossip-diloco"
-        if outer is None and (weight is not None or seconds is not None):
-            outer = "auto"  # both arguments are about local steps
+        # A split batch chooses between local steps and gradients, unless an argument is about local steps.
+        needs_local_steps = not split_batch or weight is not None or seconds is not None
+        self._has_default_method = outer is None and not split_batch
+        if outer is None and needs_local_steps:
+            outer = "auto"
         settings = Settings.of(every, outer, compressor, split_batch)
         replayed = os.environ.get(REPLAY)
         combination = combine(topology, settings, "sites")
@@ -198,9 +201,15 @@ class ElasticMixer(Mixer[SiteGroup]):
             refuse_schedule_free(state)
         elif not replayed:
             require_none_awaited(min_sites, options.join_only)
-        group = SiteGroup(ModelTensors(model), master_weights, settings, state, options)
-        super().__init__(group.state.replica, group)
         self.model = model
+        # `load_state_dict` may read them again.
+        self._master_weights = list(master_weights) if isinstance(master_weights, Iterator) else master_weights
+        self._create_group(settings, state, options)
+
+    def _create_group(self, settings: Settings, state: Sequence[Any], options: SiteOptions) -> None:
+        group = SiteGroup(ModelTensors(self.model), self._master_weights, settings, state, options)
+        super().__init__(group.state.replica, group)
+        self._options = options
         self.site = group.site
         self._state = group.state
 
@@ -361,6 +370,28 @@ class ElasticMixer(Mixer[SiteGroup]):
         round, and all are back before the next round.
         """
         return self._group.state_dict(frozen=frozen, holds_average=self._holds_average)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of `state_dict` of any site of the run, before the ``with`` block.
+
+        Without ``outer=``, the run keeps the outer method of the checkpoint. This warns if ``every``, the outer
+        learning rate, the outer momentum or the overlap differs from the saved run.
+
+        Raises
+        ------
+        InputError
+            If the state is not from an `ElasticMixer`, or was saved with another model, topology, outer step or
+            compressor.
+        """
+        if self._has_default_method and not self._group.has_joined and (method := outer_method_of(state)):
+            self._use_method(method)
+        super().load_state_dict(state)
+
+    def _use_method(self, method: str) -> None:
+        settings = replace(self._replica.settings, outer=OuterStep(method))
+        if settings != self._replica.settings:
+            gossips = combine(self._options.topology, settings, "sites").way == "round"
+            self._create_group(settings, self._state.objects, replace(self._options, gossips=gossips))
 
     # For trainer callbacks
 
