@@ -6,7 +6,7 @@ from safetensors.torch import load_file, save
 from torch import nn
 
 from topokit_trainer import train
-from topokit_trainer.common.parameters.state_dicts import full_state_dict
+from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.gossip import GossipMixer
 
 from support.cases.problems import CLASSES, FEATURES, blobs, settings
@@ -97,3 +97,12 @@ def test_a_sparse_buffer_is_saved(tmp_path, layout):
         saved = torch.load(tmp_path / name)["adjacency"]
         assert saved.layout == layout
         assert torch.equal(saved.to_dense(), torch.eye(2))
+
+
+def test_a_model_that_safetensors_cannot_hold_replaces_no_other_file(tmp_path):
+    other = tmp_path / "model.safetensors.pt"
+    other.write_text("not topokit's")
+    with pytest.warns(RuntimeWarning, match=r"saved to .*model\.safetensors\.2\.pt"):
+        write_state_dict(tmp_path / "model.safetensors", {"name": "text"})
+    assert other.read_text() == "not topokit's"
+    assert torch.load(tmp_path / "model.safetensors.2.pt") == {"name": "text"}

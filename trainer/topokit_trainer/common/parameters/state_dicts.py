@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections import OrderedDict
 from collections.abc import Collection, Hashable
@@ -93,14 +94,16 @@ def _copy_to_cpu(value: Any) -> Any:
 def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
     """Save a state dict as safetensors if the path ends in ``.safetensors``, and otherwise with ``torch.save``.
 
-    If safetensors cannot store the state dict, warn and use ``torch.save``, with ``.pt`` appended to the path.
+    If safetensors cannot store the state dict, warn and use ``torch.save``, with ``.pt`` appended to the path. If
+    that file exists, a number precedes ``.pt``, because the caller has not asked to replace it.
     """
     use_safetensors = Path(path).suffix == ".safetensors"
     if use_safetensors:
         obstacle = _why_not_safetensors(state)
         if obstacle is not None:
-            warn(f"{path} {obstacle}; the model is saved to {path}.pt instead, which torch.load can read")
-            path = f"{path}.pt"
+            unused = _unused_torch_path(path)
+            warn(f"{path} {obstacle}; the model is saved to {unused} instead, which torch.load can read")
+            path = unused
             use_safetensors = False
     with open_atomic_write(path) as file:
         if use_safetensors:
@@ -109,6 +112,15 @@ def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
             file.write(save(with_separate_tensors(state)))
         else:
             torch.save(state, file)
+
+
+def _unused_torch_path(path: str | Path) -> str:
+    candidate = f"{path}.pt"
+    number = 1
+    while os.path.lexists(candidate):
+        number += 1
+        candidate = f"{path}.{number}.pt"
+    return candidate
 
 
 def _why_not_safetensors(state: dict[str, Any]) -> str | None:
