@@ -63,6 +63,12 @@ def test_a_command_does_not_import_what_it_does_not_use(command, unused, tmp_pat
     assert [name for name in UNUSED_BY_BOTH + unused if name in modules] == []
 
 
+def test_importing_installs_no_import_hook():
+    script = "import sys; hooks = [*sys.meta_path]; import topokit, topokit_trainer; assert sys.meta_path == hooks"
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    subprocess.run([sys.executable, "-c", script], env=environment, check=True)
+
+
 @pytest.mark.parametrize("name", ["topokit.network", "topokit.request", "topokit.trees", "topokit.weights.optimal"])
 def test_a_lazy_package_has_all_its_names(name):
     package = import_module(name)
