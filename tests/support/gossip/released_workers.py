@@ -24,7 +24,7 @@ def four_steps(model, mixer):
 
 
 def resume_by_name(*_):
-    """Return the hashes of the schedules with which the states continue."""
+    """Compare resumed with uninterrupted runs, and return the hashes of the resumed schedules."""
     released = older_schedule(as_designed_by_old_release(design("matcha", 6)))
     hashes = set()
     for options in ({}, COMPRESSED, COMPRESSED | {"outer": "noloco", "every": 1}):
@@ -32,12 +32,12 @@ def resume_by_name(*_):
         mixer = GossipMixer(model, released, **options)
         four_steps(model, mixer)
         weights, state = deepcopy((model.state_dict(), mixer.state_dict()))
+        expected = four_steps(model, mixer)
         model = nn.Linear(8, 8)
         mixer = GossipMixer(model, "matcha", **options)
         model.load_state_dict(weights)
         with pytest.warns(RuntimeWarning, match="older release"):
             mixer.load_state_dict(older_state(state))
-        assert four_steps(model, mixer).isfinite().all(), options
-        assert mixer.rounds == 8
+        assert torch.equal(four_steps(model, mixer), expected), options
         hashes.add(mixer.schedule.content_hash)
     return hashes

@@ -179,6 +179,16 @@ def non_persistent_buffers(module: nn.Module) -> list[Tensor]:
     return [x for name, x in module.named_buffers(recurse=False) if name in module._non_persistent_buffers_set]
 
 
+def buffer_slots(module: nn.Module) -> dict[str, Tensor | None]:
+    """Return the module's own buffers by name, including those that are None, and each name of a shared one."""
+    return dict(module._buffers.items())
+
+
+def names_of_non_persistent_buffers(module: nn.Module) -> set[str]:
+    """Return the names of the module's own buffers that its ``state_dict`` omits."""
+    return module._non_persistent_buffers_set
+
+
 def names_of_unset_buffers(module: nn.Module) -> list[str]:
     """Return the names of the module's own persistent buffers that are None or lazy."""
     unset = [name for name, x in module._buffers.items() if x is None or nn.parameter.is_lazy(x)]
