@@ -2,7 +2,6 @@
 
 from copy import deepcopy
 
-import pytest
 import torch
 from torch import nn
 
@@ -36,8 +35,7 @@ def resume_by_name(*_):
         model = nn.Linear(8, 8)
         mixer = GossipMixer(model, "matcha", **options)
         model.load_state_dict(weights)
-        with pytest.warns(RuntimeWarning, match="older release"):
-            mixer.load_state_dict(older_state(state))
+        mixer.load_state_dict(older_state(state))
         assert torch.equal(four_steps(model, mixer), expected), options
         hashes.add(mixer.schedule.content_hash)
     return hashes

@@ -47,5 +47,5 @@ def test_sites_keep_their_matchings():
 
 
 @pytest.mark.dist
-def test_a_mixer_continues_with_its_own_matchings():
-    assert run_ranks(resume_by_name, 6) == [{design("matcha", 6).content_hash}] * 6
+def test_a_mixer_keeps_its_matchings():
+    assert run_ranks(resume_by_name, 6) == [{RELEASED}] * 6

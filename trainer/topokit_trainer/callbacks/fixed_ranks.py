@@ -28,6 +28,7 @@ from topokit_trainer.common.parameters.state_dicts import modules_with_extra_sta
 from topokit_trainer.common.ranks.loopback import groups_on_loopback
 from topokit_trainer.common.ranks.raw_bytes import fingerprint, ordered_fingerprints
 from topokit_trainer.common.ranks.waits import waiting
+from topokit_trainer.compat import formats
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.gossip.split import name_of
 from topokit_trainer.mixer.checks.long_waits import reporting_long_waits
@@ -208,7 +209,10 @@ class FixedRanks(Driver[GossipMixer]):
             if loss := loaded.describe_loss(self.model):
                 warn_on_first_rank(f"the run does not resume exactly. {loss}")
             return
-        refusal = self.mixer._group.node_mismatch_message(unpacked(saved["mixer"])) if saved else ""
+        group = self.mixer._group
+        refusal = ""
+        if saved:
+            refusal = group.node_mismatch_message(formats.with_node_and_process(unpacked(saved["mixer"]), group.world))
         orders, refusals = zip(*from_all_ranks((self._order_on_other_ranks(saved), refusal)), strict=True)
         if any(refusals):
             raise InputError(next(filter(None, refusals)))

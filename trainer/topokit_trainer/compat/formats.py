@@ -30,11 +30,13 @@ from topokit.convergence.drift import drift_rule
 from topokit.errors import InputError, count
 from topokit.network.strategies import LOCAL
 from topokit.schedule import Schedule
+from topokit.schedule.recipe import recipe_of, with_recipe
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.released_schedules import as_designed_by_old_release
 from topokit_trainer.mixer.agreement import Description, short_hash
 from topokit_trainer.mixer.combinations import combine, way_on_sites
 from topokit_trainer.mixer.description import quantized_parameters
@@ -69,33 +71,40 @@ def upgrade_gossip_state(
         return state
     if version == 1:
         state = _upgrade_version_1(state)
-    rank = state.get("rank", world.process)  # the ranks played the nodes in order
-    state = {"rank": rank, "process": rank, "schedule file": None, "shrinks hubs": False} | state
+    state = {"schedule file": None, "shrinks hubs": False} | with_node_and_process(state, world)
     state["settings"] = {"correct_drift": False, "rounds_per_step": 1} | state["settings"]
     if settings.split_batch:
         state["split"] = _upgrade_split(state, world.size)
     if schedule is not None:
-        state["schedule"] = _hash_to_continue_with(state, schedule)
+        state |= _schedule_entries(state, schedule)
         if settings.correct_drift and state.get("drift") and "rule" not in state["drift"]:
             rule = drift_rule(schedule.rule, schedule.name, scale_weights=settings.scale_weights)
             state["drift"] = state["drift"] | {"rule": rule.to_dict() | {"scale_weights": settings.scale_weights}}
     return state
 
 
-def _hash_to_continue_with(state: dict[str, Any], own: Schedule) -> str | None:
-    """Return the hash of `own` if it takes the place of the state's schedule, and otherwise the stored hash."""
-    stored: str | None = state["schedule"]
-    if own.has_hash(stored):
-        return own.content_hash
-    cannot_be_rebuilt = not state["schedule file"] and state.get("began before 0.14", True)
-    if not cannot_be_rebuilt or state["name"] != own.name:
-        return stored
+def with_node_and_process(state: dict[str, Any], world: World) -> dict[str, Any]:
+    """Return a `GossipMixer`'s state with both numbers. Where one is missing, the ranks played the nodes in order."""
+    rank = state.get("rank", world.process)
+    return {"rank": rank, "process": rank} | state
+
+
+def _schedule_entries(state: dict[str, Any], own: Schedule) -> dict[str, Any]:
+    """Return the entries with which a mixer on `own` continues a state that has only a hash and a name."""
+    if own.has_hash(state["schedule"]):
+        return {"schedule": own.content_hash}
+    if state["schedule file"] or not state.get("began before 0.14", True) or state["name"] != own.name:
+        return {}
+    released = as_designed_by_old_release(own)
+    recipe = recipe_of(own)
+    if recipe is not None and released.has_hash(state["schedule"]):
+        return {"schedule file": with_recipe(released, *recipe.inputs).dumps()}
     warn(
         f"an older release saved the state with other weights or links, {state['name']}, and it holds only their "
         f"hash. Solvers and searches differ between processors and versions, so the run continues with this "
         f"mixer's {own.name}; check that its graph and its options are those of the saved run"
     )
-    return own.content_hash
+    return {"schedule": own.content_hash}
 
 
 def _upgrade_split(state: dict[str, Any], ranks: int) -> dict[str, Any]:
