@@ -7,8 +7,11 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from math import nan
 
 import torch
+from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from topokit_trainer import Trainer, train
@@ -117,3 +120,16 @@ def second_run_after_a_child_has_left(schedule, config):
             with ThreadPoolExecutor(1) as thread:
                 return thread.submit(error_of, train, schedule, config).result()
     os._exit(0)
+
+
+def train_to_divergence(schedule, config):
+    """Train with a loss that is NaN in rank 1's 30th gradient, and return the evaluations."""
+    calls = count()
+
+    def loss(outputs, targets):
+        value = cross_entropy(outputs, targets)
+        if value.requires_grad and os.environ["RANK"] == "1" and next(calls) == 30:
+            return value * nan
+        return value
+
+    return train(schedule, config, loss=loss).metrics

@@ -152,7 +152,7 @@ def test_a_run_that_diverges_names_the_eigenvalue_only_if_it_is_a_likely_cause()
     assert "diverge with --scale-weights no" in first
     assert "a likely cause is that path-6 has the smallest eigenvalue -0.866" in note
     _, (note,) = run(design("path", NODES), lr=1e9)
-    assert "the loss is not finite" in note
+    assert "the likely cause is too high a learning rate" in note
 
 
 def test_a_directed_trace_gets_notes_on_its_weights_and_unused_rounds(tmp_path):

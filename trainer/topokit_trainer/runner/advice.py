@@ -103,7 +103,7 @@ def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConf
         symptom = _describe_problem_divergence(rows, config.steps)
         if not symptom:
             return []
-        advice = _likely_cause_of_divergence(nodes, config, algorithm) or "a lower --lr may help"
+        advice = likely_cause_of_divergence(nodes, config, algorithm) or "a lower --lr may help"
         return [f"{symptom}; {advice}"]
     *earlier, last = rows
     notes = []
@@ -111,9 +111,7 @@ def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConf
     if last["loss"] is None and last["step"] == 0:
         notes.append("the loss is not finite before the first step; check the test set and the model for NaN")
     elif last["loss"] is None and was_finite:
-        notes.append(
-            "the loss is not finite, the run has diverged; a lower --lr or --clip may help, unless the data has NaN"
-        )
+        notes.append("the loss is not finite; a lower --lr or --clip may help, unless the data has NaN")
     initial = rows[0]["loss"]
     if (
         initial is None
@@ -121,7 +119,7 @@ def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConf
         or any(_has_loss_doubled(row, initial) for row in earlier)
     ):
         return notes
-    cause = _likely_cause_of_divergence(nodes, config, algorithm)
+    cause = likely_cause_of_divergence(nodes, config, algorithm)
     if cause and notes:  # the first note already says that the run diverges
         notes.append(cause)
     elif cause:
@@ -187,8 +185,6 @@ def _describe_problem_divergence(rows: Sequence[Metrics], steps: int) -> str:
     first, last = rows[0], rows[-1]
     if any(row["gradient_norm"] is None or _describe_metric_growth(first, row, DIVERGENCE_FACTOR) for row in rows[:-1]):
         return ""
-    if last["gradient_norm"] is None:
-        return "the run has diverged"
     if exploded := _describe_metric_growth(first, last, DIVERGENCE_FACTOR):
         return f"the run has diverged: {exploded}"
     if last["step"] == steps and (growth := _describe_metric_growth(first, last, DIVERGING_LOSS_FACTOR)):
@@ -213,7 +209,8 @@ def _has_loss_doubled(row: Metrics, initial: float) -> bool:
     return bool(highest_loss > DIVERGING_LOSS_FACTOR * abs(initial))
 
 
-def _likely_cause_of_divergence(nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> str:
+def likely_cause_of_divergence(nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> str:
+    """Return why the run's algorithm or weights can make it diverge, or else an empty string."""
     if algorithm.instability:
         return algorithm.instability
     schedule = nodes.schedule

@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import asdict, replace
+from math import nan
 from typing import Any, TypeVar
 
 from torch import nn
@@ -43,6 +44,12 @@ from topokit_trainer.runner.asynchronous.worker import AsyncWorker, uses_real_cl
 from topokit_trainer.runner.catalog import DATASETS
 from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_clock
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.divergence import (
+    FiniteCheck,
+    advice_on_divergence,
+    describe_divergence,
+    last_finite_evaluation,
+)
 from topokit_trainer.runner.for_data import adopt_design_of_rank_0
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.default_batch import with_default_batch
@@ -69,6 +76,7 @@ from topokit_trainer.runner.record.checkpoint import (
     notes_on_more_steps,
 )
 from topokit_trainer.runner.record.code_hashes import UserCodeHashes, partition_hash, require_same_as_rank_0
+from topokit_trainer.runner.record.criteria import STEPS_TO_TARGET
 from topokit_trainer.runner.record.estimates import FULL_TEST_SET, is_early_stop_check_due
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, predicted_contraction
 from topokit_trainer.runner.record.loadable import LoadableStateCheck
@@ -78,7 +86,14 @@ from topokit_trainer.runner.record.seed_draws import (
     notes_on_kept_schedule,
     schedule_to_resume,
 )
-from topokit_trainer.runner.record.telemetry import EvaluationCallback, Metrics, Reporter, RunFolder, RunResult
+from topokit_trainer.runner.record.telemetry import (
+    DIVERGED,
+    EvaluationCallback,
+    Metrics,
+    Reporter,
+    RunFolder,
+    RunResult,
+)
 from topokit_trainer.runner.schedules import schedule_of_run
 from topokit_trainer.runner.stop_step import StopStep, signals_to_defer
 from topokit_trainer.runner.stored_run import (
@@ -114,7 +129,7 @@ def train(
     -------
     RunResult
         The metrics of each evaluation and the averaged model. They are the same on every rank. With ``step_time``,
-        the metrics include ``predicted_seconds``.
+        the metrics include ``predicted_seconds``. A run that diverges raises no error, but stops with ``diverged`` set.
 
     Raises
     ------
@@ -234,6 +249,8 @@ class Trainer:
         self._stall_limit = StallLimit(ALONE_SECONDS if world.size == 1 else config.timeout_on(world.device.type))
         self._is_copy_due = False
         self._last_step = config.steps  # a run with a target or a problem may end sooner
+        self._has_diverged = False
+        self._checked_step = -1  # the last step whose parameters were checked
         self.folder = RunFolder(config.out if self.world.process == 0 else None)
         with self.world.raising_on_all_ranks():
             if config.on_failure == "reweight":
@@ -313,6 +330,7 @@ class Trainer:
         self.nodes.constants = self.progress.constants
         if any(claim.has_given_links for claim in self._claims):
             self.nodes.given_links = self._original_schedule
+        self._finite = FiniteCheck(self.algorithm, self.nodes)
         self._seeded_algorithm = SeededAlgorithm(self.algorithm, self.nodes, config, self.given)
         self._seeded_algorithm.prepare(self.progress.step)
         notes += notes_on_schedule(self.schedule, config, self.algorithm)
@@ -367,6 +385,10 @@ class Trainer:
         The last checkpoint precedes the last evaluation, so a run that fails there resumes without training.
         An unchanged design keeps its stored schedule. A learning-rate schedule keeps its length: cosine rises again.
 
+        A run whose parameters are not finite at the end of a round stops, and saves neither them nor their average.
+        One process on a CPU checks this after every round. Others check before they evaluate or save, and about every
+        100 steps.
+
         Raises
         ------
         KeyboardInterrupt
@@ -401,13 +423,16 @@ class Trainer:
             self._take_steps(stop)
             with self._stall_limit.saving():
                 self._run_collective(self._save_results)
-        final_metrics = self.folder.rows[-1]
-        notes = notes_on_missing_traffic(final_metrics, self.schedule, self.config)
-        notes += notes_on_averaging_rate(final_metrics, self.schedule, self.config)
-        notes += notes_on_message_rounding(final_metrics, self.nodes, self.config)
-        for note in notes:
+        for note in self._notes_on_result(self.folder.rows[-1]):
             self.report(f"note: {note}")
         return RunResult(self.folder.rows, self.evaluator.average, self.progress.seconds, self.engine_reason)
+
+    def _notes_on_result(self, final_metrics: Metrics) -> list[str]:
+        if self._has_diverged:
+            return [final_metrics[DIVERGED]]
+        notes = notes_on_missing_traffic(final_metrics, self.schedule, self.config)
+        notes += notes_on_averaging_rate(final_metrics, self.schedule, self.config)
+        return notes + notes_on_message_rounding(final_metrics, self.nodes, self.config)
 
     def _take_steps(self, stop: StopStep) -> None:
         self._timer_start = time.perf_counter()
@@ -420,12 +445,34 @@ class Trainer:
             elif self._is_due(self.progress.step, self.config.checkpoint_every):
                 checkpoint_due = True
             should_stop = stop.is_reached(self.progress.step)
-            if (checkpoint_due or should_stop) and self.algorithm.at_rest(self.progress.step):
+            if (checkpoint_due or should_stop) and self._can_save():
                 with self._timer_paused():
                     self._run_collective(self._save_checkpoint)
                 checkpoint_due = False
                 if should_stop:
                     stop.end_run(self.world, self.progress.step, self.report)
+
+    def _can_save(self) -> bool:
+        """Return whether the present step can become a checkpoint. All ranks must call this."""
+        if self._has_diverged or not self.algorithm.at_rest(self.progress.step):
+            return False
+        if self._checked_step != self.progress.step:
+            self._check_parameters()
+        return self._finite.is_finite
+
+    def _check_parameters(self) -> None:
+        """Find the nodes with NaN or Inf. All ranks must call this."""
+        self._wait_for_idle_ranks("look")
+        self._finite.record(self._run_collective(self._finite.find_broken_models), self.progress.step)
+        self._checked_step = self.progress.step
+
+    def _stop_if_diverged(self) -> None:
+        """Make this step the last, if the parameters are not finite. An algorithm may discard an unfinished round."""
+        step = self.progress.step
+        self._check_parameters()
+        if not self._finite.is_finite and (step % self.algorithm.local_steps == 0 or step == self._last_step):
+            self._has_diverged = True
+            self._last_step = step
 
     def _begin_run(self) -> None:
         """Open the run's folder, and report the starting step. A new run also evaluates its initial model."""
@@ -445,12 +492,16 @@ class Trainer:
         self.report(f"loss: {self._assembly.loss_name}")
         if self.world.why:
             self.report(f"messages: {self.world.backend}, {self.world.why}")
+        self._stop_if_diverged()
         if self.progress.outcomes or is_early_stop_check_due(config, self.progress.step, self.algorithm.local_steps):
             self._check_early_stop()
         is_evaluated = self._is_resumed and self._run_collective(self._is_step_evaluated)
         if is_evaluated:  # the last checkpoint still has what its evaluation has since reported
             self._reset_training_metrics()
-        if self._is_at_former_end() and not is_evaluated:
+        if self._has_diverged:
+            self.folder.truncate(self.progress.step - 1)
+            self._evaluate_and_report()
+        elif self._is_at_former_end() and not is_evaluated:
             self.report(f"resuming with the evaluation of step {self.progress.step}")
             self._evaluate_saved_step()
         elif 0 < self.progress.step == self._last_step:
@@ -481,6 +532,11 @@ class Trainer:
         if self.on_step is not None and self.world.process == 0:
             self.on_step(self.progress.step)
         step = self.progress.step
+        if step < self.config.steps and self._is_due(step, self.config.eval_every):
+            with self._timer_paused():
+                self._stop_if_diverged()
+        elif step < self.config.steps and self._finite.is_due(step):
+            self._stop_if_diverged()
         if step < self.config.steps and is_early_stop_check_due(self.config, step, self.algorithm.local_steps):
             with self._timer_paused():
                 self._check_early_stop()
@@ -497,7 +553,9 @@ class Trainer:
     def _save_and_evaluate_last_step(self) -> None:
         """Save first, so that a failure on the whole test set does not lose any training."""
         step = self.progress.step
-        if self.config.checkpoint_every:
+        if not self._has_diverged:
+            self._stop_if_diverged()
+        if self.config.checkpoint_every and not self._has_diverged:
             self._run_collective(self._save_checkpoint)
         if step == self.config.steps and is_early_stop_check_due(self.config, step, self.algorithm.local_steps):
             self._check_early_stop()
@@ -508,19 +566,22 @@ class Trainer:
         self._evaluate_and_report()
         has_teams = len(self.algorithm.averages(self.nodes)) > 1
         has_late_outcome = bool(self.evaluator.outcomes) and self.progress.step == self.config.steps
-        if self.config.checkpoint_every and (has_teams or has_late_outcome):
+        if self.config.checkpoint_every and (has_teams or has_late_outcome) and not self._has_diverged:
             self._run_collective(self._save_checkpoint)
 
     def _check_early_stop(self) -> None:
         """Make this step the last, if the nodes have reached the target or have diverged."""
         evaluator = self.evaluator
         step = self.progress.step
+        if not self._finite.is_finite:  # the run has stopped, or its algorithm may still discard the round
+            return
         self._wait_for_idle_ranks("check")
         averages = self.algorithm.averages(self.nodes)
         # Store only the final answer. If a rank is lost, some of the others may have got an earlier one.
         evaluator.outcomes |= self._run_collective(lambda: evaluator.new_outcomes(averages, step, self.config))
         if len(evaluator.outcomes) == len(averages):
             self._last_step = step
+            self._has_diverged = step > 0 and set(evaluator.outcomes.values()) == {None}
 
     def _copy_followed_state(self) -> None:
         """After each round, once its messages have arrived, give all nodes the first node's state that has no mean."""
@@ -565,8 +626,9 @@ class Trainer:
         self._reset_training_metrics()
         if self.world.process == 0:
             self.report(telemetry.format_evaluation_line(row))
-            for note in notes_on_divergence(self.folder.rows, self.nodes, self.config, self.algorithm):
-                self.report(f"note: {note}")
+            if not self._has_diverged:
+                for note in notes_on_divergence(self.folder.rows, self.nodes, self.config, self.algorithm):
+                    self.report(f"note: {note}")
             for observe in self.observers:
                 observe(dict(self.folder.rows[-1]))
 
@@ -585,7 +647,10 @@ class Trainer:
             sizes = FULL_TEST_SET
         else:
             sizes = self.evaluator.sample_sizes_at(step, self.config, num_models, len(averages))
-        teams = self.evaluator(averages, sizes)
+        teams = dict(self.evaluator(averages, sizes))
+        broken = set(teams) if self._has_diverged else self._finite.broken
+        for name in broken:  # a model of NaN still has an accuracy
+            teams[name] = teams[name] | dict.fromkeys(teams[name].keys() - {STEPS_TO_TARGET}, nan)
         best = min(teams, key=lambda name: telemetry.evaluation_sort_key(teams[name]))
         own_sums = {"loss": float(nodes.losses.total), "losses": nodes.losses.count, "wire": nodes.exchange.bytes_sent}
         sums_by_rank = self.world.gather(own_sums | asdict(nodes.counts))
@@ -620,11 +685,27 @@ class Trainer:
         if self.recovery is not None:
             row["living"] = nodes.living
             self.folder.truncate(step - 1)  # the evaluation is repeated if a rank is lost during it
-        row |= self.evaluator.validation_and_user_metrics(row, sizes)
+        if best not in broken:
+            row |= self.evaluator.validation_and_user_metrics(row, sizes)
+        elif self.folder.rows:  # the user's function may fail on such a model
+            row |= {name: None for name in self.folder.rows[0] if name not in row}
+        if self._has_diverged:
+            row[DIVERGED] = self._describe_divergence()
         # With recovery, every rank keeps the metrics, because any rank may have to replace rank 0 as their writer.
         if self.world.process == 0 or self.recovery is not None:
             self.folder.add(row)
         return row
+
+    def _describe_divergence(self) -> str:
+        rows = self.folder.rows
+        symptom = f"its parameters are not finite after step {self.progress.step}"
+        last_good_step = self._finite.last_good_step
+        if self._finite.is_finite:
+            symptom = f"its loss is not finite after step {self.progress.step}"
+            last_good_step = last_finite_evaluation(rows)
+        advice = advice_on_divergence(rows, self.nodes, self.config, self.algorithm)
+        checkpoints = StoredRun(self.config.out).checkpoints() if self.config.out else []
+        return describe_divergence(symptom, last_good_step, advice, checkpoints)
 
     def _wait_for_idle_ranks(self, purpose: str) -> None:
         """If the algorithm lets ranks idle, wait for all ranks without a timeout before a collective operation."""
@@ -655,8 +736,8 @@ class Trainer:
             best = self.folder.rows[-1].get("best", "")
         if len(averages) > 1:
             best = self.world.in_process_order().value_of_rank_0(best)
-        first_weights = next(iter(averages.values()))
-        self.evaluator.load_average(averages.get(best, first_weights))
+        usable = [name for name in averages if name not in self._finite.broken] or list(averages)
+        self.evaluator.load_average(averages[best if best in usable else usable[0]])
         return self.evaluator.average
 
     def _save_results(self) -> None:
@@ -667,8 +748,10 @@ class Trainer:
             self.nodes.stacks.warn_of_misfit()
         out = self.config.out
         if out is not None and self.world.process == 0:
-            write_state_dict(out / AVERAGED_MODEL_FILE, full_state_dict(model))
-            summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}
+            if not self._has_diverged:
+                write_state_dict(out / AVERAGED_MODEL_FILE, full_state_dict(model))
+            summary = {"finished": not self._has_diverged, "engine": self.engine_reason, "ranks": self.world.size}
+            summary |= self.folder.rows[-1]
             summary["loss_function"] = self._assembly.loss_name
             if self.recovery is not None:
                 summary["lost"] = self.lost

@@ -33,7 +33,7 @@ from topokit_trainer.compat.stored_schedules import Guess
 from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import Trainer
-from topokit_trainer.runner.own_files import refuse_foreign_files
+from topokit_trainer.runner.own_files import AVERAGED_MODEL_FILE, refuse_foreign_files
 from topokit_trainer.runner.record.runs import read_record, split_metrics_by_team, team_sizes
 from topokit_trainer.runner.record.seed_draws import keeps_earlier_reading, warn_of_guess
 from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key, write_json
@@ -62,6 +62,11 @@ class Candidate:
     steps_to_target: int | None = None
     distance_to_optimum: float | None = None
     gradient_norm: float | None = None
+
+    @property
+    def diverged(self) -> bool:
+        """Whether the candidate has ended with NaN or Inf."""
+        return self.consensus_distance is None
 
 
 @dataclass(frozen=True)
@@ -306,7 +311,10 @@ def search_active(
     result = SearchResult(candidates, best, plan.schedule(best.active), metrics[best_run])
     if config.out and world.rank == 0:
         result.schedule.save(config.out / SCHEDULE_FILE)
-        shutil.copyfile(config.out / best_run / "averaged-model.pt", config.out / "averaged-model.pt")
+        if best.diverged:  # it reached its target first, and the saved model is that of another candidate
+            (config.out / AVERAGED_MODEL_FILE).unlink(missing_ok=True)
+        else:
+            shutil.copyfile(config.out / best_run / AVERAGED_MODEL_FILE, config.out / AVERAGED_MODEL_FILE)
         content = {"nodes": plan.nodes, "inner": plan.inner, "best": best.active}
         write_json(config.out / SEARCH_FILE, content | {"candidates": [asdict(one) for one in candidates]})
     return result

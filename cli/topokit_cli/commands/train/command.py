@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import typer
 
-from topokit.errors import InputError, count
+from topokit.errors import InputError, TopokitError, count
 from topokit.text.commands import command_line
 from topokit_cli.commands.train.papers import refuse_misnamed_method
 from topokit_cli.commands.train.race import (
     RESUME_ADVICE,
     QuietTrainer,
     learning_rate_notes,
+    notes_on_diverged_runs,
     plan_race,
     race_intro_line,
     resolve_race_paths,
@@ -436,12 +437,15 @@ def _train_one(
 ) -> None:
     from topokit_trainer.runner.checks import check_settings
     from topokit_trainer.runner.record.runs import Runs
+    from topokit_trainer.runner.record.telemetry import why_diverged
 
     check_settings(run.schedule, run.config)
     rows = launch.train(run)
     folder = run.config.out
     if run.config.search_active:
         form.show(ActiveSearchResult(rows[-1], folder))
+    elif message := why_diverged(rows[-1]):
+        raise TopokitError(message)
     else:
         name = folder.name if folder else run.source
         label = folder.name if folder else run.label
@@ -472,6 +476,12 @@ def _train_sweep(
     curves.draw(table)
     if len(finished) < len(runs):
         raise typer.Exit(BAD_INPUT)
+    _fail_if_all_diverged(table)
+
+
+def _fail_if_all_diverged(table: Runs) -> None:
+    if all(run.divergence for run in table.records):
+        raise TopokitError("every run has diverged")
 
 
 def _run_race(
@@ -501,12 +511,13 @@ def _run_race(
     if form.everything:
         notes += table.notes
     else:
-        notes += learning_rate_notes(table)
+        notes += learning_rate_notes(table) + notes_on_diverged_runs(table)
     for note in notes:
         out.note(note)
     curves.draw(table)
     if not all_finished:
         raise typer.Exit(BAD_INPUT)
+    _fail_if_all_diverged(table)
 
 
 def _evaluations_as_json(table: Runs, runs: Iterable[SweepRun]) -> list[dict[str, Any]]:
@@ -559,10 +570,12 @@ class ActiveSearchResult(Result):
             if candidate["active"] == best:
                 active += " *"
             metrics = [candidate[key] for key in ("validation_loss", "accuracy", "loss", "consensus_distance")]
+            if candidate["consensus_distance"] is None:
+                metrics[0] = "diverged"
             rows.append([active, *metrics])
         out.table(("active nodes", "validation loss", "accuracy", "loss", "consensus"), rows)
         out.note(f"* best: {best} of {self.search['nodes']} nodes active, mixing by {self.search['inner']}")
-        if self.folder:
+        if self.folder and (self.folder / "averaged-model.pt").exists():
             out.note(
                 f"{self.folder / 'schedule.json'} is the schedule with {best} active nodes; its model is "
                 "averaged-model.pt in the same folder"

@@ -251,6 +251,14 @@ def learning_rate_notes(table: Runs) -> list[str]:
     ]
 
 
+def notes_on_diverged_runs(table: Runs) -> list[str]:
+    """Name the runs that have diverged. The table has only each method's best learning rate."""
+    names = [run.name for run in table.records if run.divergence]
+    if not names:
+        return []
+    return [f"note: {join_with_and(names, most=3)} diverged"]
+
+
 class QuietTrainer:
     """Trains runs in this process, with their progress in the status line. It collects their notes by name."""
 

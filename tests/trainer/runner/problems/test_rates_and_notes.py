@@ -99,10 +99,11 @@ def test_finite_divergence_is_noted_once(lr, words, optimum):
     assert [words in note for note in notes] == ([True] if words else [])
 
 
-def test_an_overflow_after_finite_divergence_gets_no_second_note():
-    rows, [note] = run(TrainConfig(problem="quadratic", lr=1.0, steps=200))
+def test_an_overflow_after_finite_divergence_stops_the_run():
+    rows, [note, stop] = run(TrainConfig(problem="quadratic", lr=1.0, steps=200))
     assert [row["gradient_norm"] is None for row in rows] == [False, False, True]
     assert "has diverged: its distance" in note
+    assert "its loss is not finite after step 100. The last step known to be good is 50" in stop
 
 
 def test_logistic_regression_diverges_without_an_overflow(tmp_path):

@@ -248,7 +248,7 @@ def test_a_run_that_diverges_leaves_readable_metrics(tmp_path):
     lines_of_file = (tmp_path / "metrics.jsonl").read_text().splitlines()
     rows = [json.loads(line, parse_constant=pytest.fail) for line in lines_of_file]
     assert rows == metrics
-    assert json.loads((tmp_path / "summary.json").read_text(), parse_constant=pytest.fail)["finished"]
+    assert json.loads((tmp_path / "summary.json").read_text(), parse_constant=pytest.fail)["diverged"]
     assert rows[-1]["loss"] is None
     assert rows[-1]["consensus_distance"] is None
     assert any("nan" in line for line in lines)

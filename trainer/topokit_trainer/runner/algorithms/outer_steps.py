@@ -125,5 +125,6 @@ class OuterGossip(Configured):
         return not self.outer.under_way
 
     def finish(self) -> None:
-        """Apply the result of the exchange in flight."""
+        """Apply the result of the exchange in flight. A last, unfinished round is discarded like any other."""
+        self._reset_nonfinite_nodes(self.nodes, self.config.steps)
         self.outer.finish(self.nodes.parameters)

@@ -16,6 +16,7 @@ from topokit_trainer.common.torch_private import mark_as_stepped
 from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
 from topokit_trainer.runner.assembly import Assembly
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
+from topokit_trainer.runner.divergence import are_finite
 from topokit_trainer.runner.nodes import Losses
 from topokit_trainer.runner.record.checkpoint import load_node_states, state_of_node
 from topokit_trainer.runner.record.evaluation import MEASURED_METRICS, Evaluator
@@ -53,18 +54,24 @@ class Learner:
         """The parameters that local steps change."""
         return [stack[0] for stack in self.nodes.parameters]
 
-    def take_local_step(self) -> None:
-        """Take one local step. After every `local_steps` steps, apply their total change to the shared state."""
+    def take_local_step(self) -> bool:
+        """Take one local step. After every `local_steps` steps, apply their total change to the shared state.
+
+        Return False if the result is not finite. It is then kept out of the shared state.
+        """
         if self._local_steps_taken == 0 and self.state.has_changed:
             self.state.start_step(self._fast_weights)
         self.nodes.compute_gradients(self.count)
         self.nodes.apply_gradients()
         synchronized_time()  # otherwise queued GPU work would delay averagings on the updated state
+        if not are_finite(self._fast_weights):
+            return False
         self.count += 1
         self._local_steps_taken += 1
         if self._local_steps_taken == self.local_steps:
             self._add_local_progress()
             self._local_steps_taken = 0
+        return True
 
     @torch.no_grad()
     def _load_fast_weights(self, x: list[Tensor]) -> None:

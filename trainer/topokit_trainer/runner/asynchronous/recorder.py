@@ -26,9 +26,10 @@ from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_data
 from topokit_trainer.runner.record.code_hashes import UserCodeHashes, partition_hash, require_same_as_rank_0
+from topokit_trainer.runner.record.criteria import BOOKKEEPING_METRICS
 from topokit_trainer.runner.record.estimates import SampleSizes, correct_for_sample_bias
 from topokit_trainer.runner.record.evaluation import MEASURED_METRICS, Evaluator, summarize_metrics
-from topokit_trainer.runner.record.telemetry import Metrics, RunFolder, append_line, write_json
+from topokit_trainer.runner.record.telemetry import DIVERGED, Metrics, RunFolder, append_line, why_diverged, write_json
 from topokit_trainer.runner.stored_run import StoredRun, read_lines, read_metrics
 
 EVENT_MESSAGES = {
@@ -84,7 +85,10 @@ class Recorder:
             resumed = self.snapshots.prepare_folder(
                 config.trajectory() | {"schedule": schedule.content_hash}, config.overwrite, data, schedule
             )
-            self.folder.open(config, schedule, config.steps if resumed else 0, engine, given, schedule.nodes)
+            last_kept_step = config.steps if resumed else 0
+            if resumed and self.has_diverged:  # try again from the snapshots
+                last_kept_step = self.last_evaluated_step() - 1
+            self.folder.open(config, schedule, last_kept_step, engine, given, schedule.nodes)
         except TopokitError as error:
             return {"refused": str(error)}
         return {"resumed": resumed, "data": data, **self._input_file_hashes()}
@@ -97,6 +101,11 @@ class Recorder:
     def finished(self) -> bool:
         """Whether the run's summary has been written."""
         return StoredRun(self.out).is_finished
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether the last evaluation says that the run has diverged."""
+        return any(map(why_diverged, self.rows()[-1:]))
 
     def rows(self) -> list[Metrics]:
         """Return the evaluations so far, including those by other ranks."""
@@ -232,8 +241,24 @@ class Recorder:
         write_json(self.out / "summary.json", self.rows()[-1] | summary)
         return left_out
 
+    def finish_as_diverged(self, step: int, message: str, engine: str) -> None:
+        """Record the divergence as the last evaluation, and write the summary without a model."""
+        ranks = range(self.schedule.nodes)
+        if not self.rows():
+            self.evaluate(0, ranks)
+        if not self.has_diverged:  # otherwise a leader was lost before it had written the summary
+            step = min(max(step, self.last_evaluated_step() + 1), self.config.steps)
+            row = self._metrics_row(step, ranks) or {}
+            results = row.keys() - set(BOOKKEEPING_METRICS)  # they describe the snapshots, which are older
+            self.folder.take_over(self.out)
+            self.folder.add(row | dict.fromkeys(results) | {"ranks": len(ranks), DIVERGED: message})
+        write_json(self.out / "summary.json", self.rows()[-1] | {"finished": False, "engine": engine})
+
     def load_average(self) -> None:
-        """Load the averaged model that the run has saved."""
+        """Load the averaged model that the run has saved, or if it has diverged, the mean of its last snapshots."""
+        if self.has_diverged:
+            self._average_snapshots(self.config.steps, range(self.schedule.nodes))
+            return
         state = load_saved_state(self.out / "averaged-model.pt")
         self.evaluator.average.load_state_dict(state)
 

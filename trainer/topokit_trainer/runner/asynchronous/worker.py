@@ -6,6 +6,8 @@ Fast ranks compute more gradients, and the surviving ranks make up for a lost ra
 
 Every rank writes snapshots at regular steps (`Snapshots`). The ranks take turns to evaluate them (`Evaluations`) and
 to write the run's outputs (`Recorder`). The lowest living rank reports. If it is lost, the next lowest rank takes over.
+
+A rank whose parameters are not finite neither shares nor saves them. It tells the others, and all stop.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ from topokit_trainer.runner.asynchronous.recorder import Recorder
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
 from topokit_trainer.runner.checks import algorithm_for, resolve_auto_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.divergence import advice_on_divergence, are_finite, describe_divergence
 from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.ranks.folder_lock import locking_folder
@@ -144,6 +147,7 @@ class AsyncWorker:
         self.is_ad_psgd = algorithm.partners
         rates = neighbour_rates(rule, self.rank)
         self.neighbours = {rank: rate / algorithm.local_steps for rank, rate in rates.items()}  # per gradient
+        self._algorithm = algorithm
         self.learner = Learner(assembly, algorithm, mixing_interval(sum(self.neighbours.values())))
         self.engine = f"{assembly.nodes.engine.name} ({assembly.reason})"
         self.on_step = given.on_step if world.rank == 0 else None
@@ -233,7 +237,7 @@ class AsyncWorker:
         self.gossip.start()
 
     def _train(self) -> None:
-        while not self._is_training_over():
+        while not self._is_training_over() and not self._divergence():
             self._stop_if_signalled()
             if self.gossip.error is not None:
                 raise self.gossip.error
@@ -242,7 +246,9 @@ class AsyncWorker:
             if self.evaluations.should_pause():
                 self.peers.wait(lambda: not self.evaluations.should_pause(), POLL_SECONDS)
                 continue
-            self.learner.take_local_step()
+            if not self.learner.take_local_step():
+                self._announce_divergence()
+                return
             self.gossip.count_step()
             self.peers.publish(count=self.learner.count)
             done = min(self._known_gradients // self.schedule.nodes, self.config.steps)
@@ -273,9 +279,13 @@ class AsyncWorker:
 
     def _await_final_evaluation(self) -> bool:
         """Write the last snapshot, and wait for the final evaluation. Return whether this rank wrote the summary."""
-        self._save_if_due()
-        self.peers.publish(phase="trained")
+        if not self._divergence():
+            self._save_if_due()
+        if not self._divergence():  # the last snapshot may have shown it
+            self.peers.publish(phase="trained")
         while not (self._any_rank_in_phase("done") or self.recorder.finished):
+            if divergence := self._divergence():
+                return self._end_as_diverged(divergence)
             self._stop_if_signalled()
             self._log_peer_events()
             self.evaluations.poll()
@@ -285,6 +295,37 @@ class AsyncWorker:
                 self.peers.publish(phase="done")
                 return True
             self.peers.wait(lambda: bool(self.signals.received) or self._any_rank_in_phase("done"), POLL_SECONDS)
+        return False
+
+    def _announce_divergence(self) -> None:
+        """Tell all ranks that this node's parameters are not finite."""
+        last_good_step = min(self._known_gradients // self.schedule.nodes, self.config.steps - 1)
+        advice = advice_on_divergence(self.recorder.rows(), self.learner.nodes, self.config, self._algorithm)
+        message = describe_divergence(f"the parameters of rank {self.rank} are not finite", last_good_step, advice)
+        self.peers.publish(divergence={"step": last_good_step + 1, "message": message})
+        self.peers.send_heartbeat_now()
+
+    def _divergence(self) -> dict[str, Any] | None:
+        """Return what a rank has announced about its divergence, if any has."""
+        announcements = (self.peers.status_of(rank).get("divergence") for rank in range(self.world.size))
+        return next(filter(None, announcements), None)
+
+    def _end_as_diverged(self, divergence: dict[str, Any]) -> bool:
+        """Wait until the leader has recorded the divergence. Return whether this rank wrote the summary."""
+        self.peers.publish(divergence=divergence, phase="diverged")
+        self.peers.send_heartbeat_now()
+        deadline = time.monotonic() + self.config.timeout_on(self.world.device.type)
+        while not (self._any_rank_in_phase("done") or self.recorder.finished):
+            self._stop_if_signalled()
+            self._log_peer_events()
+            # Another rank may still be writing an evaluation.
+            phases = {self.peers.status_of(rank).get("phase") for rank in living_ranks(self.peers)}
+            if is_leader(self.peers) and (phases == {"diverged"} or time.monotonic() > deadline):
+                self.recorder.finish_as_diverged(divergence["step"], divergence["message"], self.engine)
+                self.report(f"note: {divergence['message']}")
+                self.peers.publish(phase="done")
+                return True
+            time.sleep(POLL_SECONDS)
         return False
 
     def _write_results(self) -> None:
@@ -307,7 +348,7 @@ class AsyncWorker:
     def _log_peer_events(self) -> None:
         while self.peers.events:
             kind, rank = self.peers.events.pop(0)
-            if kind != "left" or self.peers.status_of(rank).get("phase") not in ("trained", "done"):
+            if kind != "left" or self.peers.status_of(rank).get("phase") not in ("trained", "diverged", "done"):
                 if kind in ("lost", "left"):
                     self._next_lock_attempt = time.monotonic()
                     self._take_over_lock()
@@ -353,10 +394,16 @@ class AsyncWorker:
                 self._write_snapshot(None, evaluate=False)
             self.step = due
             self._write_snapshot(due)
-            self.peers.publish(step=due)
+            if not self._divergence():
+                self.peers.publish(step=due)
 
     def _write_snapshot(self, step: int | None, evaluate: bool = True) -> None:
+        if self._divergence():
+            return
         snapshot = self._make_snapshot(evaluate)
+        if not are_finite(snapshot["x"]):  # an averaging or an outer step has overflowed
+            self._announce_divergence()
+            return
         self._stall_limit.record_progress()
         with self._stall_limit.saving():
             self.snapshots.write(self.rank, step, snapshot)

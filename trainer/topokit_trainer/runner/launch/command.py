@@ -21,7 +21,7 @@ from topokit_trainer.common.ranks.launchers import JOIN_TIMEOUT_SECONDS, current
 from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig, add_arguments, config_from_arguments
 from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, is_settings_file, override_settings, read_run_settings
 from topokit_trainer.runner.launch.forked import exit_when_parent_exits
-from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
+from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume, why_diverged
 from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
 from topokit_trainer.runner.settings import option_flag
 from topokit_trainer.runner.stored_run import StoredRun, resolve_run_paths
@@ -42,6 +42,7 @@ def run_schedule(
     from topokit_trainer.common.ranks.default_group import count_ranks
     from topokit_trainer.runner.assembly import Overrides
     from topokit_trainer.runner.asynchronous.worker import AsyncWorker, uses_real_clock
+    from topokit_trainer.runner.divergence import DIVERGENCE_PREFIX
     from topokit_trainer.runner.loop import Trainer
     from topokit_trainer.runner.ranks.process_group import open_world
     from topokit_trainer.runner.record.progress import ProgressLine
@@ -51,11 +52,16 @@ def run_schedule(
     with suppress(TopokitError):  # the schedule is loaded again below, where all ranks raise the error together
         preloaded = as_schedule(source)
     with closing(ProgressLine(report, config.steps, brief=brief)) as progress:
+
+        def say(line: str) -> None:
+            if brief or not line.startswith(f"note: {DIVERGENCE_PREFIX}"):  # a single run ends with it as an error
+                progress.say(line)
+
         if preloaded is not None and uses_real_clock(preloaded, config, count_ranks()):
             from topokit_trainer.runner.record.plots import plot_run
 
             with open_world(config, grouped=False) as world:
-                worker = AsyncWorker(preloaded, config, world, Overrides(on_step=progress.show), progress.say)
+                worker = AsyncWorker(preloaded, config, world, Overrides(on_step=progress.show), say)
                 return worker.run(partial(plot_run, report=progress.say)).metrics
         with open_world(config) as world:
             with world.raising_on_all_ranks():
@@ -63,7 +69,7 @@ def run_schedule(
             if config.search_active:
                 metrics = search_active(schedule, config, world, progress.say, on_step=progress.show).metrics
             else:
-                trainer = Trainer(schedule, config, world, on_step=progress.show, report=progress.say)
+                trainer = Trainer(schedule, config, world, on_step=progress.show, report=say)
                 metrics = trainer.run().metrics
                 world = trainer.world  # if ranks were lost, another rank may now be rank 0
             if world.process == 0 and config.out:
@@ -137,7 +143,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             source = _schedule_from_options(schedule, parsed, config)
             if report and isinstance(source, Schedule):
                 _print_schedule_notes(schedule, source)
-            run_schedule(source, config, report, brief=parsed.brief)
+            metrics = run_schedule(source, config, report, brief=parsed.brief)
+            if LAUNCHED_ENV_VAR not in os.environ and not config.search_active:  # the launcher reads the folder
+                _fail_if_diverged(metrics[-1])
         except (TopokitError, RuntimeError) as error:
             return _report_failure(error)
     except KeyboardInterrupt as interruption:
@@ -146,6 +154,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
             _print_to_stderr(f"interrupted: {how_to_resume(config)}")
         return INTERRUPTED
     return 0
+
+
+def _fail_if_diverged(last_evaluation: Metrics) -> None:
+    from topokit_trainer.common.ranks.world import ALL_RANKS_ERROR_MARK
+
+    if message := why_diverged(last_evaluation):
+        error = TopokitError(message)
+        setattr(error, ALL_RANKS_ERROR_MARK, True)
+        raise error
 
 
 def _join_tasks_of_same_run(

@@ -48,7 +48,7 @@ def further_metrics(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     >>> further_metrics([{"step": 5, "loss": 0.3, "f1": 0.8, "excess_loss": None}])
     ['f1']
     """
-    recorded = dict.fromkeys(key for row in rows for key, value in row.items() if value is not None)
+    recorded = dict.fromkeys(key for row in rows for key, value in row.items() if isinstance(value, int | float))
     return [key for key in recorded if key not in (*MODEL_METRICS, *MIXING_METRICS, *BOOKKEEPING_METRICS)]
 
 

@@ -48,7 +48,7 @@ from topokit_trainer.runner.record.criteria import (
     metric_in_words,
 )
 from topokit_trainer.runner.record.seed_draws import hash_of_seed_0_draw, notes_on_shared_draws
-from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric
+from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric, why_diverged
 from topokit_trainer.runner.stored_run import METHOD_FILE, RATE_AND_SEED_SUFFIX, StoredRun, read_metrics
 
 MB_SENT_HEADING = "MB sent per node"
@@ -101,8 +101,15 @@ class Record:
         return is_problem_evaluation(self.rows[-1])
 
     @property
+    def divergence(self) -> str:
+        """The message of a run that has stopped because of NaN or Inf, or else an empty string."""
+        return why_diverged(self.rows[-1])
+
+    @property
     def has_diverged(self) -> bool:
         """Whether the loss or a problem's metric ends far above its start, or is no longer finite."""
+        if self.divergence:
+            return True
         metrics = PROBLEM_METRICS if self.is_problem else ["loss"]
         ends = [metric_column([self.rows[0], self.rows[-1]], metric) for metric in metrics]
         return any(first > 0 and not last < DIVERGENCE_FACTOR * first for first, last in ends)  # `last` may be NaN
@@ -276,6 +283,7 @@ class Runs:
         self.methods = {name: row.runs for name, row in zip(names, chosen, strict=True)}
         self.notes += notes_on_shared_draws({name: [r.schedule for r in runs] for name, runs in self.methods.items()})
         self.notes += _notes_on_link_loss_rates(self.methods)
+        self.notes += [f"{run.name}: {run.divergence}" for row in chosen for run in row.runs if run.divergence]
         for name, (run, *_) in self.methods.items():
             self.notes += [f"{name}: {note}" for note in notes_on_choice_by_test_set(run.schedule, run.config)]
 
@@ -373,11 +381,14 @@ class Runs:
         minor = {"loss", "excess loss", "consensus", "seconds"} - {self.quality}
         if "distance to optimum" in results:
             minor.add("gradient norm")
-        if "steps to target" in results and all(run.finished for run in self.records):
+        if "steps to target" in results and all(map(is_number, self._steps_of_shown_runs())):
             minor |= {"steps", "worst node"}
         if self.has(PREDICTED_SECONDS):
             minor.add(MB_SENT_HEADING)
         return minor
+
+    def _steps_of_shown_runs(self) -> list[Any]:
+        return [_steps_cell(run) for seeds in self.methods.values() for run in seeds]
 
     def has(self, metric: str) -> bool:
         """Return whether the last evaluation of any run has a metric."""
@@ -417,6 +428,7 @@ class Runs:
         """Return the default columns in LaTeX. Rates and steps are shown if they differ, or if a run is unfinished."""
         read = self._column_getters()
         values = {key: {read[key](run) for run in self.records} for key in read}
+        values["steps"] = set(self._steps_of_shown_runs())
         shown = {
             "worst node": False,
             "lr": len(values["lr"]) > 1,
@@ -507,6 +519,8 @@ def _final_metric(metric: str, run: Record) -> Any:
 
 
 def _steps_cell(run: Record) -> Any:
+    if run.divergence:
+        return "diverged"
     done = run.rows[-1]["step"]
     if run.finished or not run.schedule:
         return done
@@ -562,6 +576,8 @@ def _mean_over_seeds(values: list[Any]) -> Any:
         return values[0]
     if None in values:
         return None
+    if "diverged" in values:
+        return f"diverged in {values.count('diverged')} of {len(values)}"
     return Mean(fmean(values), (stdev(values),))
 
 

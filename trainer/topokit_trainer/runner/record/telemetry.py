@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 Metrics = dict[str, Any]
 EvaluationCallback = Callable[[Metrics], None]
 Reporter = Callable[[str], None]
+DIVERGED = "diverged"  # the entry with which the last evaluation of a diverged run says what happened
 
 
 @dataclass(frozen=True)
@@ -58,6 +59,9 @@ class RunResult:
         real clock.
     engine : str
         The gradient engine, and why it was chosen.
+    diverged : bool
+        Whether the run has stopped because of NaN or Inf. Then ``final["diverged"]`` names the last good step and the
+        likely cause, the last test metrics are None, and `model` is of no use.
 
     Notes
     -----
@@ -91,8 +95,21 @@ class RunResult:
         """The metrics of the last evaluation."""
         return self.metrics[-1]
 
+    @property
+    def diverged(self) -> bool:
+        """Whether the run has stopped because of NaN or Inf."""
+        return bool(why_diverged(self.final))
+
     def __repr__(self) -> str:
+        if self.diverged:
+            return f"<RunResult: {why_diverged(self.final)}>"
         return f"<RunResult: {format_evaluation_line(self.final)}>"
+
+
+def why_diverged(row: Metrics) -> str:
+    """Return the message of a run that has diverged at this evaluation, or else an empty string."""
+    message = row.get(DIVERGED)
+    return message if isinstance(message, str) else ""  # a user's metric may have the same name
 
 
 def write_json(path: Path, content: Mapping[str, Any]) -> None:

@@ -1,0 +1,116 @@
+"""Find out that a run's parameters are no longer finite, and say why that may be."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from torch import Tensor
+
+from topokit_trainer.runner.advice import likely_cause_of_divergence
+from topokit_trainer.runner.algorithms.algorithm import Algorithm
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.nodes import Nodes
+from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation
+
+DIVERGENCE_PREFIX = "the run has diverged and stopped"
+CHECK_INTERVAL = 100  # steps between two checks, if a check must wait for a GPU or for other ranks
+
+
+def are_finite(tensors: Sequence[Tensor]) -> bool:
+    """Return whether the tensors have no NaN or Inf.
+
+    >>> import torch
+    >>> are_finite([torch.full((2,), 3e38)]), are_finite([torch.ones(2), torch.tensor([torch.inf])])
+    (True, False)
+    """
+    # A sum is faster and needs no memory, but it can overflow.
+    return all(tensor.detach().sum().isfinite() or tensor.isfinite().all() for tensor in tensors)
+
+
+class FiniteCheck:
+    """Checks the parameters of nodes in lockstep.
+
+    TELEPORTATION may train several teams side by side. Such a run goes on while any team is finite.
+
+    Attributes
+    ----------
+    broken : set of str
+        The names of the averaged models that had a node with NaN or Inf at the last check.
+    is_finite : bool
+        Whether any averaged model had none.
+    last_good_step : int or None
+        The last step at which that was so.
+    """
+
+    def __init__(self, algorithm: Algorithm, nodes: Nodes) -> None:
+        self._algorithm = algorithm
+        self._nodes = nodes
+        self.broken: set[str] = set()
+        self.is_finite = True
+        self.last_good_step: int | None = None
+
+    def is_due(self, step: int) -> bool:
+        """Return whether to check after this step, even if nothing is evaluated or saved."""
+        if step % self._algorithm.local_steps:
+            return False
+        world = self._nodes.world
+        if not self.is_finite or self.last_good_step is None or (world.size == 1 and world.device.type == "cpu"):
+            return True
+        return step - self.last_good_step >= CHECK_INTERVAL and self._algorithm.at_rest(step)
+
+    def find_broken_models(self) -> set[str]:
+        """Return the averaged models that have a node with NaN or Inf. All ranks must call this."""
+        return set().union(*self._nodes.world.gather(self._broken_on_this_rank()))
+
+    def _broken_on_this_rank(self) -> set[str]:
+        stacks = self._nodes.parameters
+        if are_finite(stacks):
+            return set()
+        averages = self._algorithm.averages(self._nodes)
+        if len(averages) == 1:  # all nodes count, even those with the weight 0
+            return set(averages)
+        return {name for name, weights in averages.items() if not are_finite([x[weights != 0] for x in stacks])}
+
+    def record(self, broken: set[str], step: int) -> None:
+        """Store the result of `find_broken_models`, once all ranks have it."""
+        self.broken = broken
+        self.is_finite = not broken or len(broken) < len(self._algorithm.averages(self._nodes))
+        if self.is_finite:
+            self.last_good_step = step
+
+
+def advice_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> str:
+    """Return the likely cause, given the evaluations `rows` before the run diverged."""
+    if cause := likely_cause_of_divergence(nodes, config, algorithm):
+        return cause
+    if config.problem:
+        return "the likely cause is too high a learning rate, so lower --lr"
+    losses = [row["loss"] for row in rows if row["loss"] is not None]
+    if len(losses) > 1 and losses[-1] < losses[0]:
+        return (
+            "the loss had fallen, so the likely cause is a batch with NaN or a huge gradient; check the data, or --clip"
+        )
+    return "the likely cause is too high a learning rate, unless the data has NaN; lower --lr, or pass --clip"
+
+
+def last_finite_evaluation(rows: Sequence[Metrics]) -> int | None:
+    """Return the step of the last evaluation with a finite result, if there is one."""
+    for row in reversed(rows):
+        if row["gradient_norm" if is_problem_evaluation(row) else "loss"] is not None:
+            return int(row["step"])
+    return None
+
+
+def describe_divergence(symptom: str, last_good_step: int | None, advice: str, checkpoints: Sequence[Path] = ()) -> str:
+    """Return the message of a run that has stopped.
+
+    >>> describe_divergence("its loss is not finite", 7, "lower --lr")
+    'the run has diverged and stopped: its loss is not finite. The last step known to be good is 7; lower --lr'
+    """
+    if last_good_step is None:
+        return f"{DIVERGENCE_PREFIX}: {symptom}, and it has no good step; check the initial model for NaN and Inf"
+    good = f"The last step known to be good is {last_good_step}"
+    if checkpoints:
+        good += f", and the last checkpoint is {checkpoints[-1].name}"
+    return f"{DIVERGENCE_PREFIX}: {symptom}. {good}; {advice}"
