@@ -113,6 +113,11 @@ def checked_workload(
     return Workload(size, frozen, seconds, jitter, one_pass, batch_size or inf, costs)
 
 
+def _message_fraction(method: PlanMethod) -> float:
+    """Return the size of a message of plain gossip, as a fraction of the model's."""
+    return INT8 if "message_dtype" in method.options else 1.0
+
+
 @dataclass(frozen=True)
 class Cluster:
     """A subset of a network's machines, for which training plans are generated.
@@ -225,6 +230,8 @@ class Cluster:
             memory += work.size  # the buckets of DDP
         if buckets:
             step = bucketed_step(compute, messages, processing, buckets)
+        elif method.exchange == "hidden":
+            step = self.exchanges.overlapped_step(schedule, _message_fraction(method), compute) + processing
         else:
             step = step_seconds(method, compute, messages, processing, work.size)
         return Plan(
@@ -308,7 +315,7 @@ class Cluster:
         peers = max_messages_per_round(schedule.rule) if schedule.period else int(schedule.rule.sent(0).max())
         for method in self._methods("round", "hidden"):
             late = method.exchange == "hidden"
-            seconds = round_seconds(INT8 if "message_dtype" in method.options else 1.0, early=True)
+            seconds = round_seconds(_message_fraction(method), early=True)
             yield self._plan(method, schedule, seconds, apart.at_gradients(method.local_steps, late=late), peers)
         if schedule.period == 1 and schedule.claims.symmetric:
             for method in self._methods("signs"):

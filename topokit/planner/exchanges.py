@@ -86,14 +86,23 @@ class Exchanges:
 
     def round(self, schedule: Schedule, fraction: float = 1.0, *, early: bool = False) -> float:
         """Return the seconds of a gossip round whose messages are compressed to `fraction` of the model's size."""
+        return self._simulator(schedule, fraction).seconds(PAUSE, early=early) - PAUSE
 
+    def overlapped_step(self, schedule: Schedule, fraction: float, compute: float) -> float:
+        """Return the mean seconds of a step whose round travels during its `compute` seconds.
+
+        That can exceed both `compute` and the mean round, because a short round does not make up for a long one.
+        """
+        return self._simulator(schedule, fraction).seconds(compute, overlap=True, early=True)
+
+    def _simulator(self, schedule: Schedule, fraction: float) -> StepTimeSimulator:
         def of_machines(sent: MessageList) -> MessageList:
             source, target = self.mesh[sent.source].ravel(), self.mesh[sent.target].ravel()
             return MessageList(source, target, sent.vectors.repeat(self.team))
 
         network = network_in_schedule_order(schedule, self.network) if self.team == 1 else self.network
         rounds = [map(of_machines, schedule.rule.phases(t)) for t in measured_round_indices(schedule.rule)]
-        return StepTimeSimulator(network, rounds, fraction * self.size / self.team).seconds(PAUSE, early=early) - PAUSE
+        return StepTimeSimulator(network, rounds, fraction * self.size / self.team)
 
     @cached_property
     def column(self) -> Network:

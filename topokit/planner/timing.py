@@ -15,7 +15,7 @@ FORMULAS = (
     "step time, with the compute time c, the time x of an exchange, and H local steps between two exchanges:",
     "  allreduce           c + x, of which the backward pass (2c/3) hides all but the last 25 MiB",
     "  DDP with b buckets  max(c + e + m/b, c/3 + (2c/3 + e)/b + m), where x = e + m: the codec and the messages",
-    "  dsgd --order awc    max(c, m) + e: the messages travel during the next gradient",
+    "  dsgd --order awc    e + a step of the network model, in which each round's messages travel during c",
     "  async-gossip        max(c, x), where c is the harmonic mean over the nodes, and each node averages once in x",
     "  with overlap        c + (x - hidden)/H: each fragment hides its messages behind --outer-overlap steps",
     "  all others          c + x/H",
@@ -54,14 +54,14 @@ def bucketed_step(compute: float, messages: float, processing: float, buckets: i
 
 
 def step_seconds(method: PlanMethod, compute: float, messages: float, processing: float, size: float) -> float:
-    """Return the mean seconds per training step, including the exchanges.
+    """Return the mean seconds per training step, including the exchanges, except for overlapped gossip.
 
     `compute` is the time of a local step. `messages` and `processing` are the communication time and the processing
     time of one exchange, and `size` is the model's size in bytes.
     """
     if method.algorithm == "allreduce":
         return all_reduce_step(compute, messages, size)
-    if method.exchange in ("hidden", "pairs"):
+    if method.exchange == "pairs":
         return max(compute, messages) + processing
     hidden = method.fragments * method.overlap * compute
     return compute + (max(0.0, messages - hidden) + processing) / method.local_steps
