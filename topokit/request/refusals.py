@@ -191,16 +191,23 @@ def _time_prediction_refusals(request: Request) -> Refusals:
             yield option, NEEDS_NETWORK_REASON
         if request.place and request.label_counts is None:
             yield "place", NEEDS_NETWORK_REASON + "; to place the nodes for their data, pass {label_counts}"
-    elif request.message_bytes is None:
-        yield "network", "predicting seconds requires the size of the model: pass {message_bytes}"
+    elif missing := _missing_time_inputs(request):
+        yield "network", f"to predict the time, pass {' and '.join(missing)}"
     elif request.links is not None and request.links.rounds:
         yield "network", "designing for a network needs one graph, but these links change by round"
     if request.form.task is not Task.TRAINING_ON_NETWORK:
         for option in options_that_are_set(step_seconds=request.step_seconds, waiting=request.waiting != "mixer"):
             why = "to predict the time to a target loss, pass {goal=training}, {network} and {step_seconds}"
             yield option, why + "; to compare gossip with DDP and outer steps, run `topokit plan`"
-    elif request.step_seconds is None:
-        yield "network", "to predict the time to a target loss, pass the time of a step as {step_seconds}"
+
+
+def _missing_time_inputs(request: Request) -> list[str]:
+    missing = []
+    if request.message_bytes is None:
+        missing.append("the size of the model as {message_bytes}")
+    if request.step_seconds is None and request.form.task is Task.TRAINING_ON_NETWORK:
+        missing.append("the time of a step as {step_seconds}")
+    return missing
 
 
 def _renumbering_refusals(request: Request) -> Refusals:

@@ -1,4 +1,4 @@
-"""Refuse arguments that are in the wrong place, and show the call that was probably meant."""
+"""Refuse arguments that are in the wrong place or have a command's name, and show the call that was probably meant."""
 
 from __future__ import annotations
 
@@ -50,6 +50,23 @@ CLASSES_CHECKED_BY_NAME = ("Schedule", "Network", "Limits", "Comparison", "Weigh
 # These are often passed beside a schedule or a table.
 NON_SCHEDULE_CLASSES = ("Network", "Limits", "TrainConfig", "Module", "Optimizer")
 ARGUMENT_DESCRIPTIONS = {"nodes": "the number of nodes", "what": "the schedule"}
+# The options of commands that functions call differently, with the keywords that a function may have for them.
+KEYWORDS_BY_OPTION = {
+    "bandwidth": ("network",),
+    "figure_width": ("width",),
+    "frozen_size": ("frozen_bytes",),
+    "graph": ("what",),
+    "invite": ("elastic",),
+    "latency": ("network",),
+    "links": ("network", "allowed"),
+    "model_size": ("message_bytes",),
+    "pass_time": ("pass_seconds",),
+    "sigma": ("noise",),
+    "step_time": ("step_seconds",),
+    "topology": ("inner", "what", "schedule"),
+    "zeta": ("heterogeneity",),
+}
+NETWORK_ADVICE = ", from topokit.network.Network.load or Network.uniform"
 
 
 def checks_argument_types(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
@@ -65,6 +82,7 @@ def checks_argument_types(function: Callable[P, ResultT]) -> Callable[P, ResultT
     def call_with_checks(*args: Any, **kwargs: Any) -> ResultT:
         args = tuple(map(to_python_number, args))
         kwargs = {name: to_python_number(value) for name, value in kwargs.items()}
+        refuse_names_of_options(function.__name__, kwargs, parameters)
         if len(args) > len(positional):
             advice = _suggest_argument(args[len(positional)], parameters)
             raise TypeError(f"{call} takes no more positional arguments{advice}")
@@ -82,6 +100,15 @@ def checks_argument_types(function: Callable[P, ResultT]) -> Callable[P, ResultT
         return function(*args, **kwargs)
 
     return call_with_checks
+
+
+def refuse_names_of_options(function: str, passed: Iterable[str], keywords: Collection[str]) -> None:
+    """Raise `TypeError` for an argument that has a command's name, if `keywords` has another name for it."""
+    for name in passed:
+        own = [keyword for keyword in KEYWORDS_BY_OPTION.get(name, ()) if keyword in keywords]
+        if own and name not in keywords:
+            advice = NETWORK_ADVICE if own[0] == "network" else ""
+            raise TypeError(f"{function}() got an unexpected keyword argument {name!r}; pass {own[0]}={advice}")
 
 
 def is_weighting_name(value: object) -> bool:

@@ -78,13 +78,18 @@ class NetworkOptions:
     def read(self, nodes: int | None, removed: Sequence[int | str] = ()) -> Network | None:
         """Return the network, or None. Without the hosts of `removed` nodes, it must have `nodes` nodes if given."""
         self._check_conflicts()
+        if self.given is not None and self.model_size is None:
+            refuse(self.given, "pass --model-size too, because the predicted times depend on it")
+        return self.read_with_any_size(nodes, removed)
+
+    def read_with_any_size(self, nodes: int | None, removed: Sequence[int | str] = ()) -> Network | None:
+        """Like `read`, for a caller that asks for a missing model size together with its other inputs."""
+        self._check_conflicts()
         if self.given is None:
             return None
         from topokit.network import Network, parse_size
 
-        if self.model_size is None:
-            refuse(self.given, "pass --model-size too, because the predicted times depend on it")
-        if parse_size(self.model_size, "the size of the model", of_model=True) <= 0:
+        if self.model_size is not None and parse_size(self.model_size, "the size of the model", of_model=True) <= 0:
             raise InputError("the size of the model must be positive, for instance 100MB")
         if self.links is not None:
             return self._read_links_file(self.links, nodes, removed)
@@ -100,6 +105,20 @@ class NetworkOptions:
         if self.sites or self.uplink or self.uplink_latency:
             network = self._split_into_sites(network)
         return self._with_tcp_window(network)
+
+    def describe_unshared_links(self, network: Network) -> str | None:
+        """Say how to add an uplink to the links file, unless it already limits what its hosts send together.
+
+        `network` has all hosts of the file, because the advice names the nodes by their numbers there.
+        """
+        if self.links is None or network.sites or network.fabric < inf or len(network.hosts) < 3:
+            return None
+        first, second = network.hosts[:2]
+        nodes = " ".join(map(str, first.nodes + second.nodes))
+        return (
+            f"assumed: all links carry their full rate at once; if {first.name} and {second.name} share an uplink, end "
+            f"the file with an empty line, `site,nodes,send,receive` and `rack,{nodes},1Gbit/s,1Gbit/s`"
+        )
 
     def _with_tcp_window(self, network: Network) -> Network:
         from topokit.network.quantities import parse_window

@@ -58,3 +58,21 @@ def test_a_title_that_names_a_weighting_or_topology_is_refused_only_if_misleadin
 def test_any_name_can_be_passed_by_keyword():
     assert topokit.analyze(GRAPH, name="laplacian").weighting == "metropolis-hastings"
     assert topokit.analyze("ring", name="torus", nodes=9).name == "torus"
+
+
+@pytest.mark.parametrize(
+    ("function", "option", "keyword"),
+    [
+        (topokit.plan, "model_size", "message_bytes"),
+        (topokit.plan, "step_time", "step_seconds"),
+        (topokit.plan, "frozen_size", "frozen_bytes"),
+        (topokit.plan, "pass_time", "pass_seconds"),
+        (topokit.recommend, "links", "network"),
+        (topokit.compare, "bandwidth", "network"),
+        (topokit.add_edges, "links", "allowed"),
+        (topokit.optimal_active_nodes, "sigma", "noise"),
+    ],
+)
+def test_the_name_of_a_commands_option_is_answered_with_the_functions_keyword(function, option, keyword):
+    with pytest.raises(TypeError, match=f"unexpected keyword argument '{option}'; pass {keyword}="):
+        function(8, **{option: "1"})

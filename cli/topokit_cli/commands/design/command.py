@@ -164,6 +164,7 @@ def _save_and_show(answer: Answer, request: Request, options: DesignOptions, con
         write_schedule(schedule, form.out)  # first, so that Ctrl-C during the analysis does not lose it
     _print_result(answer, request, options, conditions)
     note_weights(answer, request, options)
+    _note_network_assumptions(request, options)
     _write_or_advise_saving(answer, request, options)
     if form.out is not None and form.out != "-":
         if ranking is not None and request.form.for_training:
@@ -195,6 +196,21 @@ def _print_result(answer: Answer, request: Request, options: DesignOptions, cond
         _note_best_gossip(ranking, options)
         if not ranking.on_links:
             _advise_placing(schedule, options)
+
+
+def _note_network_assumptions(request: Request, options: DesignOptions) -> None:
+    """Say what a design for a network assumes about the data and the links, and name the command that differs."""
+    if request.network is None:
+        return
+    if request.label_counts is not None:
+        data = "the data of --label-counts"
+    elif request.form.for_training:
+        data = "data that differ somewhat (pass --label-counts)"
+    else:
+        data = "nothing about the data"
+    out.note(f"assumed: {data}; `topokit plan` also ranks DDP and local steps")
+    if unshared := options.network.describe_unshared_links(request.all_hosts or request.network):
+        out.note(unshared)
 
 
 def _write_or_advise_saving(answer: Answer, request: Request, options: DesignOptions) -> None:

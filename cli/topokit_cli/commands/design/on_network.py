@@ -85,8 +85,6 @@ class NetworkTrainingResult(TrainingResult):
 
     def _print_advice(self) -> None:
         best = self.ranking.candidates[0]
-        if self.request.label_counts is None:
-            out.text("This assumes that the nodes' data differ somewhat; pass --label-counts.")
         if best is not min(self.ranking.front, key=lambda candidate: candidate.steady_distance or 0):
             out.text(TIGHTER_TARGET_NOTE)
         self._print_time_limit_hint()

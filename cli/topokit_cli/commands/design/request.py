@@ -189,7 +189,7 @@ def _network_arguments(options: DesignOptions, nodes: int | None, removed: Seque
         # Without a network, a search uses --nodes-per-host to limit the edges between hosts.
         nodes_per_host = network_options.nodes_per_host
         network_options = replace(network_options, nodes_per_host=None)
-    network = network_options.read(nodes, removed)
+    network = network_options.read_with_any_size(nodes, removed)
     if network_options.links is None:
         all_hosts = None
     elif network_options.avoid:

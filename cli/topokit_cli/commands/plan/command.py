@@ -106,15 +106,20 @@ def _plans(options: PlanOptions, note: Callable[[str], None]) -> Plans:
     if asked.model_size is None:
         asked = replace(asked, model_size="100MB")
         note(f"assumed: --model-size {asked.model_size}")
-    if not options.task.heterogeneity:
-        note("assumed: i.i.d. data (--heterogeneity 0)")
+    data = "data that differ between the nodes" if options.task.heterogeneity else "i.i.d. data"
+    note(
+        f"assumed: {data} (--heterogeneity {options.task.heterogeneity:g}); `topokit design --for training` designs a "
+        "schedule for the nodes' --label-counts"
+    )
     if options.iterations is None:
         note("assumed: a long run; for a short one, pass --iterations, the steps that one machine needs")
     network = asked.read(options.nodes)
     assert network is not None
     nodes = network.nodes
+    if unshared := asked.describe_unshared_links(asked.load_links() if asked.avoid else network):
+        note(unshared)
     if asked.avoid:
-        note(f"node numbers in the plans: {format_node_numbers(node_names(network))}")
+        note(f"node numbers in the plans: {format_node_numbers(node_names(network), nodes)}")
     common, own = _merge_speeds(options.task.speeds)
     if strange := [node for node in own if node >= nodes]:
         refuse("--speeds", f"there is no node {strange[0]}; the last is {nodes - 1}")

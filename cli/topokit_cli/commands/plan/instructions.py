@@ -33,7 +33,7 @@ def cluster_instructions(plans: Plans, file: str | None, script: list[str], sett
         yield f"  {shell.join(['python', *script])}"
     else:
         yield from _script_lines(best, file or name)
-        yield from _launch_lines(best, hosts, shell.join(script))
+        yield from _launch_lines(hosts, shell.join(script))
         yield from _way_lines(best)
         yield _settings_line(best, settings)
     if command:
@@ -161,13 +161,12 @@ def train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str 
     return command and f"{command} {shell.join(settings)}".rstrip()
 
 
-def _launch_lines(plan: Plan, hosts: Counter[str], program: str) -> Iterator[str]:
+def _launch_lines(hosts: Counter[str], program: str) -> Iterator[str]:
     """Yield the torchrun command for each host; `hosts` has the number of ranks per host."""
     first = next(iter(hosts))
     equal = len(set(hosts.values())) == 1
     names = [name if equal else f"{name} (G = {ranks})" for name, ranks in hosts.items()]
-    in_order = plan.machines == tuple(range(len(plan.machines)))
-    order = format_node_numbers(names, 8 if equal and in_order else len(names))
+    order = format_node_numbers(names, len(names))
     if HOST_NAME.fullmatch(first):
         address = first
         yield f"launch it on each host, replacing K with the host's number: {order}"
