@@ -25,8 +25,9 @@ def advised(outcome):
     ("options", "label"),
     [
         ("", "Recommended"),
-        ("--sigma 1", "Starting point"),
-        (CONSTANTS, "By the convergence bound"),
+        ("--sigma 1", "Recommended"),
+        ("--sigma 1e6", "Starting point"),
+        ("--smoothness 1 --initial-gap 2 --sigma 1e6 --zeta 3", "By the convergence bound"),
         ("--search", "Measured"),
     ],
 )
@@ -99,7 +100,9 @@ def test_missing_constants_are_1_and_are_named(run):
     best = optimal_active_nodes(100, "ring", iterations=500, noise=3)
     assert (found["active"], found["bound"], found["basis"]) == (best.active, best.bound, "starting point")
     assert found["search"] == {"together": [1, 2, 4, 8, 16, 32], "alone": 100, "candidate": best.candidate}
-    assert "--smoothness and --initial-gap set to 1" in outcome.stderr
+    raised = run("active-nodes", "complete", "-n", 300, "-T", 500, "--sigma", 3, "--zeta", 1)
+    assert raised.stdout.startswith("Starting point: 300 of 300 ")
+    assert "--smoothness and --initial-gap set to 1" in raised.stderr
 
 
 def test_no_training_is_advised_for_more_nodes_than_samples(run):
@@ -157,16 +160,18 @@ def test_a_search_on_a_problem_prefers_the_rate_that_reaches_the_target(run):
 @pytest.mark.parametrize(
     ("options", "key", "reason"),
     [
-        ("", "recommended", "the recommended number"),
-        ("--problem quadratic", "recommended", "the recommended number"),
-        ("--zeta 2", "active", "the bound's number"),
+        ("ring -n 12", "rule_active", "the recommended number"),
+        ("ring -n 12 --problem quadratic", "rule_active", "the recommended number"),
+        ("ring -n 12 --zeta 2", "rule_active", "the recommended number"),
+        ("base-2 -n 128", "rule_active", "the recommended number"),
+        ("base-2 -n 128 --sigma 100", "bound_active", "the bound's number"),
     ],
 )
-def test_the_bound_decides_only_if_its_constants_are_passed(run, options, key, reason):
-    outcome = run(*f"active-nodes ring -n 12 -T 50 --json -o t.json {options}".split())
+def test_the_bound_decides_only_if_its_constants_ask_for_more_nodes(run, options, key, reason):
+    outcome = run(*f"active-nodes -T 50 --json -o t.json {options}".split())
     [row] = json.loads(outcome.stdout)
-    assert row["active"] < row["recommended"]
-    assert Schedule.load("t.json").rule.active == row[key] == row["chosen"]
+    assert row["rule_active"] != row["bound_active"]
+    assert Schedule.load("t.json").rule.active == row[key] == row["chosen"] == row["active"] == row["recommended"]
     assert f"Saving {reason}" in outcome.stderr
 
 
@@ -256,15 +261,15 @@ def test_a_search_is_offered_if_more_nodes_would_halve_the_noise(run, nodes, is_
     assert ("halve the remaining noise" in automatic.stderr) == is_halved
 
 
-def test_for_a_problem_that_more_nodes_would_solve_better_the_number_is_a_starting_point(run):
+def test_a_problem_of_pure_noise_gets_the_number_of_the_bound(run):
     outcome = run("active-nodes", "complete", "-n", 300, "-T", 1000, "--problem", "quadratic:sigma=10,dimension=2")
-    assert outcome.stdout.startswith("Starting point: 96 of 300 ")
+    assert outcome.stdout.startswith("By the convergence bound: 300 of 300 ")
 
 
 def test_tables_and_python_put_the_recommended_number_before_the_bounds(run):
     result = optimal_active_nodes(12, "ring", iterations=100)
-    numbers = [str(result.recommended), str(result.active)]
-    assert result.recommended != result.active
+    numbers = [str(result.active), str(result.bound_active)]
+    assert result.active != result.bound_active
     *_, bound_table, _ = run("active-nodes", "ring", "-n", 12, "-T", 100).stdout.split("\n\n")
     headings, row = (re.split("  +", line) for line in bound_table.splitlines())
     assert (headings[1:3], row[1:3]) == (["recommended", "bound's number"], numbers)
@@ -272,4 +277,4 @@ def test_tables_and_python_put_the_recommended_number_before_the_bounds(run):
         ("recommended", numbers[0]),
         ("paper's bound", numbers[1]),
     ]
-    assert repr(result).startswith(f"ActiveNodes(recommended={result.recommended}, ")
+    assert repr(result).startswith(f"ActiveNodes(active={result.active}, ")

@@ -162,9 +162,9 @@ def test_design_takes_a_graph_from_a_file(run, tmp_path):
 def test_the_number_of_active_nodes_is_found(run, tmp_path):
     best = optimal_active_nodes(25, "ring", iterations=10_000)
     outcome = run(*f"active-nodes --nodes 25 --iterations 10000 --inner ring --inner complete {CONSTANTS}".split())
-    answer, _, _, ring, *_, command = outcome.stdout.splitlines()
-    assert answer == f"By the convergence bound: {best.active} of 25 nodes active on ring."
-    assert ring.split()[:3] == ["ring", str(best.active), f"{best.bound:.4g}"]
+    answer, _, _, _, ring, *_, command = outcome.stdout.splitlines()
+    assert answer == f"Recommended: {best.active} of 25 nodes active on ring."
+    assert (ring.split()[:2], ring.split()[-1]) == (["ring", str(best.active)], str(best.bound_active))
     assert run(*command.split()[1:]).status == 0
     assert Schedule.load("schedule.json").rule.active == best.active
     teleportation = ("design", "--topology", "teleportation", "--nodes", 25, "-p", "inner=ring", "-o", "t.json")

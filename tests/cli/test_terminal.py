@@ -153,9 +153,9 @@ def test_a_comparison_says_once_how_a_file_was_read(run, tmp_path, options):
 
 
 def test_a_choice_that_does_not_have_the_lowest_bound_is_explained(screen):
-    line = "active-nodes -n 20 -T 50 --smoothness 2 --sigma 3 --zeta 1 --initial-gap 2.3"
-    assert "All 20 nodes are preferred" in screen(*line.split()).stderr
-    assert "preferred" not in screen(*line.split(), "ring").stderr
+    line = "active-nodes -n 128 -T 100000 --smoothness 1 --sigma 1 --zeta 1 --initial-gap 1"
+    assert "All 128 nodes are preferred" in screen(*line.split(), "exponential").stderr
+    assert "preferred" not in screen(*line.split(), "complete").stderr
 
 
 @pytest.mark.parametrize("command", ["design", "compare"])

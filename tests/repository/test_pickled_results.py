@@ -16,6 +16,7 @@ import pytest
 
 import topokit
 from topokit.compat import load_pickle
+from topokit.compat.only_bound import OnlyBound
 from topokit.compat.pickles import MOVED_MODULES, MOVED_NAMES
 from topokit.learned import Limits, learn
 from topokit.pictures import plot_active_nodes
@@ -112,11 +113,13 @@ def test_a_released_result_has_its_own_numbers_or_todays(name):
     released = list(released_results(name))
     assert released
     for path, result, then in released:
-        assert type(result) in type(todays(name)).__mro__, path
+        assert type(result) in (*type(todays(name)).__mro__, OnlyBound), path
         values = plain_values(result)
         assert values.keys() >= then.keys() & now.keys(), path
         for key, value in values.items():
             former = then.get(key, FORMER_VALUES.get(key))
+            if isinstance(result, OnlyBound) and key in ("recommended", "gradients_saved"):
+                continue  # they follow from the stored `active`
             assert pytest.approx(value, nan_ok=True) in (former, now.get(key)), (path, key)
         for method in DESCRIPTIONS:
             if hasattr(result, method):
@@ -159,11 +162,17 @@ def test_a_schedule_that_was_used_before_it_was_pickled_can_be_analysed():
 
 def test_active_nodes_without_a_recommendation_do_not_invent_one():
     result = load("2c6eb0be", "active-nodes")
-    assert result.recommended is None
-    assert result.lines() == todays("active-nodes").lines()[1:]
+    assert result.active == result.bound_active == todays("active-nodes").bound_active
+    assert result.lines()[1:] == todays("active-nodes").lines()[1:]
     assert not plot_active_nodes(result).axes[0].collections  # no number is circled
     with pytest.raises(topokit.InputError, match="call optimal_active_nodes again"):
-        _ = result.gradients_saved
+        _ = result.messages_saved
+
+
+def test_the_active_nodes_of_an_old_result_are_those_that_it_recommended():
+    old, new = load("368d2d37", "active-nodes"), todays("active-nodes")
+    assert (old.active, old.bound_active) == (new.active, new.bound_active)
+    assert old.active > old.bound_active
 
 
 def test_an_old_lower_bound_claims_nothing_about_more_peers():

@@ -101,7 +101,7 @@ def advice_for(setting: Setting) -> ActiveNodes:
 
 def numbers_to_train(setting: Setting) -> list[int]:
     advice = advice_for(setting)
-    numbers = {k for k in advice.counts.tolist() if k.bit_count() == 1} | {advice.active, setting.nodes}
+    numbers = {k for k in advice.counts.tolist() if k.bit_count() == 1} | {advice.bound_active, setting.nodes}
     if setting not in CALIBRATION:
         numbers.add(advice.recommended)
     return sorted(numbers)
@@ -156,7 +156,7 @@ def choices(losses: Losses, setting: Setting) -> dict[str, int]:
     searched = (*advice.plan.together, setting.nodes)
     return {
         "recommended": advice.recommended,
-        "bound": advice.active,
+        "bound": advice.bound_active,
         "all nodes": setting.nodes,
         "paper's search": min(searched, key=lambda active: losses.tuned(setting, active, "validation")),
         "32 nodes": min(32, setting.nodes),

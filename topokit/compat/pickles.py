@@ -151,6 +151,10 @@ class _Unpickler(pickle._Unpickler):
         if isinstance(state, dict):
             self.stack[-1] = _repaired(type(instance), state)
         pickle._Unpickler.dispatch[pickle.BUILD[0]](self)
+        if type(instance).__module__ == "topokit.topologies.active_nodes" and vars(instance).get("predictions") == ():
+            from topokit.compat.only_bound import OnlyBound
+
+            object.__setattr__(instance, "__class__", OnlyBound)
 
     dispatch: ClassVar[dict[int, Any]] = _Opcodes(pickle._Unpickler.dispatch | {pickle.BUILD[0]: _repair_and_build})
 
@@ -191,6 +195,13 @@ class _OldPlanMethod:
 
 
 # Each repair changes a state in place, and leaves one of today's form as it is. It imports only when it is needed.
+
+
+def _repair_active_nodes(state: State) -> None:
+    if "bound_active" not in state:  # up to 0.16, `active` was the bound's number
+        state["bound_active"] = state["active"]
+        state["active"] = state.pop("recommended", None) or state["bound_active"]
+    state.setdefault("predictions", ())
 
 
 def _repair_added_edges(state: State) -> None:
@@ -274,6 +285,7 @@ def _repair_report(state: State) -> None:
 
 
 REPAIRS: dict[str, Callable[[State], None]] = {
+    "ActiveNodes": _repair_active_nodes,
     "AddedEdges": _repair_added_edges,
     "Bottleneck": _repair_bottleneck,
     "Candidate": _repair_candidate,

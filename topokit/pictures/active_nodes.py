@@ -61,7 +61,7 @@ def plot_active_nodes(
             axes.set_title(title)
         add_legend(all_axes[0], dict(zip(labels, lines, strict=True)), ax is None)
         CAPTIONS[all_axes[0]] = (
-            "Lower is better, and circles mark each panel's choice. The recommendation is the fewest nodes within "
+            "Lower is better, and circles mark each panel's choice. topokit's rule takes the fewest nodes within "
             f"{NOISE_TOLERANCE} of the lowest noise. The bound chooses its minimum, but prefers all nodes if that "
             f"costs at most a factor of {BOUND_TIE_FACTOR}."
         )
@@ -73,8 +73,8 @@ def _curves_by_panel(
 ) -> dict[str, list[tuple[Curve, int]]]:
     """Return the curves of each panel, each with its chosen number of nodes. The keys are the labels of the y-axes."""
     panels: dict[str, list[tuple[Curve, int]]] = {
-        "predicted noise": [(_noise_curve(result), result.recommended or 0) for result in results],
-        "the paper's bound": [(_bound_curve(result), result.active) for result in results],
+        "predicted noise": [(_noise_curve(result), result.active) for result in results],
+        "the paper's bound": [(_bound_curve(result), result.bound_active) for result in results],
     }
     if measured:
         panels[f"measured {metric}"] = [(losses, min(losses, key=losses.__getitem__, default=0)) for losses in measured]
@@ -97,7 +97,7 @@ def _noise_curve(result: ActiveNodes) -> dict[int, float]:
 
 def _bound_curve(result: ActiveNodes) -> dict[int, float]:
     """Return the bound at a few numbers. Between them it can jump with each number's factors, and hide other curves."""
-    shown = {result.active, int(result.counts[-1]), *(prediction.active for prediction in result.predictions)}
+    shown = {result.bound_active, int(result.counts[-1]), *(prediction.active for prediction in result.predictions)}
     bounds = zip(result.counts.tolist(), result.bounds.tolist(), strict=True)
     return {active: bound for active, bound in bounds if active in shown or active.bit_count() == 1}
 
@@ -108,7 +108,7 @@ def _draw_panel(axes: Any, ylabel: str, curves: Sequence[tuple[Curve, int]]) -> 
     for (curve, chosen), style in zip(curves, line_styles(len(curves)), strict=True):
         counts = sorted(curve)
         lines += axes.plot(counts, [curve[active] for active in counts], linewidth=1.2, markersize=3, **style)
-        if curve:  # all runs on a topology may have diverged
+        if chosen in curve:  # all runs may have diverged, and the noise is predicted only for some numbers
             axes.scatter(chosen, curve[chosen], s=110, facecolors="none", edgecolors=style["color"], zorder=3)
             if len(curves) == 1:  # several labels would overlap
                 axes.annotate(str(chosen), (chosen, curve[chosen]), (0, 9), textcoords="offset points", ha="center")

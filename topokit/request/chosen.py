@@ -72,7 +72,7 @@ def _guess_active_nodes(request: Request) -> int:
     caller = request.caller
     inner = {**request.entry.parameters, **request.given_parameters}["inner"]
     result = optimal_active_nodes(nodes, inner, iterations=steps, weights=request.weights, seed=request.seed)
-    active = result.prediction.active
+    active = result.active
     caller.note(
         f"{caller.name('active', 'auto')} chose the recommended {active} of {nodes} nodes, without knowing your task"
     )

@@ -1,6 +1,7 @@
 """TELEPORTATION: how many nodes should be active at once.
 
-The recommendation comes from `topokit.topologies.active_noise`. This module adds the paper's bound, a worst case.
+The recommendation comes from the rule of `topokit.topologies.active_noise`. If the task's constants are known, the
+paper's bound can raise it. The bound never lowers it: it assumes the worst about mixing, so its k can be far too small.
 
 With k of n nodes active, mixing by a topology of k nodes whose effective mixing time is h_k, the mean squared gradient
 norm after T iterations is, up to constants, at most
@@ -20,7 +21,7 @@ Koloskova et al., "A Unified Theory of Decentralized SGD with Changing Topology 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from math import ceil, inf, pi
 from typing import Any
 
@@ -87,21 +88,17 @@ class CandidatePlan:
 class ActiveNodes:
     """The recommended number of active nodes, and the number with the lowest bound.
 
-    The bound's constant factors are set to 1, and L, r0, sigma and zeta are the user's estimates. The recommendation
-    does not depend on them.
+    The bound's constant factors are set to 1, and L, r0, sigma and zeta are the user's estimates.
 
     Attributes
     ----------
-    recommended : int or None
-        The fewest active nodes that are predicted to train a neural network about as well as the best number. If only
-        noise limits your loss, see `less_noisy`. None in a result that topokit 0.12 or earlier has pickled, which has
-        no `predictions` either.
-    predictions : tuple of Prediction
-        For each number that the recommendation compared: ``active``, the ``noise`` that stays in a model, and the
-        ``messages`` of a step.
     active : int
-        The bound's number, which is not the recommendation: the k with the lowest bound, or n if the bound for n is at
-        most 1.25 times the lowest.
+        The number to train with: `rule_active`, or `bound_active` if that is larger and you passed a constant.
+    predictions : tuple of Prediction
+        For each number that topokit's rule compared: ``active``, the ``noise`` that stays in a model, and the
+        ``messages`` of a step.
+    bound_active : int
+        The bound's number: the k with the lowest bound, or n if the bound for n is at most 1.25 times the lowest.
     bound : float
         The bound on the mean squared gradient norm for that k.
     nodes, inner, iterations : int, str, int
@@ -120,7 +117,7 @@ class ActiveNodes:
     plan : CandidatePlan
         The values of k that a search would try, limited to those for which the inner topology exists.
     candidate : int
-        The best k of the plan, by the same rule as `active`.
+        The best k of the plan, by the same rule as `bound_active`.
     weights : str or None
         The name of the weighting, if you chose one.
     refusal : str or None
@@ -128,6 +125,8 @@ class ActiveNodes:
     """
 
     active: int
+    predictions: tuple[Prediction, ...] = field(repr=False)
+    bound_active: int
     bound: float
     nodes: int
     inner: str
@@ -143,53 +142,55 @@ class ActiveNodes:
     candidate: int
     weights: str | None = None
     refusal: str | None = None
-    recommended: int | None = None
-    predictions: tuple[Prediction, ...] = field(default=(), repr=False)
 
-    def _known_predictions(self) -> tuple[Prediction, ...]:
-        if not self.predictions:
-            raise InputError("this result has only the bound, and no recommendation; call optimal_active_nodes again")
-        return self.predictions
+    @property
+    def recommended(self) -> int:
+        """The same as `active`."""
+        return self.active
+
+    @property
+    def rule_active(self) -> int:
+        """The fewest active nodes that are predicted to train a neural network about as well as the best number."""
+        return fewest_with_low_noise(self.predictions)
 
     @property
     def prediction(self) -> Prediction:
-        """The noise and the messages of the recommended number."""
-        return next(prediction for prediction in self._known_predictions() if prediction.active == self.recommended)
+        """The noise and the messages of `active`.
+
+        If that is not among the `predictions`, the noise and the messages per node are those of the nearest that is.
+        """
+        nearest = min(self.predictions, key=lambda prediction: abs(prediction.active - self.active))
+        return Prediction(self.active, nearest.noise, nearest.messages * (self.active / nearest.active))
 
     @property
     def lowest_noise(self) -> float:
         """The lowest predicted noise of any compared number."""
-        return min(prediction.noise for prediction in self._known_predictions())
+        return min(prediction.noise for prediction in self.predictions)
 
     @property
     def less_noisy(self) -> Prediction | None:
-        """The compared number with the lowest noise, if that is at most half of the recommended number's."""
-        lowest = min(self._known_predictions(), key=lambda prediction: prediction.noise)
+        """The compared number with the lowest noise, if that is at most half of the noise of `active`."""
+        lowest = min(self.predictions, key=lambda prediction: prediction.noise)
         return lowest if 2 * lowest.noise <= self.prediction.noise else None
 
     @property
     def gradients_saved(self) -> float:
-        """The share of the gradients that the recommendation saves, compared with all nodes active."""
-        return 1 - self.prediction.active / self.nodes
+        """The share of the gradients that `active` saves, compared with all nodes active."""
+        return 1 - self.active / self.nodes
 
     @property
     def messages_saved(self) -> float:
-        """The share of the messages that the recommendation saves, compared with all nodes active.
+        """The share of the messages that `active` saves, compared with all nodes active.
 
         If n is not among the `predictions`, its messages per node are taken from the largest number that is. The true
         share is then higher if the degree grows with the nodes.
         """
-        largest = self._known_predictions()[-1]
-        return 1 - self.prediction.messages / largest.messages * largest.active / self.nodes
+        messages = self.prediction.messages
+        largest = self.predictions[-1]
+        return 1 - messages / largest.messages * largest.active / self.nodes
 
     def __str__(self) -> str:
         return "\n".join(f"{label}: {text}" for label, text in self.lines())
-
-    def __repr__(self) -> str:
-        """Show the recommended number before the bound's, which is `active`."""
-        names = [each.name for each in fields(self) if each.repr and each.name != "recommended"]
-        values = [f"{name}={getattr(self, name)!r}" for name in ("recommended", *names)]
-        return f"{type(self).__name__}({', '.join(values)})"
 
     def lines(self) -> list[tuple[str, str]]:
         """Describe the result as pairs of a label and a text.
@@ -204,12 +205,10 @@ class ActiveNodes:
         search: try 1, 2, 4, 8 in one run, then 25; the bound picks 8 of these
         """
         bound = f"a bound of {self.bound:.4g} after {self.iterations} iterations (unit constants)"
-        lines = []
-        if self.recommended is not None:
-            lines.append(("recommended", f"{self.recommended} of {self.nodes} nodes active on {self.inner}"))
-        if self.predictions and self.less_noisy is not None:
+        lines = [("recommended", f"{self.active} of {self.nodes} nodes active on {self.inner}")]
+        if self.less_noisy is not None:
             lines.append(("noise", f"{self.less_noisy.active} active nodes would at least halve the remaining noise"))
-        lines.append(("paper's bound", f"{self.active} of {self.nodes} on {self.inner}, with {bound}"))
+        lines.append(("paper's bound", f"{self.bound_active} of {self.nodes} on {self.inner}, with {bound}"))
         if self.growth is not None:
             growth = f"the bound's k grows like {self.growth} and the bound falls like {self.rate}"
             lines.append(("growth", f"{growth}, while k < {self.nodes}"))
@@ -246,7 +245,7 @@ def best_inner_result(results: Sequence[ActiveNodes]) -> ActiveNodes:
     """
 
     def penalised_bound(result: ActiveNodes) -> float:
-        if result.active == result.nodes:
+        if result.bound_active == result.nodes:
             return result.bound
         return result.bound * BOUND_TIE_FACTOR
 
@@ -272,7 +271,7 @@ def cheapest_equal_result(results: Sequence[ActiveNodes]) -> ActiveNodes | None:
         for prediction in result.predictions:
             is_equal = prediction.noise <= chosen.lowest_noise + NOISE_TOLERANCE
             if result is not chosen and is_equal and prediction.messages < cheapest.prediction.messages:
-                cheapest = replace(result, recommended=prediction.active)
+                cheapest = replace(result, active=prediction.active)
     return None if cheapest is chosen else cheapest
 
 
@@ -286,7 +285,7 @@ def conclusion(found: Sequence[ActiveNodes]) -> str:
     best = best_inner_result(found)
     largest = int(best.counts[-1])
     on_inner = f"{best.nodes} nodes active on {best.inner}"
-    if best.active == largest:
+    if best.bound_active == largest:
         if max(best.left_out, default=0) > largest:
             return f"By the bound, {largest} of {on_inner} are best, but more were not compared"
         if largest == best.nodes:
@@ -294,7 +293,7 @@ def conclusion(found: Sequence[ActiveNodes]) -> str:
         return f"By the bound, keep the largest possible number, {largest} of {on_inner}"
     ratio = best.bound / float(best.bounds[-1])
     return (
-        f"By the bound, {best.active} of {on_inner} are best, "
+        f"By the bound, {best.bound_active} of {on_inner} are best, "
         f"with {ratio:.4g} times the bound of {largest} active nodes"
     )
 
@@ -318,26 +317,28 @@ def optimal_active_nodes(
     *,
     iterations: int,
     weights: WeightsLike | None = None,
-    smoothness: float = 1.0,
-    initial_gap: float = 1.0,
-    noise: float = 1.0,
-    heterogeneity: float = 1.0,
+    smoothness: float | None = None,
+    initial_gap: float | None = None,
+    noise: float | None = None,
+    heterogeneity: float | None = None,
     seed: int = 0,
 ) -> ActiveNodes:
     """Recommend a number of active nodes for TELEPORTATION, and find the number with the lowest bound.
 
     TELEPORTATION [1]_ trains on k of the n nodes in each iteration, and only these gossip.
 
-    The recommendation is the smallest k that leaves about as little gradient noise in the models as the best k. It
+    topokit's rule takes the smallest k that leaves about as little gradient noise in the models as the best k. It
     compares 1, 2, 3, 4, 6, 8, 12, ... 128 and 256, each rounded up to a size that exists and limited to n, and needs
-    none of the constants below. This rule is topokit's, and was fitted to small neural networks with tuned learning
-    rates. If only noise limits your loss, more nodes can still lower it.
+    none of the constants below. It was fitted to small neural networks with tuned learning rates.
 
-    The paper's bound is a worst case, and its k can be far too small. It is computed for every k up to n for which the
-    inner topology exists. Closed forms or Fourier modes are used for ring, torus, complete, exponential, hypercube,
-    one-peer exponential and all exact families. For other families the matrices are built, for as many k as fit in a
-    few seconds. A learned graph takes seconds for each k, so only the powers of two and n are compared, up to 128. The
-    result's ``notes`` say which k were skipped.
+    If you pass any of the four constants, the recommendation is the larger of the rule's k and that of the paper's
+    bound. The bound then shows when noise limits your loss so much that more nodes pay. It is a worst case, so a
+    smaller k is not used. Constants that you omit count as 1.
+
+    The bound is computed for every k up to n for which the inner topology exists. Closed forms or Fourier modes are
+    used for ring, torus, complete, exponential, hypercube, one-peer exponential and all exact families. For other
+    families the matrices are built, for as many k as fit in a few seconds. A learned graph takes seconds for each k, so
+    only the powers of two and n are compared, up to 128. The result's ``notes`` say which k were skipped.
 
     Parameters
     ----------
@@ -351,13 +352,13 @@ def optimal_active_nodes(
         The number T of training iterations.
     weights : str or function, optional
         The weights of the inner graph, as in `topokit.design`.
-    smoothness : float, default 1.0
+    smoothness : float, optional
         The Lipschitz constant L of the gradient.
-    initial_gap : float, default 1.0
+    initial_gap : float, optional
         The initial loss above the minimum, r0 = f(x0) - f*.
-    noise : float, default 1.0
+    noise : float, optional
         The standard deviation sigma of the gradients within a node.
-    heterogeneity : float, default 1.0
+    heterogeneity : float, optional
         The standard deviation zeta of the gradients between nodes.
     seed : int, default 0
         Seed for random inner graphs.
@@ -365,8 +366,8 @@ def optimal_active_nodes(
     Returns
     -------
     ActiveNodes
-        Its ``recommended`` is the number to train with. ``active`` is the k with the lowest bound, or n if the bound
-        for n is at most 1.25 times the lowest. ``counts`` and ``bounds`` hold every k that was compared and its bound.
+        Its ``active``, also called ``recommended``, is the number to train with. ``bound_active`` is the bound's k.
+        ``counts`` and ``bounds`` hold every k that was compared and its bound.
 
     Raises
     ------
@@ -386,12 +387,14 @@ def optimal_active_nodes(
 
     Examples
     --------
-    >>> optimal_active_nodes(100, "ring", iterations=1000).recommended
+    >>> optimal_active_nodes(100, "ring", iterations=1000).active
     48
     >>> found = optimal_active_nodes(1000, "ring", iterations=10**7, heterogeneity=0)
-    >>> found.active, found.closed_form, found.growth
+    >>> found.bound_active, found.closed_form, found.growth
     (18, 26, 'T^(1/7)')
     """
+    constants = (smoothness, initial_gap, noise, heterogeneity)
+    smoothness, initial_gap, noise, heterogeneity = (1.0 if value is None else value for value in constants)
     must_be_positive = {
         "the number of nodes": nodes,
         "the number of iterations": iterations,
@@ -430,8 +433,13 @@ def optimal_active_nodes(
     plan = CandidatePlan(together, alone=nodes if nodes in bound_by_count else None)
     planned_bounds = {k: bound_by_count[k] for k in (*together, nodes) if k in bound_by_count}
     predictions = predict_noise({k: times[k - 1] for k in candidate_counts(counts.tolist())}, build, iterations)
+    active = fewest_with_low_noise(predictions)
+    if any(value is not None for value in constants):
+        active = max(active, best_count)
     return ActiveNodes(
-        active=best_count,
+        active=active,
+        predictions=predictions,
+        bound_active=best_count,
         bound=bound_by_count[best_count],
         nodes=nodes,
         inner=topology.name,
@@ -447,8 +455,6 @@ def optimal_active_nodes(
         candidate=_best_active_count(planned_bounds, nodes),
         weights=None if weights is None else find_weighting(weights).name,
         refusal=_describe_build_errors(errors),
-        recommended=fewest_with_low_noise(predictions),
-        predictions=predictions,
     )
 
 

@@ -93,7 +93,7 @@ def test_optimal_active_nodes_grow_with_the_iterations(name, power, rate):
 @pytest.mark.parametrize("nodes", [32, 64, 128])
 def test_all_nodes_stay_active_if_fewer_are_only_slightly_better(nodes):
     found = optimal_active_nodes(nodes, "exponential", iterations=10**5)
-    assert found.counts[found.bounds.argmin()] < found.active == nodes
+    assert found.counts[found.bounds.argmin()] < found.bound_active == nodes
 
 
 def test_sizes_without_an_inner_topology_are_skipped():
@@ -128,4 +128,4 @@ def test_invalid_arguments_are_refused(arguments, options, message):
 def test_an_optimum_among_the_candidates_is_the_chosen_candidate(inner):
     found = optimal_active_nodes(100, inner, iterations=10_000)
     assert found.counts[found.bounds.argmin()] < 100  # all nodes win only by the factor of 1.25
-    assert found.active == found.candidate == 100
+    assert found.bound_active == found.candidate == 100

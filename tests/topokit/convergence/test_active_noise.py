@@ -44,10 +44,19 @@ def test_the_recommendation_is_the_fewest_nodes_near_the_lowest_noise(inner, wei
     assert max(noise) == result.counts[-1]
 
 
-def test_a_longer_run_gets_more_nodes_and_the_constants_change_nothing():
+def test_a_longer_run_gets_more_nodes():
     short, long = (optimal_active_nodes(64, iterations=steps).recommended for steps in (30, 1000))
     assert 3 < short < long
-    assert optimal_active_nodes(64, iterations=30, noise=50, smoothness=3).recommended == short
+
+
+def test_the_bound_can_only_raise_the_number_and_only_with_constants():
+    assert optimal_active_nodes(64, iterations=30, noise=1).active == optimal_active_nodes(64, iterations=30).active
+    # On the complete graph, the noise is one over the active nodes, and k nodes send k^2 messages.
+    unknown = optimal_active_nodes(256, "complete", iterations=1000)
+    noisy = optimal_active_nodes(256, "complete", iterations=1000, noise=10)
+    assert (unknown.active, unknown.bound_active) == (96, 256)
+    assert (noisy.active, noisy.recommended, noisy.rule_active) == (256, 256, 96)
+    assert (noisy.gradients_saved, noisy.prediction.messages) == (0, 256**2)
 
 
 @pytest.mark.integration
@@ -94,6 +103,6 @@ def test_the_plot_shows_the_noise_the_bound_and_the_measured_losses():
     assert noise.lines[0].get_xydata().tolist() == [[one.active, one.noise] for one in result.predictions]
     assert bound.lines[0].get_xydata().tolist() == [[k, result.bounds[k - 1]] for k in (1, 2, 3, 4, 6)]
     assert measured.lines[0].get_xydata().tolist() == [[1, 0.9], [4, 0.5], [6, 0.6]]
-    assert [axes.collections[0].get_offsets()[0, 0] for axes in panels] == [result.recommended, result.active, 4]
+    assert [axes.collections[0].get_offsets()[0, 0] for axes in panels] == [result.active, result.bound_active, 4]
     with pytest.raises(InputError, match="one dictionary for each result"):
         plot_active_nodes([result, result], {1: 0.9})

@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import topokit
 from topokit.errors import count
-from topokit.system.sizes import ACTIVE_NODE_CHOICE_LIMIT
 from topokit.text.commands import command_line
 from topokit_cli.commands.active_nodes.prediction import PredictionResult
-from topokit_cli.commands.active_nodes.search import Trial, TrialsResult, lowest_losses, run_trials
+from topokit_cli.commands.active_nodes.search import Trial, TrialsResult, lowest_losses, problem_constants, run_trials
 from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.options.formats import ScheduleFormat
 from topokit_cli.options.shared import PLOT, WEIGHTS, argument, option, refuse
@@ -125,9 +124,9 @@ def active_nodes(
 
     TELEPORTATION trains on only some of the N nodes in each step. The command recommends the fewest that are predicted
     to train a neural network about as well as the best number, and says if more would at least halve the remaining
-    noise. If you pass any of the constants L, R, SIGMA and ZETA, the paper's bound decides instead, with the others set
-    to 1. With --search, the command trains with 1, 2, 4, ... and N active nodes, and with the recommended number. It
-    picks the number with the lowest validation loss.
+    noise. If you pass any of the constants L, R, SIGMA and ZETA, the others are set to 1, and the paper's bound decides
+    if it asks for more nodes. With --search, the command trains with 1, 2, 4, ... and N active nodes, and with the
+    recommended number. It picks the number with the lowest validation loss.
 
     Among several topologies, it chooses the one with the lowest noise, and offers a cheaper one with a higher loss.
 
@@ -205,12 +204,7 @@ def _add_problem_constants(
     request: ActiveNodesOptions, known_constants: Mapping[str, float], task: Mapping[str, Any]
 ) -> dict[str, float]:
     """Add the problem's constants to those that the user passed."""
-    config = TrainConfig(seed=request.seeds[0], **task)
-    ACTIVE_NODE_CHOICE_LIMIT.check(request.nodes)
-    from topokit_trainer.runner.problems.loading import load_problem
-
-    problem, _ = load_problem(config, topokit.design("teleportation", request.nodes, active=[1], seed=config.seed))
-    constants = {**problem.constants(request.nodes), **known_constants}
+    constants = {**problem_constants(request.nodes, TrainConfig(seed=request.seeds[0], **task)), **known_constants}
     words = [f"{option_flag(name)} {value:.4g}" for name, value in constants.items()]
     out.note(f"The bound uses {' '.join(words)}. A problem's noise and heterogeneity are those at its optimum.")
     return constants
@@ -231,7 +225,7 @@ def _choose_without_training(
     constants = _add_problem_constants(request, passed_constants, problem) if problem else passed_constants
     result = PredictionResult(
         _predict(request, request.inner_names or DEFAULT_BOUND_TOPOLOGIES, constants),
-        bound_decides=bool(passed_constants),
+        has_constants=bool(constants),
         has_problem=bool(problem),
         missing_flags=[option_flag(f.name) for f in fields(BoundConstants) if f.name not in constants],
         design_command=partial(_design_command, request),
@@ -241,9 +235,9 @@ def _choose_without_training(
     result.note_caveats()
     if request.form.out is not None:
         reason = "the bound's number" if result.bound_decides else "the recommended number"
-        _save_schedule(request, inner, result.active, reason, {**constants, "bound_decides": result.bound_decides})
+        _save_schedule(request, inner, result.chosen.active, reason, constants)
     elif request.form.is_brief:
-        out.advise("Save it", _design_command(request, inner, result.active))
+        out.advise("Save it", _design_command(request, inner, result.chosen.active))
     if request.plot is not None:
         from topokit.pictures import plot_active_nodes
 

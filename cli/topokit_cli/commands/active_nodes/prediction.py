@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import join_with_and
@@ -24,7 +24,7 @@ class PredictionResult(Result):
     """The recommended number of active nodes and that of the bound, for each inner topology."""
 
     optima: Sequence[ActiveNodes]
-    bound_decides: bool  # whether the user passed constants of the bound
+    has_constants: bool  # whether any constant of the bound is known
     has_problem: bool  # whether the task is a convex problem, to which the rule was not fitted
     missing_flags: Sequence[str]  # the bound's unknown constants
     design_command: Callable[[str, int], str]  # creates the schedule of an inner topology and a number
@@ -32,16 +32,14 @@ class PredictionResult(Result):
     @property
     def chosen(self) -> ActiveNodes:
         """The result of the best inner topology."""
-        from topokit.topologies.active_nodes import best_inner_result, recommended_inner_result
+        from topokit.topologies.active_nodes import recommended_inner_result
 
-        if self.bound_decides:
-            return best_inner_result(self.optima)
         return recommended_inner_result(self.optima)
 
     @property
-    def active(self) -> int:
-        """The number of active nodes that is the answer."""
-        return self.chosen.active if self.bound_decides else self.chosen.prediction.active
+    def bound_decides(self) -> bool:
+        """Whether the bound has raised the number of topokit's rule."""
+        return self.chosen.active > self.chosen.rule_active
 
     @property
     def cheapest(self) -> ActiveNodes | None:
@@ -58,7 +56,7 @@ class PredictionResult(Result):
             basis = "Starting point"
         else:
             basis = "Recommended"
-        return f"{basis}: {self.active} of {self.chosen.nodes} nodes active on {self.chosen.inner}."
+        return f"{basis}: {self.chosen.active} of {self.chosen.nodes} nodes active on {self.chosen.inner}."
 
     @property
     def report_has_headline(self) -> bool:
@@ -75,14 +73,15 @@ class PredictionResult(Result):
         candidate = values.pop("candidate")
         cheapest = self.cheapest
         return {
-            "recommended": optimum.recommended,
             **values,
+            "recommended": optimum.recommended,
+            "rule_active": optimum.rule_active,
             "gradients_saved": optimum.gradients_saved,
             "messages_saved": optimum.messages_saved,
             "search": plan | {"candidate": candidate},
             "basis": "starting point" if self.missing_flags else "bound",
-            "chosen": self.active if optimum is self.chosen else None,
-            "cheapest": cheapest.recommended if cheapest and cheapest.inner == optimum.inner else None,
+            "chosen": self.chosen.active if optimum is self.chosen else None,
+            "cheapest": cheapest.active if cheapest and cheapest.inner == optimum.inner else None,
         }
 
     def print_report(self) -> None:
@@ -98,7 +97,7 @@ class PredictionResult(Result):
         rows = [_row_of_bound(optimum) for optimum in self.optima]
         out.table(list(rows[0]), [list(row.values()) for row in rows])
         out.text()
-        command = self.design_command(self.chosen.inner, self.active)
+        command = self.design_command(self.chosen.inner, self.chosen.active)
         # A terminal wraps an indented command so that it still runs.
         out.text(f"  {command}" if out.terminal else command)
 
@@ -123,13 +122,13 @@ class PredictionResult(Result):
 
     def _print_cheapest(self) -> None:
         cheapest = self.cheapest
-        if cheapest is None or cheapest.recommended is None:
+        if cheapest is None:
             return
         out.text(
-            f"For fewer bytes, {cheapest.inner} with {cheapest.recommended} active sends only "
+            f"For fewer bytes, {cheapest.inner} with {cheapest.active} active sends only "
             f"{cheapest.prediction.messages:.0f} messages per step. Expect a higher loss."
         )
-        out.text(f"  {self.design_command(cheapest.inner, cheapest.recommended)}")
+        out.text(f"  {self.design_command(cheapest.inner, cheapest.active)}")
 
     def _table_row(self, optimum: ActiveNodes) -> dict[str, object]:
         """Return a topology's row. The number that decides comes first."""
@@ -137,17 +136,17 @@ class PredictionResult(Result):
         if self.bound_decides:
             return {
                 "topology": optimum.inner,
-                "paper's bound": optimum.active,
+                "paper's bound": optimum.bound_active,
                 "squared gradient": optimum.bound,
-                "topokit's rule": optimum.recommended,
-                "": f"the bound's {self.active} is chosen" if is_chosen else "",
+                "topokit's rule": optimum.rule_active,
+                "": f"the bound's {self.chosen.active} is chosen" if is_chosen else "",
             }
         return {
             "topology": optimum.inner,
-            "topokit's rule": optimum.recommended,
+            "topokit's rule": optimum.rule_active,
             "": "chosen" if is_chosen else "",  # at the end, it would seem to mark the bound's number
-            "messages per step": round(optimum.prediction.messages),
-            "paper's bound": optimum.active,
+            "messages per step": round(replace(optimum, active=optimum.rule_active).prediction.messages),
+            "paper's bound": optimum.bound_active,
         }
 
     def note_caveats(self) -> None:
@@ -163,6 +162,10 @@ class PredictionResult(Result):
 
     def _note_rule(self) -> None:
         out.note(RULE_NOTE)
+        if self.has_constants:
+            out.note(
+                "The paper's bound decides only if it asks for more nodes, because its number can be far too small."
+            )
         less_noisy = self.chosen.less_noisy
         if less_noisy is not None:
             out.note(
@@ -176,21 +179,18 @@ class PredictionResult(Result):
         from topokit.topologies.active_nodes import BOUND_TIE_FACTOR
 
         best = self.chosen
-        rivals = [optimum for optimum in self.optima if optimum.inner != "complete"]
-        if best.active == best.nodes and any(rival.bounds.min() < best.bound for rival in rivals):
+        if best.bounds.min() < best.bound:
             out.note(
                 f"All {best.nodes} nodes are preferred: their bound is at most {BOUND_TIE_FACTOR} times that of fewer "
                 "nodes, which counts as equal because the bound omits constant factors."
             )
         if self.missing_flags:
             out.note(f"This starting point comes from the bound with {join_with_and(self.missing_flags)} set to 1.")
-        out.note("The paper's bound on the squared gradient decides, because you passed its constants.")
-        if best.active < best.prediction.active:
-            out.note("The bound can favour far fewer active nodes than training does.")
+        out.note(f"The paper's bound decides, because it asks for more than the {best.rule_active} of topokit's rule.")
 
 
 def _describe_savings(result: ActiveNodes) -> str:
-    if result.recommended == result.nodes:
+    if result.active == result.nodes:
         return f"The next smaller candidate, {result.predictions[-2].active}, is predicted to train worse."
     gradients = f"{_format_share(result.gradients_saved)} of the gradients"
     if result.nodes not in (result.counts[-1], *result.left_out):  # the topology does not exist for all nodes
@@ -212,8 +212,8 @@ def _describe_savings(result: ActiveNodes) -> str:
 def _row_of_bound(result: ActiveNodes) -> dict[str, object]:
     return {
         "topology": result.inner,
-        "recommended": result.recommended,
-        "bound's number": result.active,
+        "recommended": result.active,
+        "bound's number": result.bound_active,
         "bound": result.bound,
         "its number grows like": result.growth,
         "it falls like": result.rate,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import cache
 from math import inf
 from statistics import fmean, stdev
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import topokit
 from topokit.errors import InputError, count, join_with_and
+from topokit.system.sizes import ACTIVE_NODE_CHOICE_LIMIT
 from topokit.text.tables import Mean
 from topokit_cli.commands.train.sweep import merge_method_settings
 from topokit_cli.options.shared import refuse
@@ -148,9 +149,10 @@ def run_trials(
         batch = _reduced_batch_option(nodes, configs[0])
     if configs[0].problem and "lr" not in options:
         tasks = [tasks[0] | {"lr": _default_learning_rate(nodes, configs[0])}]
+    constants = problem_constants(nodes, replace(configs[0], seed=seeds[0])) if configs[0].problem else {}
     outcomes = []
     for topology in inner:
-        recommended = _recommended_number(nodes, topology, options["steps"], seeds[0])
+        recommended = _recommended_number(nodes, topology, options["steps"], seeds[0], constants)
         outcomes += [_run_trial(nodes, topology, task | batch, seeds, recommended) for task in tasks]
     trials = [trial for trial in outcomes if trial is not None]
     if not trials:
@@ -158,14 +160,27 @@ def run_trials(
     return sorted(trials, key=_trial_sort_key)
 
 
-def _recommended_number(nodes: int, inner: InnerTopology, steps: int, seed: int) -> int | None:
+def problem_constants(nodes: int, config: TrainConfig) -> dict[str, float]:
+    """Return the constants of the bound that a convex problem knows."""
+    ACTIVE_NODE_CHOICE_LIMIT.check(nodes)
+    from topokit_trainer.runner.problems.loading import load_problem
+
+    problem, _ = load_problem(config, topokit.design("teleportation", nodes, active=[1], seed=config.seed))
+    return problem.constants(nodes)
+
+
+def _recommended_number(
+    nodes: int, inner: InnerTopology, steps: int, seed: int, constants: Mapping[str, Any]
+) -> int | None:
     """Return the number of active nodes that the command recommends without ``--search``, if there is one."""
     out.status(f"comparing numbers of active nodes on {inner.name}")
     try:
-        result = topokit.optimal_active_nodes(nodes, inner.topology, iterations=steps, weights=inner.weights, seed=seed)
+        result = topokit.optimal_active_nodes(
+            nodes, inner.topology, iterations=steps, weights=inner.weights, seed=seed, **constants
+        )
     except InputError:  # the search itself says if it cannot use the topology either
         return None
-    return result.recommended
+    return result.active
 
 
 def _trial_sort_key(trial: Trial) -> tuple[int, float]:
