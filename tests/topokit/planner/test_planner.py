@@ -144,7 +144,7 @@ def test_auto_needs_about_the_steps_of_frequent_averaging_if_the_data_differs():
 def test_a_round_that_hides_costs_no_time():
     found = plan(8, network=Network.uniform(8, "5Gbit/s"), **TASK)
     hidden = next(one for one in found.plans if one.options.get("order") == "awc")
-    assert hidden.step_seconds == found.compute_seconds == 0.2
+    assert (hidden.step_seconds, found.compute_seconds) == pytest.approx((0.2, 0.2))
 
 
 def test_gossip_in_8_bits_sends_a_quarter_and_waits_for_its_codec():
