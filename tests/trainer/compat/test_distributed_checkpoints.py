@@ -92,7 +92,7 @@ def test_the_unchanged_script_resumes_a_released_file_or_fails(found, stored, re
             assert REFUSED[name] in result
         else:
             assert_continues(result, read(stored[release] / f"{rank}.json")[name], name, close)
-            assert [ADVICE in warning for warning in warnings] == [True] * (name == "buffer")
+            assert warnings == []
 
 
 @pytest.mark.parametrize(("name", "how"), WITH_FIXED_KEYS)

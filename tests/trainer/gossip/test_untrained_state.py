@@ -121,10 +121,10 @@ def test_a_base_model_that_changes_is_reported_and_not_sent():
 
 
 @pytest.mark.slow
-def test_a_buffer_of_unequal_shapes_stays_and_is_named():
+def test_a_buffer_of_unequal_shapes_stays():
     for rank, ((state, length), told) in enumerate(found("with_growing_buffer")):
         assert (state, length) == ({3}, 1 + 3 * (rank % 3 + 1))
-        assert any("ranks differ in the shape of table" in warning for warning in told)
+        assert not any("table" in warning for warning in told)
 
 
 @pytest.mark.slow

@@ -6,7 +6,6 @@ from functools import partial
 import pytest
 import torch
 
-from topokit_trainer.common.parameters.caches import CacheFinder
 from topokit_trainer.elastic import ElasticMixer
 
 from support.cases.cached_models import Cached
@@ -45,16 +44,3 @@ def test_a_site_restores_unsaved_state_but_no_cache(saved_after, loaded_after):
     mixer.load_state_dict(state)
     assert second.counter == 3
     assert second[0].factor_for(loaded_after) == Cached().factor_for(loaded_after)
-
-
-def test_flags_and_equal_numbers_mark_no_cache():
-    model = Cached()
-    model.shape = (2, 3)
-    finder = CacheFinder(model)
-    model.eval()
-    model.hook_name = "validation_step"
-    model.shape = torch.Size([2, 3])
-    model.cached_for = 1.0
-    assert finder.caches() == set()
-    model.shape = (2, 4)
-    assert finder.caches() == {model.factor, model.original}

@@ -14,8 +14,6 @@ from typing import Any
 import torch
 
 from topokit.errors import InputError, join_with_and
-from topokit_trainer.common.messages import warn
-from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import EVERY
 from topokit_trainer.mixer.state_keys import unfilled
@@ -100,12 +98,6 @@ def complete_partial_state(excerpt: dict[str, Any], replica: Replica) -> dict[st
         raise InputError(partial_load_advice(f"the entry {missing!r}"))
     if "followed" not in excerpt:
         return excerpt
-    if excerpt["steps"] and replica.untrained.names(Kind.MOVING_AVERAGE, Kind.FOLLOWED):
-        warn(
-            partial_load_advice(
-                "its record of the buffers and frozen parameters that have changed, which matters only if any do"
-            )
-        )
     changes = EMPTY_CHANGE_RECORD | {"first round": excerpt["steps"] // replica.settings.steps_per_round}
     return excerpt | {"followed": excerpt["followed"] | {"changes": changes}}
 

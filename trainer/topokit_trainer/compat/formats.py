@@ -9,7 +9,7 @@
 0.9.0   `GossipMixer` states without the number of their process
 0.10.0  drift corrections without their scale and gain
 0.12.0  `GossipMixer` states with only the hash and the name of their schedule
-0.16.0  `GossipMixer` states of version 2; elastic checkpoints without a version
+0.16.0  `GossipMixer` states of version 2; elastic checkpoints without a version; no attributes with unsaved buffers
 ======  ================================================================================================================
 
 Each row names the last release that wrote such files. Their runs continue with today's arithmetic and trees. A field
@@ -34,6 +34,7 @@ from topokit.schedule.recipe import recipe_of, with_recipe
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
+from topokit_trainer.common.parameters.rows import real_values, writable_view
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.released_schedules import as_designed_by_old_release
@@ -61,7 +62,7 @@ RENAMED_VERSION_1_SETTINGS = {
 
 
 def upgrade_gossip_state(
-    state: dict[str, Any], schedule: Schedule | None, settings: Settings, world: World
+    state: dict[str, Any], schedule: Schedule | None, replica: Replica, world: World
 ) -> dict[str, Any]:
     """Convert the state for a `GossipMixer` with these arguments. Its entry ``"outer"`` needs `upgrade_outer_state`."""
     version = state.get("version", 1)
@@ -72,6 +73,8 @@ def upgrade_gossip_state(
     if version == 1:
         state = _upgrade_version_1(state)
     state = {"schedule file": None, "shrinks hubs": False} | with_node_and_process(state, world)
+    state["unsaved buffers"] = replica.unsaved.state_dict()  # they stay as the script has set them
+    settings = replica.settings
     state["settings"] = {"correct_drift": False, "rounds_per_step": 1} | state["settings"]
     if settings.split_batch:
         state["split"] = _upgrade_split(state, world.size)
@@ -202,6 +205,7 @@ def upgrade_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own
         description = checkpoint["description"]
         settings = _replace_refused_topology(description["settings"], replica.settings, own)
         checkpoint = checkpoint | {"description": description | {"settings": settings}}
+        checkpoint["extra"] = _upgrade_unsaved_buffers(checkpoint["extra"], replica)
         return _drop_old_quantized_hashes(upgrade_split_plan(checkpoint), replica, own)
     assert replica.tensors.model is not None
     assert replica.outer is not None
@@ -311,7 +315,20 @@ def _move_unsaved_buffers(checkpoint: dict[str, Any], replica: Replica) -> None:
     saved = [values[buffer] for buffer in replica.tensors.named_buffers(saved=True).values()]
     unsaved = {name: values[buffer] for name, buffer in replica.tensors.named_buffers(saved=False).items()}
     checkpoint["model"] = [*checkpoint["model"][:stacks], *saved]
-    checkpoint["extra"] = checkpoint["extra"] | unsaved
+    checkpoint["extra"] = _upgrade_unsaved_buffers(checkpoint["extra"] | unsaved, replica)
+
+
+def _upgrade_unsaved_buffers(extra: dict[str, Any], replica: Replica) -> dict[str, Any]:
+    """Convert the entry ``"extra"``, which had each unsaved buffer under its name, without its module's attributes."""
+    extra = dict(extra)
+    changes: dict[str, Any] = {}
+    for name, buffer in replica.tensors.named_buffers(saved=False).items():
+        values = extra.pop(name, None)
+        if isinstance(values, Tensor) and values.shape == writable_view(real_values(buffer)).shape:
+            path, _, attribute = name.rpartition(".")
+            change = changes.setdefault(path, {"written": {}, "replaced": {}, "attributes": {}})
+            change["written"][attribute] = torch.view_as_complex(values) if buffer.is_complex() else values
+    return extra | {"unsaved buffers": changes}
 
 
 class _FinishedWeightAveraging(Averaging):

@@ -195,7 +195,7 @@ class SiteGroup(Group):
 
     def _note_initial_buffers(self) -> None:
         if not self.state.history:
-            self._replica.initial_buffers = self._replica.unsaved_fingerprints()
+            self._replica.note_initial_buffers()
 
     def leave(self, error: BaseException | None) -> None:
         """Leave the run at the next quorum. Peers receive this site's last steps, or the `error`."""

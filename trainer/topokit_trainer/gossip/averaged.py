@@ -18,7 +18,6 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import column_slices, node_mean
 from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.outer.differences import average_differences_, compressor_for_mean
-from topokit_trainer.common.parameters.caches import CacheFinder
 from topokit_trainer.common.parameters.rows import ParameterRows, real_values
 from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
@@ -26,7 +25,6 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.broadcast import broadcast_differing, find_differing_tensors
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.description import form_of
-from topokit_trainer.mixer.fingerprints import plain_tensors
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.untrained import UntrainedState, has_nan
 
@@ -77,10 +75,10 @@ def averaged(
         late = [name for name in to_copy if replica.untrained.kind(name) is Kind.FOLLOWED]
         _warn_of_late_buffers(late, world.process_of(source))
 
-    to_restore = _state_to_restore(replica, state, is_broken=bool(weight and not share_of_state))
+    to_restore = list(state.values()) if share_of_state or not weight else []
     if own_share or not weight:
         to_restore += stacks
-    with _restore_on_exit(to_restore, rows, CacheFinder(replica.tensors.model)):
+    with _restore_on_exit(to_restore, rows):
         with torch.no_grad():
             if _can_average_differences(replica, world, own_share, exact):
                 _average_differences(replica, engine, schedule, own_share)
@@ -110,29 +108,16 @@ def _freshness(missed_steps: int) -> float:
     return max(STATISTICS_DECAY**missed_steps, 1e-9)  # a weight of 0 would mean that they are not finite
 
 
-def _state_to_restore(replica: Replica, differing: dict[str, Tensor], *, is_broken: bool) -> list[Tensor]:
-    """Return the buffers and the `differing` state, but leave out that state if NaN or Inf has broken it."""
-    tensors = [*plain_tensors(replica.tensors.buffers()), *differing.values()]
-    if not is_broken:
-        return tensors
-    broken = {x.data_ptr() for x in differing.values()}
-    return [x for x in tensors if x.data_ptr() not in broken]
-
-
 @contextmanager
-def _restore_on_exit(tensors: Sequence[Tensor], rows: ParameterRows, finder: CacheFinder) -> Iterator[None]:
-    """On exit, give the tensors their present values again, except for caches, and write the rows to the model."""
+def _restore_on_exit(tensors: Sequence[Tensor], rows: ParameterRows) -> Iterator[None]:
+    """On exit, give the tensors their present values again, and write the rows to the model."""
     own = [tensor.clone() for tensor in tensors]
     try:
         yield
     finally:
-        caches = {cache.data_ptr() for cache in plain_tensors(finder.caches())}
         with torch.no_grad():
             for tensor, value in zip(tensors, own, strict=True):
-                # An evaluation in inference mode may have created a buffer, which cannot be written outside that mode.
-                is_read_only = tensor.is_inference() and not torch.is_inference_mode_enabled()
-                if tensor.data_ptr() not in caches and not is_read_only:
-                    tensor.copy_(value)
+                tensor.copy_(value)
             rows.scatter()
 
 
@@ -165,13 +150,8 @@ def _state_differing_across_ranks(world: World, untrained: UntrainedState) -> di
     forms = {name: form_of(x) for name, x in state.items()}
     forms_hash = short_hash(repr(list(forms.values())))  # without the names: ranks may name their layers differently
     if len(set(world.gather(forms_hash))) > 1:
-        everyone = world.gather(forms)
+        everyone = world.gather(forms)  # a buffer that has grown unequally has no mean, so each rank keeps its own
         state = {name: state[name] for name in everyone[0] if len({theirs.get(name) for theirs in everyone}) == 1}
-        if unequal := [name for name in forms if name not in state]:
-            warn(
-                f"ranks differ in the shape of {join_with_and(unequal, MAX_LISTED_TENSORS)}, "
-                "so each keeps its own in the averaged model"
-            )
     names = list(state)
     return {names[index]: state[names[index]] for index in find_differing_tensors(world, list(state.values()))}
 

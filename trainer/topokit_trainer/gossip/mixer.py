@@ -498,7 +498,8 @@ class GossipMixer(Mixer[FixedGroup]):
         if self._checkpoints is not None:
             saved_with = self._checkpoints.state_dict()
         identity = {"rank": self._group.world.rank, "process": self.rank}  # "rank" is the number of the node
-        return self._state_format.pack(self._group.state_dict() | identity | {"saved with": saved_with})
+        of_model = {"saved with": saved_with, "unsaved buffers": self._replica.unsaved.state_dict()}
+        return self._state_format.pack(self._group.state_dict() | identity | of_model)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this rank's result of `state_dict`. Load the model after creating the mixer, before or after this.
@@ -520,6 +521,7 @@ class GossipMixer(Mixer[FixedGroup]):
         if refusal := self._group.node_mismatch_message(state):
             raise InputError(refusal)
         super().load_state_dict(state)
+        self._replica.unsaved.load_state_dict(state["unsaved buffers"])
         self.schedule = self._group.schedule  # a state may bring its own rounds
         share = self._group.share
         averages_gradients = share is not None and share.sync.is_on

@@ -104,7 +104,7 @@ class StateFormat:
             whole = flattened.complete_partial_state(whole, self._replica)
         else:
             whole = flattened.restore_empty_dicts(whole)
-        return formats.upgrade_gossip_state(whole, schedule, self._settings, world)
+        return formats.upgrade_gossip_state(whole, schedule, self._replica, world)
 
     def require_saved_messages(self, steps: int) -> None:
         """Refuse to continue an overlapped round whose messages were left in the file."""

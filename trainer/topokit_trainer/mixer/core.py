@@ -15,6 +15,7 @@ from torch import nn
 from topokit.errors import InputError
 from topokit.network import strategies
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.buffers import restoring_buffers
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, with_separate_tensors, write_state_dict
 from topokit_trainer.mixer.checks.clamped_weights import ClampedWeights
 from topokit_trainer.mixer.checks.undone_rounds import UndoneRounds
@@ -171,7 +172,8 @@ class Mixer(Generic[G]):
         """Replace the model by the mean of all models inside the block, and restore it afterwards.
 
         BatchNorm's statistics and a moving average of the weights are averaged too. Other buffers and frozen parameters
-        that change, such as a codebook, have the values of one replica, as with DistributedDataParallel.
+        that change, such as a codebook, have the values of one replica, as with DistributedDataParallel. If the block
+        changes a module's buffers, they are restored too, together with that module's plain attributes.
 
         All fixed ranks must enter the block. A rank that has taken fewer steps first takes part in up to ten missed
         rounds (or steps, with ``rounds_per_step``), with a warning; see `GossipMixer.join`.
@@ -204,7 +206,7 @@ class Mixer(Generic[G]):
         >>> with GossipMixer(model, "ring").averaged():
         ...     outputs = model(torch.ones(1, 4))
         """
-        with self._averaged(exact=exact, final=False):
+        with self._averaged(exact=exact, final=False), restoring_buffers(self._replica.tensors.model):
             yield
 
     @contextmanager

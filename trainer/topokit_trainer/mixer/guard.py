@@ -7,7 +7,6 @@ from dataclasses import asdict
 from math import sqrt
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -15,9 +14,9 @@ from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.finite import ROUNDS_UNTIL_SECOND_WARNING, finite_rows
 from topokit_trainer.common.outer import OuterSteps
-from topokit_trainer.common.parameters.rows import real_values, writable_view
+from topokit_trainer.common.parameters.buffers import BufferSnapshot
 from topokit_trainer.common.parameters.untrained import Kind
-from topokit_trainer.mixer.explosions import FACTOR, Update, UpdateHistory
+from topokit_trainer.mixer.explosions import Update, UpdateHistory
 from topokit_trainer.mixer.replica import Replica
 
 
@@ -45,9 +44,8 @@ class Guard:
         self._total = total
         self._optimizers = optimizers
         self._history = UpdateHistory()
-        self._good_buffers: dict[str, Tensor] = {}
-        self._cache_names: set[str] = set()
-        self._good_others: dict[str, Tensor] = {}  # frozen parameters and integer buffers that change
+        self._good_buffers = BufferSnapshot()
+        self._good_frozen: dict[str, Tensor] = {}  # the frozen parameters that change
 
     @property
     def _outer(self) -> OuterSteps:
@@ -78,7 +76,8 @@ class Guard:
         self._outer.wait_for_device()
         self._outer.undo_update(self._replica.stacks(), row=0)
         self._replica.write_back()
-        self._restore_buffers()
+        self._good_buffers.restore()
+        self._replica.untrained.write(self._good_frozen)
         self._replica.training.reset_optimizers(self._optimizers)
         self.streak += 1
         if self.streak in (1, ROUNDS_UNTIL_SECOND_WARNING):
@@ -89,25 +88,9 @@ class Guard:
             )
             warn(f"{problem}{again}; it returns to its last outer step, and its optimizer is reset")
 
-    # Buffers and frozen parameters that change, such as BatchNorm's statistics, are spoilt with the parameters.
-
-    def _buffers(self) -> dict[str, Tensor]:
-        """Return views of the dense floating-point buffers."""
-        tensors = self._replica.tensors
-        named = tensors.named_buffers(saved=True) | tensors.named_buffers(saved=False)
-        floating = {name: x for name, x in named.items() if x.is_floating_point() and x.layout == torch.strided}
-        return {name: writable_view(real_values(x)) for name, x in floating.items()}
-
-    def _note_caches(self) -> None:
-        tensors = self._replica.tensors
-        caches = tensors.cache_finder.caches()
-        self._cache_names.update(name for name, x in tensors.named_buffers(saved=False).items() if x in caches)
-
     def remember_buffers(self) -> None:
         """Copy the state that is not trained to the CPU, to restore it if the next update is discarded."""
-        self._note_caches()
-        buffers = self._buffers()
-        self._good_buffers = dict(zip(buffers, copies_on_cpu(list(buffers.values())), strict=True))
+        self._good_buffers = BufferSnapshot(self._replica.tensors.model)
         state = self._replica.untrained
         changing = state.known_to_change()
         rounds = self._outer.rounds + 1
@@ -115,19 +98,8 @@ class Guard:
             averages = state.changes(name for name in state.names(Kind.MOVING_AVERAGE) if name not in changing)
             state.record(averages, rounds)
             changing.update(averages)
-        others = {k: x for k, x in state.values(changing).items() if not (state.is_buffer(k) and x.is_floating_point())}
-        self._good_others = dict(zip(others, copies_on_cpu(list(others.values())), strict=True))
-
-    def _restore_buffers(self) -> None:
-        self._note_caches()
-        for name, buffer in self._buffers().items():
-            good = self._good_buffers.get(name)
-            if good is None or buffer.shape != good.shape or buffer.is_inference():  # it is a cache
-                continue
-            # A running mean beside a plain counter looks like a cache, but a bad update cannot spoil a true cache.
-            if name not in self._cache_names or _has_exploded(buffer, good):
-                buffer.copy_(good)
-        self._replica.untrained.write(self._good_others)
+        frozen = state.values(name for name in changing if not state.is_buffer(name))
+        self._good_frozen = dict(zip(frozen, copies_on_cpu(list(frozen.values())), strict=True))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the history of the updates."""
@@ -136,8 +108,3 @@ class Guard:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the history. An empty state begins a new history."""
         self._history = UpdateHistory(**state)
-
-
-def _has_exploded(buffer: Tensor, good: Tensor) -> bool:
-    """Return whether a buffer is not finite, or more than `FACTOR` times as long as its `good` values."""
-    return not float(buffer.float().norm()) <= FACTOR * float(good.float().norm())

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from topokit.errors import InputError
 from topokit_trainer.common import torch_private
-from topokit_trainer.common.parameters.caches import CacheFinder
+from topokit_trainer.common.parameters.buffers import UnsavedBuffers, modules_with_unsaved_buffers
 from topokit_trainer.common.parameters.rows import NEW_MIXER_ADVICE, local_part
 
 # What DDP, torch.compile and activation checkpointing insert into the names of a model's tensors.
@@ -34,8 +34,6 @@ class ModelTensors:
         The synchronized parameters, both trainable and frozen, without duplicates.
     frozen : list of nn.Parameter
         The synchronized parameters that were frozen when this object was created.
-    cache_finder : CacheFinder
-        Finds the buffers that must be neither sent nor restored.
     device : torch.device
         The device of the first synchronized parameter.
 
@@ -56,7 +54,6 @@ class ModelTensors:
         self.given = _parameters_of(given)
         self.parameters: list[nn.Parameter] = self._common(self.given)
         self.frozen = [parameter for parameter in self.parameters if not parameter.requires_grad]
-        self.cache_finder = CacheFinder(self.model)
         self.device = local_part(self.parameters[0]).device if self.parameters else torch.device("cpu")
 
     def _common(self, tensors: Iterable[Any]) -> list[Any]:
@@ -96,6 +93,11 @@ class ModelTensors:
         persistent = {x for module in self.model.modules() for x in torch_private.persistent_buffers(module)}
         named = self.model.named_buffers()
         return _by_short_name({name: x for name, x in named if x in common and (x in persistent) == saved})
+
+    def watch_unsaved_buffers(self) -> UnsavedBuffers:
+        """Return what saves the changes of the non-persistent `buffers` from now on."""
+        ignored = set() if self.model is None else set(self.model.buffers()).difference(self.buffers())
+        return UnsavedBuffers(_by_short_name(modules_with_unsaved_buffers(self.model)), ignored)
 
     def buffers_left_out(self) -> list[Tensor]:
         """Return the buffers that would be mixed if the model had been passed instead of its ``parameters()``."""

@@ -17,7 +17,7 @@ from topokit_trainer.mixer.loaded_weights import LoadedWeights
 from topokit_trainer.mixer.master_weights import MasterWeights, masters_of
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.settings import Settings
-from topokit_trainer.mixer.untrained import UntrainedState, warn_of_unfrozen_average
+from topokit_trainer.mixer.untrained import UntrainedState, refuse_unfrozen_average
 
 
 class Replica:
@@ -37,6 +37,8 @@ class Replica:
         The optimizers that step, and what they train.
     untrained : UntrainedState
         The buffers and the frozen parameters, and which of them change.
+    unsaved : UnsavedBuffers
+        The changes of the buffers that the model's state dict lacks.
     """
 
     def __init__(self, tensors: ModelTensors, master_weights: MasterWeights | None, settings: Settings) -> None:
@@ -50,6 +52,7 @@ class Replica:
         self._masters = masters_of(master_weights, tensors.given)
         self.training = Training(tensors, self._masters, keeps_state=settings.needs_state)
         self.untrained = UntrainedState(tensors, self.still_frozen, settings.steps_per_round)
+        self.unsaved = tensors.watch_unsaved_buffers()
 
     # Rows
 
@@ -146,10 +149,10 @@ class Replica:
         layout = Layout.of_rows(self.rows, self.tensors.model)
         self.outer = OuterSteps(self.settings.outer, self.settings.every, slow, averaging, layout)
         self.outer.momentum_floor = self.settings.momentum_floor
-        if earlier is None:
-            warn_of_unfrozen_average(self.tensors.owner)
-        else:
+        if earlier is not None:
             self.outer.copy_state_from(earlier)
+        elif self.settings.outer.method != "average":  # the mean of moving averages is a moving average
+            refuse_unfrozen_average(self.tensors.owner)
         return self.outer
 
     def restart_outer_steps(self, settings: Settings, averaging: Averaging) -> None:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim.swa_utils import AveragedModel
 
-from topokit.errors import join_with_and
+from topokit.errors import InputError, join_with_and
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.parameters.rows import local_part
 from topokit_trainer.common.parameters.untrained import (
@@ -37,7 +37,7 @@ FAR = 0.5  # relative distance from the mean; two unrelated matrices are at 0.7 
 class UntrainedState:
     """The saved buffers and the frozen parameters of a replica, by name, and the rounds in which they last changed.
 
-    Buffers that the model does not save are caches, such as rotary tables. They are not included.
+    Buffers that the model does not save are not included, because rounds never send them.
 
     Parameters
     ----------
@@ -274,11 +274,11 @@ def has_nan(tensors: Iterable[Tensor]) -> bool:
     return bool(flags) and bool(torch.stack([flag.to(flags[0].device) for flag in flags]).any())
 
 
-def warn_of_unfrozen_average(model: nn.Module | None) -> None:
-    """Warn if the model has an `AveragedModel` whose parameters look trained, so that outer steps would move them."""
+def refuse_unfrozen_average(model: nn.Module | None) -> None:
+    """Refuse an `AveragedModel` whose parameters look trained, so that outer steps would move them."""
     for name, module in () if model is None else model.named_modules():
         if isinstance(module, AveragedModel) and any(parameter.requires_grad for parameter in module.parameters()):
-            warn(
-                f"the parameters of the AveragedModel {name} require gradients, so outer steps treat them as trained, "
-                "and they are no longer an average; call requires_grad_(False) on it before you create the mixer"
+            raise InputError(
+                f"the parameters of the AveragedModel {name} require gradients, so outer steps would move them "
+                "away from the average; call requires_grad_(False) on it before you create the mixer"
             )

@@ -6,7 +6,7 @@ import torch
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
-from topokit import design
+from topokit import InputError, design
 from topokit_trainer import Trainer
 from topokit_trainer.common.parameters.untrained import Kind, classify_untrained_tensors
 from topokit_trainer.elastic import ElasticMixer
@@ -84,7 +84,8 @@ def test_the_kinds_of_state():
     }
 
 
-def test_outer_steps_warn_of_an_averaged_model_that_looks_trained():
+def test_outer_steps_refuse_an_averaged_model_that_looks_trained():
     net = nn.Linear(2, 2)
-    with pytest.warns(RuntimeWarning, match=r"AveragedModel swa require gradients.*requires_grad_\(False\)"):
+    with pytest.raises(InputError, match=r"AveragedModel swa require gradients.*requires_grad_\(False\)"):
         ElasticMixer(nn.ModuleDict({"net": net, "swa": AveragedModel(net)}), "ring", state=[], outer="diloco")
+    ElasticMixer(nn.ModuleDict({"net": net, "swa": AveragedModel(net)}), "ring", state=[], outer="average")

@@ -9,12 +9,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from topokit.errors import join_with_and
 from topokit_trainer.common.batches import copies_on_cpu
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.messages import logger
 from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.outer.differences import MEAN_BUDGET_IN_ROUNDS, DifferenceCodec, compressor_for_mean
-from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
+from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.common.ranks.raw_bytes import fingerprints, ordered_fingerprints
 from topokit_trainer.elastic.protocol.followed import template_of
 from topokit_trainer.elastic.protocol.members import QuorumMembers
@@ -278,9 +277,6 @@ class _StateMean:
                 self._first.setdefault(name, tensor)
 
     def result(self) -> dict[str, Tensor]:
-        if self._unequal:
-            names = join_with_and(sorted(self._unequal), MAX_LISTED_TENSORS)
-            warn(f"sites differ in the shape of {names}, so each keeps its own in the averaged model")
         found = self._first | {name: mean.result() for name, mean in self._means.items()}
         return {name: tensor for name, tensor in found.items() if name not in self._unequal}
 

@@ -82,29 +82,19 @@ class SiteReplica(Replica):
     def _buffer_views(self, *, saved: bool) -> dict[str, Tensor]:
         return {name: writable_view(real_values(x)) for name, x in self.tensors.named_buffers(saved=saved).items()}
 
-    def _unsaved_state(self) -> dict[str, Tensor]:
-        """Return views of the buffers that the model does not save, except for caches that it has replaced."""
-        caches = self.tensors.cache_finder.replaced_caches()
-        buffers = self.tensors.named_buffers(saved=False)
-        return {name: writable_view(real_values(x)) for name, x in buffers.items() if x not in caches}
-
     def has_slow_weights(self) -> bool:
         """Return whether the parameters equal the slow weights, rounded to the parameters' dtype."""
         self.outer.wait_for_device()
         return all(torch.equal(x, slow.to(x)) for x, slow in zip(self.stacks(), self.outer.slow, strict=True))
 
-    def unsaved_fingerprints(self) -> dict[str, str]:
-        """Return the fingerprint of each buffer that the model does not save."""
-        return {name: fingerprint_of_all([buffer]) for name, buffer in self._buffer_views(saved=False).items()}
+    def note_initial_buffers(self) -> None:
+        """Take the present values of the unsaved buffers for this site's own, and not for a part of the run's state."""
+        self.unsaved = self.tensors.watch_unsaved_buffers()
+        self.initial_buffers = {name: fingerprint_of_all([x]) for name, x in self._buffer_views(saved=False).items()}
 
     def extra_states_for_joiners(self) -> dict[str, Any]:
-        """Return `extra_states` without the unsaved buffers that are constant. Each site keeps its own.
-
-        Frozen parameters that change are added. A later download of them would not fit the rest of the state.
-        """
-        constant = dict(self.unsaved_fingerprints().items() & self.initial_buffers.items())
-        states = {name: state for name, state in self.extra_states().items() if name not in constant}
-        return states | self.untrained.values(sorted(self._changed_frozen()))
+        """Return `extra_states` and the frozen parameters that change. A later download would not fit the state."""
+        return self.extra_states() | self.untrained.values(sorted(self._changed_frozen()))
 
     def _changed_frozen(self) -> set[str]:
         return {name for name in self.untrained.changed() if not self.untrained.is_buffer(name)}
@@ -112,10 +102,9 @@ class SiteReplica(Replica):
     def extra_states(self) -> dict[str, Any]:
         """Return the result of each module's ``get_extra_state``, omitting results that cannot be serialized.
 
-        Buffers that the model does not save are included by name, because they vary between versions of a library.
-        Caches are left out.
+        The changes of the buffers that the model does not save are included. Each site keeps its own constant ones.
         """
-        states: dict[str, Any] = self._unsaved_state()
+        states: dict[str, Any] = {"unsaved buffers": self.unsaved.state_dict()}
         for name, module in self._with_extra_state().items():
             state = module.get_extra_state()
             with suppress(TypeError):
@@ -129,9 +118,7 @@ class SiteReplica(Replica):
         for name, module in self._with_extra_state().items():
             if name in states:
                 module.set_extra_state(states[name])
-        for name, buffer in self._unsaved_state().items():
-            if isinstance(states.get(name), Tensor) and states[name].shape == buffer.shape:
-                buffer.copy_(states[name])
+        self.unsaved.load_state_dict(states["unsaved buffers"])
 
     def _with_extra_state(self) -> dict[str, nn.Module]:
         assert self.tensors.model is not None

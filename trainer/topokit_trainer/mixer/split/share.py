@@ -12,7 +12,7 @@ import torch
 
 from topokit.errors import InputError
 from topokit.network.shares import Pace
-from topokit_trainer.common.parameters.rows import real_values, writable_view
+from topokit_trainer.common.parameters.buffers import restoring_buffers
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.sampling import RandomStates
 from topokit_trainer.mixer.split.conditions import has_batch_norm
@@ -238,16 +238,9 @@ class BatchShare(ABC):
     @contextmanager
     def profiling(self) -> Iterator[None]:
         """Restore the buffers after micro-batches that are only timed."""
-        before = {name: x.clone() for name, x in self._buffers().items()}
-        yield
-        for name, buffer in self._buffers().items():
-            if name in before and before[name].shape == buffer.shape:  # otherwise it is a cache
-                buffer.copy_(before[name])
+        with restoring_buffers(self.tensors.model):
+            yield
         self.has_profiled = True
-
-    def _buffers(self) -> dict[str, torch.Tensor]:
-        saved = self.tensors.named_buffers(saved=True).items()
-        return {name: writable_view(real_values(x)) for name, x in saved if not x.is_inference()}
 
     def measure(self) -> bool:
         """Update `pace` from the steps since the last call. Return whether any of them had samples."""
