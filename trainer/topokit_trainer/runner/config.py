@@ -23,6 +23,7 @@ from topokit_trainer.runner.given_partition import as_partition
 from topokit_trainer.runner.option_values import canonical_model_size, canonical_step_time, parse_outer_step
 from topokit_trainer.runner.problem_specs import check_problem_settings
 from topokit_trainer.runner.settings import (
+    DEFAULT_ADAPTIVE_LR,
     DEFAULT_LR,
     Automatic,
     AutomaticSize,
@@ -114,6 +115,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         vars(self)["_default_batch"] = was_default and self.batch_size == TrainConfig.batch_size
         if isinstance(vars(self)["dtype"], Automatic):
             vars(self)["dtype"] = Automatic("float64" if self.problem else "float32")
+        if self.has_default_lr:
+            vars(self)["lr"] = self._default_lr
         if self.problem:
             check_problem_settings(changed_settings(self))
         self._check_data()
@@ -164,6 +167,15 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             check_rounds_per_step(self.rounds_per_step, "--rounds-per-step")
             conflicts = {f"--order {self.order}": self.order != "atc", "--for-data": self.for_data != "no"}
             self._refuse_conflicts("--rounds-per-step", conflicts)
+
+    @property
+    def has_default_lr(self) -> bool:
+        """Whether `lr` was left out, so that it depends on the optimizer."""
+        return self.lr is DEFAULT_LR or self.lr is DEFAULT_ADAPTIVE_LR
+
+    @property
+    def _default_lr(self) -> float:
+        return DEFAULT_LR if self.optimizer == "sgd" else DEFAULT_ADAPTIVE_LR
 
     @property
     def has_default_batch(self) -> bool:
@@ -296,15 +308,14 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         return copy(self)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Omit the default rate, which would lose its identity in a pickle."""
-        state = dict(vars(self))
-        if self.lr is DEFAULT_LR:
-            del state["lr"]
-        return state
+        """Mark a default rate, which loses its identity in a pickle."""
+        return vars(self) | {"_has_default_lr": self.has_default_lr}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Undo `__getstate__`."""
-        vars(self).update({"lr": DEFAULT_LR} | state)
+        vars(self).update(state)
+        if vars(self).pop("_has_default_lr", False):
+            vars(self)["lr"] = self._default_lr
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as plain JSON values."""
@@ -342,8 +353,8 @@ def changed_settings(config: TrainConfig) -> dict[str, Any]:
             is_default = isinstance(value, Automatic)
         elif f.name == "batch_size" and not config.problem:  # a problem ignores it, but its stored settings have it
             is_default = config.has_default_batch
-        elif f.default is DEFAULT_LR:  # a passed 0.1 is another object
-            is_default = value is DEFAULT_LR
+        elif f.name == "lr":
+            is_default = config.has_default_lr
         else:
             is_default = value == f.default
         if not is_default:

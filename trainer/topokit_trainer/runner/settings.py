@@ -36,9 +36,10 @@ else:
 
 MAX_VALUE_CHARACTERS = 60  # characters of a value in a message
 MAX_MESSAGE_CHARACTERS = 700
-# The identity of this object tells the default from a passed 0.1. A subclass like `Automatic` would reach the states of
-# optimizers, which ``torch.load`` would then refuse.
-DEFAULT_LR = float("0.1")
+# The identity of these objects tells a default from a passed number. A subclass like `Automatic` would reach the states
+# of optimizers, which ``torch.load`` would then refuse.
+DEFAULT_LR = float("0.1")  # of SGD
+DEFAULT_ADAPTIVE_LR = float("0.001")  # PyTorch's default for Adam, AdamW and Muon
 
 
 class Automatic(str):

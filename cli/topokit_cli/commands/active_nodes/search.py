@@ -46,7 +46,8 @@ class Trial:
     @property
     def lr(self) -> float:
         """The learning rate."""
-        return float(self.options.get("lr", TrainConfig.lr))
+        default = TrainConfig(optimizer=self.options.get("optimizer", TrainConfig.optimizer)).lr
+        return float(self.options.get("lr", default))
 
     @property
     def nodes(self) -> int:
