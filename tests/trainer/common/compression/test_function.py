@@ -89,10 +89,11 @@ def test_a_wrong_function_is_refused_before_the_first_step(function, message):
 
 
 @pytest.mark.parametrize("function", [torch.sign, torch.zeros_like, lambda x: 4 * x * (torch.rand_like(x) < 0.25)])
-def test_a_function_that_does_not_contract_warns_once(function):
-    with pytest.warns(RuntimeWarning, match="does not contract") as warnings:
+def test_a_function_that_does_not_contract_is_refused(function):
+    with pytest.raises(InputError, match="does not contract"):
         case_of("choco-sgd", compressor=lambda x: (function(x), 1))
-    assert len(warnings) == 1
+    with pytest.raises(InputError, match="does not contract"):
+        GossipMixer(nn.Linear(3, 2), "ring", compressor=lambda x: (function(x), 1))
 
 
 def test_results_that_are_not_finite_are_not_sent():

@@ -158,15 +158,12 @@ def test_a_small_tensor_that_loses_most_limits_the_step():
     assert tuned(checked(top_k_of_vectors, *shapes), *shapes) < 0.3
 
 
-@pytest.mark.integration
-@pytest.mark.usefixtures("small_trials")
-def test_a_tensor_that_is_never_sent_does_not_reduce_the_step():
+def test_a_function_that_never_sends_one_of_the_tensors_is_refused():
     def signs_of_matrices(x):
         return own.signs(x) if x.ndim == 2 else (0 * x, 0)
 
-    with pytest.warns(RuntimeWarning, match="does not contract"):
-        factory = checked(signs_of_matrices, (10,), (20, 10))
-    assert tuned(factory, (10,), (20, 10)) > 0.1
+    with pytest.raises(InputError, match=r"does not contract.* shape \(10,\)"):
+        checked(signs_of_matrices, (10,), (20, 10))
 
 
 @pytest.mark.integration

@@ -121,18 +121,17 @@ class CompressorFunction:
 
     @torch.no_grad()
     def check(self, kinds: Iterable[tuple[torch.Size, torch.dtype]], device: torch.device, *, warns: bool) -> None:
-        """Try tensors of each shape and dtype, and raise `InputError` for a wrong result.
+        """Try tensors of each shape and dtype. Raise `InputError` if a result is wrong, or does not contract.
 
-        With `warns`, warn if the function does not contract, or if it has state.
+        With `warns`, warn if the function has state.
         """
         tried = [(shape, dtype) for shape, dtype in dict.fromkeys(kinds) if shape.numel()]
-        faults = []
         has_state = False
         with seeded_global_rngs(0, device):
             before = generator_states(device)
             for shape, dtype in tried:
                 first_result = self._result_for_fixed_tensor(shape, dtype, device)
-                faults.append(self._describe_missing_contraction(shape, dtype, device))
+                self._require_contraction(shape, dtype, device)
                 difference = self._result_for_fixed_tensor(shape, dtype, device) - first_result
                 if difference.norm() > ROUNDING_TOLERANCE * first_result.norm():
                     has_state = True
@@ -144,11 +143,6 @@ class CompressorFunction:
         self._has_state = has_state
         if has_state:
             self.checked_errors.clear()  # they depend on the earlier calls
-        if warns and any(faults):
-            warn(
-                f"{self.name} does not contract: {next(filter(None, faults))}. Unless this is below 1, the nodes may "
-                "diverge or never agree. Scale the result to fit x; divide an unbiased compressor by 1 plus this ratio"
-            )
         if warns and has_state:
             warn(
                 f"{self.name} has state: it returned different results for the same tensor and seed. All tensors and "
@@ -173,7 +167,7 @@ class CompressorFunction:
             return False
         return bool(values.isfinite().all())
 
-    def _describe_missing_contraction(self, shape: torch.Size, dtype: torch.dtype, device: torch.device) -> str:
+    def _require_contraction(self, shape: torch.Size, dtype: torch.dtype, device: torch.device) -> None:
         for scale in (1.0, SMALL_SCALE):
             ratio = self._relative_error(shape, dtype, device, scale, MIN_SAMPLED_VALUES)
             if not ratio < inf:
@@ -183,8 +177,11 @@ class CompressorFunction:
             self.checked_errors[f"{tensors} in {str(dtype).removeprefix('torch.')}"] = ratio
             only_drops_small_values = ratio == 1 and scale == SMALL_SCALE  # they are sent once they have added up
             if ratio >= 1 and not only_drops_small_values:
-                return f"|x - C(x)|^2 / |x|^2 is {ratio:.3g} for {tensors}"
-        return ""
+                raise InputError(
+                    f"{self.name} does not contract, so the nodes would diverge or never agree: |x - C(x)|^2 / |x|^2 "
+                    f"is {ratio:.3g} for {tensors}, and must be below 1. Send a part of every tensor, and scale the "
+                    "result to fit x; divide an unbiased compressor by 1 plus this ratio"
+                )
 
     def _relative_error(
         self,

@@ -14,7 +14,6 @@ from torch.nn import functional
 from torch.utils.data import Subset
 
 from topokit.errors import InputError
-from topokit_trainer.common.messages import warn
 from topokit_trainer.runner.local.calls import Batch, ModelArguments, logits_and_loss, map_leaves
 from topokit_trainer.runner.local.forms import NO_TARGETS_MESSAGE, lacks_targets
 from topokit_trainer.runner.local.samples import Samples, is_unmodified_dataset
@@ -75,7 +74,10 @@ def wrap_user_loss(function: Any) -> Loss:
         function = function()
     name = getattr(function, "__name__", type(function).__name__)
     if isinstance(function, nn.Module) and any(p.requires_grad for p in function.parameters()):
-        warn(f"the parameters of the loss {name} are not trained; to train them, let the model return its loss")
+        raise InputError(
+            f"the loss {name} has trainable parameters, but a run trains only the model. Move the loss into the model "
+            "and let forward return it, or freeze the loss with requires_grad_(False)"
+        )
     threshold = None
     if isinstance(function, nn.BCEWithLogitsLoss) or function is functional.binary_cross_entropy_with_logits:
         threshold = 0.0
