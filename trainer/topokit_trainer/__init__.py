@@ -11,8 +11,7 @@
   exactly.
 - A run neither resumes nor is reused if a frozen parameter or a constant buffer differs from its stored model by more
   than rounding. It only warns if it has no record of their first values, or is unfinished on a real clock.
-- As a plain loop does, a run calls ``model.train()``, so a frozen BatchNorm layer updates its statistics. To keep them,
-  override ``train`` in your model: call ``super().train(mode)``, then ``eval()`` on that layer, and return ``self``.
+- A BatchNorm layer stays in evaluation mode if your function returns it in that mode, and it is not trained.
 - The averaged model computes its own caches, such as the frequencies of dynamic RoPE, and gets none from the nodes.
 - LBFGS, Muon, Adafactor, and models with BatchNorm, dropout or the layers of bitsandbytes run one node at a time, which
   is slower.

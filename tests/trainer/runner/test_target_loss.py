@@ -44,8 +44,8 @@ def test_a_run_stops_soon_after_its_nodes_reach_the_loss():
 
 def test_an_outlier_among_the_screening_samples_does_not_hide_the_target():
     # The two nodes learn the slopes 1 and -1. Their errors grow with the input, and their average has none.
-    inputs = torch.ones(1000, 1)
-    inputs[fixed_random_subset(TensorDataset(torch.arange(1000)), MIN_TARGETS_OF_NODE)[0][0]] = 20
+    inputs = torch.ones(4000, 1)
+    inputs[fixed_random_subset(TensorDataset(torch.arange(4000)), MIN_TARGETS_OF_NODE)[0][0]] = 40
     data = TensorDataset(torch.ones(2, 1), torch.tensor([[1.0], [-1.0]])), TensorDataset(inputs, 0 * inputs)
 
     def model():
@@ -56,8 +56,8 @@ def test_an_outlier_among_the_screening_samples_does_not_hide_the_target():
         settings = {"steps": 12, "lr": 0.25, "batch_size": 1, "gradients": "loop", "target_loss": 2.0, **more}
         return train("no-communication", nodes=2, **parts, **settings).final["steps_to_target"]
 
-    # Each step halves the distance to the slope. The mean loss is 1.399 times the mean square of the weights.
-    losses = [1.399 * ((1 + 3 / 2**step) ** 2 + (-1 + 5 / 2**step) ** 2) / 2 for step in range(12)]
+    # Each step halves the distance to the slope. The mean loss is 1.4 times the mean square of the weights.
+    losses = [1.4 * ((1 + 3 / 2**step) ** 2 + (-1 + 5 / 2**step) ** 2) / 2 for step in range(12)]
     assert steps_to_target(exact_eval=True) == next(step for step, loss in enumerate(losses) if loss <= 2)
     with pytest.warns(RuntimeWarning, match="steps_to_target may be too high"):
         assert steps_to_target() == 12

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, fields, replace
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import torch
@@ -35,7 +36,7 @@ from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.data import Data, NodeBatches, as_data, load_data, split_validation
 from topokit_trainer.runner.local.fingerprint import FROZEN_PART, Fingerprint, fingerprint
 from topokit_trainer.runner.local.forms import Signature, lacks_targets
-from topokit_trainer.runner.local.frozen_norms import norms_in_evaluation_mode, notes_on_frozen_norms
+from topokit_trainer.runner.local.frozen_norms import frozen_layers, norms_in_evaluation_mode
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.gradients import GradientEngine, choose_engine
 from topokit_trainer.runner.local.loaders import notes_on_data_loading, with_workers
@@ -216,7 +217,6 @@ def assemble(
     )
     model = create_model()
     norms_in_evaluation = norms_in_evaluation_mode(model)
-    model.train()
     readable = _adapt_data_to_model(readable, model)
     split = split_validation(readable) if config.validate else readable
     is_built_in = given.data is None
@@ -238,6 +238,11 @@ def assemble(
 
     # Run the model once, to choose the loss and to find the buffers that change. Then copy it for each node.
     copier = ModelCopier(model, create_model)
+    make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
+    template = make_optimizer(model)
+    groups = parameter_names_by_group(model, template)
+    copier.frozen_norms = frozen_layers(model, norms_in_evaluation, set(chain(*groups)))
+    copier.set_training_mode(model)
     samples = Samples.of(readable.train)
     choose_model_loss = partial(
         choose_loss, _requested_loss(config, given, world.device), samples, Samples.of(readable.test)
@@ -246,9 +251,6 @@ def assemble(
     traits, loss = check_model_on_batch(
         copier, (inputs[0], targets[0]), choose_model_loss, world.device, config.autocast
     )
-    make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
-    template = make_optimizer(model)
-    groups = parameter_names_by_group(model, template)
     copies = algorithm.copies(schedule)
     stacks_without = partial(
         NodeStacks,
@@ -280,6 +282,7 @@ def assemble(
     )
     notes += set_loss_factors(nodes, loss_factors(config, shares), config)
     evaluator = Evaluator(stacks, loss, test, world, dtype, config.autocast)
+    evaluator.keys = lambda: nodes.keys
     evaluator.loss_factors = nodes.loss_factors
     if nodes.loss_factors is not None and config.algorithm != "teleportation":  # whose models weigh their own
         evaluator.weigh_statistics = partial(statistics_weights, nodes, config)
@@ -293,7 +296,6 @@ def assemble(
 
     notes += notes_on_local
     notes += _notes_on_design_and_buffers(schedule, config, stacks, bool(notes_on_local))
-    notes += notes_on_frozen_norms(model, norms_in_evaluation, {slot.name for slot in stacks.all_slots})
     notes += notes_on_data_loading(readable, config)
     names = _names_of_overrides(given, data=data.train, model=model, optimizer=template)
     checksums: Fingerprint = {}

@@ -28,8 +28,9 @@ from topokit_trainer.runner.settings import DEFAULT_LR, Automatic, AutomaticSize
 class RunSettings:
     """The length of a run, and what it records.
 
-    Evaluations before the last test about one sample for every three that were trained on: at least 512 labels or
-    tokens for the averaged model, and 64 for each node. The worst node's estimate is the least accurate. With
+    Evaluations before the last test at least 10,000 labels or tokens, or the whole test set if it is smaller. The nodes
+    divide that sample among themselves. The one that does worst on its share is tested again on all of it, except on a
+    real clock. With many nodes, it may not be the worst one; `exact_eval` finds that. With
     `average_only` or `split_eval`, the averaged model's metrics are always exact.
     """
 
@@ -155,7 +156,11 @@ class OptimizerSettings:
         advice="For any other, pass optimizer= to topokit_trainer.train in Python",
         group="Optimizer",
     )
-    lr: float = option(DEFAULT_LR, "learning rate; a built-in --problem may lower the default", at_least=0)
+    lr: float = option(
+        DEFAULT_LR,
+        "learning rate; the default is 0.001 for adam, adamw and muon, and a built-in --problem may lower that of sgd",
+        at_least=0,
+    )
     momentum: float = option(0.0, "momentum of sgd", at_least=0)
     lr_schedule: Literal["constant", "cosine", "step"] = option(
         "constant",

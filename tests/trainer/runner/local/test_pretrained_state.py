@@ -223,22 +223,18 @@ class WithLambda(Advised):
 
 
 @pytest.mark.parametrize(
-    ("model", "notes", "has_moved"),
+    ("model", "has_moved"),
     [
-        (Probe, 1, True),
-        (partial(Probe, affine=False), 1, True),
-        (partial(Probe, frozen=False, affine=False), 0, True),  # as from_pretrained returns a model
-        (partial(Probe, evaluates=False), 0, True),
-        (Advised, 0, False),
-        (WithLambda, 0, False),
+        (Probe, False),
+        (partial(Probe, affine=False), False),
+        (partial(Probe, frozen=False, affine=False), True),  # as from_pretrained returns a model
+        (partial(Probe, evaluates=False), True),
+        (Advised, False),
+        (WithLambda, False),
     ],
 )
-def test_one_note_says_how_to_keep_frozen_statistics_and_that_works(model, notes, has_moved):
-    lines = []
-    result = train("ring", settings(steps=4, eval_every=1), nodes=3, data=blobs(), model=model, report=lines.append)
-    told = [line for line in lines if "override train()" in line]
-    assert len(told) == notes
-    assert all("backbone.1 was in evaluation mode" in line for line in told)
+def test_the_statistics_of_a_frozen_backbone_in_evaluation_mode_stay(model, has_moved):
+    result = train("ring", settings(steps=4, eval_every=1), nodes=3, data=blobs(), model=model)
     assert bool(result.model.backbone[1].running_mean.any()) == has_moved
 
 

@@ -23,7 +23,7 @@ KEYS = [key for name in ("loss", "accuracy") for key in (name, f"node_{name}_mea
 
 
 def sorted_by_label():
-    data = blobs(25_000)
+    data = blobs(100_000)
     return data.train, TensorDataset(*data.test[data.test.tensors[1].argsort(stable=True)])
 
 
@@ -35,7 +35,7 @@ def values(rows):
 
 
 @pytest.mark.parametrize("validate", [False, True])
-def test_evaluations_use_at_most_a_third_as_many_samples_as_training(validate):
+def test_an_estimate_takes_three_passes_over_10_000_samples(validate):
     seen = Counter()
 
     class Counting(nn.Linear):
@@ -48,15 +48,19 @@ def test_evaluations_use_at_most_a_third_as_many_samples_as_training(validate):
     parts = PARTS | {"model": lambda: Counting(FEATURES, CLASSES)}
     train(RING, config, on_evaluation=lambda _: counts.append(seen.copy()), **parts)
     interval = counts[2] - counts[1]
-    assert interval[True] / 4 < interval[False] <= interval[True] / 3
-    assert (counts[3] - counts[2])[False] == 5 * 5000 + validate * 2000
+    assert interval[False] == 3 * 10_000 + validate * 8000
+    assert (counts[3] - counts[2])[False] == 5 * 20_000 + validate * 8000
 
 
-@pytest.mark.parametrize("nodes", [2, 8, 32, 1000])
+@pytest.mark.parametrize("nodes", [4, 32, 1000])
 @pytest.mark.parametrize("targets", [1, 64])
-def test_the_default_settings_stay_within_the_budget(nodes, targets):
-    sizes = estimates.evaluation_sample_sizes(TrainConfig(), nodes, 1, [10_000], targets)
-    assert (sizes.average or 10_000) + (nodes + 1) * sizes.node <= nodes * 32 * 50 / 3
+def test_the_nodes_cover_the_sample_of_the_averaged_model(nodes, targets):
+    total = 1_000_000
+    sizes = estimates.evaluation_sample_sizes(TrainConfig(), nodes, 1, [total], targets)
+    assert sizes.average >= 10_000 // targets
+    shares = torch.cat([torch.from_numpy(share) for share in estimates.shares_of_nodes(total, nodes, sizes)])
+    (sample,) = estimates.fixed_random_subset(TensorDataset(torch.arange(total)), sizes.average).tensors
+    assert shares.sort().values.equal(sample)
 
 
 def test_estimates_are_marked_and_close_and_the_last_evaluation_is_exact():
@@ -65,7 +69,7 @@ def test_estimates_are_marked_and_close_and_the_last_evaluation_is_exact():
     assert [row["estimated"] for row in found + exact] == ["all"] * 3 + [None] * 5
     assert [format_evaluation_line(row).count("~") for row in found] == [4, 4, 4, 0]
     assert all(row.keys() == exact[0].keys() for row in found)
-    assert values(found) == pytest.approx(values(exact), rel=0.1, abs=0.05)
+    assert values(found) == pytest.approx(values(exact), rel=0.03, abs=0.02)
     assert values(found[-1:]) == values(exact[-1:])
     for option in ("average_only", "split_eval"):
         rows = train(RING, replace(CONFIG, **{option: True}), **PARTS).metrics
@@ -75,13 +79,6 @@ def test_estimates_are_marked_and_close_and_the_last_evaluation_is_exact():
 def test_nodes_that_agree_have_the_metrics_of_their_average():
     row = train(design("complete", 4), CONFIG, **PARTS).metrics[1]
     assert values([row]) == pytest.approx([row["loss"]] * 3 + [row["accuracy"]] * 3)
-
-
-@pytest.mark.parametrize("loss_of_average", [9.0, torch.inf])
-def test_a_bad_average_leaves_the_estimates_in_range(loss_of_average):
-    on_sample = torch.tensor([loss_of_average, 0.25, 8])
-    found = estimates.correct_for_sample_bias(torch.tensor([[0.5, 0.9, 3]]), on_sample, torch.tensor([7, 0.5, 4]))
-    assert found.tolist() == [[0.5, 1, 1.5]]
 
 
 def test_a_resumed_run_has_the_same_estimates(tmp_path):
@@ -100,7 +97,7 @@ def test_a_resumed_run_has_the_same_estimates(tmp_path):
 @pytest.mark.dist
 def test_estimates_do_not_depend_on_the_number_of_ranks():
     runs = [(RING, CONFIG), (design("teleportation", 4, active=3), replace(CONFIG, algorithm="teleportation"))]
-    parts = PARTS | {"data": blobs(25_000)}
+    parts = PARTS | {"data": blobs(100_000)}
     for run, (_, rows) in zip(runs, run_ranks(train_all, 2, runs, parts)[0], strict=True):
         assert rows[1]["estimated"] == "all"
         assert values(rows) == pytest.approx(values(train(*run, **parts).metrics), rel=1e-10)

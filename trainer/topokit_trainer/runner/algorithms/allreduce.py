@@ -39,6 +39,7 @@ class DdpGradients(LoopGradients):
         all_used_here = self._uses_all_parameters(inputs[0], targets[0])
         # A parameter may be unused on some ranks only, and all ranks must still wait for the same messages.
         all_used_everywhere = all(nodes.world.gather(all_used_here))
+        self.may_skip_parameters = not all_used_everywhere
         module = self.stacks.modules[0]
         # Each node keeps its own BatchNorm statistics, as in the other algorithms.
         ignored_names = [name for name, _ in module.named_buffers(remove_duplicate=False)]
@@ -114,6 +115,15 @@ def can_use_ddp(nodes: Nodes) -> bool:
     )
 
 
+def _share_used_parameters(nodes: Nodes) -> None:
+    """Mark a shared parameter as used on all nodes if any has used it, as DDP does. Their steps then stay equal."""
+    is_used = nodes.stacks.is_used[:, : len(nodes.stacks.slots)]
+    users = torch.from_numpy(is_used.sum(axis=0))
+    if nodes.world.size > 1:
+        users = nodes.world.sum(users.to(nodes.world.device)).cpu()
+    is_used[:] = users.numpy() > 0
+
+
 class GradientAllReduce(Configured):
     """Synchronous data-parallel SGD. With one node per rank, it uses DistributedDataParallel."""
 
@@ -141,5 +151,7 @@ class GradientAllReduce(Configured):
             nodes.compute_gradients(step)
             for gradient in nodes.stacks.gradients:
                 gradient.copy_(nodes.world.sum(gradient.sum(0)) / nodes.living)
+        if self.ddp_gradients is None or self.ddp_gradients.may_skip_parameters:
+            _share_used_parameters(nodes)
         nodes.count_all_reduce()
         nodes.apply_gradients()

@@ -19,6 +19,7 @@ from topokit_trainer.runner.asynchronous.snapshots import Snapshot
 from topokit_trainer.runner.divergence import are_finite
 from topokit_trainer.runner.nodes import Losses
 from topokit_trainer.runner.record.checkpoint import load_node_states, state_of_node
+from topokit_trainer.runner.record.estimates import FULL_TEST_SET, SampleSizes
 from topokit_trainer.runner.record.evaluation import MEASURED_METRICS, Evaluator
 
 
@@ -106,10 +107,10 @@ class Learner:
         for momentum in self.momentum:
             momentum.zero_()
 
-    def snapshot(self, samples: int | None = None, evaluate: bool = True) -> Snapshot:
+    def snapshot(self, sizes: SampleSizes = FULL_TEST_SET, evaluate: bool = True) -> Snapshot:
         """Return the node's state to save.
 
-        With `evaluate`, add its metrics on `samples` test samples, and reset the training loss.
+        With `evaluate`, add its metrics on its share of the test samples, and reset the training loss.
         """
         nodes = self.nodes
         fast = [values.clone() for values in self._fast_weights]
@@ -118,7 +119,8 @@ class Learner:
         losses = nodes.losses
         metrics = []
         if evaluate:
-            metrics = self.evaluator.measure(self.evaluator.nodes, size=samples).flatten().tolist()
+            rows = range(len(self.evaluator.nodes))
+            metrics = self.evaluator.measure_nodes(rows, range(nodes.schedule.nodes), sizes).flatten().tolist()
             nodes.losses = Losses()
         saved = state_of_node(nodes, 0) | {
             "count": self.count,

@@ -27,7 +27,7 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_data
 from topokit_trainer.runner.record.code_hashes import UserCodeHashes, partition_hash, require_same_as_rank_0
 from topokit_trainer.runner.record.criteria import BOOKKEEPING_METRICS
-from topokit_trainer.runner.record.estimates import SampleSizes, correct_for_sample_bias
+from topokit_trainer.runner.record.estimates import SampleSizes
 from topokit_trainer.runner.record.evaluation import MEASURED_METRICS, Evaluator, summarize_metrics
 from topokit_trainer.runner.record.telemetry import DIVERGED, Metrics, RunFolder, append_line, why_diverged, write_json
 from topokit_trainer.runner.stored_run import StoredRun, read_lines, read_metrics
@@ -177,13 +177,10 @@ class Recorder:
 
     def _test_metrics(self, snapshots: Sequence[Snapshot], sizes: SampleSizes) -> dict[str, float]:
         """Return the test metrics of the averaged model, and those that the nodes have measured themselves."""
-        models = [self.evaluator.average]
-        average = self.evaluator.measure(models, size=sizes.average)[0]
+        average = self.evaluator.measure([self.evaluator.average], size=sizes.average)[0]
         nodes = average.new_tensor(
             [[s.get(name, math.nan) for name in MEASURED_METRICS[: len(average)]] for s in snapshots]
         )
-        if sizes.node is not None:
-            nodes = correct_for_sample_bias(nodes, self.evaluator.measure(models, size=sizes.node)[0], average)
         return summarize_metrics(average, nodes)
 
     @torch.no_grad()

@@ -412,8 +412,8 @@ class AsyncWorker:
         averagings = self.averagings + self.gossip.averagings
         self.seconds = self.seconds + time.perf_counter() - self._started
         self._started = time.perf_counter()
-        sizes = self.learner.evaluator.sample_sizes_at(self.step, self.config, self.schedule.nodes)
-        return self.learner.snapshot(sizes.node, evaluate) | {
+        sizes = self.learner.evaluator.sample_sizes_at(self.step, self.config, self.schedule.nodes, on_one_rank=True)
+        return self.learner.snapshot(sizes, evaluate) | {
             "rank": self.rank,
             "mark": self.step,
             "seconds": self.seconds,

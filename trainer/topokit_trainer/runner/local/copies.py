@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import io
 import pickle
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -27,6 +27,7 @@ class ModelCopier:
     def __init__(self, template: nn.Module, create: Callable[[], nn.Module] | None = None) -> None:
         _refuse_lazy_or_aliased_parameters(template)
         self.template = template
+        self.frozen_norms: Sequence[str] = ()  # the layers that stay in evaluation mode
         self.has_gradient_hooks = any(map(has_gradient_hooks, template.parameters()))
         needs_function = create is not None and (self.has_gradient_hooks or not _is_safe_to_deepcopy(template))
         self._create: Callable[[], nn.Module] | None = None  # None means that deep copies are used
@@ -37,6 +38,14 @@ class ModelCopier:
             raise InputError(
                 f"the hooks on the model's parameters cannot be copied for the nodes; {CREATE_MODEL_ADVICE}"
             )
+
+    def set_training_mode(self, model: nn.Module) -> None:
+        """Put the template or one of its copies into training mode, except for the `frozen_norms`."""
+        model.train()
+        if self.frozen_norms:
+            layers = dict(model.named_modules())
+            for name in self.frozen_norms:
+                layers[name].eval()
 
     def independent_copy(self) -> nn.Module:
         """Return a copy with its own memory."""
@@ -60,7 +69,7 @@ class ModelCopier:
             model = self._deep_copy(replacements)
         else:
             model = self._create()
-            model.train()  # as the template is
+            self.set_training_mode(model)  # as the template is
         for name, tensor in _parameters_and_buffers(model).items():
             if tensor is not originals[name]:
                 # The tensor object stays, because lambdas, hooks and plain lists may refer to it.

@@ -1,4 +1,4 @@
-"""Tell the user if training mode will change the statistics of a normalization layer that was meant to be frozen."""
+"""Find the normalization layers that stay in evaluation mode: those that arrive in it, and are not trained."""
 
 from __future__ import annotations
 
@@ -13,22 +13,10 @@ def norms_in_evaluation_mode(model: nn.Module) -> list[str]:
     return [name for name, layer in layers if getattr(layer, "track_running_stats", False) and not layer.training]
 
 
-def notes_on_frozen_norms(
-    model: nn.Module, arrived_in_evaluation_mode: list[str], trained: Collection[str]
-) -> list[str]:
-    """Return a note if ``model.train()`` has switched a frozen layer to training mode.
-
-    `trained` has the names of the parameters that the optimizer trains.
-    """
+def frozen_layers(model: nn.Module, names: Collection[str], trained: Collection[str]) -> list[str]:
+    """Return those of the layers `names` that have none of the parameters that the optimizer trains, `trained`."""
     layers = dict(model.named_modules())
-    for name in arrived_in_evaluation_mode:
-        if layers[name].training and _is_frozen(name, layers, trained):
-            return [
-                f"the frozen layer {name} was in evaluation mode, but model.train() has put it into training mode, as "
-                "in a plain loop, so its running statistics will change. To keep them, override train() in your "
-                "model: call super().train(mode), then eval() on the frozen layers, and return self"
-            ]
-    return []
+    return [name for name in names if _is_frozen(name, layers, trained)]
 
 
 def _is_frozen(name: str, layers: dict[str, nn.Module], trained: Collection[str]) -> bool:

@@ -91,6 +91,7 @@ class LoopGradients:
         module = self.wrapper or self.stacks.modules[row]
         for gradient in self.stacks.all_gradients:
             gradient[row].zero_()  # the module's gradients are views of these, and backward accumulates
+        self.stacks.is_used[row] = False
         device = self.stacks.stacks[0].device
         seeding: AbstractContextManager[Any] = nullcontext()
         if self.random_key is not None:
@@ -250,6 +251,8 @@ class VmapGradients:
         index = ... if rows is None else rows
         for view, gradient in zip(gradient_views, gradients, strict=True):
             view[index] = 0 if gradient is None else gradient
+        host_index = rows.tolist() if isinstance(rows, Tensor) else index
+        self.stacks.is_used[host_index] = [gradient is not None for gradient in gradients]
         return losses.detach()
 
     def _parameter_and_gradient_views(self) -> tuple[list[Tensor], list[Tensor]]:

@@ -27,6 +27,7 @@ from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.local.calls import map_leaves
 from topokit_trainer.runner.local.muon import MuonWithAdamW
 from topokit_trainer.runner.local.stacks import NodeStacks
+from topokit_trainer.runner.local.unused import hiding_unused_gradients, restoring_unused_values
 
 OptimizerFactory = Callable[[nn.Module], Optimizer]
 SchedulerFactory = Callable[[Optimizer], LRScheduler]
@@ -35,6 +36,7 @@ Closure = Callable[[], Tensor]
 # The values that a standard optimizer updates at a time. As powers of two, they do not change how kernels round.
 CPU_BLOCK_ELEMENTS = 1 << 20
 GPU_BLOCK_ELEMENTS = 1 << 23
+PLAIN_OPTIMIZERS = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 HOST_SCALARS = ("step", "mu_product")  # PyTorch's optimizers keep these on the CPU, unless they are fused or capturable
 
 
@@ -219,7 +221,7 @@ def _required_arguments(function: Callable[..., Any]) -> list[str]:
 
 def is_plain_sgd_or_adam(optimizer: Optimizer) -> bool:
     """Return whether this is PyTorch's SGD, Adam or AdamW, and its steps run none of the user's code."""
-    if type(optimizer) not in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW):
+    if type(optimizer) not in PLAIN_OPTIMIZERS:
         return False
     return not (has_step_hooks(optimizer) or has_replaced_step(optimizer))
 
@@ -280,6 +282,7 @@ class StackedOptimizer(NodeOptimizer):
     """
 
     def __init__(self, stacks: NodeStacks, template: Optimizer, scheduler: SchedulerFactory | None) -> None:
+        self._node_stacks = stacks
         self.stacks = stacks.all_stacks
         self._group_of = stacks.all_group_of
         for index, group in enumerate(template.param_groups):
@@ -289,6 +292,17 @@ class StackedOptimizer(NodeOptimizer):
         self.kind = f"stacked {type(template).__name__}"
 
     def _step_optimizers(self, closures: Sequence[Closure] | None) -> None:
+        stacks = self._node_stacks
+        starts_at_zero = type(self.optimizer) in PLAIN_OPTIMIZERS
+        with restoring_unused_values(stacks, range(stacks.rows), self._state_of_rows, starts_at_zero=starts_at_zero):
+            self._step_stacks(closures)
+
+    def _state_of_rows(self, index: int, rows: list[int]) -> list[tuple[str, Tensor, list[int]]]:
+        stack = self.stacks[index]
+        entries = self.optimizer.state.get(stack, {})
+        return [(key, value, rows) for key, value in entries.items() if _has_row_per_node(value, stack)]
+
+    def _step_stacks(self, closures: Sequence[Closure] | None) -> None:
         """Step large stacks block by block, because PyTorch's temporary tensors are as large as a parameter."""
         is_large = sum(stack.numel() for stack in self.stacks) > self._block
         # A hook would run once for each block, and a script may register one at any step.
@@ -407,11 +421,19 @@ class PerNodeOptimizer(NodeOptimizer):
         super().__init__([factory(module) for module in stacks.modules], scheduler)
         self.needs_closure = "closure" in _required_arguments(self.optimizer.step)
         self.kind = f"{type(self.optimizer).__name__} for each node"
+        self._node_stacks = stacks
+
+    def _step_optimizers(self, closures: Sequence[Closure] | None) -> None:
+        if closures is None:
+            self.step_rows(range(len(self.optimizers)))
+        else:
+            super()._step_optimizers(closures)
 
     def step_rows(self, rows: Sequence[int]) -> None:
         """Step the optimizers of the selected nodes."""
-        for row in rows:
-            self.optimizers[row].step()
+        with hiding_unused_gradients(self._node_stacks, rows):
+            for row in rows:
+                self.optimizers[row].step()
 
     def state_of(self, row: int) -> dict[str, Any]:
         """Return the node's own optimizer state."""

@@ -164,7 +164,9 @@ class Scorer:
 
     @cached_property
     def _probe_model(self) -> nn.Module:
-        return self.copier.copy_sharing({name: x.clone() for name, x in self._initial_weights.items()}).eval()
+        model = self.copier.copy_sharing({name: x.clone() for name, x in self._initial_weights.items()})
+        model.eval()
+        return model
 
 
 def _is_valid_class(targets: Tensor, classes: int) -> Tensor:

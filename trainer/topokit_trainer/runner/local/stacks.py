@@ -9,10 +9,12 @@ have one row per node; `common.parameters.untrained` has their rule.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from itertools import chain, product
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
@@ -67,7 +69,7 @@ def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | Non
     """Detect a model's side effects by running a forward pass of a copy in training mode."""
     copier = copier or ModelCopier(model)
     trial = copier.independent_copy()
-    trial.train()
+    copier.set_training_mode(trial)
     finder = CacheFinder(trial)
     for parameter in trial.parameters():
         if parameter.requires_grad:
@@ -100,8 +102,10 @@ def _recomputed_buffers(names: Sequence[str], copier: ModelCopier, inputs: Any) 
     """
     if not names:
         return ()
-    first = copier.independent_copy().eval()
-    second = copier.independent_copy().eval()
+    first = copier.independent_copy()
+    second = copier.independent_copy()
+    first.eval()
+    second.eval()
     for parameter in second.parameters():
         if parameter.requires_grad:
             parameter.div_(2)
@@ -154,6 +158,10 @@ def _rebind_tensor(model: nn.Module, name: str, values: Tensor) -> None:
         setattr(module, attribute, values)
 
 
+def _mark_as_used(is_used: np.ndarray, index: int, _: Tensor) -> None:
+    is_used[index] = True
+
+
 class StackSlot(NamedTuple):
     """The location of a parameter: a range of columns in a stack."""
 
@@ -172,6 +180,8 @@ class NodeStacks:
         These cover the parameters that nodes share, which is all that algorithms see.
     all_stacks, all_slots, all_group_of : list
         The same, followed by the rank-local parameters. Gradient engines, optimizers and checkpoints use these.
+    is_used : ndarray of bool
+        For each row and each of `all_slots`, whether the parameter got a gradient in the row's last backward pass.
     buffers : dict
         The rows of each buffer or frozen parameter that the forward pass changes.
     kinds : dict
@@ -223,6 +233,7 @@ class NodeStacks:
         # Each of shape (copies * rows, columns): a stack's rows, followed by the rows of the nodes' other model copies.
         self.wide = self._all_wide[shared]
         self._add_buffers(changing_buffers, local)
+        self.is_used = np.ones((rows, len(self.all_slots)), dtype=bool)
         self._modules: list[nn.Module] = []
         # Each module's parameters, and their views of the stacks.
         self._bindings: list[list[tuple[Tensor, Tensor]]] = []
@@ -320,6 +331,8 @@ class NodeStacks:
         parameters = dict(module.named_parameters())
         for name, gradient in self._views_of_row(self.all_gradients, row).items():
             parameters[name].grad = gradient
+        for index, slot in enumerate(self.all_slots):  # the gradients always exist, so only a hook shows their use
+            parameters[slot.name].register_post_accumulate_grad_hook(partial(_mark_as_used, self.is_used[row], index))
         self._modules.append(module)
         self._bindings.append([(parameters[name], view) for name, view in values.items()])
 

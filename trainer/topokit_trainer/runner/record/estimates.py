@@ -1,5 +1,8 @@
 """Keep the evaluations before the last one cheap, by testing the models on a sample of the test set.
 
+The nodes divide the averaged model's sample among themselves, so their mean is as accurate as its metrics. A share says
+little about a single node, so the node that does worst on its share is tested again, on the whole sample.
+
 The budget counts samples instead of seconds, so that the metrics depend neither on the machine nor on the ranks.
 """
 
@@ -11,27 +14,27 @@ from math import log
 from typing import Any, NamedTuple, cast
 
 import numpy as np
-import torch
-from torch import Tensor
 from torch.utils.data import Dataset
 
+from topokit.matrix import IntArray
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.data import subset
 
 # Testing a sample takes a third to a half of the time of training on it, so this stays below a fifth of that time.
 TEST_SAMPLES_PER_TRAINING_SAMPLE = 1 / 3
-BUDGET_SHARE_OF_AVERAGED_MODELS = 0.6  # of the budget; the nodes get the rest
-# Fewer targets (labels or tokens) would give useless estimates, so these limits override the budget.
-MIN_TARGETS_OF_AVERAGE = 512
+PASSES = 3  # over the sample: by the averaged model, by the nodes together, and by the worst node
+# These numbers of targets (labels or tokens) override the budget.
+MIN_TARGETS = 10_000  # the standard error of an accuracy is then at most half a point
 MIN_TARGETS_OF_NODE = 64
+FEW_TARGETS = 512  # so small a test set is never sampled
 MIN_SAMPLES = 8
 TARGET_CHECK_STEP_RATIO = 1.05  # a target loss is checked whenever the steps have grown by this factor
 
 
 @dataclass(frozen=True)
 class SampleSizes:
-    """The number of samples on which each averaged model and each node is tested. None stands for all."""
+    """The number of samples of each averaged model, and the smallest share of a node. None stands for all."""
 
     average: int | None = None
     node: int | None = None
@@ -55,29 +58,30 @@ def evaluation_sample_sizes(
     """Divide the budget of one evaluation among the nodes and the averaged models.
 
     `held_out` has the size of the test set, and then that of the validation set if there is one. A sample has `targets`
-    targets. If the averaged model is tested `on_one_rank` while the others train, it gets at most the samples that
-    one node trains on between two evaluations.
+    targets. If the averaged model is tested `on_one_rank` while the others train, it gets the smallest sample.
 
     >>> evaluation_sample_sizes(TrainConfig(), nodes=32, averages=1, held_out=[10_000], targets=1)
-    SampleSizes(average=None, node=214)
-    >>> evaluation_sample_sizes(TrainConfig(), nodes=32, averages=1, held_out=[10_000], targets=1, on_one_rank=True)
-    SampleSizes(average=1600, node=214)
+    SampleSizes(average=None, node=177)
+    >>> evaluation_sample_sizes(TrainConfig(), nodes=32, averages=1, held_out=[10_000], targets=64)
+    SampleSizes(average=5688, node=177)
     """
     budget = int(TEST_SAMPLES_PER_TRAINING_SAMPLE * nodes * config.batch_size * config.eval_every)
     test_size = held_out[0]
     if nodes * test_size + averages * sum(held_out) <= budget:
         return FULL_TEST_SET
-    min_average_size = max(MIN_SAMPLES, MIN_TARGETS_OF_AVERAGE // targets)
-    average_size = max(min_average_size, int(BUDGET_SHARE_OF_AVERAGED_MODELS * budget / (averages * len(held_out))))
-    remaining_budget = budget - averages * sum(min(average_size, size) for size in held_out)
-    # The averaged models are also tested on the nodes' sample; see `correct_for_sample_bias`.
-    node_size = max(MIN_SAMPLES, MIN_TARGETS_OF_NODE // targets, remaining_budget // (nodes + averages))
-    if on_one_rank:
-        rank_budget = config.batch_size * config.eval_every // len(held_out)
-        average_size = min(average_size, max(min_average_size, rank_budget))
+    average_size = _samples_for(MIN_TARGETS, targets)
+    if not on_one_rank:
+        average_size = max(average_size, budget // (PASSES * averages * len(held_out)))
+    node_size = max(_samples_for(MIN_TARGETS_OF_NODE, targets), budget // (PASSES * nodes))
     estimates_average = average_size < max(held_out)
-    estimates_nodes = max(node_size, min_average_size) < test_size
+    saves_time = nodes * test_size > PASSES * min(average_size, test_size)
+    estimates_nodes = saves_time and max(node_size, _samples_for(FEW_TARGETS, targets)) < test_size
     return SampleSizes(average_size if estimates_average else None, node_size if estimates_nodes else None)
+
+
+def _samples_for(count: int, targets: int) -> int:
+    """Return how many samples with `targets` targets each are needed for about `count` targets."""
+    return max(MIN_SAMPLES, count // targets)
 
 
 def is_early_stop_check_due(config: TrainConfig, step: int, local_steps: int) -> bool:
@@ -107,11 +111,10 @@ class LossScreening(NamedTuple):
 
 def target_loss_screenings(targets: int) -> list[LossScreening]:
     """Return the estimates that precede an exact check of the target loss. A sample has `targets` targets."""
-    node = max(MIN_SAMPLES, MIN_TARGETS_OF_NODE // targets)
-    average = max(MIN_SAMPLES, MIN_TARGETS_OF_AVERAGE // targets)
+    few = _samples_for(FEW_TARGETS, targets)
     return [
-        LossScreening(SampleSizes(average, node), margin=0.5),
-        LossScreening(SampleSizes(None, average), margin=0.03),
+        LossScreening(SampleSizes(few, _samples_for(MIN_TARGETS_OF_NODE, targets)), margin=0.5),
+        LossScreening(SampleSizes(None, few), margin=0.03),
     ]
 
 
@@ -120,22 +123,20 @@ def fixed_random_subset(dataset: Dataset[Any], size: int | None) -> Dataset[Any]
     total = len(cast(Sized, dataset))
     if size is None or size >= total:
         return dataset
-    indices = keyed_generator(0, "test sample").permutation(total)[:size]
-    return subset(dataset, np.sort(indices))
+    return subset(dataset, np.sort(_random_order(total)[:size]))
 
 
-def correct_for_sample_bias(nodes: Tensor, average_on_sample: Tensor, average: Tensor) -> Tensor:
-    """Correct the nodes' metrics for how hard their sample is, with the averaged model as a control variate.
+def shares_of_nodes(total: int, nodes: int, sizes: SampleSizes) -> list[IntArray]:
+    """Return each node's indices in a test set of `total` samples. Together, they cover the averaged model's sample.
 
-    The columns are the loss, the accuracy and possibly the perplexity. Nodes that agree get their average's metrics.
-
-    >>> nodes = torch.tensor([[1.0, 0.5]])
-    >>> correct_for_sample_bias(nodes, torch.tensor([0.75, 0.75]), torch.tensor([1.0, 0.5])).tolist()
-    [[1.25, 0.25]]
+    >>> [len(share) for share in shares_of_nodes(1000, 3, SampleSizes(average=100, node=8))]
+    [34, 33, 33]
     """
-    shifted = nodes - average_on_sample + average
-    shifted[:, 1].clamp_(0, 1)
-    shifted[:, 2:] = (nodes / average_on_sample * average)[:, 2:]
-    # An average that is far worse than its nodes says little about them, and could make their losses negative.
-    impossible = (shifted < 0) & (nodes >= 0) & (average >= 0)
-    return torch.where(impossible | ~shifted.isfinite(), nodes, shifted)
+    covered = min(sizes.average or total, total)
+    smallest_share = min(sizes.node or 1, total)
+    order = np.resize(_random_order(total), max(covered, nodes * smallest_share))  # it repeats if it is too short
+    return [np.sort(share) for share in np.array_split(order, nodes)]
+
+
+def _random_order(total: int) -> IntArray:
+    return keyed_generator(0, "test sample").permutation(total)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property
 from math import sqrt
 from typing import Any, NamedTuple, TypeVar, cast
@@ -21,7 +21,7 @@ from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
 from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded_global_rngs
+from topokit_trainer.common.seeding import keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.activations import ActivationSizes, is_out_of_memory
 from topokit_trainer.runner.local.calls import Batch, clone_tensors, move_batch, run_forward, tensors_in
@@ -36,9 +36,9 @@ from topokit_trainer.runner.record.criteria import STEPS_TO_TARGET
 from topokit_trainer.runner.record.estimates import (
     FULL_TEST_SET,
     SampleSizes,
-    correct_for_sample_bias,
     evaluation_sample_sizes,
     fixed_random_subset,
+    shares_of_nodes,
     target_loss_screenings,
 )
 
@@ -84,14 +84,17 @@ class _Probe(NamedTuple):
         return 1 << (fitting.bit_length() - 1)
 
 
-def summarize_metrics(average: Tensor, nodes: Tensor) -> dict[str, float]:
+def summarize_metrics(average: Tensor, nodes: Tensor, candidates: Tensor | None = None) -> dict[str, float]:
     """Return a dict of named metrics from the output of `Evaluator.measure`.
 
-    For each metric, it has the averaged model's value, the mean over the nodes, and the worst node's value.
+    For each metric, it has the averaged model's value, the mean over the nodes, and the worst node's value. That is the
+    worst of `candidates`, which by default are the `nodes`.
     """
+    if candidates is None:
+        candidates = nodes
     metrics = {}
-    for name, value, values in zip(MEASURED_METRICS, average, nodes.T, strict=False):
-        worst = values.min() if name == "accuracy" else values.max()
+    for name, value, values, compared in zip(MEASURED_METRICS, average, nodes.T, candidates.T, strict=False):
+        worst = compared.min() if name == "accuracy" else compared.max()
         metrics[name] = float(value)
         metrics[f"node_{name}_mean"] = float(values.mean())
         metrics[f"node_{name}_worst"] = float(worst)
@@ -129,6 +132,8 @@ class Evaluator:
     ----------
     outcomes : dict
         For each averaged model whose nodes have reached the `target` loss, the step; or None if they have diverged.
+    keys : callable
+        Returns the numbers of the local nodes, which decide their shares of a sample.
     loss_factors : ndarray or None
         The factors of all nodes, unless they count equally.
     weigh_statistics : callable or None
@@ -161,6 +166,7 @@ class Evaluator:
         self.average_only = False
         self.split_eval = False
         self.is_random = False  # whether the model or the loss draws random numbers
+        self.keys: Callable[[], Sequence[int]] = lambda: range(stacks.rows)
         self.own: EvaluationFunction | None = None  # the user's function that returns more metrics
         self.validation: Dataset[Any] | None = None
         self.target: float | None = None
@@ -208,64 +214,99 @@ class Evaluator:
                 outcomes[name] = step
         return outcomes
 
+    @torch.no_grad()
     def _mean_node_losses(
         self, averages: AveragingWeights, sizes: SampleSizes, names: Collection[str]
     ) -> dict[str, float]:
-        by_average = self._metrics_by_average(averages, sizes)
-        return {name: by_average[name]["node_loss_mean"] for name in names}
+        losses = {}
+        for name in names:
+            members = self._members(averages, name)
+            results = self.measure_nodes(members, self._gather_keys(members), sizes)
+            losses[name] = float(self._gather_results(results)[:, 0].mean())
+        return losses
 
     @torch.no_grad()
     def _metrics_by_average(self, averages: AveragingWeights, sizes: SampleSizes) -> dict[str, dict[str, float]]:
         models = [self.average, *(self.stacks.copier.independent_copy() for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
-        on_shares = self.split_eval and not self.average_only
-        tested = models if on_shares else [*self.nodes, *models]
-        results = self.measure(tested, shared=len(models), size=sizes.node)
-        node_results = results[: -len(models)]
-        results_on_sample = results[-len(models) :]  # of the averaged models, on the nodes' sample
-        average_results = results_on_sample
-        if sizes.node is not None:
-            average_results = self.measure(models, shared=len(models), size=sizes.average)
-        if on_shares:
-            node_results = torch.cat([node_results, *self._measure_on_test_shards()])
-        if self.average_only:
-            node_results = node_results.new_full((self.stacks.rows, node_results.shape[1]), math.nan)
+        # Nodes that are tested on the same samples share the averaged models' pass, so that these are read only once.
+        alongside = [] if self._uses_shares(sizes) else self.nodes
+        results = self.measure([*alongside, *models], shared=len(models), size=sizes.average)
+        node_results, average_results = results.split([len(alongside), len(models)])
         metrics = {}
-        for k, (name, weights) in enumerate(averages.items()):
-            if len(averages) > 1:
-                members = weights != 0
-            else:  # all nodes count, even those with weight 0 (all but the root of a push-pull tree)
-                members = torch.ones_like(weights, dtype=torch.bool)
-            by_rank = self.world.gather(node_results[members.cpu()].numpy())
-            member_results = torch.from_numpy(np.concatenate(by_rank))
-            if sizes.node is not None:
-                member_results = correct_for_sample_bias(member_results, results_on_sample[k], average_results[k])
-            uniform = members.double() / len(member_results)
-            distance = consensus_distance(self.stacks.stacks, uniform, self.world, means[k])
-            metrics[name] = summarize_metrics(average_results[k], member_results) | {"consensus_distance": distance}
-            if on_shares:  # the worst result would mostly show which share is the hardest
-                metrics[name] |= {key: math.nan for key in metrics[name] if key.endswith("_worst")}
+        for name, average, mean in zip(averages, average_results, means, strict=True):
+            members = self._members(averages, name)
+            if self.average_only:
+                metrics[name] = summarize_metrics(average, torch.full_like(average, math.nan).unsqueeze(0))
+            elif self._uses_shares(sizes):
+                metrics[name] = self._summarize_shares(average, members, sizes)
+            else:
+                metrics[name] = summarize_metrics(average, self._gather_results(node_results[members]))
+            uniform = torch.zeros_like(averages[name], dtype=torch.float64)
+            uniform[members] = 1 / sum(self.world.gather(len(members)))
+            metrics[name]["consensus_distance"] = consensus_distance(self.stacks.stacks, uniform, self.world, mean)
         if self.validation is not None and len(models) > 1:  # to choose among them
             validation_results = self.measure(models, dataset=self.validation, size=sizes.average)
             for name, result in zip(metrics, validation_results, strict=True):
                 metrics[name]["validation_loss"] = float(result[0])
         return metrics
 
-    def _measure_on_test_shards(self) -> list[Tensor]:
-        """Evaluate each local node on its own share of the test set. All ranks must call this."""
-        rows = self.world.gather(self.stacks.rows)
+    def _members(self, averages: AveragingWeights, name: str) -> list[int]:
+        """Return the rows of the local nodes that belong to an averaged model."""
+        if len(averages) == 1:  # all nodes count, even those with weight 0 (all but the root of a push-pull tree)
+            return list(range(self.stacks.rows))
+        return averages[name].nonzero().flatten().tolist()
+
+    def _uses_shares(self, sizes: SampleSizes) -> bool:
+        return self.split_eval or sizes.node is not None
+
+    def _gather_keys(self, rows: Sequence[int]) -> list[int]:
+        own_keys = [self.keys()[row] for row in rows]
+        return [key for of_rank in self.world.gather(own_keys) for key in of_rank]
+
+    def _gather_results(self, results: Tensor) -> Tensor:
+        return torch.from_numpy(np.concatenate(self.world.gather(results.numpy())))
+
+    def _summarize_shares(self, average: Tensor, members: list[int], sizes: SampleSizes) -> dict[str, float]:
+        """Test an averaged model's nodes on their shares, and add its own metrics. All ranks must call this."""
+        keys = self._gather_keys(members)
+        results = self._gather_results(self.measure_nodes(members, keys, sizes))
+        if self.split_eval:  # the worst result would mostly show which share is the hardest
+            return summarize_metrics(average, results, torch.full_like(results, math.nan))
+        losses = results[:, 0]
+        accuracies = results[:, 1]
+        worst_key = keys[int(losses.argmax() if accuracies.isnan().any() else accuracies.argmin())]
+        own_worst = [self.nodes[row] for row in members if self.keys()[row] == worst_key]
+        retested = self._gather_results(self.measure(own_worst, size=sizes.average))
+        mean = results.mean(0, keepdim=True)  # the worst node cannot be better than that
+        return summarize_metrics(average, results, torch.cat([retested, mean]))
+
+    @torch.no_grad()
+    def measure_nodes(self, rows: Sequence[int], team: Sequence[int], sizes: SampleSizes) -> Tensor:
+        """Like `measure`, for the local nodes in `rows`. `team` has the keys of all nodes that divide the samples."""
+        models = [self.nodes[row] for row in rows]
+        if not self._uses_shares(sizes):
+            return self.measure(models, size=sizes.average)
         size = len(cast(Sized, self.dataset))
-        if size < sum(rows):
-            raise InputError(f"--split-eval needs a test sample for each of {sum(rows)} nodes, but there are {size}")
-        # Shuffled, because a test set may be sorted by label.
-        shares = np.array_split(keyed_generator(0, "test shares").permutation(size), sum(rows))
-        first_local = sum(rows[: self.world.rank])
-        results = []
-        with uneven_work(self.world) as report_progress:
-            for model, share in zip(self.nodes, shares[first_local:], strict=False):
-                totals = self._metric_sums([model], 0, subset(self.dataset, share), report_progress)
-                results.append(self._means_of(totals))
-        return results
+        if self.split_eval and size < len(team):
+            raise InputError(f"--split-eval needs a test sample for each of {len(team)} nodes, but there are {size}")
+        share_of = dict(zip(sorted(team), shares_of_nodes(size, len(team), sizes), strict=True))
+        totals = torch.zeros((len(models), 4), dtype=torch.float64)
+        with uneven_work(self.world) as report_progress, self._evaluating(models):
+            for position, (row, model) in enumerate(zip(rows, models, strict=True)):
+                share = subset(self.dataset, share_of[self.keys()[row]])
+                totals[position] = self._metric_sums([model], 0, share, report_progress)[0]
+        return self._means_of(totals)
+
+    @contextmanager
+    def _evaluating(self, models: Sequence[nn.Module]) -> Iterator[None]:
+        """Put the models into evaluation mode, and afterwards return the nodes among them to training."""
+        for model in models:
+            model.eval()
+        yield
+        for model in set(models).intersection(self.nodes):
+            self.stacks.copier.set_training_mode(model)
+        self.stacks.reattach()
 
     @property
     def nodes(self) -> Sequence[nn.Module]:
@@ -354,7 +395,7 @@ class Evaluator:
         """
         if dataset is None:
             dataset = self.dataset
-        with uneven_work(self.world) as report_progress:
+        with uneven_work(self.world) as report_progress, self._evaluating(models):
             totals = self._metric_sums(models, shared, fixed_random_subset(dataset, size), report_progress)
         if shared:
             totals_by_rank = self.world.gather(totals[-shared:].numpy())  # arrays pickle faster
@@ -372,8 +413,6 @@ class Evaluator:
         """Return this rank's sums for each model; see `_batch_metric_sums` for the columns."""
         _ = self._scorer  # it limits the batches, and reads one, which must not interrupt those below
         samples = Samples.of(dataset)
-        for model in models:
-            model.eval()
         totals = None
         while totals is None:
             plan = self._plan_batches(samples) if models else []
@@ -382,9 +421,6 @@ class Evaluator:
             except (RuntimeError, MemoryError) as error:
                 if not is_out_of_memory(error) or not self._shrink_batches(plan):
                     raise
-        for model in set(models).intersection(self.nodes):
-            model.train()
-        self.stacks.reattach()
         return totals
 
     def _shrink_batches(self, plan: Sequence[_LossBatch]) -> bool:
@@ -479,7 +515,8 @@ class Evaluator:
 
         def detect_layout(count: int) -> None:
             batch = self._first_samples(count)
-            scorer.detect_layout(batch, self._forward(self.average.eval(), batch, 0)[0])
+            self.average.eval()
+            scorer.detect_layout(batch, self._forward(self.average, batch, 0)[0])
 
         self._inspect_within_memory(detect_layout, min(PROBE_SAMPLES, self._max_forward_samples or PROBE_SAMPLES))
         if scorer.layout and self.loss.of_logits is None:
@@ -530,7 +567,8 @@ class Evaluator:
         inputs, targets = self._first_samples(count)
         sizes = ActivationSizes()
         outputs: list[Any] = []
-        sizes.record(lambda: outputs.append(self._predict(self.average.eval(), inputs, 0)))
+        self.average.eval()
+        sizes.record(lambda: outputs.append(self._predict(self.average, inputs, 0)))
         return _Probe(
             samples=count,
             activations=sizes,

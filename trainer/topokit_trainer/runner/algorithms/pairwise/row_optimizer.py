@@ -8,14 +8,15 @@ learning rates and their schedule.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
-from topokit_trainer.runner.local.optimizers import NodeOptimizer, PerNodeOptimizer, StackedOptimizer
+from topokit_trainer.runner.local.optimizers import PLAIN_OPTIMIZERS, NodeOptimizer, PerNodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.local.stacks import NodeStacks
+from topokit_trainer.runner.local.unused import restoring_unused_values
 
 
 class RowwiseOptimizer(NodeOptimizer):
@@ -25,6 +26,7 @@ class RowwiseOptimizer(NodeOptimizer):
     """
 
     def __init__(self, stacks: NodeStacks, stacked: StackedOptimizer) -> None:
+        self._node_stacks = stacks
         self.optimizers = stacked.optimizers
         self.schedulers = stacked.schedulers
         self.made_with = stacked.made_with
@@ -42,9 +44,18 @@ class RowwiseOptimizer(NodeOptimizer):
         chosen = [(p[row], g[row]) for p, g in zip(self.parameters, self.gradients, strict=True) for row in rows]
         for parameter, gradient in chosen:
             parameter.grad = gradient
-        self.optimizer.step()
+        starts_at_zero = type(self.optimizer) in PLAIN_OPTIMIZERS
+        with restoring_unused_values(self._node_stacks, rows, self._state_of_rows, starts_at_zero=starts_at_zero):
+            self.optimizer.step()
         for parameter, _ in chosen:
             parameter.grad = None
+
+    def _state_of_rows(self, stack: int, rows: list[int]) -> Iterator[tuple[Hashable, Tensor, list[int]]]:
+        for row in rows:
+            parameter = self.parameters[stack][row]
+            for key, value in self.optimizer.state.get(parameter, {}).items():
+                if isinstance(value, Tensor) and value.shape == parameter.shape:
+                    yield (row, key), value.unsqueeze(0), [0]
 
     def state_of(self, row: int) -> dict[str, Any]:
         """Return the optimizer state of one node, including the state that all nodes share."""
