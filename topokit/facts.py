@@ -25,10 +25,7 @@ from topokit.skew import LabelCounts
 
 FAILURE_FREE_PROVENANCE_KEYS = ("optimality", "search")  # these parts of the provenance hold only without failures
 REMOVAL_NEEDS_GRAPH_MESSAGE = "only the nodes of a graph can be removed; pass its links, or pass fewer nodes"
-UNUSED_RATES_WARNING = (
-    "this result is for reliable links, and may differ at the loss rates, which analyze, compare and train simulate; "
-    "to accept reliable links, pass --link-failures 0 (in Python, link_failures=0)"
-)
+RELIABLE_LINKS_ADVICE = "to assume reliable links, pass --link-failures 0 (in Python, link_failures=0)"
 
 
 @dataclass(frozen=True, eq=False)
@@ -71,10 +68,10 @@ class Facts:
             return self
         return replace(self, link_failures=(0.0,), measured=None)
 
-    def warn_of_unused_rates(self) -> None:
-        """Warn of the measured loss rates, for a result that they could change, but that cannot use them."""
+    def refuse_loss_rates(self, subject: str, advice: str = RELIABLE_LINKS_ADVICE) -> None:
+        """Raise `InputError` if the links lose messages, for a `subject` that could only ignore that."""
         if self.measured is not None and any(rate for *_, rate in self.measured.rows):
-            warn_user(f"{self.measured.origin}: {UNUSED_RATES_WARNING}")
+            raise InputError(f"{self.measured.origin} has loss rates, which {subject} cannot use; {advice}")
 
     def with_measured_rates(self, rates: LossTable) -> Facts:
         """Return the facts with the rates of another graph, whose nodes have the same names."""

@@ -67,7 +67,7 @@ def as_schedule(
         1/3 count as exact fractions if the denominator is at most 10,000; for others, pass `fractions.Fraction`.
         One-way links get ``balanced`` weights, or ``push-sum`` if some round has a link on no cycle.
     nodes : int, optional
-        Number of nodes. Required for a name or a function, and otherwise ignored.
+        Number of nodes. Required for a name or a function. Other input must have that many.
     weights : str or function, optional
         The rule for the weights of a named topology or a graph, as in `topokit.design`.
     seed : int, optional
@@ -107,7 +107,7 @@ def as_schedule(
     Raises
     ------
     InputError
-        If there is no such topology or file, a name has no number of nodes, or a keyword does not apply to the input.
+        If there is no such topology or file, `nodes` is missing or contradicts the input, or a keyword does not apply.
     GraphError
         If a graph is not connected, or the topology does not exist for this number of nodes.
     ScheduleError
@@ -190,6 +190,11 @@ class Source:
             return Source.read(name.parameters["inner"], Inputs()).takes_weights
         return self.is_graph
 
+    def require_nodes(self, nodes: int | None) -> None:
+        """Refuse a number of nodes that the input contradicts. It may count the nodes of ``without``, or not."""
+        if not isinstance(self.content, Name) and nodes != self.nodes:
+            require_node_count(self.text, self.content.nodes, nodes)
+
     def design(
         self,
         nodes: int | None = None,
@@ -207,6 +212,7 @@ class Source:
             built = self.content.build(nodes, seed, weights, weight_options)
             return built.schedule, built.facts(self.inputs)
         assert self.facts is not None
+        self.require_nodes(nodes)
         if isinstance(self.content, Links):
             return design_from_facts(self.facts, weights, weight_options), self.facts
         if weights not in (None, "given"):
@@ -214,6 +220,12 @@ class Source:
                 "weights= applies only to graphs and named topologies; schedules and matrices have their own"
             )
         return self.content, self.facts
+
+
+def require_node_count(name: str, size: int, nodes: int | None) -> None:
+    """Raise `InputError` if the argument `nodes` contradicts the size of a graph, a schedule or a matrix."""
+    if nodes not in (None, size):
+        raise InputError(f"{name} has {size} nodes, but nodes={nodes} was passed; omit it, or pass {size}")
 
 
 def removed_node_names(sources: Iterable[Source]) -> list[int | str]:

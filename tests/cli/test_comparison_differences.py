@@ -7,7 +7,6 @@ import re
 import warnings
 
 import networkx as nx
-import numpy as np
 import pytest
 from matplotlib.text import Text
 
@@ -268,7 +267,7 @@ def test_with_failures_the_rounds_are_the_expected_ones():
 
 
 def test_failure_column_is_not_reported_as_different_conditions():
-    assert topokit.compare("ring", 4, columns=["gap", "failures"]).answer.startswith("ring-4 has")
+    assert topokit.compare("ring", 4, columns=["gap", "failures"]).answer.startswith("ring-4 needs")
 
 
 def test_repeated_columns_and_weights_add_up(run):
@@ -295,8 +294,8 @@ def test_an_all_reduce_that_is_left_out_warns():
 
 def test_other_notes_do_not_warn():
     with warnings.catch_warnings(action="error"):
-        table = topokit.compare({"dense": 0.1 * np.eye(5) + 0.9 / 5, "exact": "base-2"}, 5, columns=["gap"])
-    assert "has a smaller gap" in table.left_out[0]
+        table = topokit.compare(["ring", "pairwise"], 5, columns=["gap"])
+    assert "counts gradient steps" in table.left_out[0]
 
 
 @pytest.mark.integration

@@ -1,4 +1,4 @@
-"""Every entry point, with every kind of input, uses every fact about the nodes or says that it does not.
+"""Every entry point, with every kind of input, uses every fact about the nodes or refuses it.
 
 A new command or top-level function is tested here unless it is listed in `TAKES_NO_GRAPH` of `entry_points`.
 `test_contract_of_parts.py` crosses the same entry points with all kinds of topologies and weightings.
@@ -18,7 +18,6 @@ import pytest
 
 import topokit
 from topokit.errors import InputWarning
-from topokit.facts import UNUSED_RATES_WARNING
 from topokit.request.model import Scope, Task
 from topokit.request.sources import Source
 
@@ -82,7 +81,7 @@ NEED_NO_RATES = {
     *("beta", "slem", "fiedler_value", "prove_exact_averaging", "plot_graph", "plot_weights"),
 }
 # Loss rates could change its result, but its new links have none. It has a test of its own.
-WARN_OF_RATES = {"add_edges"}
+REFUSE_RATES = {"add_edges"}
 
 
 def case(entry, kind):
@@ -95,7 +94,7 @@ CASES = [
     case(entry, kind)
     for entry in ENTRIES
     for kind in (FILES if entry in COMMANDS else OBJECTS if entry == "design_graph" else OBJECTS + FILES)
-    if not (kind is saved_with_rates and entry in REFUSE_SAVED) and entry not in WARN_OF_RATES
+    if not (kind is saved_with_rates and entry in REFUSE_SAVED) and entry not in REFUSE_RATES
 ]
 
 
@@ -146,7 +145,6 @@ def test_links_loss_rates_and_removed_nodes(ask, entry, kind):
     lossier = ask(entry, kind, replace(WORLD, losses=(0.7, 0.5, 0.6, 0.4)))
     are_rates_passed = kind is saved_with_rates
     assert (lossier.numbers == first.numbers) == (entry in NEED_NO_RATES and not are_rates_passed)
-    assert UNUSED_RATES_WARNING not in first.notes
     # One more node changes the result, unless it is removed again.
     larger = World((*WORLD.links, ("bonn", "rome")), (*WORLD.losses, 0.3))
     assert ask(entry, kind, larger).numbers != first.numbers
@@ -165,14 +163,15 @@ def test_label_counts_go_to_the_nodes_of_their_names(ask, entry, kind):
 
 
 @pytest.mark.parametrize("kind", [graph, table])
-def test_added_links_warn_of_loss_rates_and_skip_removed_nodes(ask, kind):
-    first = ask("add_edges", kind, WORLD)
-    assert UNUSED_RATES_WARNING in first.notes
+def test_added_links_refuse_loss_rates_and_skip_removed_nodes(ask, kind):
+    with pytest.raises(topokit.InputError, match=r"has loss rates, .* pass --link-failures 0"):
+        ask("add_edges", kind, WORLD)
+    first = ask("add_edges", kind, WORLD, link_failures=0)
     larger = World((*WORLD.links, ("bonn", "rome")), (*WORLD.losses, 0.3), without="rome")
-    assert ask("add_edges", kind, larger).numbers == first.numbers
+    assert ask("add_edges", kind, larger, link_failures=0).numbers == first.numbers
 
 
-@pytest.mark.parametrize("entry", sorted(REFUSE_SAVED & set(FUNCTIONS) | WARN_OF_RATES))
+@pytest.mark.parametrize("entry", sorted(REFUSE_SAVED & set(FUNCTIONS) | REFUSE_RATES))
 def test_failures_that_cannot_be_used_are_refused(ask, entry):
     with pytest.raises(topokit.InputError):
         ask(entry, saved_with_rates, WORLD)

@@ -52,3 +52,12 @@ def test_a_design_is_exported_with_its_names_in_all_formats(run):
         assert (done.status, "3 rounds on its links" in done.stderr) == (0, True)
     assert_exact_on_links(np.load("rounds.npy"), nx.path_graph(4))
     assert Schedule.load("rounds.json").labels == tuple("abcd")
+
+
+@pytest.mark.parametrize(("pairs", "period"), [(("a,b", "b,c"), 2), (("a,b", "b,c", "a,c"), 1)])
+def test_trees_for_a_network_are_exported_on_its_links(run, pairs, period):
+    Path("net.csv").write_text("from,to,bandwidth,latency\n" + "".join(f"{pair},1Gbit/s,1ms\n" for pair in pairs))
+    assert run("design", "tree-packing", "--links", "net.csv", "--model-size", "1MB", "-o", "trees.json").status == 0
+    exported = Schedule.loads(run("export", "trees.json", "--to", "schedule").stdout)
+    assert (exported.period, exported.origin.rounds_per_step or 1) == (period, period)
+    assert any(W.to_dense()[0, 2] for W in exported.rounds) == ("a,c" in pairs)

@@ -33,7 +33,7 @@ def test_failures_do_not_look_faster_than_reliable_links():
     assert reliable[:2] == [301, 602]
     assert failing == pytest.approx([335, 670, reliable[2] * 335 / 301])
     row = table.rows[1]
-    assert (row["rounds_to_agree"], row["messages_to_shrink"], row["expected_worst_case_rounds"]) == (276, 552, 335)
+    assert [row["rounds_to_agree"], row["messages_to_shrink"], row["seconds_to_shrink"]] == failing
     assert topokit.compare("ring", 24, link_failures=0.1, goal="agreement").answer.count("335 rounds") == 1
 
 

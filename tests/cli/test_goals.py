@@ -30,7 +30,7 @@ def test_each_goal_has_its_own_winner(run, screen):
         assert first_sentence(screen("compare", *NAMES, "-n", 12, "--for", goal)) == sentence
         assert run("compare", *NAMES, "-n", 12, "--for", goal).stdout.startswith(sentence)
         assert str(topokit.compare(NAMES, 12, goal=goal)).startswith(sentence)
-    assert first_sentence(screen("compare", *NAMES, "-n", 12)) == "base-3-12 has the largest spectral gap: 1."
+    assert first_sentence(screen("compare", *NAMES, "-n", 12)) == expected["agreement"]
 
 
 def test_random_rounds_compete_in_expectation(screen):
@@ -60,7 +60,7 @@ def test_label_counts_enter_the_distance(run, screen):
     sentence = first_sentence(screen("analyze", "ring", "--label-counts", "counts.npy", "--for", "training"))
     assert sentence.startswith(f"ring-12 has a steady distance of {expected[0]:.3g}")
     assert str(topokit.analyze("ring", label_counts=COUNTS, goal="training")).startswith(sentence)
-    with pytest.raises(InputError, match="ring-8: the label counts have 12 rows"):
+    with pytest.raises(InputError, match="ring: the label counts have 12 rows"):
         topokit.compare("ring", 8, label_counts=COUNTS)
 
 

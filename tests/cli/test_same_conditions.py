@@ -41,8 +41,8 @@ def test_the_worst_case_with_rates_is_that_of_all_outcomes(field):
     while np.linalg.norm(square, 2) > 1e-6:
         square, rounds = sum(chance * M @ square @ M for chance, M in outcomes), rounds + 1
     assert topokit.worst_case_rounds("field.csv") == rounds > topokit.worst_case_rounds("saved.json")
-    with pytest.warns(InputWarning, match="reliable links"):
-        assert topokit.worst_case_rounds("field.csv", 10) == topokit.worst_case_rounds("saved.json", 10)
+    with pytest.raises(topokit.InputError, match="has loss rates"):
+        topokit.worst_case_rounds("field.csv", 10)
 
 
 def test_a_saved_schedule_gets_the_rates_of_the_table_beside_it(field):
@@ -91,7 +91,7 @@ def test_distance_heading_shows_a_non_default_memory_option(screen):
         assert "memory" not in screen("--quiet", command, "ring", "-n", 5, *more).stdout
     assert topokit.analyze(ranked).to_dict()["memory"] == 0.98
     with warnings.catch_warnings(action="error"):
-        assert topokit.steady_distance(ranked) == topokit.steady_distance("ring", 5)
+        assert topokit.steady_distance(ranked) == topokit.steady_distance("ring", 5, memory=0.98)
 
 
 @pytest.mark.parametrize("hosts", [HOSTS, ("host0", "host1", "host2", "host3")])
@@ -159,9 +159,8 @@ def test_a_matrix_of_rates_may_have_the_rows_of_removed_nodes():
 def test_analyze_removes_nodes_once_and_names_the_rule(field, run):
     lines = run("analyze", "ring", "field.csv", "--without", "d", "--json").stdout.splitlines()
     assert [json.loads(line)["nodes"] for line in lines] == [3, 3]
-    with pytest.warns(InputWarning, match="training continues"):
-        report = topokit.analyze(nx.cycle_graph(5), without=1)
-    assert report.without.remaining_gap == pytest.approx(topokit.spectral_gap(nx.cycle_graph(5), without=1))
+    report = topokit.analyze(nx.cycle_graph(5), without=1)
+    assert report.spectral_gap == pytest.approx(topokit.spectral_gap(nx.cycle_graph(5), without=1))
 
 
 @pytest.mark.usefixtures("short_searches")

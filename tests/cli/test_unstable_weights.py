@@ -46,9 +46,9 @@ def remedy(outcome):
     [
         "'my net.txt' --weights laplacian",
         "--weights=sdp 'my net.txt' --json",
-        pytest.param("'my net.txt' --add-edges 1", marks=pytest.mark.integration),
+        pytest.param("'my net.txt' --add-edges 1 --weights laplacian", marks=pytest.mark.integration),
         pytest.param("'my net.txt' --weights laplacian --for training", marks=pytest.mark.integration),
-        pytest.param("--learn -n 8 --edges 7", marks=pytest.mark.integration),
+        pytest.param("--learn -n 8 --edges 7 --weights laplacian", marks=pytest.mark.integration),
     ],
 )
 @pytest.mark.parametrize("is_piped", [False, True])
@@ -63,6 +63,24 @@ def test_design_names_the_node_and_prints_a_command_for_nonnegative_weights(run,
     again = command(*remedy(outcome))
     assert (again.status, "diverge" in again.stderr) == (0, False)
     assert np.asarray(Schedule.load("s.json")).min() >= 0
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("line", "weights"),
+    [
+        ("star -n 8 --add-edges 1", "fmmc"),
+        ("--learn -n 8 --edges 7", "fmmc"),
+        ("learned:edges=7 -n 8", "fmmc"),
+        ("ring -n 8 --add-edges 1", "laplacian"),
+        ("learned:degree=3 -n 8", "laplacian"),
+    ],
+)
+def test_the_default_weights_of_a_search_do_not_diverge(run, rough_bounds, line, weights):
+    outcome = run("design", *line.split(), "-o", "s.json")
+    schedule = Schedule.load("s.json")
+    assert (schedule.origin.weights, "diverge" in outcome.stderr) == (weights, False)
+    assert np.asarray(schedule).diagonal().min() >= (-1e-9 if weights == "fmmc" else -0.4)
 
 
 def star_matrix(nodes):

@@ -43,31 +43,24 @@ def test_the_page_lists_the_added_links(run, tmp_path):
     assert "1&lt;-&gt;3" in (tmp_path / "a.html").read_text()
 
 
-@pytest.mark.parametrize(("names", "word"), [("abc", "b"), ("abc", "1"), ("123", "2")])
-def test_without_matches_node_names_before_node_numbers(run, tmp_path, names, word):
+@pytest.mark.parametrize(("names", "word"), [("abc", "b"), ("123", "2")])
+def test_without_takes_only_the_names_of_nodes(run, tmp_path, names, word):
     (tmp_path / "net.csv").write_text("source,target\n{0},{1}\n{1},{2}\n".format(*names))
-    assert f"{names[0]}<->{names[2]}" in run("analyze", "net.csv", "--without", word).stdout
-    assert "or names ({}, {} and {}), got 'x'".format(*names) in run("analyze", "net.csv", "--without", "x").stderr
+    run("design", "net.csv", "-o", "net.json")
+    assert f"{names[0]}<->{names[2]}" in run("analyze", "net.json", "--without", word).stdout
+    for command, file in (("analyze", "net.csv"), ("analyze", "net.json"), ("design", "net.csv")):
+        refused = run(command, file, "--without", 0)
+        assert refused.status == 1
+        assert "no node is called '0'; the nodes are {}, {} and {}".format(*names) in refused.stderr
 
 
-def test_directed_survivors_must_be_strongly_connected(run, tmp_path):
-    np.save(tmp_path / "ring.npy", (np.eye(4) + np.roll(np.eye(4), 1, axis=0)) / 2)
-    outcome = run("analyze", "ring.npy", "--without", 1, "--require", "connected")
-    assert outcome.status == 3
-    assert " 0->2\n" in outcome.stdout
-
-
-def test_survivors_that_no_weights_connect_fail_the_check(run):
-    command = ("analyze", "one-peer-hypercube", "-n", 4, "--without", "0,3")
-    assert (run(*command).status, run(*command, "--require", "connected").status) == (1, 3)
-
-
-def test_a_links_file_gives_the_number_of_nodes(run, tmp_path):
-    rows = "".join(f"{a},{b},1Gbit/s,1ms\n" for a, b in permutations("abcd", 2))
-    (tmp_path / "links.csv").write_text(f"source,target,bandwidth,latency\n{rows}")
-    assert (
-        json.loads(run("analyze", "ring", "--links", "links.csv", "--model-size", "1MB", "--json").stdout)["nodes"] == 4
-    )
+def test_a_graph_gets_no_link_that_it_lacks(run, tmp_path):
+    (tmp_path / "ring.csv").write_text("source,target\n" + "".join(f"{k},{(k + 1) % 6}\n" for k in range(6)))
+    report = json.loads(run("analyze", "ring.csv", "--without", 1, "--json").stdout)
+    assert report["spectral_gap"] == pytest.approx(topokit.spectral_gap("path", 5))
+    assert report["without"]["added_links"] == []
+    apart = run("analyze", "ring.csv", "--without", "1,4", "--require", "connected")
+    assert (apart.status, "ring.csv without 1 and 4: the graph is disconnected" in apart.stderr) == (3, True)
 
 
 @pytest.mark.parametrize(("node", "status", "verdict"), [(0, 3, "do not connect"), (1, 1, "still connect")])
@@ -145,6 +138,7 @@ def test_a_saved_schedule_keeps_its_rule_or_names_the_other(monkeypatch):
 @pytest.mark.integration
 def test_the_provenance_on_the_page_names_the_lost_nodes(run, tmp_path):
     (tmp_path / "cities.csv").write_text("source,target\noslo,lima\nlima,rome\nrome,bern\nbern,oslo\n")
-    assert run("analyze", "cities.csv", "--without", "bern", "--html", "a.html").status == 0
+    run("design", "cities.csv", "-o", "cities.json")
+    assert run("analyze", "cities.json", "--without", "bern", "--html", "a.html").status == 0
     row = (tmp_path / "a.html").read_text().split(">without</th>")[1].split("</tr>")[0]
     assert "bern" in row

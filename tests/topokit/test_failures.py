@@ -36,7 +36,7 @@ def monte_carlo(base, p, q, rounds, runs):
 
 @pytest.mark.parametrize("what", ["torus", "one-peer-exponential", "random-matching", PUSH])
 def test_rounds_follow_the_specification(what):
-    base = topokit.as_schedule(what, 9)
+    base = topokit.as_schedule(what, None if what is PUSH else 9)
     failing = with_failures(base, link_failures=0.25, node_failures=0.125, seed=7)
     for t in range(6):
         W = base.round(t).to_dense()
@@ -75,7 +75,8 @@ def test_error_and_drift_agree_with_monte_carlo(name):
 
 def test_the_ranking_of_25_nodes_changes_with_the_failures():
     table = topokit.compare(["euclid", "base-2", "one-peer-exponential"], 25, link_failures=[0, 0.1, 0.3])
-    assert [row["expected_rounds"] for row in table.rows] == [7, 21, 35, 9, 33, 56, 19, 20, 29]
+    assert [row.report.simulated_rounds for row in table.compared] == [7, 21, 35, 9, 33, 56, 19, 20, 29]
+    assert [row["expected_rounds"] for row in table.rows[2::3]] == [40, 68, 32]
     assert [row["drift"] > 0 for row in table.rows] == [False] * 7 + [True] * 2
 
 

@@ -56,7 +56,7 @@ def test_a_tuple_or_text_that_is_no_name_lists_nodes():
 
 @pytest.mark.parametrize(("spelling", "without"), [("tuple", (5, 5)), ("tuple", "(5, 5)"), ("pair", "5,5")])
 def test_unknown_coordinates_are_not_read_as_ranks(spelling, without):
-    with pytest.raises(InputError, match="--without expects"):
+    with pytest.raises(InputError, match="--without: no node is called"):
         topokit.spectral_gap(nx.relabel_nodes(GRID, SPELLINGS[spelling]), without=without)
 
 
@@ -130,8 +130,7 @@ def test_short_lists_and_lists_with_other_names_are_no_matrices(tmp_path, names)
     assert topokit.spectral_gap(file) == topokit.spectral_gap(nx.path_graph(len(names)))
 
 
-def test_other_names_and_ranks_still_work_beside_a_name_with_a_comma():
+def test_other_names_still_work_beside_a_name_with_a_comma():
     expected = pytest.approx(topokit.spectral_gap("path", 4))
-    with pytest.warns(topokit.errors.InputWarning, match="read as the rank of c"):
-        assert topokit.spectral_gap(nx.cycle_graph(["Washington, DC", *"bcde"]), without=[2]) == expected
+    assert topokit.spectral_gap(nx.cycle_graph(["Washington, DC", *"bcde"]), without=["c"]) == expected
     assert topokit.spectral_gap(nx.cycle_graph(["a", "b)", *"cdef"]), without="c,b)") == expected

@@ -1,4 +1,4 @@
-"""A result warns of a fact that it does not use only if the fact could change it. The warning names the remedy."""
+"""A result refuses a fact that it cannot use only if the fact could change it. The message names the remedy."""
 
 from itertools import product
 
@@ -12,7 +12,7 @@ from topokit.request import Request
 
 pytestmark = pytest.mark.filterwarnings("error")
 
-REMEDY = r"for reliable links.*link_failures=0"
+REMEDY = r"has loss rates.*link_failures=0"
 
 
 def lossy(graph, rate=0.1):
@@ -40,18 +40,17 @@ def test_the_matrix_of_a_lossy_graph_and_its_properties_need_no_rates():
         lambda graph, **keywords: Request.of(graph, learn=True, max_degree=2, **keywords).link_failures == 0,
     ],
 )
-def test_a_result_that_rates_could_change_warns_and_its_remedy_works(result):
-    with pytest.warns(InputWarning, match=REMEDY):
-        assert result(lossy(nx.complete_graph(4)))
+def test_a_result_that_rates_could_change_refuses_them_and_its_remedy_works(result):
+    with pytest.raises(topokit.InputError, match=REMEDY):
+        result(lossy(nx.complete_graph(4)))
     assert result(lossy(nx.complete_graph(4)), link_failures=0)
     assert result(lossy(nx.complete_graph(4), rate=0.0))
 
 
-def test_a_distance_warns_only_if_the_rounds_per_step_were_omitted():
+def test_a_distance_has_the_settings_of_the_design():
     designed = topokit.design("ring", 5).recording(memory=0.98, rounds_per_step=3)
-    with pytest.warns(InputWarning, match="rounds_per_step=3"):
-        assert topokit.steady_distance(designed) == topokit.steady_distance("ring", 5)
-    assert topokit.steady_distance(designed, rounds_per_step=1) == topokit.steady_distance("ring", 5)
+    assert topokit.steady_distance(designed) == topokit.steady_distance("ring", 5, memory=0.98, rounds_per_step=3)
+    assert topokit.steady_distance(designed, memory=0.9, rounds_per_step=1) == topokit.steady_distance("ring", 5)
 
 
 @pytest.mark.parametrize(
@@ -73,18 +72,11 @@ def test_a_column_that_may_hold_rates_warns_and_its_remedy_works(tmp_path, cells
     assert topokit.spectral_gap(file, header="source,target,-") == pytest.approx((2 - np.sqrt(2)) / 3)
 
 
-def test_losing_a_node_warns_only_if_other_functions_give_another_result():
-    assert topokit.analyze(nx.complete_graph(5), without=1).gap_per_round == 1
-    assert topokit.analyze(topokit.design("ring", 5), without=1).nodes == 4
-    with pytest.warns(InputWarning, match="training continues"):
-        topokit.analyze(nx.cycle_graph(5), without=1)
-
-
-def test_a_lost_nodes_name_warns_only_if_it_could_be_a_rank():
+def test_a_lost_node_is_found_by_its_name_and_never_by_its_rank():
     schedule = topokit.design(nx.cycle_graph([1, 2, 3, 40]))
-    assert topokit.analyze(schedule, without=40).without.lost == (40,)
-    with pytest.warns(InputWarning, match="name 3 has the rank 2; for rank 3, pass 40"):
-        topokit.analyze(schedule, without=3)
+    assert [topokit.analyze(schedule, without=node).without.lost for node in (3, 40)] == [(3,), (40,)]
+    with pytest.raises(topokit.InputError, match="no node is called '0'"):
+        topokit.analyze(schedule, without=0)
 
 
 def test_the_gap_with_failures_follows_the_formula_of_its_docstring():

@@ -23,7 +23,7 @@ from topokit.analysis.timeline import Timeline
 from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss
 from topokit.building.find_weighting import with_seed
 from topokit.convergence.averaging import AveragingProof
-from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures, with_worst_case
+from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures
 from topokit.convergence.steps import preserves_mean_only_over_several_rounds
 from topokit.errors import InputError, ScheduleError, prefixing_errors, warn_user
 from topokit.facts import warn_of_ignored_rate_columns
@@ -31,17 +31,16 @@ from topokit.graphs.edge_weights import warn_of_edge_weights
 from topokit.graphs.links import Links
 from topokit.graphs.own_nodes import pairs_of_own_nodes
 from topokit.inputs import Inputs, Keywords
-from topokit.kinds.failing import Failing
 from topokit.kinds.kind import is_matrix
 from topokit.kinds.rounding import undo_rounding
 from topokit.kinds.steps import check_rounds_per_step
-from topokit.names import Name, ScheduleLike, Source
+from topokit.names import ScheduleLike, Source
 from topokit.registry import TOPOLOGIES, WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_argument_types, is_weighting_name
+from topokit.schedule.steps import rounds_per_step_of
 from topokit.skew import LabelCounts, LabelCountsLike, data_disagreement
 from topokit.skew.counts import label_count_reading_notes
-from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.skew.steady import choose_decay, distance_cell, estimate_distance, notes_on_rounds_per_step
 from topokit.system.threads import limit_blas_threads
 from topokit.text.bounds import About, format_upper_bound
@@ -51,10 +50,6 @@ if TYPE_CHECKING:
     import topokit.schedule.given
     import topokit.trees
 
-REPAIRED_WEIGHTS_WARNING = (
-    "this report has the weights with which training continues after losing the nodes; to remove them before the "
-    "weights are computed, as other functions do, analyze topokit.design(graph, without=...)"
-)
 MAX_PERIOD_WITH_ALL_THREADS = 50  # for so few rounds, limiting the threads of BLAS costs more time than it saves
 
 
@@ -96,7 +91,7 @@ def analyze(
     label_counts: LabelCountsLike | None = None,
     goal: Goal | None = None,
     memory: float | None = None,
-    rounds_per_step: int = 1,
+    rounds_per_step: int | None = None,
     **keywords: Unpack[Keywords],
 ) -> Report:
     """Analyse a mixing schedule, or one mixing matrix that is used in every round.
@@ -115,8 +110,7 @@ def analyze(
     seed : int, default 0
         Seed of the simulated consensus.
     nodes : int, optional
-        Number of nodes. Required if `what` is the name of a topology. If other input has another number, it is
-        ignored with a warning.
+        Number of nodes. Required if `what` is the name of a topology. Other input must have that many.
     weights : str or function, optional
         The rule for the weights of a topology or a graph, such as ``"laplacian"``; see `topokit.design`.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
@@ -127,15 +121,15 @@ def analyze(
     memory : float, optional
         The memory of the steady distance. Default: 0.98 if `topokit.recommend` designed a schedule on given links, and
         otherwise 0.9.
-    rounds_per_step : int, default 1
+    rounds_per_step : int, optional
         The rounds after each training step, for the steady distance and the costs per step. A step is judged by the
-        product of its rounds. Several imply the goal "training", unless you pass the other.
+        product of its rounds. Passing several implies the goal "training", unless you pass the other. Default: the
+        number that the schedule was designed for, or 1.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
-        By default, a graph's links fail at its own rates. The nodes of ``without`` fail as in training: their
-        neighbours take over their weights, which may add links. `Report.without` has the gap without these links. With
-        failures or label counts, or if the graph is not connected, the nodes are instead removed before the weights are
-        computed.
+        By default, a graph's links fail at its own rates. A graph loses the nodes of ``without`` before it gets
+        weights. In a schedule or a named topology, they fail as in training: their neighbours take over their weights,
+        which may add links. `Report.without` has the gap without these links.
 
     Returns
     -------
@@ -198,8 +192,7 @@ def analyze(
         nodes = name
         name = None
     check_goal(goal)
-    rounds_per_step = check_rounds_per_step(rounds_per_step)
-    if goal is None and rounds_per_step > 1:
+    if rounds_per_step is not None and check_rounds_per_step(rounds_per_step) > 1 and goal is None:
         goal = "training"
     is_one_matrix = are_matrices(what) and is_matrix(what)
     inputs = Inputs.of(keywords, label_counts)
@@ -208,13 +201,10 @@ def analyze(
     schedule, facts = source.design(nodes, None, weights)
     schedule = facts.schedules_with_failures(schedule, seed)[0]
     schedule, loss = schedule_after_node_loss(schedule, source, inputs.without, weights=weights, facts=facts)
-    _warn_of_other_node_count(nodes, source, schedule)
     if not name:
         name = "matrix" if is_one_matrix else schedule.name
     with limit_blas_threads_for(schedule):
         report = compute_full_report(lazy_report(schedule, name, seed, facts.label_counts, memory, rounds_per_step))
-    if isinstance(source.content, Links) and loss is not None and loss.differs_from_removal(report.gap_per_round):
-        warn_user(REPAIRED_WEIGHTS_WARNING)  # other functions remove nodes only from graphs
     notes = (*report.notes, *label_count_reading_notes(inputs.label_counts, label_counts))
     report = with_node_loss(report, loss)
     if isinstance(what, nx.Graph) and isinstance(source.content, Links) and report.bottleneck is not None:
@@ -232,9 +222,15 @@ def limit_blas_threads_for(schedule: Schedule) -> AbstractContextManager[object]
 
 
 def lazy_report(
-    schedule: Schedule, name: str, seed: int, counts: LabelCounts | None, memory: float | None, rounds_per_step: int = 1
+    schedule: Schedule,
+    name: str,
+    seed: int,
+    counts: LabelCounts | None,
+    memory: float | None,
+    rounds_per_step: int | None = None,
 ) -> Report:
     """Return the report of `analyze` without its hash. It computes most metrics only when they are read."""
+    rounds_per_step = rounds_per_step_of(schedule, rounds_per_step)
     memory, memory_notes = choose_decay([schedule], memory)
     with prefixing_errors(name, ScheduleError):
         optimality = check_optimality(schedule)
@@ -260,8 +256,6 @@ def lazy_report(
         report = report.having(disagreement=data_disagreement(schedule, counts))
     if schedule.origin.weights not in (None, "given"):
         report = report.having(weighting=schedule.origin.weights)
-    if isinstance(schedule.rule, Failing) and report.failures is not None:
-        report = report.having(failures=with_worst_case(schedule.rule, report.failures))
     timeline = Timeline.of(schedule)
     if timeline is not None:
         report = report.having(trace=timeline.with_rounds_to_agree(stated_rounds_to_agree(report)))
@@ -290,16 +284,6 @@ def _read_source(what: ScheduleLike, inputs: Inputs, weights: WeightsLike | None
                 if isinstance(schedule, Schedule):
                     return Source.read_single(schedule, inputs)
         raise
-
-
-def _warn_of_other_node_count(nodes: int | None, source: Source, schedule: Schedule) -> None:
-    """Warn if `nodes` contradicts a graph, a file or matrices. It may count the nodes of ``without``, or not."""
-    if nodes is None or isinstance(source.content, Name) or nodes in (source.content.nodes, schedule.nodes):
-        return
-    warn_user(
-        f"{source.text} has {source.content.nodes} nodes, so nodes={nodes} was ignored; it only sets the size of a "
-        "named topology or a function"
-    )
 
 
 def _notes_on_getting_proof(schedule: Schedule, proof: AveragingProof | None) -> list[str]:
@@ -349,16 +333,15 @@ def spectral_gap(
     gap is that of the long run: 1 - |lambda_2|^(1/period), for the product of a period. TELEPORTATION, push-pull
     schedules, and random rounds that are not doubly stochastic have no gap.
 
-    Random rounds can be faster in the long run than their gap says. A round of a pairwise schedule is one averaging;
-    `Report.pairwise` has the mean rate per step until the error is 1000 times smaller, which tables and plots show.
+    Random rounds can be faster in the long run than their gap says. A pairwise schedule has the mean rate per gradient
+    step, until the error is 1000 times smaller.
 
     Parameters
     ----------
     matrix : Schedule, str, Path, graph, matrix, or sequence of matrices
         Anything that `topokit.as_schedule` accepts.
     nodes : int, optional
-        Number of nodes. Required for the name of a topology. If other input has another number, it is ignored with a
-        warning.
+        Number of nodes. Required for the name of a topology. Other input must have that many.
     weights : str or function, optional
         The rule for the weights of a topology or a graph, such as ``"laplacian"``; see `topokit.design`.
     **keywords
@@ -427,17 +410,17 @@ def steady_distance(
     what : Schedule, str, Path, graph, matrix, or sequence of matrices
         Anything that `topokit.as_schedule` accepts.
     nodes : int, optional
-        Number of nodes. Required for the name of a topology, unless you pass `label_counts`. If other input has
-        another number, it is ignored with a warning.
+        Number of nodes. Required for the name of a topology, unless you pass `label_counts`. Other input must have
+        that many.
     weights : str or function, optional
         The rule for the weights of a topology or a graph, such as ``"laplacian"``; see `topokit.design`.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Each node's samples per class; see `topokit.skew.as_label_counts`.
-    memory : float, default 0.9
+    memory : float, optional
         The factor by which a gradient step shrinks the differences between the models, from 0 to 0.99.
-        `topokit.recommend` ranks schedules on given links with 0.98.
-    rounds_per_step : int, default 1
-        The rounds after each training step. Omitting it gives a warning if the schedule was designed for several.
+        Default: 0.98 if `topokit.recommend` designed the schedule on given links, and otherwise 0.9.
+    rounds_per_step : int, optional
+        The rounds after each training step. Default: the number that the schedule was designed for, or 1.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
 
@@ -471,11 +454,10 @@ def steady_distance(
     """
     schedule, counts = _design_for_single_metric(what, nodes, weights, Inputs.of(keywords, label_counts))
     if rounds_per_step is None:
-        rounds_per_step = 1
+        rounds_per_step = rounds_per_step_of(schedule)
         for note in notes_on_rounds_per_step([schedule], rounds_per_step):
             warn_user(note)
-    if memory is None:
-        memory = DEFAULT_DECAY
+    memory, _ = choose_decay([schedule], memory)
     with prefixing_errors(schedule.name):
         if diverges_under_failures(schedule.rule, thorough=True):
             raise InputError(DIVERGENCE_MESSAGE)
@@ -495,7 +477,6 @@ def _design_for_single_metric(
     """Return the schedule and the counts. Warn if a matrix was read as links, because a number shows no notes."""
     source = _read_source(what, inputs, weights)
     schedule, facts = source.design(nodes, None, weights)
-    _warn_of_other_node_count(nodes, source, schedule)
     if facts.links is not None and facts.links.may_be_weights and weights is None:
         warn_of_edge_weights(f"{schedule.notes[0]}; {topokit.schedule.given.GIVEN_WEIGHTS_HINT}")
     warn_of_ignored_rate_columns(facts.links, inputs.graph_header)

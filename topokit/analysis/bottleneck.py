@@ -37,15 +37,15 @@ class Bottleneck:
     nodes, other_nodes : int
         The number of nodes on the smaller side, and on the other.
     pairs : tuple of pairs
-        These links by the names of their nodes, each with the smaller side first. Empty if there are more than 100.
-        For a networkx graph, `topokit.analyze` gives that graph's own nodes, as `topokit.add_edges` does.
+        These links by the names of their nodes, or by their ids if names repeat, each with the smaller side first.
+        Empty if there are more than 100. For a networkx graph, `topokit.analyze` gives that graph's own nodes.
     relative_density : float
         The fraction of linked pairs between the sides, divided by that fraction in the whole graph.
     proved : bool
         Whether all cuts were compared, which happens up to 14 nodes.
     pair_names, pair_ids : tuple of pairs
         The same links by the labels of their nodes, and by ids that identify each node. They differ only if labels
-        repeat. In JSON, ``pairs`` has the labels.
+        repeat.
     weighted_by : tuple of str
         What the links were weighted by: "mixing weights", "delivery rates", both or nothing.
     relative_weight : float
@@ -82,8 +82,8 @@ class Bottleneck:
     def to_dict(self) -> dict[str, Any]:
         """Return the attributes for JSON, which cannot hold every node of a networkx graph."""
         values = {each.name: getattr(self, each.name) for each in fields(self)}
-        values["pairs"] = values.pop("pair_names")
-        return values
+        del values["pair_names"]
+        return values | {"pairs": self.pair_ids}
 
 
 class GraphDetails(NamedTuple):
@@ -141,18 +141,18 @@ def find_bottleneck(
         pairs = [(u, v) if cut.side[u] else (v, u) for u, v in sorted(crossing.tolist())]
     names = labels or range(nodes)
     ids = details.ids or names
-    pair_names = tuple((names[u], names[v]) for u, v in pairs)
+    pair_ids = tuple((ids[u], ids[v]) for u, v in pairs)
     size = int(cut.side.sum())
     crossing_pairs = size * (nodes - size)
     return Bottleneck(
         links=len(crossing),
         nodes=size,
         other_nodes=nodes - size,
-        pairs=pair_names,
+        pairs=pair_ids,
         relative_density=len(crossing) * all_pairs / (crossing_pairs * len(edges)),
         proved=cut.proved,
-        pair_names=pair_names,
-        pair_ids=tuple((ids[u], ids[v]) for u, v in pairs),
+        pair_names=tuple((names[u], names[v]) for u, v in pairs),
+        pair_ids=pair_ids,
         weighted_by=weighted_by,
         relative_weight=float(weights[is_crossing].sum() * all_pairs / (crossing_pairs * weights.sum())),
     )

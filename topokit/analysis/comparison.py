@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain, permutations, product, zip_longest
+from functools import partial
+from itertools import chain, product, zip_longest
 from math import ceil, log, sqrt
 from numbers import Integral
-from typing import Any, NamedTuple, Unpack
+from typing import Any, NamedTuple, Unpack, cast
 
 from topokit.analysis.analyzer import lazy_report, limit_blas_threads_for
 from topokit.analysis.baselines import all_reduce_rows
@@ -21,6 +22,7 @@ from topokit.analysis.costs import SIMULATED_VECTOR_LENGTH, diverges_with_failur
 from topokit.analysis.families import (
     ComparedItem,
     RowName,
+    ScheduleFamily,
     design_families,
     expand_to_family,
     name_rows,
@@ -40,6 +42,7 @@ from topokit.analysis.table import (
     FAILURE_COLUMNS,
     NAME_COLUMN,
     PER_STEP_COLUMNS,
+    ROUNDS_PER_STEP_COLUMN,
     ROUNDS_TO_AGREE_COLUMN,
     SWEEP_COLUMNS,
     WEIGHTS_COLUMN,
@@ -49,11 +52,10 @@ from topokit.analysis.table import (
     is_transient_column,
 )
 from topokit.analysis.winners import best_schedule_sentence
-from topokit.analysis.worst_start import KEYS_FROM_WORST_START, LOWER_BOUND_NOTE
 from topokit.building.find_weighting import as_weighting_list, find_weighting
 from topokit.building.named import warn_of_unused_options
 from topokit.convergence import ERROR_REDUCTION_FACTOR
-from topokit.convergence.failures import UnderFailures, convergence_under_failures, having_worst_case, with_worst_case
+from topokit.convergence.failures import UnderFailures, convergence_under_failures
 from topokit.convergence.transient import transient_iterations
 from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
 from topokit.facts import Facts
@@ -69,6 +71,7 @@ from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.notes import labelled_notes
+from topokit.schedule.steps import rounds_per_step_of
 from topokit.skew import LabelCounts, LabelCountsLike
 from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell, notes_on_rounds_per_step
@@ -82,6 +85,11 @@ UNUSED_WEIGHTS_WARNING = (
 )
 # The columns that a comparison with failures shows by default.
 DEFAULT_COLUMNS_WITH_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")
+KEYS_OF_COSTS_TO_AGREE = ("expected_rounds", "rounds_to_agree", "messages_to_shrink", "seconds_to_shrink")
+LOWER_BOUND_NOTE = (
+    'with failures, "at least" marks what random initial values need, because the worst case is not computed for '
+    "random topologies, push-sum or large schedules"
+)
 
 
 @checks_argument_types
@@ -96,7 +104,7 @@ def compare(
     goal: Goal | None = None,
     label_counts: LabelCountsLike | None = None,
     memory: float | None = None,
-    rounds_per_step: int = 1,
+    rounds_per_step: int | None = None,
     acid: bool = False,
     seeds: int = 1,
     seed: int = 0,
@@ -129,15 +137,16 @@ def compare(
         apply to all schedules that use only its links. If the rows' failures still differ, a column shows them.
     goal : {"agreement", "training"}, optional
         Name the best schedule by the rounds that reduce the error 1000-fold (on a network, by their seconds), or by the
-        steady distance. The table always has that column. Default: "training" with `label_counts`, and otherwise none.
+        steady distance. If you pass a goal, the table always has that column. Default: "training" with `label_counts`;
+        otherwise, the ``answer`` is that for agreement.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Each node's samples per class, for the steady distance; see `topokit.skew.as_label_counts`.
     memory : float, optional
         The memory of the steady distance. Default: 0.98 if `topokit.recommend` designed a schedule on given links, and
         otherwise 0.9.
-    rounds_per_step : int, default 1
-        The rounds after each training step, for the steady distance and the costs per step. Several imply the goal
-        "training", unless you pass the other.
+    rounds_per_step : int, optional
+        The rounds after each training step, for the steady distance and the costs per step. Passing several implies the
+        goal "training", unless you pass the other. Default: the number that each schedule was designed for, or 1.
     acid : bool, default False
         Show each pairwise schedule both without and with A²CiD², on the Poisson clocks of its paper.
     seeds, seed : int, default 1 and 0
@@ -167,7 +176,7 @@ def compare(
     InputError
         If a name is unknown, or a topology has no number of nodes.
     GraphError
-        If a topology exists for none of the numbers of nodes, or accepts none of the weights.
+        If none of the rows exists.
 
     Warns
     -----
@@ -195,8 +204,8 @@ def compare(
     check_goal(goal)
     inputs = _read_inputs({**reading, "link_failures": link_failures, "node_failures": node_failures}, label_counts)
     counts = inputs.label_counts
-    rounds_per_step = check_rounds_per_step(rounds_per_step)
-    if goal is None and (counts is not None or rounds_per_step > 1):
+    asks_for_several_rounds = rounds_per_step is not None and check_rounds_per_step(rounds_per_step) > 1
+    if goal is None and (counts is not None or asks_for_several_rounds):
         goal = "training"
     sizes = _as_list(nodes, Integral)
     rules = as_weighting_list(weights)
@@ -216,15 +225,19 @@ def compare(
     network_options = _network_options(network, model_bytes)
     sizes = resolve_node_counts(items, sizes, counts)
     families = [expand_to_family(item, sizes, rules, range(seed, seed + seeds), network_options) for item in items]
+    _check_sizes(families, network if model_bytes is not None else None)
     search: Search[None] = Search(tell=progress)
     total = sum(len(family.points) for family in families)
 
     members, design_notes = design_families(
-        families, weight_options, lambda k: search.report_progress(f"designed {k} of {total} schedules")
+        families,
+        weight_options,
+        lambda k: search.report_progress(f"designed {k} of {total} schedules"),
     )
     schedules = [each.schedule for each in members]
     memory, memory_notes = choose_decay(schedules, memory)
-    builder = _RowBuilder(chosen_columns, seed, network, model_bytes, memory, rounds_per_step)
+    rounds_of_rows = {rounds_per_step_of(schedule, rounds_per_step) for schedule in schedules}
+    builder = _RowBuilder(chosen_columns, seed, network, model_bytes, memory, rounds_per_step, max(rounds_of_rows) > 1)
     left_out = [*design_notes, *builder.notes_on_distance(schedules, memory_notes)]
     rows = []
     designed = with_shared_rates([(each.schedule, each.facts) for each in members])
@@ -252,14 +265,29 @@ def compare(
         *label_count_reading_notes(counts, label_counts),
     )
     shown_columns = _shown_columns(rows, chosen_columns, is_sweep, goal)
+    shared_rounds = max(rounds_of_rows) if len(rounds_of_rows) == 1 else 1  # otherwise, a column shows them
     table = Comparison(
         tuple(rows),
-        tuple(with_distance_heading(column, memory, rounds_per_step) for column in shown_columns),
+        tuple(with_distance_heading(column, memory, shared_rounds) for column in shown_columns),
         notes,
         bool(chosen_columns),
         goal,
     )
-    return replace(table, answer=best_schedule_sentence(table))
+    # The answer needs the rounds to agree, which may take much longer than the chosen columns.
+    return replace(table, answer=cast(str, partial(best_schedule_sentence, table)))
+
+
+def _check_sizes(families: Sequence[ScheduleFamily], network: Network | None) -> None:
+    """Refuse a row with other nodes than the network or the label counts, before any time is spent on designs."""
+    for family in families:
+        source = family.source
+        for nodes in sorted({source.nodes or size for size, _, _ in family.points}):
+            if network is not None and nodes != network.nodes:
+                raise InputError(f"the network has {network.nodes} nodes, but {family.name} has {nodes}")
+            counts = source.inputs.label_counts
+            if source.nodes is None and counts is not None and nodes != counts.nodes:
+                with prefixing_errors(family.name):
+                    counts.of_nodes(nodes)
 
 
 def _with_acid_rows(
@@ -382,7 +410,8 @@ class _RowBuilder(NamedTuple):
     network: Network | None
     message_bytes: float | None
     memory: float
-    rounds_per_step: int
+    rounds_per_step: int | None  # None leaves them to each schedule
+    has_costs_per_step: bool
 
     def schedule_rows(
         self, named: Sequence[RowName], designed: Sequence[ScheduleAndFacts], failures: Sequence[Mapping[str, Any]]
@@ -420,7 +449,7 @@ class _RowBuilder(NamedTuple):
         if self.network is None or self.message_bytes is None or not _can_run_all_reduce(designed, failures, left_out):
             return []
         rows = all_reduce_rows(schedules, self.network, self.message_bytes, sigma, zeta, left_out)
-        if self.rounds_per_step > 1:
+        if self.has_costs_per_step:
             return [_with_costs_per_step(row) for row in rows]
         return rows
 
@@ -431,15 +460,10 @@ class _RowBuilder(NamedTuple):
             can_fail = isinstance(schedule.rule, Failing) and (facts.measured or any(failures.values()))
             if not can_fail:  # measure the row without failures in the same way as the others
                 with prefixing_errors(name):
-                    report = report.having(failures=_expected_rounds_without_failures(schedule, report))
-        if _shows_costs_to_agree(self.chosen_columns) and report.failures is not None:
-            report = report.having(failures=_with_worst_start(schedule, report, report.failures))
+                    expected = _expected_rounds_without_failures(schedule, report)
+                report = report.having(failures=replace(expected, worst_case=report.worst_case_rounds))
         if self.network is not None and self.message_bytes is not None:
-            if schedule.nodes != self.network.nodes:
-                raise InputError(f"the network has {self.network.nodes} nodes, but {name} has {schedule.nodes}")
-            # With failures, all rows predict the seconds of the expected rounds.
-            report_to_time = report.having(worst_case_rounds=None) if failures else report
-            prediction = predict(schedule, self.network, self.message_bytes, report=report_to_time)
+            prediction = predict(schedule, self.network, self.message_bytes, report=report)
             report = report.having(prediction=prediction)
         cells |= {
             "weights": schedule.origin.weights,
@@ -449,7 +473,7 @@ class _RowBuilder(NamedTuple):
         }
         if self.message_bytes is not None:
             cells["bytes_per_node"] = bytes_per_node(schedule, self.message_bytes).mean
-        if self.rounds_per_step > 1:
+        if self.has_costs_per_step:
             cells |= costs_per_step(report)
             cells["bytes_per_step"] = self.message_bytes and cells["rounds_per_step"] * cells["bytes_per_node"]
         row = Compared(name, cells, report, schedule)
@@ -465,7 +489,7 @@ class _RowBuilder(NamedTuple):
                 seed=self.seed,
                 label_counts=counts,
                 memory=self.memory,
-                rounds_per_step=self.rounds_per_step,
+                rounds_per_step=rounds_per_step_of(schedule, self.rounds_per_step),
             )
             return Report.of(metrics, name=name)
         with limit_blas_threads_for(schedule):
@@ -490,14 +514,7 @@ def _expected_rounds_without_failures(schedule: Schedule, report: Report) -> Und
 
 
 def _shows_costs_to_agree(chosen: Sequence[Column]) -> bool:
-    return not chosen or any(column.key in KEYS_FROM_WORST_START for column in chosen)
-
-
-def _with_worst_start(schedule: Schedule, report: Report, expected: UnderFailures) -> UnderFailures:
-    """Add the rounds from the worst initial values, which the table shows."""
-    if isinstance(schedule.rule, Failing):
-        return with_worst_case(schedule.rule, expected)
-    return having_worst_case(schedule.rule, expected, report.worst_case_rounds)
+    return not chosen or any(column.key in KEYS_OF_COSTS_TO_AGREE for column in chosen)
 
 
 def _rescale_transients(
@@ -596,50 +613,21 @@ def _has_rough_distance(report: Report) -> bool:
 
 
 def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:
-    """Return notes on the gaps that are too small or missing, and on a pair that the gap ranks unlike the rounds."""
+    """Return notes on the gaps that are too small or missing."""
     if chosen and all(column.key != "gap_per_round" for column in chosen):
         return []
     reports = [row.report for row in rows if row.report is not None and row.report.period]
     notes = []
-    reliable_reports = []
     for report in reports:
         gap = shown_gap(report)
         context = context_of(report)
         if isinstance(gap, About):
             notes.append(f"{report.name}: {rough_gap_note(gap)}")
-            continue
-        if context.is_lower_bound:
+        elif context.is_lower_bound:
             notes.append(f"{report.name}: {lower_bound_note(context.unknown)}")
-            continue
-        reliable_reports.append(report)
-        if PUSH_SUM_RATE_SUBJECT in context.unknown:
+        elif PUSH_SUM_RATE_SUBJECT in context.unknown:
             notes.append(f"{report.name}: {context.unknown[PUSH_SUM_RATE_SUBJECT]}")
-    notes = list(dict.fromkeys(notes))
-    for one, other in permutations(reliable_reports, 2):
-        if one.nodes == other.nodes and _has_smaller_gap_but_fewer_rounds(one, other):
-            notes.append(
-                f"on {one.nodes} nodes, {one.name} has a smaller gap than {other.name}, but reduces the error "
-                f"1000-fold in fewer rounds ({one.worst_case_rounds} against {other.worst_case_rounds}): rank them by "
-                "the column worst_case_rounds"
-            )
-            break
-    return notes
-
-
-def _has_smaller_gap_but_fewer_rounds(one: Report, other: Report) -> bool:
-    """Return whether a schedule has a smaller gap than another, but needs fewer rounds."""
-    if one.gap_per_round is None or other.gap_per_round is None:
-        return False
-    if one.gap_per_round > other.gap_per_round - 1e-9:
-        return False
-    # Counting rounds takes time. Those of normal matrices follow from their gaps, and an exact period bounds them.
-    if all(each.spectrum is not None and each.spectrum.normal for each in (one, other)):
-        return False
-    if one.worst_case_rounds is None:
-        return False
-    if other.contraction_per_round == 0 and one.worst_case_rounds >= (other.period or 0):
-        return False
-    return one.worst_case_rounds < (other.worst_case_rounds or 0)
+    return list(dict.fromkeys(notes))
 
 
 def _shown_columns(
@@ -659,6 +647,9 @@ def _shown_columns(
         shown += SWEEP_COLUMNS
     shown += [column for column in FAILURE_COLUMNS if any(column.key in row.cells for row in rows)]
     shown += chosen
+    rounds_of_rows = {context_of(row.report).rounds_per_step for row in rows if row.report}
+    if len(rounds_of_rows) > 1 and any(column.key == "steady_distance" for column in chosen):
+        shown.append(ROUNDS_PER_STEP_COLUMN)
     if weightings_differ(row.weights for row in rows):
         shown.append(WEIGHTS_COLUMN)
     if any(CONDITIONS_COLUMN.key in row.cells for row in rows):

@@ -208,7 +208,7 @@ class CostMetrics(RateMetrics):
         if self.pairwise is not None:
             rounds = self.pairwise.rounds
         if self.failures is not None:
-            rounds = self.failures.rounds
+            rounds = self.failures.worst_case or self.failures.rounds
         return None if rounds is None else messages_of_busiest_node(self.rule, rounds)
 
     @cached_property

@@ -24,6 +24,7 @@ from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
 from topokit.text.tables import make_labels_unique
+from topokit.topologies.learned import DEFAULT_DEGREE, LEARNED
 from topokit.topologies.tree_packing import TREE_PACKING
 
 
@@ -64,8 +65,18 @@ def read_compared_items(what: Any, weights: WeightsLike | None, inputs: Inputs) 
             name = Path(name).name
         elif not is_text and [other.text for other in sources].count(name) > 1:
             name = f"{name} {number}" if is_topology else f"item {number}"
+        elif is_text and isinstance(source.content, Name) and source.content.topology == LEARNED:
+            name = _with_default_degree(name, source.content)
         items.append(ComparedItem(label, name, source, is_file))
     return items
+
+
+def _with_default_degree(text: str, name: Name) -> str:
+    """Add the degree to the name of a learned graph, unless it has a limit. The gap says little without it."""
+    if name.parameters.keys() & {"degree", "edges"}:
+        return text
+    separator = "," if name.parameters else ":"
+    return f"{text}{separator}degree={DEFAULT_DEGREE}"
 
 
 def _as_labelled_items(what: Any) -> list[tuple[str | None, ScheduleLike]]:
@@ -86,6 +97,9 @@ def resolve_node_counts(items: Sequence[ComparedItem], sizes: list[int], counts:
     for _, name, source, is_file in items:
         if is_file and isinstance(source.content, Schedule) and len(sizes) == 1 and source.nodes != sizes[0]:
             raise InputError(f"{name} has {source.nodes} nodes, but --nodes asks for {sizes[0]}")
+    if sizes and not any(isinstance(item.source.content, Name) for item in items):  # they can mean only these
+        for item, nodes in product(items, sizes):
+            item.source.require_nodes(nodes)
     if sizes:
         return sizes
     sized_inputs = (*(item.source for item in items), counts)
@@ -148,34 +162,65 @@ class FamilyMember(NamedTuple):
 
 
 def design_families(
-    families: Sequence[ScheduleFamily], weight_options: Mapping[str, Any] | None, report_progress: Callable[[int], None]
+    families: Sequence[ScheduleFamily],
+    weight_options: Mapping[str, Any] | None,
+    report_progress: Callable[[int], None],
 ) -> tuple[list[FamilyMember], list[str]]:
-    """Design all schedules that exist, and list those that do not. Raise an error if a family has none at all."""
-    members: list[FamilyMember] = []
+    """Design all schedules that exist, and say which do not. Raise an error if there is none at all.
+
+    Solvers and searches run last, so that an error in another row does not waste their work.
+    """
+    rows = [_PlannedRow(family, *point) for family in families for point in family.points]
+    outcomes: dict[int, FamilyMember | GraphError] = {}
+    for place in sorted(range(len(rows)), key=lambda place: rows[place].searches or rows[place].optimises):
+        outcomes[place] = _try_design(rows[place], weight_options)
+        report_progress(len(outcomes))
+
+    members = []
     left_out = []
     for family in families:
-        errors = []
-        for nodes, rule, seed in family.points:
-            is_optimal = rule is not None and find_weighting(rule).optimise is not None
-            options = weight_options if is_optimal else None
-            try:
-                schedule, facts = family.source.design(nodes, seed, rule, options)
-            except GraphError as error:
-                errors.append(error)
-                continue
-            if schedule is not family.source.content:  # it was designed, and not given
-                schedule = raise_if_interrupted(schedule)
-            members.append(FamilyMember(family, rule, schedule, facts))
-            report_progress(len(members))
-        if len(errors) == len(family.points):
-            error_names_family = family.name.partition(":")[0] in str(errors[0]).split()
-            if error_names_family or len(families) == 1:
-                raise errors[0]
-            raise GraphError(f"{family.name}: {errors[0]}")
+        own_outcomes = [outcomes[place] for place, row in enumerate(rows) if row.family is family]
+        members += [each for each in own_outcomes if isinstance(each, FamilyMember)]
+        errors = [each for each in own_outcomes if isinstance(each, GraphError)]
+        if errors and len(errors) == len(rows):
+            raise errors[0]
         if errors:
             number = count(len(family.points), "schedule")
             left_out.append(f"{family.name}: {len(errors)} of {number} left out: {errors[0]}")
+    if rows and not members:
+        raise GraphError("; ".join(left_out))
     return members, left_out
+
+
+class _PlannedRow(NamedTuple):
+    """A schedule that has yet to be designed."""
+
+    family: ScheduleFamily
+    nodes: int
+    rule: WeightsLike | None
+    seed: int
+
+    @property
+    def searches(self) -> bool:
+        content = self.family.source.content
+        return isinstance(content, Name) and content.entry.searches
+
+    @property
+    def optimises(self) -> bool:
+        return self.rule is not None and find_weighting(self.rule).optimise is not None
+
+
+def _try_design(row: _PlannedRow, weight_options: Mapping[str, Any] | None) -> FamilyMember | GraphError:
+    """Return a row's schedule, or the error that says why it does not exist."""
+    source = row.family.source
+    try:
+        schedule, facts = source.design(row.nodes, row.seed, row.rule, weight_options if row.optimises else None)
+    except GraphError as error:
+        return error
+    if schedule is not source.content:  # it was designed, and not given
+        schedule = raise_if_interrupted(schedule)
+    facts.schedules_with_failures(schedule)  # raises an error if they do not apply
+    return FamilyMember(row.family, row.rule, schedule, facts)
 
 
 def name_rows(members: Sequence[FamilyMember], is_sweep: bool, several_rules: bool) -> list[RowName]:

@@ -10,7 +10,7 @@ import topokit
 from topokit.analysis.bottleneck import Bottleneck
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import NodeLoss
-from topokit.analysis.pairwise import qualified
+from topokit.analysis.pairwise import qualified, shown_gap_per_step
 from topokit.analysis.rates import RoundReport, qualify_gap
 from topokit.analysis.structure import Degree
 from topokit.analysis.timeline import Timeline
@@ -30,7 +30,7 @@ from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.skew.steady import distance_cell
 from topokit.spectral import Spectrum
 from topokit.system.lazy_fields import lazy_field, with_lazy_fields
-from topokit.text.bounds import AtMost
+from topokit.text.bounds import AtLeast, AtMost
 from topokit.text.tables import Mean
 from topokit.weights.optimal.recheck import Optimality
 
@@ -136,7 +136,7 @@ class ReportFields:
         if self.pairwise is not None:
             return self.pairwise.rounds
         if self.failures is not None:
-            return self.failures.rounds
+            return self.failures.worst_case or self.failures.rounds
         if self.period is not None:
             return self.worst_case_rounds
         if self.expectation is None:
@@ -153,6 +153,23 @@ class ReportFields:
     @property
     def _rounds_cell(self) -> float | None:
         return mark_like_rounds(self, self.rounds_to_agree)
+
+    @property
+    def _expected_rounds(self) -> int | None:
+        return None if self.failures is None else self.rounds_to_agree
+
+    @property
+    def _expected_rounds_cell(self) -> float | None:
+        return mark_like_rounds(self, self._expected_rounds)
+
+    @property
+    def _seconds_cell(self) -> float | None:
+        if self.prediction is None:
+            return None
+        seconds = self.prediction.consensus.seconds
+        if self.failures is None and self.pairwise is None:  # other random rounds are simulated, and give no bound
+            return seconds
+        return mark_like_rounds(self, seconds)
 
     @property
     def _messages_cell(self) -> float | None:
@@ -180,8 +197,10 @@ class ReportFields:
 
 def mark_like_rounds(report: ReportFields, cost: float | None) -> float | None:
     """Mark a cost of the rounds to agree, if these are only a bound or an estimate."""
-    if cost is None or report.failures is not None:
-        return cost
+    if cost is None:
+        return None
+    if report.failures is not None:  # without the worst case, these are the rounds from random values
+        return AtLeast(cost) if report.failures.worst_case is None else cost
     if report.pairwise is not None:
         return qualified(cost, report.pairwise)
     if report.expectation is not None and not report.expectation.is_tight:
@@ -197,6 +216,8 @@ def context_of(report: ReportFields) -> ReportContext:
 
 def shown_gap(report: ReportFields) -> float | None:
     """Return the gap per round with its qualifier; see `qualify_gap`."""
+    if report.pairwise is not None:
+        return shown_gap_per_step(report.pairwise)
     gap = report.gap_per_round  # computing it completes the context
     context = context_of(report)
     return qualify_gap(gap, context.is_lower_bound, context.gap_error)
@@ -210,11 +231,8 @@ def notes_so_far(report: ReportFields) -> tuple[str, ...]:
 
 
 def costs_per_step(report: ReportFields) -> dict[str, Any]:
-    """Return the rounds, a node's mean messages and the predicted seconds of a step, if it has several rounds."""
-    rounds: float = context_of(report).rounds_per_step
-    if rounds == 1:
-        return {}
-    rounds = report.averagings_per_step or rounds
+    """Return the rounds, a node's mean messages and the predicted seconds of a step."""
+    rounds = report.averagings_per_step or context_of(report).rounds_per_step
     costs = {"rounds_per_step": rounds, "messages_per_step": rounds * report.messages_per_node_and_round}
     if report.prediction is not None:
         costs["seconds_per_step"] = rounds * report.prediction.round.seconds

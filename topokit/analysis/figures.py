@@ -11,7 +11,6 @@ from math import isfinite
 from typing import Any, NamedTuple, TypeVar
 
 from topokit.analysis.pairwise import cell_in_steps
-from topokit.analysis.worst_start import cell_from_worst_start
 from topokit.skew.decay_factors import append_distance_settings
 from topokit.text.tables import Mean
 
@@ -63,9 +62,8 @@ class Column:
         return cell
 
     def shown(self, report: Any) -> Cell | Mean:
-        """Return this column's value as people read it: from the worst start, marked if inexact, in steps for pairs."""
+        """Return this column's value as people read it: marked if it is inexact, and in steps for pairs."""
         value = getattr(report, self.marked) if self.marked else self.read(report)
-        value = cell_from_worst_start(self.key, value, report)
         cell: Cell | Mean = cell_in_steps(self.key, value, report)
         return cell
 

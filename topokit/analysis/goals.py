@@ -8,7 +8,6 @@ from typing import get_args
 
 from topokit.analysis.fields import Goal, ReportFields, context_of, mark_like_rounds
 from topokit.analysis.pairwise import lockstep_cell_in_steps, shown_steps
-from topokit.analysis.worst_start import LOWER_BOUND_CAVEAT, cell_from_worst_start
 from topokit.errors import InputError, join_with_and
 from topokit.skew.decay_factors import append_distance_settings
 from topokit.skew.steady import DISTANCE_TIE_FACTOR, distance_cell
@@ -17,6 +16,7 @@ from topokit.text.bounds import AtLeast, AtMost, Inexact
 from topokit.text.tables import Mean, format_for_display
 
 AMPLIFICATION_REASON = "single rounds amplify the differences that each step adds"
+LOWER_BOUND_CAVEAT = "From the worst start, another schedule may be faster."
 
 
 def check_goal(goal: Goal | None) -> None:
@@ -36,7 +36,7 @@ def _count_to_agree(report: ReportFields, *, in_steps: bool) -> float | None:
     """Return the rounds or the steps to agree. A pairwise schedule always counts steps."""
     if report.averagings_per_step:
         return None if report.pairwise is None else shown_steps(report.pairwise)
-    rounds = cell_from_worst_start("rounds_to_agree", mark_like_rounds(report, report.rounds_to_agree), report)
+    rounds = mark_like_rounds(report, report.rounds_to_agree)
     rounds_per_step = context_of(report).rounds_per_step if in_steps else 1
     count: float | None = lockstep_cell_in_steps("rounds_to_agree", rounds, rounds_per_step)
     return count

@@ -53,7 +53,7 @@ def _tree_bounds(report: ReportFields) -> TreeBounds | None:
 
 
 def _error_target_phrase(report: ReportFields) -> str:
-    if report.failures is None:
+    if report.failures is None or report.failures.worst_case is not None:
         return f"to reduce the error {ERROR_REDUCTION_FACTOR}-fold"
     return f"to reduce the error {ERROR_REDUCTION_FACTOR}-fold from random values"
 
@@ -177,13 +177,10 @@ def _describe_gap(report: ReportFields) -> str | None:
     the SLEM is the second largest eigenvalue modulus of W. If W is symmetric, every round removes at least that much.
     For a sequence of rounds, it is the mean rate until the error is 1000 times smaller, and a single round may remove
     nothing. Only push-sum sequences have their long-run rate. For random rounds, it is what each round is expected to
-    remove at least. Pairwise schedules also have the mean rate per step, until the error is 1000 times smaller.
+    remove at least. Pairwise schedules have the mean rate per step, until the error is 1000 times smaller.
     """
     if report.pairwise is not None:
-        text = f"{format_number(shown_gap_per_step(report.pairwise))} per step on average"
-        if report.gap_per_round is not None:
-            text += f", {report.gap_per_round:.4g} in the worst round"
-        return f"{text}, in expectation"
+        return f"{format_number(shown_gap_per_step(report.pairwise))} per step on average, in expectation"
     gap = shown_gap(report)
     if gap is None:
         return None
@@ -281,7 +278,14 @@ def _describe_expected_contraction(report: ReportFields) -> str | None:
 
 @report_line(
     "expected rounds",
-    Column("expected_rounds", "1000x, expected", "expected rounds", "failures.rounds", title="expected rounds"),
+    Column(
+        "expected_rounds",
+        "1000x, expected",
+        "expected rounds",
+        "_expected_rounds",
+        title="expected rounds",
+        marked="_expected_rounds_cell",
+    ),
     Column("rounds_margin", "margin", "margin", "failures.margin", title="95% margin of the simulated rounds"),
 )
 def _describe_expected_rounds(report: ReportFields) -> str | None:
@@ -483,6 +487,7 @@ def _describe_messages(report: ReportFields) -> str:
         "1000x in s",
         "s to consensus",
         "prediction.consensus.seconds",
+        marked="_seconds_cell",
         title="seconds for 1000x less error",
     ),
 )
@@ -502,9 +507,11 @@ def _describe_seconds(report: ReportFields) -> str | None:
 @report_line("per step")
 def _describe_costs_per_step(report: ReportFields) -> str | None:
     """The communication of a training step that has several rounds."""
+    if context_of(report).rounds_per_step == 1:
+        return None
     units = {"rounds_per_step": "rounds", "messages_per_step": "messages per node", "seconds_per_step": "s"}
     parts = [f"{value:.4g} {units[key]}" for key, value in costs_per_step(report).items()]
-    return ", ".join(parts) or None
+    return ", ".join(parts)
 
 
 @report_line("disagreement")

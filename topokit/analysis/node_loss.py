@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from math import isclose
 from typing import Any
 
 import networkx as nx
@@ -97,14 +96,6 @@ class NodeLoss:
         loss = named_by(before.labels or range(before.nodes))
         by_id = named_by(before.names.ids)
         return loss if by_id == loss else replace(loss, by_id=by_id)
-
-    def differs_from_removal(self, gap: float | None) -> bool:
-        """Return whether removing the nodes before computing the weights may give other links, or another `gap`."""
-        if not self.is_repaired:
-            return False
-        if self.added_links or gap is None or self.remaining_gap is None:
-            return True
-        return not isclose(gap, self.remaining_gap)
 
     def headline(self) -> str:
         """Say whether the survivors are connected, and whether the rest of the report depends on added links."""

@@ -63,8 +63,6 @@ def cell_in_steps(key: str, value: Any, report: Any) -> Any:
     rate = report.averagings_per_step
     if rate is None:
         return value
-    if key == "gap_per_round":
-        return report.pairwise and shown_gap_per_step(report.pairwise)
     if key in ("worst_case_rounds", "rounds_to_agree"):
         return report.pairwise and shown_steps(report.pairwise)
     if value is None:
@@ -75,8 +73,6 @@ def cell_in_steps(key: str, value: Any, report: Any) -> Any:
         return float(factor_per_step(value, rate))
     if key in COSTS_PER_ROUND:
         return value * rate
-    if key == "seconds_to_shrink" and report.pairwise:
-        return qualified(value, report.pairwise)
     return value
 
 

@@ -14,7 +14,7 @@ from topokit.analysis.structure import ReportOrMetrics, StructureMetrics, is_one
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, simulated_rounds, worst_case_rounds
 from topokit.convergence.expectation import Expectation, expectation_or_reason
-from topokit.convergence.failures import UnderFailures, convergence_under_failures, gap_under_failures
+from topokit.convergence.failures import UnderFailures, convergence_under_failures, gap_under_failures, with_worst_case
 from topokit.convergence.pairwise.agreement import PairwiseAgreement, pairwise_agreement
 from topokit.convergence.pairwise.clocks import AcidPairs
 from topokit.convergence.perron import perron_vector
@@ -166,7 +166,7 @@ class RateMetrics(StructureMetrics):
 
     @cached_property
     def spectral_gap(self) -> float | None:
-        """The same number as `gap_per_round`, which is also the key to read in `Report.to_dict`."""
+        """The same number as `gap_per_round`."""
         return self.gap_per_round
 
     @cached_property
@@ -267,6 +267,8 @@ class RateMetrics(StructureMetrics):
     @cached_property
     def worst_case_rounds(self) -> int | None:
         """Rounds needed to reduce the consensus error 1000-fold in the worst case."""
+        if isinstance(self.rule, Failing):
+            return None if self.failures is None else self.failures.worst_case
         if self._is_plain_averaging and not self.connected:
             return None
         if self._only_product_preserves_mean and self._agrees_only_when_exact():
@@ -303,10 +305,15 @@ class RateMetrics(StructureMetrics):
 
         For several, it is 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T), where T is the smallest multiple of the period
         that reduces the error 1000-fold. If the product of a period is normal, any number of periods gives the same
-        gap. Random rounds, two copies and push-sum have 1 - `contraction_per_round`.
+        gap. Random rounds, two copies and push-sum have 1 - `contraction_per_round`. Pairs have the mean rate per step.
         """
-        if isinstance(self.rule, Failing) and self.failures is not None:
-            return self._compute_or_note("the spectral gap", gap_under_failures, self.rule, self.failures)
+        if isinstance(self.rule, Failing):
+            return self._compute_or_note("the spectral gap", gap_under_failures, self.rule, self._from_random_values)
+        if isinstance(self.rule, Pairwise):
+            if self.pairwise is None:
+                return None
+            self.is_lower_bound = self.pairwise.method == "bound"
+            return self.pairwise.gap_per_step
         if self.spectrum is not None and self.spectrum.gap is not None:
             return self._snap_gap_to_0_or_1(self.spectrum.gap)  # more accurate than a subtraction, if it is small
         estimate = self._slem_estimate
@@ -404,6 +411,12 @@ class RateMetrics(StructureMetrics):
         """Rounds until the root of the expected squared error is 1000 times smaller, if links or nodes fail."""
         if not isinstance(self.rule, Failing):
             return None
+        return with_worst_case(self.rule, self._from_random_values)
+
+    @cached_property
+    def _from_random_values(self) -> UnderFailures:
+        """`failures` without the worst case, which the gap does not need."""
+        assert isinstance(self.rule, Failing)
         return convergence_under_failures(self.rule)
 
     @cached_property

@@ -98,8 +98,7 @@ class Report(ReportFields):
         Whether every round is symmetric, doubly stochastic and nonnegative (None if that depends on the random draw),
         and whether the union of all rounds is strongly connected.
     spectral_gap : float or None
-        The same number as `gap_per_round`. In `to_dict` and in JSON, read the key ``gap_per_round``: the key
-        ``spectral_gap`` is 1 - SLEM of a single matrix, and so is None for a period of several rounds.
+        The same number as `gap_per_round`, and as `topokit.spectral_gap`.
     weighting : str or None
         The rule that computed the weights, if there is one.
     optimality : Optimality or None
@@ -115,7 +114,7 @@ class Report(ReportFields):
     bottleneck : Bottleneck or None
         For a fixed undirected graph: the sparsest cut found, with its number of ``links``, their ``pairs`` of nodes,
         and the ``nodes`` and ``other_nodes`` on its sides. It is ``proved`` up to 14 nodes. For a networkx graph, the
-        pairs are its own nodes, as in `topokit.add_edges`. ``pair_ids`` identifies the nodes even if labels repeat.
+        pairs are its own nodes, as in `topokit.add_edges`. If labels repeat in a file, they are pairs of ids.
         Links are weighted by their delivery rates if these differ, and by mixing weights that you gave; ``weighted_by``
         says which. A complete graph of equal links has no bottleneck, nor has a large graph whose slowest eigenvector
         would take long beside the other metrics.
@@ -221,18 +220,9 @@ class Report(ReportFields):
             Several rounds per step add ``rounds_per_step``, ``messages_per_step`` per node, and ``seconds_per_step``.
             For a pairwise schedule, they follow from its rates, so its rounds need not be a whole number.
 
-        Notes
-        -----
-        Read the spectral gap from the key ``gap_per_round``, which equals the attribute `Report.spectral_gap`. The key
-        ``spectral_gap`` is 1 - ``slem``. It is None without a SLEM, for example if the period has several rounds.
-
         Examples
         --------
         >>> from topokit import analyze, design
-        >>> report = analyze("one-peer-exponential", 20)
-        >>> values = report.to_dict()
-        >>> round(report.spectral_gap, 3), round(values["gap_per_round"], 3), values["spectral_gap"]
-        (0.283, 0.283, None)
         >>> analyze(design("hypercube", 16)).to_dict()["rounds_to_shrink"]
         {'factor': 1000, 'worst_case': 14, 'simulated': 13, 'seed': 0}
         """
@@ -256,7 +246,6 @@ class Report(ReportFields):
             }
         if self.push_pull is not None:
             values["push_pull"] = self.push_pull.to_dict()
-        values["spectral_gap"] = None if self.slem is None else self.gap_per_round
         message_keys = [key for key in values if key.startswith("messages_")]
         values["messages"] = {key.removeprefix("messages_"): values.pop(key) for key in message_keys}
         values["rounds_to_shrink"] = {
@@ -275,7 +264,8 @@ class Report(ReportFields):
             values["failures"] = self.failures.to_dict()
         if self.bottleneck is not None:
             values["bottleneck"] = self.bottleneck.to_dict()
-        values |= costs_per_step(self)
+        if context_of(self).rounds_per_step > 1:
+            values |= costs_per_step(self)
         memory = context_of(self).memory
         if memory != DEFAULT_DECAY:
             values["memory"] = memory
@@ -370,7 +360,7 @@ def answer(report: Report) -> str:
 def stated_rounds_to_agree(report: Report) -> int | None:
     """Return the number of rounds that `answer` states."""
     if report.failures is not None:
-        return report.failures.worst_case or report.failures.rounds
+        return report.rounds_to_agree
     if report.exact_after:
         return report.exact_after
     if report.exact_averaging:

@@ -26,8 +26,9 @@ from topokit.graphs.links import Links
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds import Cyclic, Kind
 from topokit.kinds.failing import Failing
+from topokit.kinds.kind import rounds_of
 from topokit.matrix import FloatArray
-from topokit.names import ScheduleLike, Source, as_schedule
+from topokit.names import ScheduleLike, Source, as_schedule, require_node_count
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
@@ -95,7 +96,7 @@ def prove_exact_averaging(
         Raise `ConvergenceError` if the proof takes more multiplications (1e9 take seconds).
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
-        The proof is for reliable links. If it holds and the graph has loss rates, a warning says so.
+        The proof is for reliable links, so a graph with loss rates needs ``link_failures=0``.
 
     Returns
     -------
@@ -106,7 +107,8 @@ def prove_exact_averaging(
     Raises
     ------
     InputError
-        If the schedule has random rounds, or the matrices differ in size.
+        If the schedule has random rounds, the matrices differ in size, or only the loss of messages prevents the exact
+        mean.
     ConvergenceError
         If the proof would take more than `max_work`.
 
@@ -134,10 +136,12 @@ def prove_exact_averaging(
         period, copies = _rounds_and_copies(facts.without_measured_rates().schedules_with_failures(schedule)[0])
     if isinstance(period, Iterator):
         period = list(period)
+    if facts is None:
+        _require_size_of_matrices(period, nodes, copies)
     _warn_if_one_sided(period, "the proof", copies)
     proof = averaging.prove_exact_averaging(period, copies=copies, max_work=max_work)
     if proof.status != "false" and facts is not None:  # failures cannot make a schedule exact
-        facts.warn_of_unused_rates()
+        facts.refuse_loss_rates("a proof of exact averaging")
     return proof
 
 
@@ -157,7 +161,7 @@ def worst_case_rounds(
     nodes from each other.
 
     If links fail, as they do at a graph's own rates, it counts the rounds for the root of the expected squared error,
-    as `topokit.analyze` does. With another `factor` than 1000, it warns and assumes reliable links.
+    as `topokit.analyze` does. That needs the `factor` 1000.
 
     Parameters
     ----------
@@ -183,7 +187,7 @@ def worst_case_rounds(
     Raises
     ------
     InputError
-        If `factor` is not above 1, the topology has random rounds, or you pass failures with another factor than 1000.
+        If `factor` is not above 1, the topology has random rounds, or links fail and `factor` is not 1000.
 
     See Also
     --------
@@ -198,11 +202,12 @@ def worst_case_rounds(
     """
     if not keywords and weights is None and _are_raw_mixing_matrices(rounds):
         matrices: Any = list(rounds) if isinstance(rounds, Iterator) else rounds
+        _require_size_of_matrices(matrices, nodes, copies)
         return worst_case_rounds_for_any_sums(matrices, factor, copies)
     base, facts = Source.read_single(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
     warn_of_ignored_rate_columns(facts.links, keywords.get("header"))
     if factor != ERROR_REDUCTION_FACTOR:
-        facts.warn_of_unused_rates()
+        facts.refuse_loss_rates(f"a factor other than {ERROR_REDUCTION_FACTOR}")
         facts = facts.without_measured_rates()
     (schedule,) = facts.schedules_with_failures(base)
     rule = schedule.rule
@@ -280,9 +285,11 @@ def simulate_consensus(
         warn_of_ignored_rate_columns(facts.links, keywords.get("header"))
         failure_seed = seed if isinstance(seed, int) else 0
         rule = facts.schedules_with_failures(schedule, failure_seed)[0].rule
-    if not isinstance(rule, Kind):
-        rule = Cyclic(rule)
-        rule = as_one_sided_stochastic(rule.rounds) or rule
+    else:
+        if not isinstance(rule, Kind):
+            rule = Cyclic(rule)
+            rule = as_one_sided_stochastic(rule.rounds) or rule
+        require_node_count("the schedule", rule.nodes, nodes)
     return averaging.simulate_consensus(rule, steps, dim=dim, seed=seed, start=start)
 
 
@@ -442,9 +449,12 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
         warn_if_weighted(graph, "fiedler_value")
         numbered: Any = graph
         if isinstance(graph, nx.Graph):
-            facts = Source.read_single(graph, Inputs.of(keywords)).facts
-            if facts:
-                numbered = cast(Links, facts.links).graph
+            source = Source.read_single(graph, Inputs.of(keywords))
+            source.require_nodes(nodes)
+            if source.facts:
+                numbered = cast(Links, source.facts.links).graph
+        else:
+            _require_size_of_matrices([graph], nodes)
         return spectral.fiedler_value(align_frames_by_name([numbered])[0])
     schedule = as_schedule(graph, nodes, **keywords)
     metrics = Metrics(schedule.rule)
@@ -452,6 +462,11 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
         why = metrics.notes[-1] if metrics.notes else "it does not mix along a fixed graph"
         raise InputError(f"{schedule.name} has no Fiedler value: {why}")
     return metrics.fiedler_value
+
+
+def _require_size_of_matrices(matrices: Any, nodes: int | None, copies: int = 1) -> None:
+    if nodes is not None:
+        require_node_count("the matrix", rounds_of(matrices)[0].nodes // copies, nodes)
 
 
 def _rounds_and_copies(schedule: Schedule) -> tuple[Any, int]:
@@ -473,6 +488,7 @@ def _warn_if_one_sided(period: Any, what: str, copies: int = 1) -> None:
 
 def _as_single_matrix(what: ScheduleLike, nodes: int | None, weights: WeightsLike | None, keywords: Keywords) -> Any:
     if not keywords and weights is None and _are_raw_mixing_matrices(what):
+        _require_size_of_matrices([what], nodes)
         return what
     schedule = as_schedule(what, nodes, weights=weights, **keywords)
     if schedule.period != 1 or schedule.copies != 1:

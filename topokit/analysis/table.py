@@ -16,6 +16,7 @@ from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.skew.decay_factors import DEFAULT_DECAY
+from topokit.system.lazy_fields import lazy_field, with_lazy_fields
 from topokit.system.pickling import PickledWithoutCaches
 from topokit.text.bounds import Inexact, qualified_mean
 from topokit.text.tables import (
@@ -46,6 +47,8 @@ PER_STEP_COLUMNS = tuple(  # only with several rounds per step
     Column(f"{cost}_per_step", heading, heading, of_row=True)
     for cost, heading in (("messages", "messages/step"), ("bytes", "bytes/step"), ("seconds", "s/step"))
 )
+# Only if the rows were designed for different numbers.
+ROUNDS_PER_STEP_COLUMN = Column("rounds_per_step", "rounds/step", "rounds/step", of_row=True)
 COST_PER_ROUND_KEYS = dict(zip((column.key for column in PER_STEP_COLUMNS), COSTS_PER_ROUND, strict=True))
 EIGENVALUES_COLUMN = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
 # Only the goal of agreement adds this column, which is also filled for random rounds.
@@ -57,8 +60,6 @@ STEP_KEYS = {
     "worst_case_rounds": "steps_to_agree",
     "rounds_to_agree": "steps_to_agree",
 }
-# With failures, rows and CSV count from random initial values, and add the worst ones.
-WORST_START_COLUMN = Column("expected_worst_case_rounds", "worst start", "worst start", "failures.worst_case")
 # The columns of a LaTeX table if the user selects none. Together, they fit the width of a page.
 DEFAULT_LATEX_KEYS = (
     "name",
@@ -75,6 +76,7 @@ SHORT_HEADINGS = {
     "name": "schedule",
     "gap_per_round": "spectral gap",
     "steady_distance": "distance",
+    "rounds_per_step": "rounds/step",
     "max_degree": "peers",
     "worst_case_rounds": "rounds",
     "rounds_to_agree": "rounds",
@@ -192,6 +194,7 @@ def split_column_names(text: str) -> list[str]:
     return names
 
 
+@with_lazy_fields
 @dataclass(frozen=True)
 class Comparison(PickledWithoutCaches):
     """A table that compares schedules, as returned by `topokit.compare`.
@@ -200,23 +203,19 @@ class Comparison(PickledWithoutCaches):
     the mean, the minimum and the maximum. If the weightings differ, a column or the rows' names show them.
 
     If a schedule is pairwise, these outputs count all rows in gradient steps. `rows` and CSV count rounds, which for
-    pairs are single averagings, and the further keys ``gap_per_step`` and ``steps_to_agree`` have the printed numbers.
-
-    With failures, these outputs count from the worst initial values, as they do without. `rows` and CSV count from
-    random values, and the further key ``expected_worst_case_rounds`` has the printed rounds.
+    pairs are single averagings, and have the steps under ``steps_to_agree``. The gap of pairs is always that of a step.
 
     Attributes
     ----------
     left_out : tuple of str
         Notes on what was omitted from the table and why: schedules that do not exist, all-reduces that need a missing
-        link, and bounds that are not comparable. Notes also say if edge weights were ignored, or if the gap and
-        the rounds rank differently.
+        link, and bounds that are not comparable. Notes also say if edge weights were ignored.
     selected : bool
         Whether the columns were selected. If not, `to_latex` shows only the main columns.
     goal : {"agreement", "training"} or None
         The goal of the comparison. With one, the printed table begins with the `answer`.
     answer : str
-        A sentence that names the best schedule, by the goal's measure or else by the spectral gap.
+        A sentence that names the best schedule, by the goal's measure. Without a goal, it is that of agreement.
     """
 
     compared: tuple[Compared, ...]
@@ -224,7 +223,7 @@ class Comparison(PickledWithoutCaches):
     left_out: tuple[str, ...] = ()
     selected: bool = True
     goal: Goal | None = None
-    answer: str = ""
+    answer: str = lazy_field(default="")
 
     @cached_property
     def rows(self) -> list[dict[str, Cell]]:
@@ -232,7 +231,6 @@ class Comparison(PickledWithoutCaches):
         columns = list(self.columns)
         if any(column.key == "steady_distance" for column in columns):
             columns.append(DISTANCE_ERROR_COLUMN)
-        columns += self._columns_of_worst_start
         rows = []
         for compared in self.compared:
             row = {column.key: compared.cell(column) for column in columns}
@@ -254,23 +252,15 @@ class Comparison(PickledWithoutCaches):
         return {STEP_KEYS[column.key]: column for column in self.columns if column.key in STEP_KEYS}
 
     @property
-    def _columns_of_worst_start(self) -> list[Column]:
-        shows_rounds = any(column.key in ("expected_rounds", "rounds_to_agree") for column in self.columns)
-        if shows_rounds and any(row.report and row.report.failures for row in self.compared):
-            return [WORST_START_COLUMN]
-        return []
-
-    @property
     def _exported_keys(self) -> list[str]:
-        columns = (*self.columns, *self._columns_of_worst_start)
-        return [*(column.key for column in columns), *self._columns_in_steps]
+        return [*(column.key for column in self.columns), *self._columns_in_steps]
 
     def shown(self, row: Compared, column: Column) -> Cell | Mean:
         """Return a cell as people read it, in the unit of its `heading`."""
         cell = row.shown(column)
         # The cells of pairs are in steps already, and an all-reduce runs once per step.
         if self.has_pairs and row.report and not row.report.averagings_per_step:
-            cell = lockstep_cell_in_steps(column.key, cell, self.rounds_per_step, row.report)
+            cell = lockstep_cell_in_steps(column.key, cell, context_of(row.report).rounds_per_step, row.report)
         return cell
 
     def heading(self, column: Column, *, latex: bool = False) -> str:
@@ -291,8 +281,9 @@ class Comparison(PickledWithoutCaches):
 
     @property
     def rounds_per_step(self) -> int:
-        """The rounds after each training step, for which the steady distance holds."""
-        return next((context_of(row.report).rounds_per_step for row in self.compared if row.report), 1)
+        """The rounds after each training step, if they are the same in all rows, and otherwise 1."""
+        rounds = {context_of(row.report).rounds_per_step for row in self.compared if row.report}
+        return rounds.pop() if len(rounds) == 1 else 1
 
     def to_csv(self) -> str:
         """Return the rows as CSV, with numbers at full precision."""

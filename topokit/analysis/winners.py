@@ -11,9 +11,9 @@ from topokit.text.answers import describe_best, finite_means
 
 
 def best_schedule_sentence(table: Comparison) -> str:
-    """Name the best schedule by the goal's measure, or without a goal by the gap. On a network, seconds replace rounds.
+    """Name the best schedule by the goal's measure, by default for agreement. On a network, seconds replace rounds.
 
-    A sweep is judged at its largest size, and with the most failures. The sentence is empty if there is no measure.
+    A sweep is judged at its largest size, and with the most failures.
     """
     rows, prefix = _rows_of_hardest_case(table)
     # TELEPORTATION is not comparable, because only its active nodes reach consensus.
@@ -26,19 +26,14 @@ def best_schedule_sentence(table: Comparison) -> str:
             if len(comparable) < len(rows):
                 sentence += " (TELEPORTATION averages only its active nodes)"
             return f"{prefix}{sentence}."
-    if table.goal is not None:
-        reports = {}
-        for name, seed_rows in rows_by_name.items():
-            if seed_rows[0].report:  # an all-reduce has none
-                reports[name] = [row.report for row in seed_rows if row.report]
-        sentence = best_for_goal_sentence(table.goal, reports)
-        if prefix:
-            sentence = sentence.replace("No schedule", "no schedule", 1)
-        return prefix + sentence
-    gaps = _column_means_over_seeds(table, rows_by_name, "gap_per_round")
-    if not gaps:
-        return ""
-    return prefix + describe_best(gaps, "spectral gap", "largest") + "."
+    reports = {}
+    for name, seed_rows in rows_by_name.items():
+        if seed_rows[0].report:  # an all-reduce has none
+            reports[name] = [row.report for row in seed_rows if row.report]
+    sentence = best_for_goal_sentence(table.goal or "agreement", reports)
+    if prefix:
+        sentence = sentence.replace("No schedule", "no schedule", 1)
+    return prefix + sentence
 
 
 def _rows_of_hardest_case(table: Comparison) -> tuple[list[Compared], str]:

@@ -1,7 +1,7 @@
-"""The option ``without`` in an analysis, which has two meanings.
+"""The option ``without`` in an analysis.
 
-Other commands remove the nodes from the graph, and then design a schedule. An analysis instead designs it for all
-nodes if it can, and shows how the trainer would continue after those nodes have failed.
+As in other commands, a graph loses the nodes before it gets weights. A schedule or a named topology cannot do that, so
+the analysis shows how the trainer would continue after those nodes have failed.
 """
 
 from __future__ import annotations
@@ -14,22 +14,15 @@ from typing import TYPE_CHECKING
 import topokit
 from topokit.analysis.fields import shown_gap
 from topokit.analysis.metrics import Metrics
-from topokit.analysis.node_loss import NodeLoss, reweight_remaining_links
+from topokit.analysis.node_loss import MAX_LISTED_NODES, NodeLoss, reweight_remaining_links
 from topokit.analysis.report import Report
 from topokit.building.find_weighting import with_seed
-from topokit.errors import CheckError, GraphError, InputError, warn_user
+from topokit.errors import CheckError, GraphError, InputError, by_name, join_with_and
 from topokit.facts import Facts
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
 from topokit.graphs.provenance import node_names_of
-from topokit.graphs.strays import (
-    STRAYS_KEYWORD,
-    are_already_removed,
-    find_node_by_name_or_rank,
-    find_stray_nodes,
-    remove_named_nodes,
-    split_removals_into_names,
-)
+from topokit.graphs.strays import are_already_removed, find_node_to_remove, split_removals_into_names
 from topokit.names import Name, Source
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
@@ -64,26 +57,25 @@ def postpone_node_removal(sources: Sequence[Source]) -> list[Source]:
 def _must_remove_before_design(source: Source) -> bool:
     """Return whether the nodes must be removed from the source itself, instead of from its schedule.
 
-    This holds with failures or label counts, and for a graph that has stray nodes or loss rates. It also holds for a
-    trace that stays connected, and for a schedule that was saved without these nodes.
+    This holds for a graph, with failures or label counts, and for a schedule that was saved without these nodes.
     """
     content = source.content
     inputs = source.inputs
-    if inputs.has_failures or inputs.label_counts is not None:
+    if isinstance(content, Links) or inputs.has_failures or inputs.label_counts is not None:
         return True
-    if not isinstance(content, Links):
-        return isinstance(content, Schedule) and are_already_removed(inputs.without, content.names)
-    if (
-        STRAYS_KEYWORD in split_removals_into_names(inputs.without, node_names_of(content))
-        or find_stray_nodes(content)
-        or content.losses
-    ):
-        return True
-    if content.rounds:
-        with suppress(GraphError):  # then the report shows the parts, and the links that would join them
-            require_connected(remove_named_nodes(content, inputs.without).graph)
-            return True
-    return False
+    return isinstance(content, Schedule) and are_already_removed(inputs.without, content.names)
+
+
+def require_connected_without_nodes(source: Source) -> None:
+    """Raise `CheckError` if a graph falls apart without the nodes that were removed from it."""
+    if source.inputs.without and source.facts is not None and source.facts.links is not None:
+        try:
+            require_connected(source.facts.links.graph)
+        except GraphError as error:
+            removed = join_with_and(list(map(str, source.facts.names.removed)), MAX_LISTED_NODES)
+            raise CheckError(
+                f"{source.text} without {removed}: {by_name(str(error), source.facts.names.labels)}"
+            ) from None
 
 
 def schedule_after_node_loss(
@@ -106,11 +98,9 @@ def schedule_after_node_loss(
         removed = tuple(schedule.names.removed)
         if not removed:
             return schedule, None
-        return schedule, NodeLoss(removed, connected=True, parts=(tuple(names),), added_links=(), is_repaired=False)
-    lost = [
-        find_node_by_name_or_rank(schedule.names, word) for word in split_removals_into_names(without, schedule.names)
-    ]
-    _warn_of_names_that_are_other_ranks(lost, names)
+        loss = NodeLoss(removed, connected=True, parts=(tuple(names),), added_links=(), is_repaired=False)
+        return schedule, _with_ids(loss, source)
+    lost = [find_node_to_remove(schedule.names, word) for word in split_removals_into_names(without, schedule.names)]
     if schedule.mixing != "doubly-stochastic" and schedule.copies == 1 and len(set(lost)) < schedule.nodes:
         loss = NodeLoss.between(schedule, None, lost)
         error_class = CheckError if must_connect and not loss.connected else InputError
@@ -127,18 +117,23 @@ def schedule_after_node_loss(
     # The survivors keep their numbers as names, or the report would seem to speak of a lost node.
     after = replace(after, provenance={"labels": list(remaining.living), **after.provenance})
     loss = NodeLoss.between(schedule, after, remaining.lost)
-    given = (facts.links or facts.topology_links) if facts else None
+    given = facts.topology_links if facts else None
     weights = with_seed(weights, schedule.origin.weights_seed)
     return after, _with_remaining_gap(loss, schedule, remaining.lost, weights, given)
 
 
-def _warn_of_names_that_are_other_ranks(lost: Sequence[int], names: Sequence[int | str]) -> None:
-    for node in lost:
-        if names.count(names[node]) > 1:  # it was found by its id, or there was a warning
-            continue
-        name = names[node]
-        if isinstance(name, int) and name != node and 0 <= name < len(names):  # the user may have meant a rank
-            warn_user(f"the lost node with the name {name} has the rank {node}; for rank {name}, pass {names[name]}")
+def _with_ids(loss: NodeLoss, source: Source) -> NodeLoss:
+    """Identify the nodes that were removed from a graph whose labels repeat."""
+    if not isinstance(source.content, Links) or source.facts is None:
+        return loss
+    before = node_names_of(source.content)
+    if not before.labels or not before.stored_ids:
+        return loss
+    remaining = tuple(source.facts.names.ids)
+    label_of = dict(zip(before.ids, before.labels, strict=True))
+    lost = tuple(node for node in before.ids if node not in remaining)
+    by_id = replace(loss, lost=lost, parts=(remaining,))
+    return replace(loss, lost=tuple(label_of[node] for node in lost), by_id=by_id)
 
 
 def _with_remaining_gap(

@@ -28,6 +28,7 @@ from topokit.building.links import (
     with_topokit_version,
 )
 from topokit.building.recipes import with_recipe_of_topology
+from topokit.convergence.self_weights import STABLE_WEIGHTS, unstable_self_weight
 from topokit.errors import InputError, warn_user
 from topokit.facts import Facts, read_facts
 from topokit.graphs.adjacency import GraphLike
@@ -189,7 +190,11 @@ def _schedule_from_builder_result(
             provenance |= built.graph["provenance"]
         if isinstance(built, nx.Graph) and entry not in TOPOLOGIES.values():  # the user's own function
             provenance |= position_provenance(built)
-        return apply_weights(built, rule, weight_options, provenance | _node_label_provenance(built))
+        provenance |= _node_label_provenance(built)
+        schedule = apply_weights(built, rule, weight_options, dict(provenance))
+        if weights is None and entry.searches and unstable_self_weight(schedule.rule):
+            return apply_weights(built, find_weighting(STABLE_WEIGHTS), weight_options, provenance)
+        return schedule
     if entry.takes_graph:
         provenance |= notes_on_edge_weights(arguments["graph"], entry.name, is_chosen=False)
     if isinstance(built, MixingMatrix | np.ndarray):

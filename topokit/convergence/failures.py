@@ -20,7 +20,6 @@ from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.consensus import push_sum_error, worst_case_rounds
 from topokit.convergence.failing_products import TARGET_SQUARED_ERROR, ErrorTrend, FailingProducts
 from topokit.convergence.failing_round import FailingRound, estimate_work_per_round
-from topokit.convergence.messages import messages_of_busiest_node
 from topokit.errors import ConvergenceError
 from topokit.errors import count as counted
 from topokit.kinds import Kind
@@ -72,8 +71,6 @@ class UnderFailures:
     worst_case, worst_case_without_failures
         The rounds for the worst initial values, which is the measure of schedules without failures. `topokit.analyze`
         and `topokit.compare` compute them if that takes only seconds.
-    worst_case_messages
-        The messages that the busiest node sends in the rounds of `worst_case`.
     """
 
     link_failures: float | LinkLosses
@@ -87,7 +84,6 @@ class UnderFailures:
     without_failures: int | None = None
     worst_case: int | None = None
     worst_case_without_failures: int | None = None
-    worst_case_messages: float | None = None
 
     @property
     def rounds_text(self) -> str:
@@ -228,17 +224,10 @@ def with_worst_case(rule: Failing, result: UnderFailures) -> UnderFailures:
         worst = trend.rounds(worst=True)
     else:
         worst = FailingProducts(rule).worst_case(result.rounds, 2 * max_exactly_computed_rounds(rule))
-    result = having_worst_case(rule, result, worst)
+    result = replace(result, worst_case=worst)
     if worst is None or rule.base.mixing != "doubly-stochastic":
         return result
     return replace(result, worst_case_without_failures=worst_case_rounds(rule.base.connections() or ()))
-
-
-def having_worst_case(rule: Kind, result: UnderFailures, rounds: int | None) -> UnderFailures:
-    """Return the result with these rounds for the worst initial values, and with their messages."""
-    if rounds is None:
-        return result
-    return replace(result, worst_case=rounds, worst_case_messages=messages_of_busiest_node(rule, rounds))
 
 
 @lru_cache(maxsize=1)  # the rounds, the worst case and the gap of a report share it

@@ -27,6 +27,7 @@ from topokit.spectral import is_symmetric
 
 # With the momentum 0.9 and the trainer's default rate, small classifiers diverge only below this self weight.
 MIN_STABLE_SELF_WEIGHT = -0.4
+STABLE_WEIGHTS = "fmmc"  # they are never negative, and replace default weights that would diverge
 WEIGHT_DIGITS = 6  # weights are rounded, so that all machines and solvers judge a weight of -0.4 alike
 
 

@@ -10,7 +10,6 @@ import numpy as np
 
 from topokit.graphs.links import Links, ordered_node_labels
 from topokit.graphs.provenance import node_names_of
-from topokit.graphs.strays import node_labels_or_numbers
 from topokit.matrix import Graph
 from topokit.node_names import Name, NamePair
 
@@ -18,7 +17,7 @@ from topokit.node_names import Name, NamePair
 def pairs_of_own_nodes(pair_ids: Iterable[NamePair], graph: Graph, links: Links) -> list[tuple[Any, Any]]:
     """Replace ids by the nodes of `graph`, which was read as `links`; see `NodeNames.ids`.
 
-    If `topokit.read_graph` has numbered the nodes, the user knows them by their labels, which stay.
+    If `topokit.read_graph` has numbered the nodes, the user knows them by their ids, which stay.
 
     Examples
     --------
@@ -30,7 +29,7 @@ def pairs_of_own_nodes(pair_ids: Iterable[NamePair], graph: Graph, links: Links)
     ids = node_names_of(links).ids
     names: Iterable[Any] = ordered_node_labels(graph)
     if _is_from_file(graph):
-        names = node_labels_or_numbers(links)
+        names = ids
     # JSON cannot store NumPy's integers. Python's are equal to them, and so stand for the same nodes.
     names = [int(name) if isinstance(name, np.integer) else name for name in names]
     name_of = dict(zip(ids, names, strict=True))
@@ -53,7 +52,7 @@ def pairs_of_ids(pairs: Any, graph: Graph, links: Links) -> Any:
     id_of = dict(zip(ordered_node_labels(graph), node_names_of(links).ids, strict=True))
     if isinstance(pairs, nx.Graph):
         return _named_by_ids(pairs, id_of) if _has_only_nodes_of(pairs, graph) else pairs
-    if not all(_is_pair_of_nodes(pair, graph) for pair in pairs):
+    if not all(is_pair_of_nodes(pair, graph) for pair in pairs):
         return pairs
     return [(id_of[u], id_of[v]) for u, v in pairs]
 
@@ -72,7 +71,8 @@ def _named_by_ids(graph: Graph, id_of: Mapping[Any, Name]) -> Graph:
     return renamed
 
 
-def _is_pair_of_nodes(pair: Any, graph: Graph) -> bool:
+def is_pair_of_nodes(pair: Any, graph: Graph) -> bool:
+    """Return whether `pair` holds two nodes of a graph, and nothing else."""
     return isinstance(pair, tuple | list | np.ndarray) and len(pair) == 2 and all(node in graph for node in pair)
 
 

@@ -10,14 +10,14 @@ from typing import TypeAlias
 
 import networkx as nx
 
-from topokit.errors import GraphError, InputError, count, join_with_and, warn_user
+from topokit.errors import GraphError, InputError, count, join_with_and
 from topokit.graphs.attributes import (
     OWN_ATTRIBUTES,
     graph_attributes,
 )
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import node_names_of
-from topokit.node_names import Name, NodeNames, canonical_name, name_as_integer
+from topokit.node_names import Name, NodeNames, canonical_name
 from topokit.system import shell
 
 STRAYS_KEYWORD = "strays"  # the word for all of them in --without
@@ -170,7 +170,7 @@ def remove_named_nodes(links: Links, removals: Collection[Hashable], elsewhere: 
     # If no name is shared, the other table is matched by position, and lists no further nodes.
     only_elsewhere = [word for word in words if canonical_name(word) in unlinked and unlinked != others]
     nodes_to_remove = {
-        find_node_by_name_or_rank(names, word)
+        find_node_to_remove(names, word)
         for word in words
         if word not in only_elsewhere and not _names_were_removed([word], names)
     }
@@ -181,40 +181,24 @@ def remove_named_nodes(links: Links, removals: Collection[Hashable], elsewhere: 
     return remaining
 
 
-def _has_numbered_part(name: str) -> bool:
-    parts = TOP_LEVEL_COMMA_PATTERN.split(name)
-    return len(parts) > 1 and any(name_as_integer(part.strip()) is not None for part in parts)
-
-
-def find_node_by_name_or_rank(names: NodeNames, word: str) -> int:
-    """Find a node of ``--without`` by its name or its id, or else by its number, with a warning."""
+def find_node_to_remove(names: NodeNames, word: str) -> int:
+    """Find a node of ``--without`` by its name or its id. Raise `InputError` unless that is exactly one node."""
     name = canonical_name(word)
     ids = list(map(canonical_name, names.ids))
     for spelling in (*names.name_lists, ids):
         if spelling.count(name) == 1:
             return spelling.index(name)
     node_names = names.name_lists[0]
-    if name in node_names:
-        first = node_names.index(name)
-        warn_user(
-            f"{node_names.count(name)} nodes are called {word}, so --without {word} was read as the first, which has "
-            f"the id {ids[first]}; to choose another, pass its id"
-        )
-        return first
-    # Among names such as 0,1, a number is more likely a part of a misspelt name than a rank.
-    with_commas = [name for name in node_names if _has_numbered_part(name)]
-    if with_commas:
+    namesakes = [node_id for node_id, node_name in zip(ids, node_names, strict=True) if node_name == name]
+    if namesakes:
         raise InputError(
-            f"--without expects whole names of nodes, such as {with_commas[0]!r}, but no node is called {word!r}"
+            f"--without: {len(namesakes)} nodes are called {word}; pass one or several of their ids, which are "
+            f"{join_with_and(namesakes, MAX_LISTED_NODES)}"
         )
-    number = name_as_integer(word)
-    if number is None:
-        known = f" or names ({join_with_and(node_names, most=8)})" if names.has_names else ""
-        raise InputError(f"--without expects comma-separated node numbers{known}, got {word!r}")
-    if not 0 <= number < len(node_names):
-        raise InputError(f"there is no node {number} to lose; nodes are numbered 0 to {len(node_names) - 1}")
-    warn_user(f"no node has the name {word}, so --without {word} was read as the rank of {node_names[number]}")
-    return number
+    known = f"the nodes are {join_with_and(node_names, most=8)}"
+    if not names.labels:
+        known = f"the nodes are numbered 0 to {names.nodes - 1}"
+    raise InputError(f"--without: no node is called {word!r}; {known}")
 
 
 def remove_nodes(links: Links, nodes_to_remove: Collection[int]) -> Links:

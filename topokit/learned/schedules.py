@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from topokit.building.links import design_plain_graph
+from topokit.convergence.self_weights import STABLE_WEIGHTS, unstable_self_weight
 from topokit.learned.graphs import LearnedGraph
 from topokit.learned.on_network import NetworkGraph
 from topokit.learned.sequences.learned_sequence import LearnedSequence
@@ -35,7 +36,8 @@ def graph_schedule(
     Parameters
     ----------
     weights : str or function, optional
-        As in `topokit.design`; by default the weighting that matches the objective.
+        As in `topokit.design`; by default the weighting that matches the objective, or ``"fmmc"`` if training could
+        diverge with that one.
     weight_options : mapping, optional
         Options for optimal weights; see `topokit.design`.
     name : str
@@ -50,6 +52,9 @@ def graph_schedule(
     """
     graph = found.graph if isinstance(found, NetworkGraph) else found
     schedule = design_plain_graph(graph.adjacency, weights or found.weights, weight_options=weight_options, name=name)
+    if weights is None and unstable_self_weight(schedule.rule):
+        weights = STABLE_WEIGHTS
+        schedule = design_plain_graph(graph.adjacency, weights, weight_options=weight_options, name=name)
     entry = graph.provenance()
     if isinstance(found, NetworkGraph) and weights in (None, found.weights):
         entry |= {"objective": "seconds", "value": found.seconds, "summary": found.sentence()}

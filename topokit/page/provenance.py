@@ -18,6 +18,7 @@ KEYS_SHOWN_ELSEWHERE = {"positions", "graph_links", "optimality", "packing", "co
 FIRST_KEYS = ("topology", "parameters", "weights", "seed")  # a file stores its entries in alphabetical order
 # These entries let topokit recognize a schedule or match its nodes, and tell a reader nothing.
 INTERNAL_KEYS = {
+    "all_pairs_linked",
     RECIPE_KEY,
     "aliases",
     "designed_for",

@@ -33,7 +33,6 @@ from topokit.pictures.round_panels import is_long_trace, representative_rounds
 from topokit.pictures.spectra import plot_known_spectra
 from topokit.pictures.style import figure_bytes
 from topokit.schedule import Schedule
-from topokit.text.answers import describe_best, finite_means
 from topokit.text.commands import command_line
 from topokit.text.files import write_text
 from topokit.text.tables import format_for_display, make_labels_unique, weightings_differ
@@ -144,17 +143,13 @@ def _lead_paragraph(sentence: str) -> str:
 
 
 def _best_schedule_sentence(names: Sequence[str], entries: Sequence[PageEntry]) -> str:
-    """Name the best schedule for the goal, or by the gap. TELEPORTATION's measures concern only its active nodes."""
+    """Name the best schedule, by default for agreement. TELEPORTATION's measures concern only its active nodes."""
     reports = {name: entry.report for name, entry in zip(names, entries, strict=True)}
     if any(report.without is not None and report.without.added_links for report in reports.values()):
         return "Without the lost nodes, some of these results need added links. Each schedule's section lists them."
     comparable = {name: report for name, report in reports.items() if report.kind != "teleport"}
-    if (goal := entries[0].report.goal) is not None:
-        return best_for_goal_sentence(goal, {name: [report] for name, report in comparable.items()})
-    gaps = finite_means({name: [THEORY_COLUMNS["gap_per_round"].shown(report)] for name, report in comparable.items()})
-    if not gaps:
-        return ""
-    return f"{describe_best(gaps, 'spectral gap', 'largest')}."
+    goal = entries[0].report.goal or "agreement"
+    return best_for_goal_sentence(goal, {name: [report] for name, report in comparable.items()})
 
 
 def _overview_section(entries: Mapping[str, PageEntry]) -> str:

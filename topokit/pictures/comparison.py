@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from itertools import cycle
 from math import ceil, log
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, Unpack
 
@@ -27,7 +28,7 @@ from topokit.pictures.figures import (
     wrap_text,
 )
 from topokit.pictures.spectra import draw_spectra, spectra_height, spectra_of
-from topokit.pictures.style import figure_style, new_figure
+from topokit.pictures.style import DASHES, figure_style, new_figure
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.text.bounds import AtLeast, AtMost
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 PANEL_INCHES = 2.35  # the least width in inches of panels that stand side by side, and their height
+WEIGHTING_DASHES = (*DASHES, (0, (8, 2)), (0, (5, 1.5, 1, 1.5, 1, 1.5)), (0, (1, 3)), (0, (3, 4)))
 
 
 class SweepLine(NamedTuple):
@@ -255,13 +257,16 @@ def _values_by_column(
 
 
 def _sweep_styles(comparison: Comparison, line_of_row: list[SweepLine]) -> dict[SweepLine, dict[str, Any]]:
-    """Return each line's colour, marker, dashes and label. The labels name the weightings if these differ."""
+    """Return each line's label, the colour and the marker of its topology, and the dashes of its weighting."""
     rows = dict(zip(line_of_row, comparison.compared, strict=True))
     labels = add_weightings_to_labels(
         [row.label or row.name for row in rows.values()], [row.weights for row in rows.values()]
     )
     weightings = Counter((line.name, line.failures) for line in rows)
-    styles = dict(zip(rows, topology_styles([row.schedule for row in rows.values()]), strict=True))
+    schedule_of = {(line.name, line.failures): row.schedule for line, row in rows.items()}
+    style_of = dict(zip(schedule_of, topology_styles(list(schedule_of.values())), strict=True))
+    dashes_of = dict(zip(dict.fromkeys(line.weights for line in rows), cycle(WEIGHTING_DASHES)))
+    styles = {line: style_of[line.name, line.failures] | {"linestyle": dashes_of[line.weights]} for line in rows}
     for (line, row), label in zip(rows.items(), labels, strict=True):
         # The user's own label stays as it is, unless several weightings share it.
         if row.has_own_label and weightings[line.name, line.failures] == 1:

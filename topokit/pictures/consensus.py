@@ -95,8 +95,9 @@ def plot_consensus(
     Parameters
     ----------
     schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
-        Each is anything that `topokit.as_schedule` accepts. A list of matrices is one period, with a warning; to
-        compare matrices, give them labels. If the weightings differ, the figure names them, unless you pass labels.
+        Each is anything that `topokit.as_schedule` accepts. As in `topokit.compare`, a list of matrices is several
+        schedules; for one period, give it a label. If the weightings differ, the figure names them, unless you pass
+        labels.
     nodes : int or sequence of int, optional
         Number of nodes, or several, each of which gives one schedule. Required for names of topologies.
     weights : str or function, or a sequence of them, optional

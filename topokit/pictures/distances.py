@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from topokit.analysis.fields import context_of
 from topokit.analysis.table import Comparison
 from topokit.errors import InputError, join_with_and, warn_user
 from topokit.pictures.figures import (
@@ -49,7 +50,7 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
     rounds = getattr(result, "rounds_per_step", 1)
     if hasattr(result, "distance_cost"):  # a ranking on a network
         xlabel = "predicted seconds per step"
-    elif rounds > 1 or (isinstance(result, Comparison) and result.has_pairs):
+    elif rounds > 1 or (isinstance(result, Comparison) and _counts_steps(result)):
         xlabel = "messages per node and step"
     else:
         xlabel = "messages per node and round"
@@ -78,6 +79,10 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
     return axes.figure if ax is None else ax
 
 
+def _counts_steps(table: Comparison) -> bool:
+    return table.has_pairs or any(row.report and context_of(row.report).rounds_per_step > 1 for row in table.compared)
+
+
 def _points_of_comparison(table: Comparison) -> PointsByLabel:
     labels = [row.label or row.name for row in table.compared]
     if not any(row.has_own_label for row in table.compared):
@@ -88,7 +93,7 @@ def _points_of_comparison(table: Comparison) -> PointsByLabel:
     points = {}
     for label, report in reports:
         if report.steady_distance is not None:
-            rounds_per_step = report.averagings_per_step or table.rounds_per_step
+            rounds_per_step = report.averagings_per_step or context_of(report).rounds_per_step
             points[label] = (rounds_per_step * report.messages_per_node_and_round, report.steady_distance)
     missing = [label for label, _ in reports if label not in points]
     if points and missing:

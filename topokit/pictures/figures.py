@@ -18,12 +18,12 @@ import numpy as np
 
 from topokit.analysis.conditions import apply_failures_for_plot
 from topokit.analysis.report import Report
-from topokit.analysis.single_metrics import is_list_of_schedules
+from topokit.analysis.single_metrics import are_rounds_of_one_schedule
 from topokit.analysis.table import Comparison
 from topokit.building.find_weighting import as_weighting_list, with_seed
 from topokit.errors import InputError
 from topokit.inputs import Inputs, Keywords
-from topokit.matrix import MixingMatrix
+from topokit.kinds.kind import is_matrix
 from topokit.names import ScheduleLike, Source, is_name, name_of, reconcile_sources
 from topokit.pictures.free_space import has_room_for_legend
 from topokit.pictures.style import COLOURS, DASHES, figure_style, line_styles, new_figure
@@ -132,6 +132,9 @@ def schedules_by_label(
         raise InputError("there is nothing to plot: no schedule was given")
     sources = reconcile_sources([Source.read(item, inputs, rules[0]) for _, item in items])
     sizes = _as_size_list(nodes)
+    if all(source.nodes is not None for source in sources):  # without a topology, the sizes can mean only these
+        for source, size in product(sources, sizes):
+            source.require_nodes(size)
     designed = []
     labelled_items = []
     for (label, item), source in zip(items, sources, strict=True):
@@ -200,14 +203,8 @@ def _label_item_pairs(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
         return list(schedules.items())
     if isinstance(schedules, Iterator | ValuesView | Set | tuple | list):
         schedules = list(schedules)
-        if not schedules or is_list_of_schedules(schedules):
+        if not schedules or not (is_matrix(schedules) or are_rounds_of_one_schedule(schedules)):
             return [(None, item) for item in schedules]
-        if len(schedules) > 1 and (isinstance(schedules[0], MixingMatrix) or np.ndim(schedules[0]) == 2):
-            warnings.warn(
-                f"the {len(schedules)} matrices are drawn as the rounds of one period. To compare them, pass a dict "
-                "such as {'a': W1, 'b': W2}; to silence this warning, pass topokit.as_schedule(matrices)",
-                stacklevel=5,  # the caller of the plot function
-            )
     return [(None, schedules)]
 
 

@@ -13,6 +13,7 @@ from topokit.graphs.own_nodes import pairs_of_ids, pairs_of_own_nodes
 from topokit.inputs import Inputs, Keywords, check_input_keywords
 from topokit.names import ScheduleLike
 from topokit.registry import WeightsLike
+from topokit.request.allowed_pairs import as_graph_or_pairs
 from topokit.request.caller import Caller
 from topokit.request.links import as_links
 from topokit.request.model import Request
@@ -57,10 +58,11 @@ def add_edges(
         Maximum number of links to add. A link that does not raise the gap is left out.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
-    weights : str or function, default "laplacian"
+    weights : str or function, optional
         The rule for the weights, as in `topokit.design`. The search maximizes the gap with ``"laplacian"``,
         ``"metropolis-hastings"`` or optimal weights. For other rules, it uses Laplacian weights. Your own function
-        gets the new links without attributes.
+        gets the new links without attributes. Default: ``"laplacian"``, or ``"fmmc"`` if these would give a node a
+        self weight with which training can diverge.
     max_degree : int, optional
         Maximum number of links of each node, including the given ones.
     allowed : list of pairs, networkx.Graph, Network, str or Path, optional
@@ -74,19 +76,21 @@ def add_edges(
     progress : callable, optional
         Called for every better graph.
     **keywords
-        The keywords of `topokit.as_schedule` for the input, such as ``without``. The search assumes reliable links.
+        The keywords of `topokit.as_schedule` for the input, such as ``without``. The search assumes reliable links,
+        so a graph with loss rates needs ``link_failures=0``.
 
     Returns
     -------
     AddedEdges
         The new links in ``added``, the ``schedule``, and the gap and the rounds before and after. The links are pairs
         of the nodes of a networkx graph, or of their labels if `topokit.read_graph` has numbered them. If labels
-        repeat in a file, ``added_ids`` identifies the nodes.
+        repeat in a file, they are pairs of ids.
 
     Raises
     ------
     InputError
-        If the graph has one-way links or changes by round, or a node already has more than `max_degree` links.
+        If the graph has one-way links or loss rates, or changes by round, or a node already has more than
+        `max_degree` links.
     GraphError
         If no links within the limits connect the graph.
 
@@ -129,7 +133,7 @@ def add_edges(
     )
     if allowed is not None:
         if isinstance(graph, nx.Graph) and links is not None:  # a node may equal the label of another
-            allowed = pairs_of_ids(allowed, graph, links)
+            allowed = pairs_of_ids(as_graph_or_pairs(allowed, graph), graph, links)
         request = with_allowed_pairs(request, allowed)
     if weights is None and request.links is not None:
         warn_if_weighted(request.links.graph, "add_edges")

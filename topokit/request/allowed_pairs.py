@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence, Sized
+from collections.abc import Collection, Iterator, Mapping, Sequence, Sized
 from typing import Any
 
+import networkx as nx
 import numpy as np
 
 from topokit.errors import InputError, prefixing_errors
+from topokit.graphs.links import Links
+from topokit.graphs.own_nodes import is_pair_of_nodes
 from topokit.graphs.provenance import node_names_of
 from topokit.inputs import Inputs
-from topokit.matrix import IntArray
+from topokit.matrix import Graph, IntArray
 from topokit.network import Network
 from topokit.network.columns import NO_MEASUREMENT_MESSAGE
 from topokit.network.files import parse_network
@@ -41,17 +44,58 @@ def read_allowed_pairs(allowed: Any, names: NodeNames, header: str | None = None
     >>> read_allowed_pairs([("c", "a")], NodeNames(3, "abc")).tolist()
     [[0, 2]]
     """
-    if isinstance(allowed, str | os.PathLike):
-        allowed = _try_links_file(os.fspath(allowed), header) or allowed
+    allowed = _open(allowed, header)
     if isinstance(allowed, Network):
         pairs = _pairs_of_network(allowed, names)
     elif isinstance(allowed, Sized) and len(allowed) == 0:
         pairs = np.zeros((0, 2), dtype=np.int64)
     else:
-        links = as_links(allowed, None, Inputs())
+        links = _read_links(allowed)
         edges = np.array(list(links.as_one_graph().edges()), dtype=np.int64).reshape(-1, 2)
         pairs = _renumber(edges, node_names_of(links).ids, names)
     return np.unique(np.sort(pairs[pairs[:, 0] != pairs[:, 1]], axis=1), axis=0)
+
+
+def as_graph_or_pairs(allowed: Any, graph: Graph) -> Any:
+    """Read a table, a dictionary or an iterator as a list of pairs, which are nodes of `graph` if it has them all.
+
+    Graphs and networks, also in files, have their own names for their nodes, and so are not converted.
+
+    Examples
+    --------
+    >>> as_graph_or_pairs({0: [2]}, nx.path_graph(3))
+    [(0, 2)]
+    """
+    allowed = _open(allowed, None)
+    if isinstance(allowed, nx.Graph | Network):
+        return allowed
+    if isinstance(allowed, Collection) and all(is_pair_of_nodes(pair, graph) for pair in allowed):
+        return allowed
+    links = _read_links(allowed)
+    node_of = {canonical_name(node): node for node in graph}
+    names = list(map(canonical_name, node_names_of(links).ids))
+    pairs = [(names[u], names[v]) for u, v in links.as_one_graph().edges()]
+    is_table = links.form in ("edge list", "adjacency list") or not isinstance(allowed, str | os.PathLike)
+    if is_table and all(u in node_of and v in node_of for u, v in pairs):
+        return [(node_of[u], node_of[v]) for u, v in pairs]
+    return links
+
+
+def _open(allowed: Any, header: str | None) -> Any:
+    """Return the network of a links file, or the pairs of an iterator or ``{node: [candidates]}``, or the input."""
+    if isinstance(allowed, str | os.PathLike):
+        return _try_links_file(os.fspath(allowed), header) or allowed
+    if isinstance(allowed, Iterator):
+        return list(allowed)
+    if isinstance(allowed, dict) and all(isinstance(each, list | tuple | set) for each in allowed.values()):
+        return [(node, candidate) for node, candidates in allowed.items() for candidate in candidates]
+    return allowed
+
+
+def _read_links(allowed: Any) -> Links:
+    # A mapping of two-way links must list both directions, but one is enough to allow a pair.
+    directed = True if isinstance(allowed, Mapping) else None
+    return as_links(allowed, None, Inputs(directed=directed))
 
 
 def _try_links_file(path: str, header: str | None) -> Network | None:

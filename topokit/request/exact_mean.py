@@ -48,6 +48,7 @@ from topokit.request.ranking import Candidate, Recommendation, candidate_from_sc
 from topokit.request.settings import training_keywords
 from topokit.schedule import Schedule
 from topokit.schedule.shortened import as_replacement_of
+from topokit.schedule.steps import with_period_as_step
 from topokit.system.sizes import EXACT_MEAN_SIZE_LIMIT
 from topokit.topologies.base_k import base_graph
 from topokit.topologies.euclid import euclid_sequence
@@ -169,7 +170,7 @@ class ExactMeanJudge(AgreementJudge):
             candidate = replace(
                 candidate, rounds=period, score=messages_of_busiest_node(rule, period), messages_per_round=messages
             )
-            candidate = replace(candidate, settings={"rounds_per_step": period})
+            candidate = replace(candidate, settings={"rounds_per_step": period}).edited(with_period_as_step)
         return self.apply_limits(candidate)
 
     def add_seconds(self, candidate: Candidate) -> Candidate:

@@ -197,7 +197,7 @@ class Request(
 
     def _with_facts(self, facts: Facts) -> Request:
         if self.learn or self.add_edges or self.renumbers:  # they change the links
-            facts.warn_of_unused_rates()
+            facts.refuse_loss_rates("a search for links or for a placement")
             facts = facts.without_measured_rates()
         return replace(
             self,

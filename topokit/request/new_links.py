@@ -13,6 +13,7 @@ from topokit.analysis.analyzer import lazy_report
 from topokit.analysis.report import stated_rounds_to_agree
 from topokit.building.find_weighting import find_weighting, with_seed
 from topokit.building.links import design_links
+from topokit.convergence.self_weights import STABLE_WEIGHTS, unstable_self_weight
 from topokit.errors import GraphError, count, join_with_and
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import added_link_provenance, graph_provenance, node_names_of
@@ -43,7 +44,8 @@ class AddedEdges:
     Attributes
     ----------
     added : list of pairs
-        The new links, by the names of their nodes. For a networkx graph, these are its own nodes.
+        The new links, by the names of their nodes, or by their ids if names repeat. For a networkx graph, these are its
+        own nodes.
     schedule : Schedule
         One round on the given links and the new ones.
     gap_before, gap_after : float
@@ -115,17 +117,21 @@ def design_added_edges(request: Request) -> AddedEdges:
     """Search for the links that a request asks for, and measure the graph without and with them."""
     links = _given_links(request)
     limits = _build_limits(links, request)
-    before = None
-    if nx.is_connected(_undirected(links)):
-        before = _design_with(links, limits.fixed_edges[:0], request)
-    gap_before, rounds_before = _gap_and_rounds(before)
+    is_connected = nx.is_connected(_undirected(links))
+    before = _design_with(links, limits.fixed_edges[:0], request) if is_connected else None
 
     rule = find_weighting(request.weights or DEFAULT_WEIGHTS).name
     objective = OBJECTIVE_BY_WEIGHTS.get(rule, DEFAULT_WEIGHTS)
     added, stopped = _search(limits, objective, request)
-    after = before if before is not None and not len(added) else _design_with(links, added, request)
-    gap_after, rounds_after = _gap_and_rounds(after)
     why_fewer = _why_fewer_links(limits, added, request, stopped)
+    after = before if before is not None and not len(added) else _design_with(links, added, request)
+    if request.weights is None and unstable_self_weight(after.rule):
+        request = replace(request, weights=STABLE_WEIGHTS)
+        before = _design_with(links, added[:0], request) if is_connected else None
+        after = before if before is not None and not len(added) else _design_with(links, added, request)
+
+    gap_before, rounds_before = _gap_and_rounds(before)
+    gap_after, rounds_after = _gap_and_rounds(after)
     if before is not None and len(added) and gap_after <= gap_before:  # the search does not know every rule
         why_fewer = f"the links that are best with {objective} weights do not raise it"
         added = added[:0]
@@ -136,7 +142,7 @@ def design_added_edges(request: Request) -> AddedEdges:
     ids = node_names_of(links).ids
     added_ids = [(ids[u], ids[v]) for u, v in added.tolist()]
     figures = (gap_before, gap_after, rounds_before, rounds_after)
-    result = AddedEdges(named, after, *figures, why_fewer, stopped, added_ids=added_ids)
+    result = AddedEdges(list(added_ids), after, *figures, why_fewer, stopped, added_names=named, added_ids=added_ids)
     search = {"objective": objective, "seed": request.seed, "stopped": stopped, "summary": result.sentence()}
     graph = _with_edges(links.as_one_graph(), added)
     schedule = after.recording(

@@ -2,7 +2,7 @@
 
 These formats do not preserve exact fractions or the claims. Rounds of any kind can also be exported as a cyclic
 schedule, which preserves the fractions. If `rounds` is not given, one period is exported. Trees that were designed for
-a graph are exported as rounds on its links; see `with_trees_as_rounds`.
+a graph or a network with missing links are exported as rounds on its links; see `with_trees_as_rounds`.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from topokit.matrix import FloatArray, MixingMatrix
 from topokit.matrix.tree_mean import tree_mean_rounds
 from topokit.readers.matrix_files import format_csv_header
 from topokit.schedule.model import Schedule
+from topokit.schedule.steps import with_period_as_step
 from topokit.system.sizes import DENSE_FILE_ENTRIES_LIMIT
 from topokit.text.files import write_bytes
 
@@ -41,7 +42,7 @@ __all__ = [
 
 
 def with_trees_as_rounds(schedule: Schedule) -> Schedule:
-    """Replace trees by rounds whose product is the mean, if their own matrix would use links that their graph lacks.
+    """Replace trees by rounds whose product is the mean, if their own matrix would use links that do not exist.
 
     The rounds send whole vectors along the shallowest tree. Other schedules are returned unchanged.
 
@@ -52,8 +53,7 @@ def with_trees_as_rounds(schedule: Schedule) -> Schedule:
     >>> with_trees_as_rounds(Schedule.of(Trees([Tree(1, (-1, 0, 1, 2))]), provenance=path)).period
     3
     """
-    all_pairs = schedule.nodes * (schedule.nodes - 1) // 2
-    if schedule.trees is None or len(schedule.graph_links) in (0, all_pairs):
+    if schedule.trees is None or _has_all_links(schedule):
         return schedule
     parents = min(schedule.trees, key=lambda tree: tree.depth).parents
     remaining = nx.Graph((child, parent) for child, parent in enumerate(parents) if parent >= 0)
@@ -63,12 +63,20 @@ def with_trees_as_rounds(schedule: Schedule) -> Schedule:
         broadcast.insert(0, leaves)
         remaining.remove_nodes_from(leaves)
     provenance = {key: value for key, value in schedule.provenance.items() if key not in ("packing", "parameters")}
-    return Schedule.cyclic(
+    rounds = Schedule.cyclic(
         tree_mean_rounds(schedule.nodes, list(remaining), broadcast),
         mixing="row-stochastic",
         provenance=provenance | {"topology": "tree-mean"},
         placement=schedule.placement,
     )
+    return with_period_as_step(rounds)
+
+
+def _has_all_links(schedule: Schedule) -> bool:
+    """Return whether any two nodes are linked in the graph or the network for which trees were designed."""
+    if len(schedule.graph_links):
+        return len(schedule.graph_links) == schedule.nodes * (schedule.nodes - 1) // 2
+    return schedule.origin.all_pairs_linked or not schedule.origin.is_packed
 
 
 def to_node_link(W: MixingMatrix, *, directed: Literal[True] | None = True) -> dict[str, Any]:

@@ -52,6 +52,8 @@ class Origin:
         The options ``memory`` and ``rounds_per_step`` of its ranking, and its place among the winner's rivals.
     tree_seconds, tree_bound
         The predicted seconds of packed trees, and their lower bound.
+    all_pairs_linked
+        Whether the network of packed trees has a link between any two nodes.
     round_seconds
         The length of a trace's rounds.
     loss_rates, warning
@@ -87,6 +89,7 @@ class Origin:
     rival: int | None
     tree_seconds: float | None
     tree_bound: float | None
+    all_pairs_linked: bool
     round_seconds: float | None
     loss_rates: str | None
     warning: str | None
@@ -120,6 +123,7 @@ class Origin:
             optimality=Outcome.of(provenance.get("optimality")),
             tree_seconds=_get_if_type(provenance.get("packing"), "seconds", int | float),
             tree_bound=_get_if_type(provenance.get("packing"), "bound", int | float),
+            all_pairs_linked=provenance.get("all_pairs_linked") is True,
             round_seconds=_get_if_type(provenance.get("trace"), "round_seconds", int | float),
             first_draws=_get_if_type(provenance, "draw_of_seed_0", Mapping) or {},
             replaces=_get_if_type(provenance, "replaces", Mapping) or {},

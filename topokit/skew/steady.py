@@ -23,6 +23,7 @@ from topokit.kinds.faults import find_wrong_sum
 from topokit.kinds.steps import LazyMatrixProduct, check_rounds_per_step, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
+from topokit.schedule.steps import rounds_per_step_of
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.skew.decay_factors import DEFAULT_DECAY, MAX_DECAY
 from topokit.skew.disagreement import OWN_BIAS_SQUARED_NORM
@@ -203,8 +204,8 @@ def choose_decay(schedules: Iterable[Schedule], memory: float | None) -> tuple[f
     ]
 
 
-def notes_on_rounds_per_step(schedules: Iterable[Schedule], rounds_per_step: int) -> list[str]:
-    """Return a note if a schedule's step changes the mean, or has one round although it was designed for several.
+def notes_on_rounds_per_step(schedules: Iterable[Schedule], given_rounds: int | None) -> list[str]:
+    """Return a note if a schedule's step changes the mean, or if the rounds per step do not apply to it.
 
     Examples
     --------
@@ -214,18 +215,13 @@ def notes_on_rounds_per_step(schedules: Iterable[Schedule], rounds_per_step: int
     """
     notes = []
     for schedule in schedules:
-        designed_rounds = schedule.origin.rounds_per_step
+        rounds_per_step = rounds_per_step_of(schedule, given_rounds)
         rule = schedule.rule
         why = why_mean_changes(rule, rounds_per_step, ROUNDS_OPTION_TEMPLATE)
         if isinstance(rule, Pairwise) and rounds_per_step > 1:
             notes.append(f"the rounds per step do not apply to {schedule.name}, whose rates set its averagings")
         elif why:
             notes.append(f"in training, {schedule.name} {why}")
-        elif rounds_per_step == 1 and designed_rounds:
-            notes.append(
-                f"the steady distance is for one round per step, but {schedule.name} was designed for "
-                f"{designed_rounds}; pass {ROUNDS_OPTION_TEMPLATE.format(designed_rounds)}"
-            )
     return notes
 
 

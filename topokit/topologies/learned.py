@@ -91,7 +91,8 @@ def learned_graph(
     """Search for the graph whose Laplacian weights have the largest spectral gap. This takes seconds.
 
     Up to 32 nodes, the result is that of `topokit.learned.learn` and ``topokit design --learn``. On more nodes, only
-    their first search runs. Ctrl-C ends the search with the best graph so far.
+    their first search runs. Ctrl-C ends the search with the best graph so far. If training could diverge with
+    Laplacian weights, the default weights are ``fmmc``.
 
     Parameters
     ----------

@@ -12,7 +12,7 @@ from topokit.building.find_weighting import with_seed
 from topokit.building.links import design_links
 from topokit.building.named import design_named_topology
 from topokit.errors import GraphError, InputError, ScheduleError
-from topokit.facts import read_facts
+from topokit.facts import Facts, read_facts
 from topokit.graphs.links import Links, is_zero_weight
 from topokit.graphs.messages import messages_of
 from topokit.inputs import Inputs
@@ -84,7 +84,7 @@ def underlying_schedule(nodes: int, topology: Any, seed: int) -> Schedule:
         built = design_named_topology(inner.topology, nodes, inner.weights, inner.weight_options, seed, {}, inputs)
         schedule = built.schedule
         if built.measured is not None:  # the rounds run on other links than those that were measured
-            built.facts(inputs).warn_of_unused_rates()
+            _refuse_loss_rates(built.facts(inputs))
     else:
         schedule = _read_inner_schedule(replace(inner, weights=with_seed(inner.weights, seed)), inputs)
     if schedule.origin.was_stopped_by("interrupt"):
@@ -113,11 +113,16 @@ def _read_inner_schedule(inner: InnerTopology, inputs: Inputs) -> Schedule:
     """Read a graph, a file or matrices."""
     content = inputs.read(inner.topology, inner.weights)
     if isinstance(content, Links):
-        read_facts(content, inputs).warn_of_unused_rates()
+        _refuse_loss_rates(read_facts(content, inputs))
         return design_links(content, inner.weights, inner.weight_options)
     if inner.weights not in (None, "given"):
         raise InputError(f"weights apply only to graphs, and {inner.name} already has its own")
     return content
+
+
+def _refuse_loss_rates(facts: Facts) -> None:
+    advice = "to assume reliable links, pass the schedule that topokit design creates for this graph"
+    facts.refuse_loss_rates("a topology that builds on it", advice)
 
 
 def _random_rounds_error(inner: InnerTopology) -> InputError:

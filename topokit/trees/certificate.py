@@ -75,6 +75,8 @@ def certified_trees(network: Network, message_bytes: float) -> Trees:
             "certificate": {"links": network.dumps(), "prices": prices},
         }
     }
+    if (network.linked | np.eye(network.nodes, dtype=bool)).all():  # only then may an export send between any two
+        remarks["all_pairs_linked"] = True
     if not has_default_host_names(network):
         remarks["labels"] = node_names(network)
     kind = Trees(packing.trees)

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from topokit.errors import InputError
 from topokit.kinds.trees import Trees, even_trees
-from topokit.names import ScheduleLike, as_schedule
+from topokit.names import ScheduleLike, as_schedule, is_name
 from topokit.schedule import Schedule
 from topokit.schedule.recipe import hash_of_inputs, with_recipe
 from topokit.topologies.tree_packing import TREE_PACKING
@@ -312,7 +312,7 @@ def _as_trees(source: ScheduleLike, world: World) -> Schedule:
     """Return the trees along which a schedule gives the exact mean, or raise `InputError`."""
     if world.size == 1:
         return Schedule.of(Trees(even_trees(1)))
-    schedule = as_schedule(source, world.size)
+    schedule = as_schedule(source, world.size if is_name(source) else None)
     if schedule.nodes != world.size:
         raise InputError(
             f"{schedule.name} has {schedule.nodes} nodes, but DDP has {world.size} ranks; design a schedule for "

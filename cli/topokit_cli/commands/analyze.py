@@ -19,7 +19,7 @@ from topokit_cli.options.shared import (
     LABEL_COUNTS,
     MEMORY_OPTION,
     PLOT,
-    ROUNDS_PER_STEP,
+    ROUNDS_PER_STEP_OF_SCHEDULE,
     header_for_table,
     option,
     refuse,
@@ -81,7 +81,7 @@ def analyze(
     goal: Literal["agreement", "training"] | None = GOAL,
     label_counts: str | None = LABEL_COUNTS,
     memory: float | None = MEMORY_OPTION,
-    rounds_per_step: int = ROUNDS_PER_STEP,
+    rounds_per_step: int | None = ROUNDS_PER_STEP_OF_SCHEDULE,
     plot: str | None = PLOT,
     html: str | None = option(None, "--html", "Also save a self-contained HTML report.", "FILE"),
     form: Format = ...,  # type: ignore[assignment]
@@ -105,9 +105,9 @@ def analyze(
     (--bandwidth or --links), it predicts seconds. The first sentence states the rounds to agree, or with --for
     training, the steady distance.
 
-    --without shows what happens if nodes fail during training: their neighbours take over their weights, which may add
-    links. The report also has the gap without these added links. With failures or label counts, or if the graph is not
-    connected, the nodes are instead removed before the weights are computed.
+    --without removes nodes from a graph before it gets weights. For a schedule or a named topology, it shows what
+    happens if they fail during training: their neighbours take over their weights, which may add links. The report also
+    has the gap without these added links.
 
     If a check fails, the analysis is still printed, and the exit status is 3.
 
@@ -116,21 +116,30 @@ def analyze(
       topokit analyze *.json --min-gap 0.3 --max-contraction 0.1
       topokit design --nodes 24 -o - | topokit analyze - --plot spectrum.png
     """
-    from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss
+    from topokit.analysis.without import (
+        postpone_node_removal,
+        require_connected_without_nodes,
+        schedule_after_node_loss,
+        with_node_loss,
+    )
 
     _check_output_files(plot, html)
-    if goal is None and rounds_per_step > 1:
+    if goal is None and (rounds_per_step or 1) > 1:
         goal = "training"
     inputs = source_options.links.read(label_counts)
     nodes, loaded_network = _infer_node_count(
         source_options.nodes, source_options.sources, inputs.label_counts, network, source_options.links.without
     )
-    designed = replace(source_options, nodes=nodes).design(postpone_node_removal(source_options.read(inputs)))
+    sources = postpone_node_removal(source_options.read(inputs))
+    must_connect = RequiredProperty.connected in require
+    if must_connect:
+        for source in sources:
+            require_connected_without_nodes(source)
+    designed = replace(source_options, nodes=nodes).design(sources)
     variants = []
     for variant in designed:
         for with_failures in variant.facts.schedules_with_failures(variant.schedule, source_options.seed):
             variants.append(variant._replace(schedule=with_failures))
-    must_connect = RequiredProperty.connected in require
     survivors = [
         schedule_after_node_loss(
             variant.schedule, variant.source, inputs.without, must_connect, variant.weights, variant.facts
@@ -184,7 +193,7 @@ def _compute_report(
     seed: int,
     counts: LabelCounts | None,
     memory: float | None,
-    rounds_per_step: int,
+    rounds_per_step: int | None,
     *,
     is_short: bool,
 ) -> topokit.Report:
@@ -361,7 +370,7 @@ def _advise_adding_links(report: topokit.Report, designed: DesignedSchedule, sou
         words.append("--directed" if links.directed else "--undirected")
     if designed.facts.links is not None and designed.facts.links.losses:
         words += ["--link-failures", "0"]
-    # The command's default is Laplacian weights, with which training can diverge where the analysed weights train.
+    # The gap before must be the one that was just reported.
     words += ["--weights", weights, "--add-edges", "3", "-o", "better.json"]
     out.advise("Add links", shell.join(words))
 

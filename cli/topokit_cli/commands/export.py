@@ -83,11 +83,6 @@ def export(
             f"note: the trees of {source} are exported as {schedule.period} rounds on its links, which send whole "
             "vectors along one tree; run all of them in each step, because only their product is the mean"
         )
-    elif schedule.trees is not None:
-        out.note(
-            f"note: this exports the mixing matrix of {source}, in which all pairs of nodes exchange whole vectors, "
-            "not its trees; for gossip on your links, run `topokit design` with --topology or --learn"
-        )
     if file_format in ARRAY_FORMATS and schedule.labels is not None:
         names = join_with_and(list(map(str, schedule.labels)), most=8)
         out.note(f"note: {file_format} holds no node names, unlike csv; its rows are {names}")

@@ -102,6 +102,14 @@ MEMORY_OPTION = option(
 ROUNDS_PER_STEP = option(
     1, "--rounds-per-step", "Number of rounds after each training step; each adds its latency.", "K", min=1, max=64
 )
+ROUNDS_PER_STEP_OF_SCHEDULE = option(
+    None,
+    "--rounds-per-step",
+    "Number of rounds after each training step; default: the number that a schedule was designed for, or 1.",
+    "K",
+    min=1,
+    max=64,
+)
 LABEL_COUNTS = option(
     None,
     "--label-counts",

@@ -164,7 +164,6 @@ def test_links_that_optimal_weights_leave_at_zero_are_cut_too(options):
         assert report.bottleneck.relative_weight == pytest.approx(expected.relative_weight)
 
 
-@pytest.mark.filterwarnings("ignore:this report has the weights")
 def test_links_at_zero_still_count_after_a_node_is_lost():
     graph = nx.complete_multipartite_graph(1, 1, 6)
     schedule = remove_lost_nodes(topokit.design(graph, weights="fmmc"), [7])

@@ -71,8 +71,9 @@ def test_every_schedule_of_a_plot_gets_its_own_label():
     )
     assert list(schedules_by_label(topokit.compare("ring", [4, 8]))) == ["ring-4", "ring-8"]
     assert len(schedules_by_label([RING, RING])) == 2
-    with pytest.warns(UserWarning, match="rounds of one period"):
-        assert [each.period for each in schedules_by_label([RING.round(0), STAR.round(0)]).values()] == [2]
+    matrices = [RING.round(0), STAR.round(0)]
+    assert [each.period for each in schedules_by_label(matrices).values()] == [1, 1]
+    assert [each.period for each in schedules_by_label({"one period": matrices}).values()] == [2]
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ def check_everywhere(schedule, expected):
     data = report.to_dict()
     assert [report.spectral_gap, data["gap_per_round"], compared] == pytest.approx([gap] * 3)
     assert dict(report.lines())["spectral gap"].startswith(f"{gap:.4g} ")
-    assert data["spectral_gap"] == (None if data["slem"] is None else pytest.approx(1 - data["slem"]))
+    assert data["spectral_gap"] == pytest.approx(gap)
     assert data["slem"] == (pytest.approx(1 - gap) if schedule.period == 1 else None)
 
 

@@ -12,6 +12,7 @@ import topokit
 from topokit import GraphError, InputError, MixingMatrix, Schedule
 from topokit.analysis.rates import GAP_LOWER_BOUND_NOTE
 from topokit.convergence import failures, push_sum
+from topokit.errors import InputWarning
 from topokit.network import Network, consensus_seconds
 from topokit.pictures.spectra import spectra_of
 from topokit.schedule.export import FORMATS, export
@@ -162,10 +163,11 @@ def test_a_directed_graph_with_two_way_links_gets_a_note_and_takes_any_rule():
     assert topokit.design(graph.to_directed(), weights="metropolis") == topokit.design(graph)
 
 
-def test_compare_names_the_topology_that_takes_none_of_the_weights():
-    with pytest.raises(GraphError, match=r"^exponential: sdp needs an undirected graph") as raised:
-        topokit.compare(["exponential", "ring"], 8, weights=["sdp", "metropolis"])
-    assert "--method" not in str(raised.value)
+def test_compare_leaves_out_the_topology_that_takes_none_of_the_weights():
+    with pytest.warns(InputWarning, match=r"^exponential: 2 of 2 schedules left out: sdp needs an undirected graph"):
+        table = topokit.compare(["exponential", "ring"], 8, weights=["sdp", "metropolis"], columns=["gap"])
+    assert [row["weights"] for row in table.rows] == ["sdp", "metropolis-hastings"]
+    assert "--method" not in table.left_out[0]
 
 
 def test_the_row_without_failures_is_counted_even_if_the_others_take_too_long(monkeypatch):
@@ -173,5 +175,4 @@ def test_the_row_without_failures_is_counted_even_if_the_others_take_too_long(mo
     monkeypatch.setattr(failures, "MIN_FOLLOWED_ROUNDS", 2)
     (row,) = topokit.compare("ring", 40, link_failures=[0]).rows
     values = (1 + 2 * np.cos(2 * np.pi * np.arange(1, 40) / 40)) / 3
-    expected = next(t for t in range(1000) if np.mean(values ** (2 * t)) <= 1e-6)
-    assert abs(row["expected_rounds"] - expected) <= row["rounds_margin"] < expected / 20
+    assert row["expected_rounds"] == next(t for t in range(1000) if values.max() ** t <= 1e-3)

@@ -29,7 +29,7 @@ def test_a_table_shows_steps_and_its_rows_keep_rounds():
     assert "rate=2) needs the fewest steps" in table.answer
     row = table.rows[2]
     assert (row["rounds_to_agree"], row["steps_to_agree"], row["messages_per_node_and_round"]) == (1468, 93, 0.125)
-    assert (row["gap_per_round"], row["gap_per_step"]) == pytest.approx((0.002382, twice[1]), rel=1e-3)
+    assert (row["gap_per_round"], row["gap_per_step"]) == (twice[1], twice[1])
     assert table.to_csv().splitlines()[0].endswith(",gap_per_step,steps_to_agree")
 
 
@@ -103,8 +103,8 @@ def test_the_steady_distance_with_acid_frees_its_solvers():
     assert remaining_bytes < 20 * bytes_of_form
 
 
-def test_the_largest_gap_is_that_of_a_step():
-    assert compare(["ring", "pairwise:rate=2"], 16, columns=["gap/step"]).answer.startswith("pairwise-16 has")
+def test_the_default_answer_counts_steps():
+    assert compare(["ring", "pairwise:rate=2"], 16, columns=["gap/step"]).answer.endswith("1000-fold: 93.")
 
 
 def test_a_report_tells_rounds_from_steps():

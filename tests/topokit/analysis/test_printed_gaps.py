@@ -3,7 +3,6 @@
 import pickle
 from decimal import Decimal
 
-import networkx as nx
 import numpy as np
 import pytest
 
@@ -91,20 +90,13 @@ def test_every_sentence_and_table_has_the_qualifier(length, words):
     report = pickle.loads(pickle.dumps(topokit.analyze(W)))
     table = topokit.compare({"mine": W}, columns=["gap"])
     texts = [dict(lines)["spectral gap"] for lines in (report.lines(), main_lines(report))]
-    texts += [key_metrics_as_text(report)["spectral gap per round"], table.answer]
+    texts += [key_metrics_as_text(report)["spectral gap per round"]]
     texts += [str(table), table.to_latex(), table._repr_html_()]
     assert all(words in text for text in texts), texts
     assert words not in table.to_csv()
     assert "not normal" in table.left_out[0]
     with pytest.warns(RuntimeWarning, match="not normal"):
         assert topokit.spectral_gap(W) == table.rows[0]["gap_per_round"]
-
-
-def test_no_winner_depends_on_a_bound():
-    W = with_jordan_block(19)
-    between = 0.34 * np.eye(20) + 0.66 / 20
-    assert "it is not known which: 0.66 against at least" in topokit.compare({"a": between, "b": W}).answer
-    assert topokit.compare({"a": nx.cycle_graph(20), "b": W}).answer.startswith("b has the largest spectral gap: at")
 
 
 @pytest.mark.parametrize(

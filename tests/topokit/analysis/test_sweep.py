@@ -90,10 +90,32 @@ def test_gaps_of_directed_matrices_are_in_the_order_of_their_rounds():
         assert 1 - report.beta < 1 - np.linalg.norm(errors[-1], 2) ** (1 / (len(errors) - 1)) < report.gap_per_round
 
 
-def test_a_note_says_if_a_smaller_gap_needs_fewer_rounds():
+def test_the_answer_names_the_fewest_rounds_even_beside_a_larger_gap():
     dense = 0.1 * np.eye(25) + 0.9 / 25
-    (note,) = topokit.compare({"dense": dense, "exact": "base-2"}, 25, columns=["gap"]).left_out
-    assert "dense has a smaller gap than exact, but reduces the error 1000-fold in fewer rounds (3 against 9)" in note
+    table = topokit.compare({"dense": dense, "exact": "base-2"}, 25, columns=["gap"])
+    assert table.answer == "dense needs the fewest rounds to reduce the consensus error 1000-fold: 3."
+    assert not table.left_out
+
+
+def test_an_error_in_a_row_comes_before_any_solver_runs():
+    messages = []
+    with pytest.raises(InputError, match="tree-packing"):
+        topokit.compare(["ring", "tree-packing"], 8, weights="fdla", link_failures=0.1, progress=messages.append)
+    assert not messages
+
+
+def test_a_learned_graph_has_its_degree_in_its_name():
+    table = topokit.compare(["learned", "learned:degree=3"], [4, 6])
+    assert [row["name"] for row in table.rows] == 2 * ["learned:degree=4"] + 2 * ["learned:degree=3"]
+
+
+def test_in_a_plot_over_sizes_the_colour_is_the_topology_and_the_dashes_are_the_weighting():
+    table = topokit.compare(["ring", "star"], [4, 8], weights=["metropolis", "laplacian"])
+    lines = topokit.plot_sweep(table).axes[0].lines
+    colours = [line.get_color() for line in lines]
+    dashes = [line.get_linestyle() for line in lines]
+    assert colours[0] == colours[1] != colours[2] == colours[3]
+    assert dashes[0] == dashes[2] != dashes[1] == dashes[3]
 
 
 def test_empty_columns_are_left_out():
@@ -111,7 +133,9 @@ def test_sizes_that_do_not_exist_are_left_out_unless_none_is_left():
         "base-2 exists for 12",
     )
     with pytest.raises(GraphError, match="needs a power of two, got 12"):
-        topokit.compare(["ring", "hypercube"], [12, 20])
+        topokit.compare("hypercube", [12, 20])
+    with pytest.raises(GraphError, match=r"^hypercube: .*; torus: "):
+        topokit.compare(["hypercube", "torus"], 7)
 
 
 def test_one_graph_with_several_weights():

@@ -9,7 +9,6 @@ import pytest
 
 import topokit
 from topokit.compat import load_pickle
-from topokit.errors import InputWarning
 from topokit.page import PageEntry, render_page
 
 LABELS = ["Edge", "Alby", "Brock", "Relay", "Relay", "Corve", "Relay", "Edge"]
@@ -31,7 +30,6 @@ def file(tmp_path):
     return path
 
 
-@pytest.mark.filterwarnings("ignore:this report has the weights")
 @pytest.mark.parametrize("removes", [False, True])
 @pytest.mark.parametrize(
     ("names", "labels"),
@@ -57,13 +55,13 @@ def test_answers_for_a_networkx_graph_hold_its_nodes(names, labels, removes):
     assert topokit.spectral_gap(graph, weights="laplacian") == pytest.approx(result.gap_after)
 
 
-def test_the_graph_of_a_file_is_answered_by_its_labels(file, tmp_path):
+def test_the_graph_of_a_file_is_answered_by_its_labels_or_ids(file, tmp_path):
     nx.write_edgelist(barbell("abcdefgh"), tmp_path / "net.txt", data=False)
     graph = topokit.read_graph(tmp_path / "net.txt")
     assert set(*topokit.analyze(graph).bottleneck.pairs) == {"d", "e"}
     assert topokit.add_edges(graph, 1, allowed=[("a", "h")]).added == [("a", "h")]
     bottleneck = topokit.analyze(topokit.read_graph(file)).bottleneck
-    assert (set(*bottleneck.pairs), set(*bottleneck.pair_ids)) == ({"Relay"}, {3, 4})
+    assert (set(*bottleneck.pairs), set(*bottleneck.pair_ids)) == ({3, 4}, {3, 4})
 
 
 @pytest.mark.parametrize("as_input", [list, nx.Graph])
@@ -93,19 +91,18 @@ def test_nodes_that_are_numpy_integers_can_be_written_as_json():
     assert json.dumps(topokit.analyze(graph).bottleneck.pairs) == "[[6, 8]]"
 
 
-@pytest.mark.filterwarnings("ignore:this report has the weights")
 def test_text_and_json_identify_nodes_with_the_same_label(file):
     report = topokit.analyze(file, without=[0])
     assert "(Relay (id 3) - Relay (id 4))" in report.bottleneck.sentence()
     assert "node Edge (id 0)" in report.without.sentence()
     values = report.to_dict()
-    assert (values["bottleneck"]["pairs"], values["bottleneck"]["pair_ids"]) == ([["Relay", "Relay"]], [[3, 4]])
+    assert (values["bottleneck"]["pairs"], values["bottleneck"]["pair_ids"]) == ([[3, 4]], [[3, 4]])
     assert (values["without"]["lost"], values["without"]["by_id"]["lost"]) == (["Edge"], [0])
 
 
 def test_ids_stay_those_of_the_file_after_nodes_are_removed(file):
     result = topokit.add_edges(file, 1, without=[1], allowed=[(0, 7), (1, 6)])
-    assert (result.added, result.added_ids) == ([("Edge", "Edge")], [(0, 7)])
+    assert (result.added, result.added_ids) == ([(0, 7)], [(0, 7)])
     assert "(Edge (id 0) - Edge (id 7))" in result.sentence()
     saved = topokit.Schedule.loads(result.schedule.dumps())
     assert set(map(frozenset, topokit.analyze(saved).bottleneck.pair_ids)) == {frozenset((0, 7)), frozenset((3, 4))}
@@ -114,7 +111,7 @@ def test_ids_stay_those_of_the_file_after_nodes_are_removed(file):
 def test_a_label_of_several_nodes_is_not_taken_silently(file):
     with pytest.raises(topokit.InputError, match="3 nodes are called Relay"):
         topokit.add_edges(file, 1, allowed=[("Alby", "Relay")])
-    with pytest.warns(InputWarning, match="2 nodes are called Edge.* the id 0"):
+    with pytest.raises(topokit.InputError, match=r"2 nodes are called Edge.* ids, which are 0 and 7"):
         topokit.design(file, without="Edge")
 
 

@@ -356,11 +356,10 @@ def test_short_labels_drop_only_the_common_part():
         assert short_labels(kept) == ("", kept)
 
 
-def test_a_list_of_matrices_is_one_period_and_a_warning_says_so():
+def test_a_list_of_matrices_is_several_schedules_as_in_compare():
     both = [design(name, 4).round(0).to_dense() for name in ("ring", "star")]
-    with pytest.warns(UserWarning, match="the 2 matrices are drawn as the rounds of one period") as caught:
-        assert len(plot_spectra(both).axes[0].get_yticks()) == 1
-    assert caught[0].filename == __file__
+    assert len(plot_spectra(both).axes[0].get_yticks()) == 2
+    assert len(plot_spectra({"one period": both}).axes[0].get_yticks()) == 1
     assert len(plot_spectra(dict(zip("ab", both, strict=True))).axes[0].get_yticks()) == 2
 
 

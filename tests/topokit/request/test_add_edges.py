@@ -270,7 +270,7 @@ def greedy_links(graph, count):
 def test_a_search_without_time_is_as_good_as_the_greedy_rule(monkeypatch, nodes):
     monkeypatch.setattr("topokit.system.search.Search.timed_out", True)
     tree = nx.random_labeled_tree(nodes, seed=1)
-    result = add_edges(tree, 3, time_limit=1000)
+    result = add_edges(tree, 3, weights="laplacian", time_limit=1000)
     assert result.stopped == "time"
     assert result.gap_after >= gaps(tree, [greedy_links(tree, 3)])[0] * (1 - 1e-6)
 
@@ -284,3 +284,19 @@ def test_the_greedy_start_keeps_to_the_limits(monkeypatch):
     assert set(result.added) <= set(allowed)
     assert nx.is_connected(graph)
     assert max(degree for _, degree in graph.degree) == 3
+
+
+def test_every_form_of_the_allowed_pairs_names_the_same_nodes(tmp_path):
+    graph = nx.path_graph(6)
+    nx.set_node_attributes(graph, {node: node + 1 for node in graph}, "label")
+    (tmp_path / "pairs.csv").write_text("source,target\n1,4\n")
+    forms = [
+        [(1, 4)],
+        nx.Graph([(1, 4)]),
+        iter([(1, 4)]),
+        nx.Graph([(1, 4)]).edges(data=True),
+        pytest.importorskip("pandas").read_csv(tmp_path / "pairs.csv"),
+        tmp_path / "pairs.csv",
+        {1: [4]},
+    ]
+    assert [add_edges(graph, 1, allowed=form).added for form in forms] == [[(1, 4)]] * len(forms)

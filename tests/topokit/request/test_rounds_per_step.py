@@ -122,10 +122,10 @@ def test_a_design_is_searched_and_measured_for_whole_steps(tmp_path, capsys):
     best = ranking.best
     assert (best.name, best.period % 4, best.settings) == ("learned-rounds", 0, {"correct_drift": True, **SEVERAL})
     assert all(c.score > best.score for c in ranking.candidates[1:] if c.ranked)
-    assert any("--rounds-per-step 4" in note for note in analyze(best.schedule).notes)
+    assert analyze(best.schedule).steady_distance == pytest.approx(best.steady_distance)
     best.schedule.save(path := tmp_path / "rounds.json")
     for command in ("analyze", "compare"):
-        assert main([command, str(path), "--rounds-per-step", "4", "--json"]) == 0
+        assert main([command, str(path), "--json"]) == 0
         report = np.ravel(json.loads(capsys.readouterr().out))[0]
         assert report["steady_distance"] == pytest.approx(best.steady_distance)
         assert report["messages_per_step"] == pytest.approx(4 * best.messages_per_round)

@@ -157,7 +157,7 @@ def combine(
         way = _way_on_ranks(settings, along_trees=_is_along_trees(topology), has_mesh=has_mesh)
         example = _require_some_size(topology, way, require)
         return Combination(settings, way, kind=None if example is None else example.kind, example=example)
-    schedule = as_schedule(topology, group)
+    schedule = as_schedule(topology, group if is_name(topology) else None)
     if schedule.nodes != group:
         raise InputError(
             f"{schedule.name} has {schedule.nodes} nodes, but {group} ranks gossip, and each rank is one node; start "

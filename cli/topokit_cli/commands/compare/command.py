@@ -22,7 +22,7 @@ from topokit_cli.options.shared import (
     LABELS,
     MEMORY_OPTION,
     PLOT,
-    ROUNDS_PER_STEP,
+    ROUNDS_PER_STEP_OF_SCHEDULE,
     SEED,
     SEVERAL_WEIGHTS,
     SOLVER_TOLERANCE,
@@ -67,7 +67,7 @@ def compare(
     goal: Literal["agreement", "training"] | None = GOAL,
     label_counts: str | None = LABEL_COUNTS,
     memory: float | None = MEMORY_OPTION,
-    rounds_per_step: int = ROUNDS_PER_STEP,
+    rounds_per_step: int | None = ROUNDS_PER_STEP_OF_SCHEDULE,
     acid: bool = ACID,
     width: float | None = SOLVER_TOLERANCE,
     time_limit: float | None = TIME_LIMIT,
@@ -105,8 +105,8 @@ def compare(
 
     The table shows each schedule's spectral gap, its rounds and messages to reduce the consensus error 1000-fold, and
     whether it averages exactly. With several node counts or seeds, only the gap or the goal's measure is computed,
-    unless you pass --columns. The first sentence names the schedule with the largest gap, or the best one for the goal
-    of --for. With label counts, the default goal is 'training'. For an HTML page of the comparison, run
+    unless you pass --columns. The first sentence names the best schedule for the goal of --for, by default the one with
+    the fewest rounds. With label counts, the default goal is 'training'. For an HTML page of the comparison, run
     `topokit analyze A B --html FILE`.
 
     With a network (--bandwidth or --links), the table shows predicted seconds, and adds all-reduce algorithms as
@@ -116,7 +116,8 @@ def compare(
     With several seeds, the table, --latex and the plot show the mean, minimum and maximum over them. --csv and --json
     have one row per seed.
 
-    Tables and plots count pairwise schedules in gradient steps. In --csv and --json, their round is one averaging.
+    Tables and plots count pairwise schedules in gradient steps. In --csv and --json, their round is one averaging, and
+    their gap is that of a step.
 
     With --link-failures or --node-failures, the table and the plot show the rounds that reduce the expected error
     1000-fold at each probability, and how far the mean drifts.

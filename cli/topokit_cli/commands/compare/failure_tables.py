@@ -7,7 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from topokit.analysis.worst_start import LOWER_BOUND_CAVEAT, cell_from_worst_start
+from topokit.analysis.fields import mark_like_rounds
+from topokit.analysis.goals import LOWER_BOUND_CAVEAT
 from topokit.errors import join_with_and
 from topokit.kinds.failing import describe_failures
 from topokit.text.bounds import AtLeast, qualified_mean
@@ -162,11 +163,11 @@ def _summarize_seeds(reports: list[Report], get_metric: MetricGetter) -> Any:
 
 
 def _get_rounds(report: Any) -> Any:
-    return cell_from_worst_start("expected_rounds", report.failures.rounds, report)
+    return mark_like_rounds(report, report.rounds_to_agree)
 
 
 def _get_seconds(report: Any) -> Any:
-    return cell_from_worst_start("seconds_to_shrink", report.prediction.consensus.seconds, report)
+    return mark_like_rounds(report, report.prediction.consensus.seconds)
 
 
 def _rounds_cell(report: Any) -> Any:

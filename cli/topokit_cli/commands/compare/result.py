@@ -61,8 +61,7 @@ class ComparisonResult(TableResult):
 
     def print_answer(self, everything: bool) -> None:
         """Print which schedule is best, and the main columns. Columns that the user selected are all shown."""
-        if self.table.answer:
-            out.answer(f"{self.table.answer}\n")
+        out.answer(f"{self.table.answer}\n")
         if self.table.selected:
             out.table(*with_terminal_headings(self.table).table(), keys=3 if self.is_sweep else 1)
         elif everything:
@@ -105,12 +104,12 @@ def _split_off_main_columns(table: Comparison) -> tuple[list[Column], list[Colum
     from topokit.analysis.table import SHORT_HEADINGS
 
     columns = {column.key: column for column in table.columns}
-    if table.goal == "agreement" or "expected_rounds" not in columns:
-        # Random rounds have no worst case. The key stays, because an all-reduce has its rounds under it.
-        rounds = Column("worst_case_rounds", "rounds", "rounds", "rounds_to_agree", marked="_rounds_cell")
-        if any(row.cell(rounds) is not None for row in table.compared):
-            columns[rounds.key] = rounds
-    columns.pop("rounds_to_agree", None)  # it would repeat that column
+    # Random rounds have no worst case. The key stays, because an all-reduce has its rounds under it.
+    rounds = Column("worst_case_rounds", "rounds", "rounds", "rounds_to_agree", marked="_rounds_cell")
+    if any(row.cell(rounds) is not None for row in table.compared):
+        columns[rounds.key] = rounds
+    for key in ("rounds_to_agree", "expected_rounds"):  # they would repeat that column
+        columns.pop(key, None)
     main_keys = list(SHORT_HEADINGS)
     if _counts_per_step(table):
         main_keys = ["name", "steady_distance", "max_degree", "conditions", "messages_per_step", "seconds_per_step"]
