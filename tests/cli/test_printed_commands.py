@@ -133,7 +133,7 @@ def test_the_error_for_a_method_of_the_papers_has_a_command_that_works(screen, g
     outcome = screen(*shlex.split(f"train {guess} --steps 5 --gradients loop -o 'my run'"))
     assert outcome.status == 1
     [command] = printed(outcome)
-    assert "runs without" not in succeed(screen, command).stderr
+    succeed(screen, command)
     assert Path("my run").is_dir()
 
 
@@ -143,19 +143,6 @@ def test_the_suggested_trigger_sends_some_messages_and_skips_some(run):
     last = json.loads(succeed(run, f"{command} --gradients vmap --json").stdout)
     assert last["messages_per_node"] > 0
     assert last["silent_per_node"] > 0
-
-
-@integration
-def test_squarm_says_which_of_its_parts_are_off(run):
-    line = "train ring -n 4 --algorithm squarm-sgd --momentum 0.9 --steps 1 --consensus-step 0.1"
-    assert "runs without a --trigger and --local-steps" in succeed(run, line).stderr
-
-
-@integration
-def test_squarm_suggests_no_trigger_for_signs_with_local_steps(run):
-    line = "train ring -n 4 --algorithm squarm-sgd --momentum 0.9 --local-steps 8 --steps 8 --consensus-step 0.1"
-    assert "runs without a --trigger" in succeed(run, line).stderr
-    assert "--trigger" not in succeed(run, f"{line} --compressor sign").stderr
 
 
 @integration

@@ -40,7 +40,6 @@ def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algori
     if algorithm.instability:
         notes.append(algorithm.instability)
     notes += _notes_on_unused_rounds(schedule, config, algorithm)
-    notes += _notes_on_missing_paper_settings(config)
     notes += notes_on_choice_by_test_set(schedule, config)
     if schedule.trees is not None and not algorithm.uses_trees:
         notes.append(
@@ -62,23 +61,6 @@ def _notes_on_changed_mean(schedule: Schedule, config: TrainConfig) -> list[str]
     if preserves_mean(schedule.rule, config.rounds_per_step):
         return []
     return ["the columns of the weights do not sum to 1, so mixing does not preserve the mean of the models"]
-
-
-def _notes_on_missing_paper_settings(config: TrainConfig) -> list[str]:
-    """Return a note if SQuARM-SGD or SPARQ-SGD runs without the parts that set it apart from CHOCO-SGD."""
-    if config.algorithm not in ("sparq-sgd", "squarm-sgd"):
-        return []
-    if config.compressor == "sign" and config.local_steps > 1:
-        return []  # without a trigger, this does as well for its bytes as topokit's default compressor with one
-    missing = []
-    if config.trigger == "none":
-        missing.append("a --trigger")
-    if config.local_steps == 1:
-        missing.append("--local-steps")
-    if not missing:
-        return []
-    example = "--local-steps 5 --trigger constant:1000"
-    return [f"{config.algorithm} runs without {' and '.join(missing)}, unlike in its paper; try {example}"]
 
 
 def _notes_on_unused_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:

@@ -62,7 +62,7 @@ def test_getitems_reads_the_batches():
 def test_unused_settings_are_named():
     first = DataLoader(PAIRS, 2, num_workers=2, timeout=5, generator=torch.Generator())
     _, report = run((first, DataLoader(PAIRS, 5, sampler=RandomSampler(PAIRS, num_samples=7), drop_last=True)))
-    assert "not used from the training DataLoader: num_workers, timeout, generator and shuffle=False" in report
+    assert "not used from the training DataLoader: num_workers and shuffle=False" in report
     assert "not used from the test DataLoader: drop_last and sampler" in report
 
 

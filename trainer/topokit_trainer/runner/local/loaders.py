@@ -59,8 +59,6 @@ def _unused_loader_settings(samples: Samples, loader: DataLoader[Any], is_traini
     settings = {
         "num_workers": loader.num_workers not in (0, workers),
         "worker_init_fn": loader.worker_init_fn is not None and not workers,
-        "timeout": loader.timeout,
-        "generator": loader.generator is not None,
         "shuffle=False": is_training and isinstance(sampler, SequentialSampler),
         "drop_last": loader.drop_last and not is_training,
         "sampler": is_partial or getattr(sampler, "replacement", False),
