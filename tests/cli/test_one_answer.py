@@ -77,10 +77,11 @@ def test_each_metric_is_equal_in_all_commands_and_functions(run, what):
         assert [check.status for check in checks] == [0, 3]
 
 
-@pytest.mark.parametrize(("what", "rounds"), [("four.json", 4), ("mean.json", 4)])
-def test_each_row_has_the_rounds_per_step_of_its_design(run, what, rounds):
+@pytest.mark.parametrize("what", ["four.json", "mean.json"])
+def test_each_row_has_the_rounds_per_step_of_its_design(run, what):
     prepare(what, run)
-    designed, ring = topokit.compare([what, "ring"], columns=["distance"]).rows
-    assert (designed["rounds_per_step"], ring["rounds_per_step"]) == (rounds, 1)
-    assert designed["steady_distance"] == topokit.steady_distance(what, rounds_per_step=rounds)
-    assert ring["steady_distance"] == topokit.steady_distance("ring", 5)
+    table = topokit.compare([what, "ring"], columns=["distance"])
+    designed, ring = table.rows
+    assert (designed["rounds_per_step"], ring["rounds_per_step"]) == (4, 1)
+    assert designed["steady_distance"] == topokit.steady_distance(what, rounds_per_step=4)
+    assert ring["steady_distance"] == topokit.steady_distance("ring", 5, memory=table.memory)
