@@ -8,7 +8,7 @@ from itertools import product
 
 import numpy as np
 
-from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
+from topokit.errors import InputError, prefixing_errors
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import graph_provenance, node_names_of, read_stored_positions
 from topokit.graphs.strays import are_already_removed, remove_named_nodes
@@ -136,15 +136,6 @@ def read_facts(nodes: Links | Schedule | NodeNames, inputs: Inputs, *, are_free:
         )
     node_rates = tuple(check_failure_probability(rate, "node") for rate in inputs.node_failures or [0])
     return Facts(with_names_from_counts(counts, names), links, positions, link_rates, node_rates, measured, counts)
-
-
-def warn_of_ignored_rate_columns(links: Links | None, header: object) -> None:
-    """Warn of ignored columns that may be rates under another heading. This is for results that have no notes."""
-    if links is not None and links.possible_rates and not (header or links.losses):
-        warn_user(
-            f"{links.name}: {join_with_and(links.possible_rates, most=4)} had no role, but may hold rates; "
-            "name the role of each column in header=, with loss or delivery for rates, and - to ignore one"
-        )
 
 
 def with_names_from_counts(counts: LabelCounts | None, names: NodeNames) -> NodeNames:

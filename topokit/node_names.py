@@ -1,7 +1,8 @@
 """The one rule that decides which node a row, a link, a host or a rank is.
 
 Names decide if both sides have them, and a graph's ids count as well as its labels. Positions decide only if one side
-has no names, with a warning if the other side has. Names that match in part are an error.
+has no names, with a warning if the other side has. Names that match in part are an error, and so are positions for the
+named nodes of an edge list, which has no order.
 """
 
 from __future__ import annotations
@@ -55,6 +56,8 @@ class NodeNames(PickledWithoutCaches):
         Whether the nodes are those of a user's graph. The numbers of a built-in topology mean no particular machines.
     stored_ids
         The id of each node in a graph whose labels repeat; see `ids`.
+    is_unordered
+        Whether the nodes only have the order in which the lines of an edge list happen to mention them.
 
     Examples
     --------
@@ -72,6 +75,7 @@ class NodeNames(PickledWithoutCaches):
     listing: Sequence[Name] = ()
     is_given: bool = False
     stored_ids: Sequence[Name] = ()
+    is_unordered: bool = False
 
     @classmethod
     def of(cls, provenance: Mapping[str, Any], nodes: int) -> NodeNames:
@@ -91,6 +95,7 @@ class NodeNames(PickledWithoutCaches):
             listing=typed_entry("listing", list),
             is_given="graph_links" in provenance or not is_built,
             stored_ids=typed_entry("ids", list),
+            is_unordered=bool(typed_entry("columns", dict).get("unordered")),
         )
 
     @cached_property
@@ -179,14 +184,23 @@ class NodeNames(PickledWithoutCaches):
             node than client_7.
         """
         if names is None:
+            self._require_order(what)
             return self._match_unnamed_rows(what)
         rows = list(map(canonical_name, names))
         if (by_position := self._try_match_by_position(rows, what)) is not None:
+            self._require_order(what)
             return by_position
         row_of = {node: row for row, node in enumerate(self.find(rows, what))}
         if missing := [name for node, name in enumerate(self.name_lists[0]) if node not in row_of]:
             raise InputError(f"{what}: there is no row for {_format_name_list(missing)}; expected one for every node")
         return RowMatch([row_of[node] for node in range(self.nodes)])
+
+    def _require_order(self, what: str) -> None:
+        if self.is_given and self.is_unordered:
+            raise InputError(
+                f"{what}: the rows have no names, and an edge list does not order its nodes "
+                f"({_format_name_list(self.name_lists[0])}); name each row like its node, as in a first column node"
+            )
 
     def _match_unnamed_rows(self, what: str) -> RowMatch:
         """Match rows without names by position, with a note if that may be wrong. Raise if the order is ambiguous."""
@@ -288,6 +302,20 @@ def are_numbered_out_of_order(names: Sequence[Name]) -> bool:
     """
     numbers = _strip_common_prefix(list(map(canonical_name, names)))
     return _are_consecutive_numbers(numbers) and _argsort_if_numeric(numbers) != list(range(len(names)))
+
+
+def names_give_an_order(names: Sequence[Any]) -> bool:
+    """Return whether the names are integers, which are sorted, or count up as gpu0, gpu1, gpu2 do.
+
+    Examples
+    --------
+    >>> [names_give_an_order(names) for names in (["7", "3"], ["gpu1", "gpu2"], ["gpu2", "gpu1"], ["oslo", "lima"])]
+    [True, True, False, False]
+    """
+    if all(name_as_integer(name) is not None for name in names):
+        return True
+    numbers = _strip_common_prefix(list(map(canonical_name, names)))
+    return _are_numeric_ids(numbers) and _argsort_if_numeric(numbers) == list(range(len(names)))
 
 
 def _are_consecutive_numbers(names: Sequence[str]) -> bool:

@@ -141,7 +141,7 @@ def test_each_input_format_gives_the_same_schedule_at_every_entry_point(run, mon
     ("content", "option"),
     [
         (csv("", 3 * adjacency(KITE)), "--weights metropolis"),
-        ("0 1 1\n1 2 2\n2 3 2\n0 3 4", "--header source,target,weight"),
+        ("a b 1\nb c 2\na b 2", "--header source,target,-"),
         (csv("sender,receiver", KITE), "--undirected"),
     ],
 )
@@ -208,9 +208,9 @@ def test_the_header_goes_to_the_file_whose_roles_it_names(run):
 
 
 def test_a_links_file_is_read_once(run):
-    Path("ping.tsv").write_text("\ta\tb\na\t1ms\t200ms\nb\t200ms\t1ms\n")
+    Path("ping.tsv").write_text("Pings\nRTT\ta\tb\na\t1ms\t200ms\nb\t200ms\t1ms\n")
     done = run("analyze", "ring", "star", "--links", "ping.tsv", "--bandwidth", "1Gbit/s", "--model-size", "1GB")
-    assert (done.status, done.stderr.count("read as round trips")) == (0, 1)
+    assert (done.status, done.stderr.count("skipped as a title")) == (0, 1)
 
 
 def test_the_module_for_torchrun_reads_direction_and_failures(tmp_path, monkeypatch, capsys):

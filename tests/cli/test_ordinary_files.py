@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit.errors import InputWarning
 from topokit.network import Network
 from topokit.skew import as_label_counts
 from topokit.text.tables import to_csv
@@ -37,7 +36,7 @@ def write_columns(columns):
 
 
 def advised_header(message):
-    return re.search(r"--header[ =]([a-z,-]+)", str(message))[1]
+    return re.search(r"--header[ =]([a-z,-]*[a-z-])", str(message))[1]
 
 
 @pytest.mark.parametrize(
@@ -65,43 +64,23 @@ def test_labels_of_a_gml_graph_and_its_edges_are_no_labels_of_nodes(title, node_
     assert list(schedule.labels or range(6)) == [text.strip() or k for k, text in enumerate(node_labels)]
 
 
-def test_an_odd_column_beside_numbered_classes_stays_with_a_warning():
-    file = write_columns(NODES | CLASSES | SEED | TOTAL)
-    with pytest.warns(InputWarning, match="seed is not numbered") as warned:
-        assert as_label_counts(file).classes == (*CLASSES, "seed")
-    header = advised_header(warned[0].message)
-    assert header == "node,count,count,count,count,-,-"
-    assert np.array_equal(as_label_counts(file, header=header).counts, COUNTS)
-
-
-def test_an_odd_column_beside_numbered_nodes_stays_with_a_warning():
+def test_an_odd_column_beside_numbered_nodes_needs_a_role():
     nodes = {f"site_{k}": row for k, row in enumerate(COUNTS)}
-    labels = {"label": ["class_0", "class_1", "class_2", "other"]}  # a row cannot be a setting, so it gets no warning
-    file = write_columns(labels | nodes | {"seed": [42] * 4})
-    with pytest.warns(InputWarning, match="other nodes of the label counts, seed is not numbered") as warned:
-        assert as_label_counts(file).names == (*nodes, "seed")
-    assert np.array_equal(as_label_counts(file, header=advised_header(warned[0].message)).counts, COUNTS)
-    assert as_label_counts(write_columns(labels | nodes | {"server": [40, 2, 9, 30]})).nodes == 7
-
-
-def test_the_warning_is_printed_once_and_not_for_a_declared_class(run):
-    arguments = ("analyze", "ring", "-n", 6, "--label-counts", "counts.csv")
-    write_columns(NODES | CLASSES | SEED)
-    done = run(*arguments)
-    assert (done.stdout + done.stderr).count("seed is not numbered") == 1
-    write_columns(NODES | CLASSES | {"class_other": [42] * 6})
-    assert "not numbered" not in run(*arguments).stderr
+    file = write_columns({"label": ["class_0", "class_1", "class_2", "other"]} | nodes | {"seed": [42] * 4})
+    with pytest.raises(topokit.InputError, match="'seed' may not be a node") as refusal:
+        as_label_counts(file)
+    assert np.array_equal(as_label_counts(file, header=advised_header(refusal.value)).counts, COUNTS)
 
 
 @pytest.mark.parametrize(
     "columns",
     [
+        NODES | CLASSES | SEED | TOTAL,
         SETTINGS | SEED | NODES | CLASSES,
         SETTINGS | NODES | ANIMALS | TOTAL,
         SETTINGS | {"site": list("uvwxyz")} | ANIMALS,
         SETTINGS | {"id": range(6)} | CLASSES | SEED,
         SETTINGS | CLASSES,
-        NODES | ANIMALS | {"alpha": [0.5] * 6} | TOTAL,
     ],
     ids="+".join,
 )

@@ -144,9 +144,9 @@ def test_the_graph_and_the_rates_each_get_their_header(field):
     )
 
 
-def test_a_number_warns_of_a_column_that_was_ignored(run):
+def test_a_number_refuses_a_column_that_may_hold_rates(run):
     Path("odd.csv").write_text("source,target,PER\na,b,0.5\nb,c,0.2\nc,d,0.3\n")
-    with pytest.warns(InputWarning, match="PER had no role"):
+    with pytest.raises(topokit.InputError, match="'PER' may hold delivery or loss rates"):
         topokit.spectral_gap("odd.csv")
 
 

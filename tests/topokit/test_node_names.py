@@ -148,8 +148,9 @@ def test_neighbours_need_the_names_of_the_keys(tmp_path):
     assert "directed" not in str(error.value)
     (path := tmp_path / "g.adjlist").write_text("".join(f"{key} {u} {v}\n" for key, (u, v) in neighbours.items()))
     for form in (neighbours, path):
-        with pytest.warns(InputWarning, match="makes 6 nodes"):
-            topokit.as_schedule(form, directed=False)
+        with pytest.raises(InputError, match="makes 6 nodes"):
+            topokit.as_schedule(form)
+        assert topokit.as_schedule(form, directed=False).nodes == 6
 
 
 def site(i):

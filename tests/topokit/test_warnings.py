@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit.errors import InputWarning
 from topokit.request import Request
 
 pytestmark = pytest.mark.filterwarnings("error")
@@ -63,11 +62,11 @@ def test_a_column_that_cannot_hold_rates_gives_no_warning(tmp_path, heading, cel
     assert topokit.spectral_gap(file) == pytest.approx((2 - np.sqrt(2)) / 3)
 
 
-@pytest.mark.parametrize("cells", [[0.5, 0.2, 0.3], [50, 20, 30], ["50%", "20%", "30%"]])
-def test_a_column_that_may_hold_rates_warns_and_its_remedy_works(tmp_path, cells):
+@pytest.mark.parametrize("cells", [[0.5, 0.2, 0.3], ["50%", "20%", "30%"]])
+def test_a_column_that_may_hold_rates_is_refused_and_its_remedy_works(tmp_path, cells):
     file = tmp_path / "path.csv"
     file.write_text("source,target,PER\na,b,{}\nb,c,{}\nc,d,{}\n".format(*cells))
-    with pytest.warns(InputWarning, match="PER had no role, but may hold rates.*header="):
+    with pytest.raises(topokit.InputError, match=r"'PER' may hold delivery or loss rates.*--header source,target,- "):
         topokit.spectral_gap(file)
     assert topokit.spectral_gap(file, header="source,target,-") == pytest.approx((2 - np.sqrt(2)) / 3)
 

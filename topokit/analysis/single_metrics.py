@@ -20,7 +20,6 @@ from topokit.convergence.failures import convergence_under_failures, with_worst_
 from topokit.convergence.push_sum import as_one_sided_stochastic, worst_case_rounds_for_any_sums
 from topokit.convergence.steps import preserves_mean_only_over_several_rounds
 from topokit.errors import InputError, warn_user
-from topokit.facts import warn_of_ignored_rate_columns
 from topokit.graphs.edge_weights import warn_if_weighted
 from topokit.graphs.links import Links
 from topokit.inputs import Inputs, Keywords
@@ -205,7 +204,6 @@ def worst_case_rounds(
         _require_size_of_matrices(matrices, nodes, copies)
         return worst_case_rounds_for_any_sums(matrices, factor, copies)
     base, facts = Source.read_single(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
-    warn_of_ignored_rate_columns(facts.links, keywords.get("header"))
     if factor != ERROR_REDUCTION_FACTOR:
         facts.refuse_loss_rates(f"a factor other than {ERROR_REDUCTION_FACTOR}")
         facts = facts.without_measured_rates()
@@ -282,7 +280,6 @@ def simulate_consensus(
         schedule, facts = Source.read_single(given, Inputs.of(keywords), weights).design(
             nodes, None, with_seed(weights, seed)
         )
-        warn_of_ignored_rate_columns(facts.links, keywords.get("header"))
         failure_seed = seed if isinstance(seed, int) else 0
         rule = facts.schedules_with_failures(schedule, failure_seed)[0].rule
     else:

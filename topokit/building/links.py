@@ -17,7 +17,7 @@ from topokit.building.own_graphs import graphs_of_rounds, has_attributes, warn_o
 from topokit.building.recipes import with_recipe_of_weights
 from topokit.errors import GraphError, InputError, by_name, count, prefixing_errors, warn_user
 from topokit.graphs.adjacency import GraphLike
-from topokit.graphs.edge_weights import is_weighted, warn_of_edge_weights
+from topokit.graphs.edge_weights import has_mixing_weights, is_weighted, warn_of_edge_weights
 from topokit.graphs.links import Links, as_networkx, relabel_with_attributes
 from topokit.graphs.messages import require_connected
 from topokit.graphs.provenance import graph_provenance
@@ -103,8 +103,6 @@ def design_links(
     if links.rounds:
         size += f" and {count(len(links.rounds), 'round')}"
     reading_note = f"read as {form} of {size}, with {schedule.origin.weights} weights"
-    if form in ("an undirected edge list", "an undirected adjacency list") and not links.losses:
-        reading_note += "; for one-way links, pass --directed"
     notes = [reading_note, *links.notes, *schedule.notes]
     return schedule.recording(**links.provenance, notes=notes)
 
@@ -240,6 +238,8 @@ def design_plain_graph(
 
 def default_weighting_name(graph: GraphLike) -> str:
     """Return the name of the weighting for a user's graph."""
+    if has_mixing_weights(graph):
+        return "given"
     return "balanced" if Links(graph).directed else "metropolis-hastings"
 
 

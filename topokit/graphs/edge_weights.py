@@ -1,7 +1,8 @@
-"""Tell the user when the weights on the edges of their graph are not used."""
+"""Tell whether the edges of a user's graph have mixing weights, and warn if other weights are not used."""
 
 from __future__ import annotations
 
+from numbers import Real
 from typing import Any
 
 import networkx as nx
@@ -9,6 +10,8 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import EdgeWeightsWarning, warn_user
+
+MAX_SUM_ERROR = 0.02  # of rounded weights
 
 
 def is_weighted(graph: object) -> bool:
@@ -26,6 +29,22 @@ def is_weighted(graph: object) -> bool:
     entries: Any = graph
     values = sparse.csr_array(entries).data
     return bool(((values != 0) & (values != 1)).any())
+
+
+def has_mixing_weights(graph: object) -> bool:
+    """Return whether the edges of a networkx graph are a mixing matrix: they have self weights, and sum to 1.
+
+    Examples
+    --------
+    >>> has_mixing_weights(nx.from_numpy_array(np.full((2, 2), 0.5))), has_mixing_weights(nx.karate_club_graph())
+    (True, False)
+    """
+    if not isinstance(graph, nx.Graph) or not nx.number_of_selfloops(graph):
+        return False
+    if not all(isinstance(weight, Real) for *_, weight in graph.edges(data="weight")):
+        return False
+    matrix = nx.to_scipy_sparse_array(graph, dtype=np.float64)
+    return any(np.allclose(matrix.sum(axis=axis), 1, atol=MAX_SUM_ERROR) for axis in (0, 1))
 
 
 def warn_if_weighted(graph: object, what: str) -> None:

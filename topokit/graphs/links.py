@@ -49,8 +49,6 @@ class Links:
         and ``listing``, see `NodeNames`.
     may_be_weights
         Whether they were read from matrices of ones that could also be mixing matrices.
-    possible_rates
-        The headings of a table's columns that have no role, but whose numbers could be loss or delivery rates.
     round_attributes
         The user's attributes in each round, if there are any.
     had_self_loops
@@ -66,7 +64,6 @@ class Links:
     name: str = "graph"
     provenance: Mapping[str, Any] = field(default_factory=dict)
     may_be_weights: bool = False
-    possible_rates: Sequence[str] = ()
     round_attributes: RoundAttributes | None = None
     had_self_loops: bool = False
     notes_for_built_in_rules: Sequence[str] = ()

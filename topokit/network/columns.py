@@ -10,7 +10,7 @@ from topokit.errors import InputError
 from topokit.network.parts import RESERVED_HOST_NAMES
 from topokit.network.quantities import RATE_UNITS, TIME_UNITS
 from topokit.text import columns as roles
-from topokit.text.columns import IGNORED_ROLE, InputColumn, assign_roles_by_heading
+from topokit.text.columns import IGNORED_ROLE, MEASUREMENT_ROLES, InputColumn, assign_roles_by_heading
 from topokit.text.files import MISSING_VALUE_WORDS
 
 HOST_COLUMNS = ("host", "nodes", "send", "receive", "both", "inside")
@@ -24,9 +24,8 @@ REQUIRED_COLUMNS = {
     "from": roles.LINK_ROLES[:2],
     "site": SITE_COLUMNS[:2],
 }
-MEASUREMENT_COLUMNS = ("bandwidth", "latency", "rtt")  # the measurements of a link; rtt is the round-trip time
 # The columns that hold rates or times.
-QUANTITY_COLUMNS = {*HOST_COLUMNS[2:], "fabric", "overhead", *MEASUREMENT_COLUMNS}
+QUANTITY_COLUMNS = {*HOST_COLUMNS[2:], "fabric", "overhead", *MEASUREMENT_ROLES}
 
 # These headings may or may not have the meaning beside them.
 AMBIGUOUS_HEADINGS = {
@@ -67,7 +66,7 @@ def table_of_header(cells: Sequence[str]) -> str | None:
             IGNORED_ROLE
         }
         # Without a measurement, "source" and "target" could be host names in a data row.
-        is_links = {"source", "target"} <= header_roles and not header_roles.isdisjoint(MEASUREMENT_COLUMNS)
+        is_links = {"source", "target"} <= header_roles and not header_roles.isdisjoint(MEASUREMENT_ROLES)
         begins_with_name = cells[0] == table and table in RESERVED_HOST_NAMES
         has_name_and_other_role = table in map(str.lower, cells) and len(header_roles) > 1
         if is_links or begins_with_name or has_name_and_other_role:
@@ -77,7 +76,7 @@ def table_of_header(cells: Sequence[str]) -> str | None:
 
 def explain_missing_header(cells: Sequence[str]) -> str:
     """Explain why the first row of a file is not the header of a table."""
-    if any(column.role in MEASUREMENT_COLUMNS for column in assign_roles_by_heading(cells, roles.LINK_ROLES)):
+    if any(column.role in MEASUREMENT_ROLES for column in assign_roles_by_heading(cells, roles.LINK_ROLES)):
         return (
             "the columns of a link's two ends are not named source and target; rename them, or pass the header with "
             "these two names in --header"
@@ -102,20 +101,19 @@ def validate_columns(
                 raise InputError(f"there is no column {heading!r} in this table; did you mean {similar_roles[0]}?")
     if missing := [role for role in REQUIRED_COLUMNS[table] if role in absent]:
         raise InputError(f"the column {missing[0]} is missing; expected {', '.join(COLUMNS_BY_TABLE[table])}")
-    if table == "from" and used.keys().isdisjoint(MEASUREMENT_COLUMNS):
+    if table == "from" and used.keys().isdisjoint(MEASUREMENT_ROLES):
         raise InputError(NO_MEASUREMENT_MESSAGE)
     if ignored:
         notes.append(roles.describe_column_roles(columns))
-    return [_normalise_column_unit(column, notes) for column in columns]
+    return [_normalise_column_unit(column) for column in columns]
 
 
-def _normalise_column_unit(column: InputColumn, notes: list[str]) -> InputColumn:
+def _normalise_column_unit(column: InputColumn) -> InputColumn:
     if column.role == "bandwidth" and column.heading.lower() in BIT_RATE_HEADINGS and not column.unit:
-        notes.append(f"the column {column.heading} was read as the bandwidth in bit/s")
         return column._replace(unit="bit/s")
     if column.role not in QUANTITY_COLUMNS or not column.unit:
         return column
-    unit = normalise_unit(column.unit, notes)
+    unit = normalise_unit(column.unit)
     if unit is None:
         raise InputError(
             f"the unit {column.unit!r} of the column {column.role} is unknown; expected one such as Mbit/s, MB/s or ms"
@@ -142,14 +140,14 @@ def is_rate_unit(unit: str) -> bool:
     )
 
 
-def normalise_unit(unit: str, notes: list[str]) -> str | None:
+def normalise_unit(unit: str) -> str | None:
     """Return the spelling of a unit that `parse_rate` or `parse_seconds` accepts, or None if the unit is unknown.
 
     Raises `InputError` if the unit could mean either bits or bytes.
 
     Examples
     --------
-    >>> [normalise_unit(unit, []) for unit in ("MBIT/S", "mbps", "Mb/s", "MB/s", "MS", "furlongs")]
+    >>> [normalise_unit(unit) for unit in ("MBIT/S", "mbps", "Mb/s", "MB/s", "MS", "furlongs")]
     ['Mbit/s', 'Mbit/s', 'Mbit/s', 'MB/s', 'ms', None]
     """
     if unit in RATE_UNITS or unit in TIME_UNITS:
@@ -162,12 +160,11 @@ def normalise_unit(unit: str, notes: list[str]) -> str | None:
         return bits
     # A lowercase b reliably means bits only after an uppercase prefix ("Mb/s"); "mb/s" could also mean bytes.
     if unit[0].isupper() and unit[1] == "b":
-        notes.append(f"{unit} was read as {bits}")
         return bits
     raise InputError(f"the unit {unit!r} may mean bits or bytes; write {bits} or {bits.replace('bit', 'B')}")
 
 
-def normalise_quantity(column: InputColumn, cell: str, decimal_comma: bool, notes: list[str]) -> str:
+def normalise_quantity(column: InputColumn, cell: str, decimal_comma: bool) -> str:
     """Normalise a cell that holds a number: use a decimal point, and the standard spelling of its unit.
 
     A number without a unit gets the unit of its column. Other text is returned unchanged, except for a decimal comma.
@@ -189,4 +186,4 @@ def normalise_quantity(column: InputColumn, cell: str, decimal_comma: bool, note
     number, unit = match.groups()
     if unit is None:
         return text + column.unit
-    return f"{number}{normalise_unit(unit, notes) or unit}"
+    return f"{number}{normalise_unit(unit) or unit}"

@@ -18,7 +18,8 @@ from topokit.network.parts import DEFAULT_TCP_WINDOW_BYTES, Host, Link, LinkEnd,
 from topokit.network.quantities import format_rate, format_seconds, format_size, parse_rate, parse_seconds, parse_window
 from topokit.network.tables import Rows, read_tables, record_unique_key
 from topokit.system.sizes import LINKS_FILE_NODES_LIMIT, PAIRWISE_LINKS_NODES_LIMIT
-from topokit.text.files import Table, decode_text, read_table
+from topokit.text.cells import Table, read_table
+from topokit.text.files import decode_text
 
 
 def format_tables(

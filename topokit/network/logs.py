@@ -172,7 +172,7 @@ def _read_iperf_report(report: Any, line: int, measurements: Measurements, nat: 
             measured.bandwidths.append(parse_rate(rate, "bits_per_second"))
     if any(trips):
         shortest = parse_seconds(min(filter(None, trips)), "min_rtt")
-        measurements.add_round_trip(measurements.of(*pair, line), shortest)
+        measurements.of(*pair, line).add_round_trip(shortest)
 
 
 @dataclass
@@ -196,7 +196,7 @@ class _RunParser:
                 self.pair = _ping_pair(host, name)
             measurements.of(*self.pair, line)
         elif (match := PING_SUMMARY_PATTERN.match(text)) and self.pair:
-            measurements.add_round_trip(measurements.of(*self.pair, line), parse_seconds(f"{match[1]}ms"))
+            measurements.of(*self.pair, line).add_round_trip(parse_seconds(f"{match[1]}ms"))
         elif text.startswith("PING"):  # if skipped, this ping's summary would be assigned to the previous pair of hosts
             raise InputError(
                 "this output format of ping is not supported; write its times into a table with the header "
@@ -205,7 +205,7 @@ class _RunParser:
         elif match := FPING_PATTERN.match(text):
             measured = measurements.of(*_ping_pair(host, match[1]), line)
             if match[2]:
-                measurements.add_round_trip(measured, parse_seconds(f"{match[2]}ms"))
+                measured.add_round_trip(parse_seconds(f"{match[2]}ms"))
         else:
             self._read_iperf(text, host, line, measurements)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -20,17 +19,20 @@ from topokit.kinds.failing import check_failure_probability
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import FloatArray, IntArray
 from topokit.node_names import NodeNames, canonical_name
+from topokit.text.cells import Table
 from topokit.text.columns import (
     IGNORED_ROLE,
     LOSS_TABLE_ROLES,
     RATE_ROLES,
+    ColumnTable,
     InputColumn,
     apply_header_roles,
-    assign_roles_by_heading,
+    assign_roles,
     describe_column_roles,
-    fill_columns,
+    read_columns,
+    require_headings_for_all_cells,
 )
-from topokit.text.files import Row, Table, decode_text, read_bytes, read_number
+from topokit.text.files import decode_text, read_bytes, read_number
 from topokit.text.frames import Frame, index_matches_columns, is_default_index, is_frame, table_of_frame
 
 if TYPE_CHECKING:
@@ -133,7 +135,7 @@ def read_losses(path: str | os.PathLike[str] | Frame | ArrayLike, header: str | 
             return _table_from_rate_matrix(origin, readers.rate_matrices.read_rate_matrix(data, header, suffix))
         if suffix not in readers.matrix_files.BINARY_READERS:
             table = readers.matrix_files.read_table_or_nested_list(decode_text(data))
-            if header is not None or not readers.edge_tables.is_matrix(table):
+            if header is not None or not readers.edges_or_matrix.is_matrix(table):
                 return _parse_loss_table(origin, table, header)
         (matrix, *others), names, notes = readers.matrix_files.read_matrices(data, suffix)
         if others:
@@ -147,7 +149,7 @@ def read_losses(path: str | os.PathLike[str] | Frame | ArrayLike, header: str | 
 
 
 def _table_from_rate_matrix(origin: str, rate_matrix: RateMatrix) -> LossTable:
-    table = _combine_directions(origin, readers.rates.read_delivery_rates(rate_matrix.cells, [], is_given=True), [])
+    table = _combine_directions(origin, readers.rates.read_delivery_rates(rate_matrix.cells, []), [])
     if not isinstance(rate_matrix.nodes, range):
         return table
     matrix = np.full((len(rate_matrix.nodes),) * 2, np.nan)
@@ -210,26 +212,27 @@ def _table_from_frame(frame: Any, header: str | None = None) -> LossTable:
             for u, cell in frame[v].dropna().items():
                 column = InputColumn("", "loss", cells=[str(cell)])
                 rated.append(readers.rates.RateCell(u, v, [column], 0, f"row {u}"))
-        rows = readers.rates.read_delivery_rates(rated, [], is_given=True)
+        rows = readers.rates.read_delivery_rates(rated, [])
         return LossTable(origin, tuple((row.source, row.target, float(1 - row.delivery)) for row in rows))
 
 
 def _parse_loss_table(origin: str, table: Table, header: str | None) -> LossTable:
-    rows, columns = _find_rows_and_columns(table, header)
+    data = read_columns(table, readers.edge_tables.is_edge_header)
+    rows = data.rows
+    if not rows:
+        raise InputError("the table has no links; expected rows of source,target,loss")
+    columns = _assign_loss_roles(data, header)
     source, target = (next(each.cells for each in columns if each.role == role) for role in ("source", "target"))
     rates = [column for column in columns if column.role in RATE_ROLES]
     pairs = enumerate(zip(map(canonical_name, source), map(canonical_name, target), strict=True))
     # Self-loops are left out.
     cells = [readers.rates.RateCell(u, v, rates, k, f"line {rows[k][0]}") for k, (u, v) in pairs if not u or u != v]
     is_plain = [column.heading.lower() for column in columns] == DEFAULT_COLUMNS
-    notes = list(table.notes)
+    notes = list(data.notes)
     notes.append("" if is_plain else describe_column_roles(columns))  # empty notes are dropped later
     may_repeat = bool(header) and any(column.role == IGNORED_ROLE for column in columns)
-    with readers.table_extras.diagnose_input_errors(
-        table.rows, readers.table_extras.diagnose_units_row, readers.table_extras.diagnose_totals_row
-    ):
-        measurements = readers.rates.read_delivery_rates(cells, notes, is_given=bool(header), may_repeat=may_repeat)
-        return _combine_directions(origin, measurements, notes)
+    measurements = readers.rates.read_delivery_rates(cells, notes, may_repeat=may_repeat)
+    return _combine_directions(origin, measurements, notes)
 
 
 def _combine_directions(origin: str, measurements: list[MeasuredDelivery], notes: list[str]) -> LossTable:
@@ -239,32 +242,17 @@ def _combine_directions(origin: str, measurements: list[MeasuredDelivery], notes
     return LossTable(origin, tuple((u, v, loss) for (u, v), loss in losses.items()), tuple(filter(None, notes)))
 
 
-def _assign_header_roles(columns: list[InputColumn], header: str) -> list[InputColumn]:
-    """Give the columns their roles. The header may also describe the table as a graph, whose weights are ignored."""
-    named = apply_header_roles(columns, header, (*LOSS_TABLE_ROLES, "weight"))
-    return [column._replace(role=IGNORED_ROLE) if column.role == "weight" else column for column in named]
-
-
-def _find_rows_and_columns(table: Table, header: str | None) -> tuple[list[Row], list[InputColumn]]:
-    """Return the rows below the header, and the columns with their roles."""
-    first = 0
-    named: Sequence[InputColumn] = []
-    if table.rows:
-        first, named = readers.edge_tables.find_edge_header(table)
-    rows = table.rows[first:]
-    if not rows:
-        raise InputError("the table has no links; expected rows of source,target,loss")
-    headings = table.rows[first - 1][1] if first else []
-    columns = assign_roles_by_heading(headings, RATE_ROLES)
-    for k, column in enumerate(named):
-        if column.role in ("source", "target"):
-            columns[k] = column
-    columns = fill_columns(columns, rows)
-    if header is not None or (not first and len(columns) == len(DEFAULT_COLUMNS)):
-        columns = _assign_header_roles(columns, header or ",".join(DEFAULT_COLUMNS))
-    elif first and len(columns) > len(headings):  # as with decimal commas without quotes
-        line, cells = next(row for row in rows if len(row[1]) > len(headings))
-        raise InputError(f"line {line} has {len(cells)} cells, but the header has {len(headings)}")
+def _assign_loss_roles(data: ColumnTable, header: str | None) -> list[InputColumn]:
+    """Give the columns their roles. Without a header, three columns are the source, the target and the loss."""
+    if header is None and not data.headings and len(data.columns) == len(DEFAULT_COLUMNS):
+        header = ",".join(DEFAULT_COLUMNS)
+    if header is None:
+        require_headings_for_all_cells(data)
+        columns = readers.edge_tables.with_endpoint_roles(assign_roles(data.columns, LOSS_TABLE_ROLES))
+    else:
+        # The header may also describe the table as a graph, whose weights are ignored.
+        named = apply_header_roles(data.columns, header, (*LOSS_TABLE_ROLES, "weight"))
+        columns = [column._replace(role=IGNORED_ROLE) if column.role == "weight" else column for column in named]
     roles = {"loss" if column.role in RATE_ROLES else column.role for column in columns}
     if missing := [role for role in DEFAULT_COLUMNS if role not in roles]:
         raise InputError(
@@ -272,4 +260,4 @@ def _find_rows_and_columns(table: Table, header: str | None) -> tuple[list[Row],
             "role for each column in --header, with - for unused ones; the loss is the share of messages that do not "
             "arrive"
         )
-    return rows, columns
+    return columns

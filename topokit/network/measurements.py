@@ -7,15 +7,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
-import networkx as nx
-
 from topokit.errors import InputError, count
 from topokit.network.columns import LINK_COLUMNS
 from topokit.network.parts import Link, LinkEnd
 from topokit.system.sizes import LINKS_FILE_NODES_LIMIT
 
 Pair = tuple[LinkEnd, LinkEnd]
-MIRRORED_LINKS_NOTE = "each pair is listed once: its values are used in both directions"
 
 
 @dataclass
@@ -25,6 +22,10 @@ class PairMeasurements:
     line: int  # the line in the file where this pair first appears
     bandwidths: list[float] = field(default_factory=list)
     latencies: list[float] = field(default_factory=list)
+
+    def add_round_trip(self, seconds: float) -> None:
+        """Record half of a round-trip time as a one-way latency."""
+        self.latencies.append(seconds / 2)
 
 
 @dataclass
@@ -44,34 +45,33 @@ class Measurements:
         """
         return self.pairs.setdefault((parse_link_end(source), parse_link_end(target)), PairMeasurements(line))
 
-    def add_round_trip(self, measured: PairMeasurements, seconds: float) -> None:
-        """Record half of a round-trip time as a one-way latency in `measured`."""
-        measured.latencies.append(seconds / 2)
-        note = "one-way latencies were set to half the round-trip times"
-        if note not in self.notes:
-            self.notes.append(note)
-
     def links(self, bandwidth: float | None, latency: float | None) -> list[tuple[int, Link]]:
         """Convert the measurements to links, and return each link with its line number in the file.
 
-        `bandwidth` is used for all links if the file has no bandwidths, and `latency` if it has no latencies.
+        `bandwidth` is used for all links if the file has no bandwidths, and `latency` for the links that have none.
         """
         self._require_rows()
         has_bandwidths = any(measured.bandwidths for measured in self.pairs.values())
         has_latencies = any(measured.latencies for measured in self.pairs.values())
         if self.only_pairs and not has_bandwidths:
             bandwidth = math.inf
-        _check_default_values(has_bandwidths, has_latencies, bandwidth, latency)
-        links = []
         linked = dict.fromkeys(self._linked_pairs())
+        untimed = [pair for pair in linked if not self._latencies_or_reverse(pair)]
+        _check_default_values(has_bandwidths, has_latencies, bandwidth)
+        if latency is not None and not untimed:
+            raise InputError("the file already has latencies: remove --latency")
+        if untimed and has_latencies and latency is None and not self.only_pairs:
+            raise InputError(
+                f"line {self.pairs[untimed[0]].line}: the link {_format_pair(untimed[0])} has no latency, unlike other "
+                "links; write it into the file, or pass --latency for all links without one"
+            )
+        links = []
         for pair in linked:
             measured = self.pairs[pair]
             rate = bandwidth
             if rate is None:
                 rate = median(measured.bandwidths)
-            delay = latency
-            if delay is None:
-                delay = median(self._latencies_or_reverse(pair) or [0.0])
+            delay = median(self._latencies_or_reverse(pair) or [latency or 0.0])
             links.append((measured.line, Link(*pair, rate, delay)))
         failed = [pair for pair in self.pairs if pair not in linked]
         self._refuse_hidden_failures(failed, list(linked))
@@ -81,13 +81,11 @@ class Measurements:
             else:
                 advice = "pass --latency or add a latency column"
             self.notes.append(f"latencies are assumed to be 0; to set them, {advice}")
-        self._note_missing_and_repeated(failed, list(linked) if has_latencies else [])
+        self._note_missing_and_repeated(failed)
         return links
 
     def add_ways_back(self, *, exact: bool) -> None:
-        """Copy each link to the reverse direction, if the file appears to list undirected pairs.
-
-        This happens if no pair is listed in both directions and the listed links are not strongly connected.
+        """Copy each link to the reverse direction, if the file has no ``*``, and no pair in both directions.
 
         Parameters
         ----------
@@ -100,15 +98,14 @@ class Measurements:
         if not listed or any(None in pair for pair in self.pairs):
             return
         # Host names are compared case-insensitively.
-        graph = nx.DiGraph([_casefold_pair(pair) for pair in listed])
-        if any(graph.has_edge(*_casefold_pair(pair)[::-1]) for pair in listed + failed):
+        directions = set(map(_casefold_pair, listed))
+        if any(_casefold_pair(pair)[::-1] in directions for pair in listed + failed):
             return
-        if exact or (nx.is_strongly_connected(graph) and not self.only_pairs):
+        if exact:
             self.notes.append(
                 "each pair is listed once, and a row applies to one direction; add rows for the reverse directions"
             )
             return
-        self.notes.append(MIRRORED_LINKS_NOTE)
         for pair in listed:
             forward = self.pairs[pair]
             reverse = self.pairs.setdefault(pair[::-1], PairMeasurements(forward.line))
@@ -146,15 +143,10 @@ class Measurements:
         back = self.pairs.get(pair[::-1], PairMeasurements(0))
         return self.pairs[pair].latencies or back.latencies
 
-    def _note_missing_and_repeated(self, failed: Sequence[Pair], timed: Sequence[Pair]) -> None:
+    def _note_missing_and_repeated(self, failed: Sequence[Pair]) -> None:
         if failed:
             first = f"{_format_pair(failed[0])} in line {self.pairs[failed[0]].line}"
             self.notes.append(f"{count(len(failed), 'pair')} without a measurement skipped, the first {first}")
-        untimed = [pair for pair in timed if not self._latencies_or_reverse(pair)]
-        if untimed:
-            self.notes.append(
-                f"{count(len(untimed), 'latency value')} missing and set to 0, the first {_format_pair(untimed[0])}"
-            )
         repeated = [pair for pair, each in self.pairs.items() if max(len(each.bandwidths), len(each.latencies)) > 1]
         if repeated:
             self.notes.append(
@@ -162,9 +154,7 @@ class Measurements:
             )
 
 
-def _check_default_values(
-    has_bandwidths: bool, has_latencies: bool, bandwidth: float | None, latency: float | None
-) -> None:
+def _check_default_values(has_bandwidths: bool, has_latencies: bool, bandwidth: float | None) -> None:
     if not has_bandwidths and not has_latencies:
         raise InputError("no link has a measurement; expected bandwidths such as 1Gbit/s, or latencies such as 50us")
     if not has_bandwidths and bandwidth is None:
@@ -174,8 +164,6 @@ def _check_default_values(
         )
     if has_bandwidths and bandwidth is not None:
         raise InputError("the file already has bandwidths: remove --bandwidth")
-    if has_latencies and latency is not None:
-        raise InputError("the file already has latencies: remove --latency")
 
 
 def _casefold_pair(pair: Pair) -> tuple[str, str]:

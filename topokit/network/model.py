@@ -176,19 +176,20 @@ class Network(PickledWithoutCaches):
         nodes : int, optional
             The expected number of nodes. Required if the file neither lists hosts nor names nodes.
         bandwidth, latency : str or float, optional
-            The value for all links, if the file has only latencies or only bandwidths.
+            The bandwidth of all links, if the file has only latencies, and the latency of the links that have none.
         header : str, optional
             The roles of the columns of a single table of links, such as ``"source,target,-,rtt_ms"``.
 
         Notes
         -----
-        A row applies to both directions if the file lists each pair once, has neither a table of hosts nor a ``*``,
-        and would otherwise not connect all hosts. Of repeated measurements, the median counts, and a failed
+        A row applies to both directions if the file lists each pair once, and has neither a table of hosts nor a
+        ``*``. Of repeated measurements, the median counts, and a failed
         measurement means that the pair has no link. Of iperf3, the receiver's TCP rate is read, and of ping the
         shortest round trip. A heading may hold the unit, as in ``bandwidth [Gbit/s]``.
 
         A matrix also works: its first cell holds the unit (``Mbit/s,oslo,bonn``), and its rows are the senders. A
-        second matrix (``ms,oslo,bonn``) holds the latencies.
+        second matrix (``ms,oslo,bonn``) holds the one-way latencies. Without bandwidths, its first cell must say which
+        times it has: ``RTT ms`` or ``latency ms``.
 
         ``--links`` also reads a cloud provider's table, with columns such as ``src_region`` and ``avg RTT [ms]``, and
         the output of iperf3, ping and ``fping -c``. Append all outputs to one file. If it has only latencies, add

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 from topokit.errors import InputError, prefixing_errors
 from topokit.network.columns import (
     COLUMNS_BY_TABLE,
-    MEASUREMENT_COLUMNS,
     MISSING_MEASUREMENT_WORDS,
     QUANTITY_COLUMNS,
     REQUIRED_COLUMNS,
@@ -23,27 +22,26 @@ from topokit.network.columns import (
 )
 from topokit.network.measurements import Measurements, PairMeasurements, parse_link_end
 from topokit.network.quantities import TIME_UNITS, parse_rate, parse_seconds
-from topokit.readers.edge_rows import parse_on_off
-from topokit.readers.table_extras import (
-    diagnose_input_errors,
-    diagnose_totals_row,
-    diagnose_units_row,
-    is_total_label,
-    raise_if_diagnosed,
-)
+from topokit.text.cells import Row, Table, match_rows_to_column_names
 from topokit.text.columns import (
     HEADING_PATTERNS,
     IGNORED_ROLE,
     LINK_ROLES,
+    MEASUREMENT_ROLES,
+    NO_LINK_WORDS,
+    TOTAL_HEADING_PATTERN,
     InputColumn,
     apply_header_roles,
     assign_roles_by_heading,
-    count_header_rows,
-    fill_columns,
-    format_header_option,
+    describe_titles,
+    find_header,
+    format_header_with_role,
     parse_heading,
+    parse_on_off,
+    read_columns,
+    refuse_totals_in_matrix,
 )
-from topokit.text.files import Row, Table, match_rows_to_column_names, read_number
+from topokit.text.files import read_number
 
 Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # a table's rows: each row's line number and cells by column
 
@@ -56,10 +54,12 @@ UNITS_OF_UNUSED_VALUES = {"bandwidth": "Mbit/s", "latency": "ms", "rtt": "ms"}  
 def read_tables(table: Table, measurements: Measurements, header: str | None = None) -> dict[str, Rows]:
     """Return the rows of the tables of hosts, sites and the fabric, and add the links to `measurements`."""
     reader = _LinksFileParser(table, measurements)
-    position = 0 if header is None else reader.apply_header_option(header)
-    with diagnose_input_errors(table.rows, diagnose_units_row):
+    if header is None:
+        position = 0
         while position < len(table.rows):
             position += reader.read_at(position)
+    else:
+        reader.read_with_roles(header)
     reader.finish()
     return reader.tables
 
@@ -69,14 +69,6 @@ def record_unique_key(lines: dict[Any, int], key: Any, line: int, what: str) -> 
     if key in lines:
         raise InputError(f"{what} already appears in line {lines[key]}")
     lines[key] = line
-
-
-class _PendingTime(NamedTuple):
-    """A measured time. Whether it is a round trip may be known only at the end of the file."""
-
-    measured: PairMeasurements
-    role: str  # "latency" or "rtt"; a matrix may leave it empty
-    seconds: float
 
 
 class _LinksFileParser:
@@ -95,28 +87,24 @@ class _LinksFileParser:
         self.columns: list[InputColumn] = []
         self.has_given_roles = False  # whether the user named the roles of the columns
         self.link_lines: dict[Any, int] = {}  # the line number of each link, to detect duplicates
-        self.times: list[_PendingTime] = []
-        self.says_only_latency = False  # cloud providers also call a round trip "latency"
+        self.unnamed_times_line = 0  # the header of a matrix that does not say whether its times are round trips
 
-    def apply_header_option(self, header: str) -> int:
-        """Take the rows as one table of links, with the roles of ``--header``. Return the number of rows to skip."""
-        first = count_header_rows(self.file, _is_table_start)
-        if first > 1:
-            self.notes.append(f"the lines above the header in line {self.rows[first - 1][0]} were skipped")
-        file_columns = []
-        if first:
-            file_columns = assign_roles_by_heading(self.rows[first - 1][1], LINK_ROLES)
-        columns = apply_header_roles(fill_columns(file_columns, self.rows[first:]), header, LINK_ROLES)
+    def read_with_roles(self, header: str) -> None:
+        """Read all rows as one table of links, with the roles of ``--header``."""
+        data = read_columns(self.file, _is_table_start)
+        self.notes += data.notes
         self.table = "from"
         self.has_given_roles = True
+        columns = apply_header_roles(data.columns, header, LINK_ROLES)
         self.columns = validate_columns(self.table, columns, self.notes, is_given=True)
-        return first
+        for line, cells in data.rows:
+            with prefixing_errors(f"line {line}"):
+                self._read_row(line, cells)
 
     def read_at(self, position: int) -> int:
         """Read the row at `position`, or the whole matrix that starts there. Return the number of rows consumed."""
         line, cells = self.rows[position]
         if matrix := match_rows_to_column_names(self.rows, position):
-            raise_if_diagnosed(diagnose_totals_row([(line, cells), *matrix]))
             self._read_matrix(line, cells, matrix)
             return 1 + len(matrix)
         with prefixing_errors(f"line {line}"):
@@ -126,48 +114,46 @@ class _LinksFileParser:
                 self.columns = validate_columns(
                     table, assign_roles_by_heading(cells, COLUMNS_BY_TABLE[table]), self.notes
                 )
-            elif titles := self._count_title_rows(position):
-                self.notes.append(f"the title above the header in line {self.rows[position + titles][0]} was skipped")
-                return titles
+            elif titles := self._find_titles(position):
+                self.notes += describe_titles(titles)
+                return len(titles)
             else:
                 self._refuse_broken_matrix(position)
                 self._read_row(line, cells)
         return 1
 
     def finish(self) -> None:
-        """Finish reading, and interpret the times in matrices that do not say what they measure.
-
-        These times are read as round trips if the file has no bandwidths, and as one-way latencies otherwise.
-        """
+        """Refuse a matrix of times that may be round trips. Beside bandwidths, such a matrix has one-way times."""
         self.measurements.header = self.header_lines.get("from")
-        # Times without bandwidths usually come from ping or a cloud provider's table, which both report round trips.
-        has_only_times = not any(measured.bandwidths for measured in self.measurements.pairs.values())
-        if has_only_times and not all(time.role for time in self.times):
-            self.notes.append(
-                "the times were read as round trips; write latency into the first cell if they are one way"
+        has_bandwidths = any(measured.bandwidths for measured in self.measurements.pairs.values())
+        # Times without bandwidths often come from ping or a cloud provider's table, which both report round trips.
+        if self.unnamed_times_line and not (has_bandwidths or self.measurements.only_pairs):
+            raise InputError(
+                f"line {self.unnamed_times_line}: these times may be round trips or one way; write 'RTT ms' or "
+                "'latency ms' into the first cell, with their unit"
             )
-        if has_only_times and self.says_only_latency:
-            self.notes.append("the times were read as one way; write RTT into the first cell if they are round trips")
-        for measured, role, seconds in self.times:
-            if role == "rtt" or (has_only_times and not role):
-                self.measurements.add_round_trip(measured, seconds)
-            else:
-                measured.latencies.append(seconds)
 
-    def _count_title_rows(self, position: int) -> int:
-        """Count the rows of one cell between `position` and a header. The fabric's row may also have a single cell."""
-        if len(self.rows[position][1]) > 1 or (self.table == "fabric" and not self.tables["fabric"]):
-            return 0
+    def _find_titles(self, position: int) -> list[Row]:
+        """Return the rows between `position` and a header. Below the first table, a title has only one cell."""
+        if self.table == "fabric" and not self.tables["fabric"]:  # its row may also have only one cell
+            return []
+        is_first = not (self.header_lines or self.measurements.names)
+        if not is_first and len(self.rows[position][1]) > 1:
+            return []
         rows = self.rows[position:]
-        titles = max(0, count_header_rows(self.file._replace(rows=rows), _is_table_start) - 1)
-        if _is_table_start(rows, titles) and all(len(cells) == 1 for _, cells in rows[:titles]):
-            return titles
-        return 0
+        titles, header, _ = find_header(self.file._replace(rows=rows), _is_table_start)
+        if header is None or not _is_table_start(rows, len(titles)):
+            return []
+        # A row with several cells and a number is a link that lacks its header.
+        if any(len(cells) > 1 and (not is_first or cells[-1][:1].isdigit()) for _, cells in titles):
+            return []
+        return titles
 
     def _read_row(self, line: int, cells: Sequence[str]) -> None:
         name = next(filter(None, cells))
-        if is_total_label(name) and sum(name in other for _, other in self.rows) == 1:  # otherwise, it names a host
-            raise InputError(f"this is a row of totals ({name}); remove it")
+        if TOTAL_HEADING_PATTERN.fullmatch(name) and sum(name in other for _, other in self.rows) == 1:
+            self.notes.append(f"line {line} was skipped as a total")
+            return
         if not self.table:
             raise InputError(explain_missing_header(cells))
         if len(cells) > len(self.columns):
@@ -182,10 +168,11 @@ class _LinksFileParser:
                     cells_by_role[column.role] = self._read_quantity(column, cell)
                 else:
                     cells_by_role[column.role] = cell
-            elif may_hide_failures and cell.lower() in ("false", "down"):
+            elif may_hide_failures and cell.lower() in NO_LINK_WORDS:
                 raise InputError(
-                    f"{column.heading!r} is {cell}, so the link may not exist; name that column success, or pass "
-                    f"{format_header_option([each.role for each in self.columns])} to ignore it"
+                    f"{column.heading!r} is {cell}, so the link may not exist; pass "
+                    f"{format_header_with_role(self.columns, column, IGNORED_ROLE)} to ignore that column, or "
+                    f"{format_header_with_role(self.columns, column, 'success')} to leave out such links"
                 )
         for name in REQUIRED_COLUMNS[self.table]:
             if name not in cells_by_role:
@@ -198,7 +185,7 @@ class _LinksFileParser:
     def _read_quantity(self, column: InputColumn, cell: str) -> str:
         if self.measurements.only_pairs and not column.unit:
             column = column._replace(unit=UNITS_OF_UNUSED_VALUES.get(column.role, ""))
-        return normalise_quantity(column, cell, self.decimal_comma, self.notes)
+        return normalise_quantity(column, cell, self.decimal_comma)
 
     def _read_link(self, line: int, cells_by_role: dict[str, str]) -> None:
         source, target = cells_by_role["source"], cells_by_role["target"]
@@ -212,16 +199,15 @@ class _LinksFileParser:
             return
         values = {
             name: cells_by_role[name]
-            for name in MEASUREMENT_COLUMNS
+            for name in MEASUREMENT_ROLES
             if cells_by_role.get(name, "").lower() not in MISSING_MEASUREMENT_WORDS
         }
         if "bandwidth" in values:
             measured.bandwidths.append(self._parse_bandwidth(values["bandwidth"]))
-        for role in ("latency", "rtt"):
-            if role in values:
-                seconds = parse_seconds(values[role], f"the column {role}")
-                self.times.append(_PendingTime(measured, role, seconds))
-                break
+        if "latency" in values:
+            measured.latencies.append(parse_seconds(values["latency"], "the column latency"))
+        elif "rtt" in values:
+            measured.add_round_trip(parse_seconds(values["rtt"], "the column rtt"))
 
     def _parse_bandwidth(self, text: str) -> float:
         rate = parse_rate(text, "the column bandwidth")
@@ -240,8 +226,9 @@ class _LinksFileParser:
         ends = [role for role in roles if role != IGNORED_ROLE]
         transposed = ends == ["target", "source"]  # with "To \ From" in the corner, rows are receivers
         with prefixing_errors(f"line {line}"):
+            refuse_totals_in_matrix(names)
             unit = find_unit(corner)
-            column = InputColumn(corner, "", normalise_unit(unit, self.notes) or "")
+            column = InputColumn(corner, "", normalise_unit(unit) or "")
         self.measurements.names = self.measurements.names or names
         self.table = ""
         for row_line, (row_name, *cells) in matrix:
@@ -253,12 +240,12 @@ class _LinksFileParser:
                 for column_name, cell in zip(names, cells, strict=False):
                     if cell.strip("-") and column_name != row_name:
                         pair = (column_name, row_name) if transposed else (row_name, column_name)
-                        text = normalise_quantity(
-                            column._replace(role=column_name), cell, self.decimal_comma, self.notes
-                        )
-                        self._read_cell(self.measurements.of(*pair, row_line), text, f"the column {column_name}", words)
+                        text = normalise_quantity(column._replace(role=column_name), cell, self.decimal_comma)
+                        measured = self.measurements.of(*pair, row_line)
+                        self._read_cell(measured, text, f"the column {column_name}", (line, words))
 
-    def _read_cell(self, measured: PairMeasurements, text: str, what: str, corner_words: Sequence[str]) -> None:
+    def _read_cell(self, measured: PairMeasurements, text: str, what: str, corner: Row) -> None:
+        """Read a cell of a matrix. `corner` has the line and the words of the matrix's first cell."""
         if text.lower() in MISSING_MEASUREMENT_WORDS:
             return
         if text[-1].isdigit():
@@ -266,15 +253,14 @@ class _LinksFileParser:
         if text.lstrip("0123456789.,eE+- ") not in TIME_UNITS:
             measured.bandwidths.append(parse_rate(text, what))
             return
-        if any(map(HEADING_PATTERNS["rtt"].fullmatch, corner_words)):
-            role = "rtt"
-        elif any(map(HEADING_PATTERNS["latency"].fullmatch, corner_words)):
-            role = "latency"
-            if "way" not in corner_words:
-                self.says_only_latency = True
-        else:
-            role = ""
-        self.times.append(_PendingTime(measured, role, parse_seconds(text, what)))
+        line, words = corner
+        seconds = parse_seconds(text, what)
+        if any(map(HEADING_PATTERNS["rtt"].fullmatch, words)):
+            measured.add_round_trip(seconds)
+            return
+        measured.latencies.append(seconds)
+        if not any(map(HEADING_PATTERNS["latency"].fullmatch, words)):
+            self.unnamed_times_line = line
 
     def _refuse_broken_matrix(self, position: int) -> None:
         """Raise `InputError` if the rows look like a matrix, but its row names differ from its column names."""
@@ -298,7 +284,7 @@ class _LinksFileParser:
                 name for name in column_names + row_names if column_names.count(name) != 1 or row_names.count(name) != 1
             )
             odd_name = next(unmatched, corner)
-            if is_total_label(odd_name):
+            if TOTAL_HEADING_PATTERN.fullmatch(odd_name):
                 raise InputError(f"the column {odd_name} holds totals; remove it")
             raise InputError(
                 f"a matrix needs the same names for its rows and its columns, each once; see {odd_name!r}; "

@@ -7,25 +7,29 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import compress
-from typing import Any
+from typing import Any, NamedTuple
 
 from topokit.errors import GraphError
 from topokit.graphs.links import ONE_WAY_HEADER_NOTE
-from topokit.text.columns import IGNORED_ROLE, RATE_ROLES, InputColumn, format_header_option
-from topokit.text.files import MISSING_VALUE_WORDS, Row, read_number
+from topokit.text.cells import Row
+from topokit.text.columns import IGNORED_ROLE, RATE_ROLES, InputColumn, format_header_with_role, parse_on_off
+from topokit.text.files import MISSING_VALUE_WORDS, read_number
+from topokit.text.times import RoundLength
 
-LINK_EVENT_WORDS = {"up": True, "down": False, "connect": True, "disconnect": False}
-ON_OFF_WORDS = LINK_EVENT_WORDS | dict.fromkeys(("true", "t", "yes", "y", "on", "x"), True)
-ON_OFF_WORDS |= dict.fromkeys(("false", "f", "no", "n", "off", "failed", "", "inf", *MISSING_VALUE_WORDS), False)
 TIME_ROLES = ("round", "time", "date")
 
 
-def parse_on_off(cell: str) -> bool | None:
-    """Return whether a cell such as 1, False or "down" says that a link exists, or None if it says neither."""
-    number = read_number(cell)
-    if number is None or number < 0:
-        return ON_OFF_WORDS.get(cell.lower())
-    return number != 0
+class ReadOptions(NamedTuple):
+    """How the user asked to read a file; see `topokit.as_schedule`."""
+
+    directed: bool | None = None
+    header: str | None = None
+    round_length: RoundLength | None = None
+    is_graph: bool = False  # whether the user passed it as a graph, or with a rule for its weights
+    merges: bool = False  # whether only the union of all rounds is needed
+    returns_weights: bool = False  # whether each edge must have a single weight, whichever rule follows
+    may_be_apart: bool = False  # whether one doubly stochastic matrix need not connect its nodes
+    keeps_attributes: bool = False  # whether the user's own code gets the columns that have no role
 
 
 @dataclass(frozen=True)
@@ -34,7 +38,8 @@ class EdgeTable:
 
     rows: list[Row]
     columns: list[InputColumn]
-    has_header: bool
+    attribute_texts: Mapping[int, str]  # by line, the dict that networkx writes after the nodes
+    has_header: bool = True
     is_given: bool = False  # whether the user named the roles
     one_way: bool = False  # whether the headings imply a direction
 
@@ -90,6 +95,11 @@ class EdgeTable:
         """Return the distinct cells of a column, outside the rows of self-loops."""
         return {cell for cell, (u, v) in zip(column.cells, self.pairs, strict=True) if u != v}
 
+    def varies_for_a_pair(self, column: InputColumn) -> bool:
+        """Return whether two rows with the same nodes and the same time differ in a column."""
+        keys = list(zip(self.pairs, *self.time_columns, strict=True))
+        return len(set(zip(keys, column.cells, strict=True))) > len(set(keys))
+
     def read_link_states(self, role: str) -> list[bool]:
         """Return for each row whether a column says that the link exists. Without that column, all links exist."""
         if role not in self.columns_by_role:
@@ -132,19 +142,26 @@ def _values_by_cell(column: InputColumn) -> Mapping[str, float | str]:
     return numbers
 
 
+def require_known_edge_types(table: EdgeTable) -> None:
+    """Refuse a column ``Type`` that has other words than Gephi's."""
+    column = table.columns_by_role.get("type")
+    if column is None:
+        return
+    for (line, _), cell in zip(table.rows, column.cells, strict=True):
+        if cell.lower() not in ("", "directed", "undirected"):
+            raise GraphError(
+                f"line {line}: the type of an edge must be 'Directed' or 'Undirected', not {cell!r}; pass "
+                f"{format_header_with_role(table.columns, column, IGNORED_ROLE)} to ignore each column marked -, or "
+                "write delivery or loss for columns of rates"
+            )
+
+
 def infer_directed(table: EdgeTable, requested: bool | None, notes: list[str]) -> bool:
     """Decide by Gephi's column ``Type``, or as `requested`, or by a one-way header, unless each row has its reverse."""
     edge_types = table.columns_by_role["type"].cells if "type" in table.columns_by_role else ()
     for edge_type in filter(None, dict.fromkeys(edge_types)):
         place = f"line {table.rows[edge_types.index(edge_type)][0]}"
-        directed = {"directed": True, "undirected": False}.get(edge_type.lower())
-        if directed is None:
-            roles = [IGNORED_ROLE if column.role == "type" else column.role for column in table.columns]
-            header_option = format_header_option(roles, table.one_way)
-            raise GraphError(
-                f"{place}: the type of an edge must be 'Directed' or 'Undirected', not {edge_type!r}; pass "
-                f"{header_option} to ignore each column marked -, or write delivery or loss for columns of rates"
-            )
+        directed = edge_type.lower() == "directed"
         if requested not in (None, directed):
             raise GraphError(
                 f"{place}: the edge is {edge_type!r}, which conflicts with an earlier edge or with the requested "
@@ -195,13 +212,13 @@ def _attribute_columns(table: EdgeTable) -> dict[str, InputColumn]:
     return columns
 
 
-def read_edge_attributes(table: EdgeTable, row: int, separator: str) -> dict[str, Any]:
+def read_edge_attributes(table: EdgeTable, row: int) -> dict[str, Any]:
     """Return the weight in a row and its ignored cells, or the Python dict that networkx writes in their place."""
-    line, cells = table.rows[row]
-    if not has_attribute_dict(cells):
+    line, _ = table.rows[row]
+    if line not in table.attribute_texts:
         columns = _attribute_columns(table)
         return {name: column.cells[row] for name, column in columns.items() if column.cells[row]}
-    text = separator.join(cells[2:])
+    text = table.attribute_texts[line]
     try:
         return dict(ast.literal_eval(text))
     except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):

@@ -17,7 +17,7 @@ from typing import Any
 
 import networkx as nx
 
-from topokit.errors import GraphError, InputError, count, prefixing_errors, warn_user
+from topokit.errors import GraphError, InputError, count, prefixing_errors
 from topokit.graphs.attributes import (
     NODE_ID,
     OWN_ATTRIBUTES,
@@ -31,34 +31,20 @@ from topokit.graphs.links import (
 from topokit.matrix import Graph
 from topokit.readers import matrix_files
 from topokit.readers.adjacency_lists import describe_name_mismatch, require_space_separated_names
-from topokit.readers.edge_rows import EdgeTable, has_attribute_dict, infer_directed, read_edge_attributes
-from topokit.readers.edge_tables import (
-    NETWORK_ATTRIBUTES,
-    ReadOptions,
-    build_edge_table,
-    is_matrix,
-    read_table_with_comment_header,
-)
+from topokit.readers.edge_rows import EdgeTable, ReadOptions, infer_directed, read_edge_attributes
+from topokit.readers.edge_tables import build_edge_table, is_edge_header, read_table_with_comment_header
+from topokit.readers.edges_or_matrix import is_matrix
 from topokit.readers.graph_builder import ID_ATTRIBUTES, GraphBuilder, NamedEdge
 from topokit.readers.matrix_files import Matrices, matrix_from_named_rows
-from topokit.readers.neighbour_rows import diagnose_neighbour_rows
 from topokit.readers.objects import is_table_or_edge_data, to_table_or_graph
 from topokit.readers.pajek import PajekParser
 from topokit.readers.rate_matrices import RateMatrix, is_rate_matrix_header, read_rate_matrix
 from topokit.readers.rates import find_rate_attribute, rate_column_for_name
-from topokit.readers.table_extras import diagnose_input_errors, diagnose_totals_row, raise_if_diagnosed
 from topokit.readers.traces import DURATION_ROLES, split_table_into_rounds
 from topokit.system.garbage import garbage_collector_paused
-from topokit.text.columns import IGNORED_ROLE, InputColumn, describe_column_roles
-from topokit.text.files import (
-    MISSING_VALUE_WORDS,
-    Table,
-    decode_text,
-    read_bytes,
-    read_json,
-    read_number,
-    refusing_deep_nesting,
-)
+from topokit.text.cells import Table
+from topokit.text.columns import IGNORED_ROLE, describe_column_roles
+from topokit.text.files import decode_text, read_bytes, read_json, refusing_deep_nesting
 
 __all__ = ["READERS", "links_of_file", "links_of_object", "read_graph", "relabel"]
 
@@ -90,7 +76,7 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
         weights, edges have the attribute ``weight``: a float, or a Fraction if it is written as one ("1/3"). An edge u
         -> v means that u sends to v. Duplicate edges are merged, and self-loops without a weight are dropped, as
         are edges of weight 0. Measured delivery or loss rates become the attribute ``loss`` of each link (see
-        `topokit.with_failures`), and a node's second name, such as its id, ``alias``. Warnings about ambiguous input
+        `topokit.with_failures`), and a node's second name, such as its id, ``alias``. Notes on how the file was read
         are in ``graph["notes"]``. Other attributes, and columns with a heading, keep their names, but are dropped if
         rounds are merged.
 
@@ -122,7 +108,7 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
         data = read_bytes(path)
     except InputError as error:
         raise GraphError(str(error)) from None
-    options = ReadOptions(directed, header, is_graph=True, merges=True, returns_weights=True)
+    options = ReadOptions(directed, header, is_graph=True, merges=True, returns_weights=True, keeps_attributes=True)
     graph = links_of_file(path, data, options).as_one_graph()
     _unpack_own_attributes(graph)
     return graph
@@ -177,24 +163,9 @@ def links_of_object(what: Matrices | RateMatrix | Table | Graph, how: ReadOption
 
 
 def _build_links(fill_builder: Callable[[GraphBuilder], None], options: ReadOptions) -> Links:
-    """Read links. If values are only named like rates, and do not work as such, warn and read the links alone."""
     builder = GraphBuilder(options)
     fill_builder(builder)
-    try:
-        return builder.build_links()
-    except GraphError as error:
-        if builder.given_roles or not builder.rate_cells:
-            raise
-        heading = builder.rate_cells[0].columns[0].heading
-        note = f"{heading!r} was not used as the links' rates, so every listed pair counts as a reliable link: {error}"
-        try:
-            builder = GraphBuilder(options._replace(uses_rates=False), notes=[note])
-            fill_builder(builder)
-        except InputError:  # the column cannot be ignored either, as when its zeros may mean that there is no link
-            raise error from None
-    links = builder.build_links()
-    warn_user(note)
-    return links
+    return builder.build_links()
 
 
 def _add_object(builder: GraphBuilder, what: Matrices | RateMatrix | Table | Graph) -> None:
@@ -209,10 +180,7 @@ def _add_object(builder: GraphBuilder, what: Matrices | RateMatrix | Table | Gra
 
 
 def _read_table(builder: GraphBuilder, data: bytes) -> None:
-    table = read_table_with_comment_header(decode_text(data))
-    if builder.options.header is None:
-        raise_if_diagnosed(diagnose_neighbour_rows(table.rows))
-    _add_table(builder, table)
+    _add_table(builder, read_table_with_comment_header(decode_text(data)))
 
 
 def _read_adjlist(builder: GraphBuilder, data: bytes) -> None:
@@ -230,18 +198,16 @@ def _read_adjlist(builder: GraphBuilder, data: bytes) -> None:
     require_space_separated_names(rows, text)
     nodes = [row[0] for row in rows]
     neighbours = [word for row in rows for word in row[1:]]
-    warn_user(describe_name_mismatch(nodes, neighbours))
+    mismatch = describe_name_mismatch(nodes, neighbours)
+    if mismatch and builder.options.directed is None:
+        raise GraphError(mismatch)
 
 
 def _add_table(builder: GraphBuilder, table: Table) -> None:
-    with diagnose_input_errors(table.rows):
-        if builder.options.header is None and is_matrix(table):
-            builder.add_matrices(matrix_files.matrices_from_table(table))
-            return
-        raise_if_diagnosed(diagnose_totals_row(table.rows))  # its label would become a node
-        builder.notes += table.notes
-        if table.rows:
-            _add_edge_table(builder, build_edge_table(table, builder.options, builder.notes), table.separator)
+    if builder.options.header is None and is_matrix(table):
+        builder.add_matrices(matrix_files.matrices_from_table(table))
+    elif table.rows:
+        _add_edge_table(builder, build_edge_table(table, builder.options, builder.notes), table.separator)
 
 
 def _add_edge_table(builder: GraphBuilder, table: EdgeTable, separator: str) -> None:
@@ -270,12 +236,12 @@ def _add_edge_table(builder: GraphBuilder, table: EdgeTable, separator: str) -> 
             builder.edges.append(NamedEdge(u, v, f"line {line}"))
     else:
         for row in compress(range(len(table.rows)), table.row_is_link):
-            line, cells = table.rows[row]
+            line, _ = table.rows[row]
             u, v = table.pairs[row]
             place = f"line {line}"
-            attributes = read_edge_attributes(table, row, separator)
+            attributes = read_edge_attributes(table, row)
             builder.add_edge(u, v, place, attributes)
-            if has_attribute_dict(cells):
+            if line in table.attribute_texts:
                 builder.add_rates(u, v, place, find_rate_attribute(attributes))
                 builder.edge_attributes.append((u, v, attributes))
             else:
@@ -288,23 +254,13 @@ def _add_edge_table(builder: GraphBuilder, table: EdgeTable, separator: str) -> 
 def _record_column_roles(builder: GraphBuilder, table: EdgeTable) -> None:
     builder.given_roles = [column.role for column in table.columns] if table.is_given else []
     builder.has_zero_weights |= bool(table.zero_weight_cells)
-    if len(table.columns) > 2 or table.is_given:
+    has_unknown_headings = table.has_header and not is_edge_header([(0, [each.heading for each in table.columns])], 0)
+    if len(table.columns) > 2 or table.is_given or has_unknown_headings:
         builder.summary = [describe_column_roles(table.columns)]
     builder.provenance["columns"] = {
         "used": {role: column.heading for role, column in table.columns_by_role.items()},
         "ignored": [column.heading for column in table.columns if column.role == IGNORED_ROLE],
     }
-    if not table.time_columns:  # a trace has no rates
-        builder.possible_rates = [column.heading for column in table.columns if _may_hold_rates(column)]
-
-
-def _may_hold_rates(column: InputColumn) -> bool:
-    """Return whether a column has no role and no other known meaning, and holds fractions or percentages."""
-    if column.role != IGNORED_ROLE or column.heading.lower() in NETWORK_ATTRIBUTES | ID_ATTRIBUTES:
-        return False
-    cells = {cell for cell in column.cells if cell and cell.lower() not in MISSING_VALUE_WORDS}
-    numbers = (read_number(cell.removesuffix("%")) for cell in cells)
-    return bool(cells) and all(number is not None and 0 <= number <= 100 for number in numbers)
 
 
 def _read_with_networkx(builder: GraphBuilder, format_name: str, parse_graph: Callable[[], Graph]) -> None:
@@ -380,6 +336,8 @@ def _read_pajek(builder: GraphBuilder, data: bytes) -> None:
         labels = {vertex: vertex for vertex in labels}
     builder.nodes.update((label, {"alias": vertex}) for vertex, label in labels.items())
     if matrix:
+        if parser.first_mode_vertices:
+            matrix = parser.matrix_of_both_modes()
         if labels and len(labels) != len(matrix):
             raise GraphError(f"there are {len(labels)} vertices, but the matrix has {count(len(matrix), 'row')}")
         numbers = matrix_from_named_rows([(k, ["", *row]) for k, row in enumerate(matrix, 1)])

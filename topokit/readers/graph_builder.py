@@ -7,6 +7,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from fractions import Fraction
+from functools import lru_cache
 from math import isfinite
 from typing import Any, NamedTuple
 from unicodedata import normalize
@@ -31,8 +32,8 @@ from topokit.graphs.links import (
     renumber_rounds,
 )
 from topokit.matrix import Graph
-from topokit.node_names import name_as_integer
-from topokit.readers.edge_tables import NETWORK_ATTRIBUTES, ReadOptions
+from topokit.node_names import name_as_integer, names_give_an_order
+from topokit.readers.edge_rows import ReadOptions
 from topokit.readers.matrix_files import NUMBER_PATTERN, Matrices
 from topokit.readers.rate_matrices import RateMatrix
 from topokit.readers.rates import (
@@ -46,7 +47,7 @@ from topokit.readers.rates import (
     read_delivery_rates,
     require_enough_reverse_rows,
 )
-from topokit.text.columns import IGNORED_ROLE, LINKS_TABLE_ADVICE, InputColumn
+from topokit.text.columns import IGNORED_ROLE, LINKS_TABLE_ADVICE, MEASUREMENT_ROLES, InputColumn, parse_heading
 from topokit.text.files import MISSING_VALUE_WORDS, read_number
 
 ID_ATTRIBUTES = {"id", "index", "key", "label", "name"}  # edge attributes whose numbers are no quantities
@@ -76,7 +77,6 @@ class GraphBuilder:
     rate_cells: list[RateCell] = field(default_factory=list)
     given_roles: Sequence[str] = ()  # those that the user gave to the columns
     unread_attributes: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
-    possible_rates: Sequence[str] = ()  # see `Links`
     has_zero_weights: bool = False
     notes: list[str] = field(default_factory=list)
     summary: list[str] = field(default_factory=list)  # the last note, on the columns of a table
@@ -97,7 +97,7 @@ class GraphBuilder:
         if weight is None and NUMBER_PATTERN.fullmatch(str(lower_case.get("value", ""))):
             weight = lower_case.pop("value")
         for name, value in lower_case.items():
-            if name in NETWORK_ATTRIBUTES or read_number(str(value)) is not None:
+            if _is_measurement(name) or read_number(str(value)) is not None:
                 self.unread_attributes.add(name)
         if u != v and is_zero_weight(weight):
             self.has_zero_weights = True
@@ -108,7 +108,7 @@ class GraphBuilder:
 
     def add_rates(self, u: Hashable, v: Hashable, place: str, columns: Sequence[InputColumn], row: int = 0) -> None:
         """Add the delivery rate from u to v, if any of the columns has one."""
-        if columns and u != v and self.options.uses_rates:
+        if columns and u != v:
             self.rate_cells.append(RateCell(u, v, columns, row, place))
 
     def add_rate_matrix(self, rate_matrix: RateMatrix) -> None:
@@ -182,7 +182,7 @@ class GraphBuilder:
         keep_edge_attributes(graph, ((names[u], names[v], data) for u, v, data in self.edge_attributes))
         warn_user(dropped_pairs_note)
         self._note_similar_names(names.values())
-        self._warn_of_missing_reverse_rows(graph)
+        self._require_all_reverse_rows(graph)
         self._note_missing_weights()
         self._check_unread_attributes(has_losses=bool(losses))
         return self._build_numbered_links(graph, names)
@@ -198,7 +198,7 @@ class GraphBuilder:
 
     def _check_unread_attributes(self, has_losses: bool) -> None:
         """Note the edge attributes whose numbers were ignored, and refuse a file that can only be a network."""
-        measurements = " and ".join(sorted(self.unread_attributes & NETWORK_ATTRIBUTES))
+        measurements = set(filter(_is_measurement, self.unread_attributes))
         if measurements:
             if "*" in self.nodes:
                 raise GraphError("* stands for all hosts only in a network; pass this file with --links FILE")
@@ -206,9 +206,11 @@ class GraphBuilder:
             advice = f"to predict times from these values, {LINKS_TABLE_ADVICE}"
             if is_links_file:
                 advice = "pass latencies and bandwidths with --links"
-            self._note_for_built_in_rules(f"the {measurements} of its edges was ignored; {advice}")
-        unread = self.unread_attributes - NETWORK_ATTRIBUTES - ID_ATTRIBUTES
-        if has_losses or not self.options.uses_rates:  # the rates were used, or have their own note
+            self._note_for_built_in_rules(
+                f"the {join_with_and(sorted(measurements))} of its edges was ignored; {advice}"
+            )
+        unread = self.unread_attributes - measurements - ID_ATTRIBUTES
+        if has_losses:
             unread -= set(filter(rate_column_for_name, self.unread_attributes))
         ignored = join_with_and(map(repr, sorted(unread)), most=4)
         if ignored:
@@ -226,6 +228,8 @@ class GraphBuilder:
         if has_generated_ids and all(labels) and len(set(labels)) == len(labels):
             nx.set_node_attributes(result, dict(enumerate(labels)), "label")
         add_node_aliases(result, graph)
+        if self.form == "edge list" and not names_give_an_order(list(order)):
+            self.provenance["columns"]["unordered"] = True
         result.graph[OWN_ATTRIBUTES] = self.graph_attributes
         number = {name: order[typed] for name, typed in names.items()}
         return Links(
@@ -234,7 +238,6 @@ class GraphBuilder:
             self.form,
             self.notes + self.summary,
             provenance=self.provenance,
-            possible_rates=self.possible_rates,
             round_attributes=RoundAttributes(self.round_graphs, number) if self.round_graphs else None,
             had_self_loops=self.had_self_loops,
             notes_for_built_in_rules=self.notes_for_built_in_rules,
@@ -242,9 +245,7 @@ class GraphBuilder:
 
     def _keep_working_links(self) -> tuple[dict[tuple[Hashable, Hashable], float], str]:
         """Keep one edge for each measured link that works, and return the result of `compute_link_losses`."""
-        rows = read_delivery_rates(
-            self.rate_cells, self.notes, is_given=bool(self.given_roles), may_repeat=IGNORED_ROLE in self.given_roles
-        )
+        rows = read_delivery_rates(self.rate_cells, self.notes, may_repeat=IGNORED_ROLE in self.given_roles)
         if not (self.given_roles or self.options.directed):
             require_enough_reverse_rows(rows)
         if self.options.directed:
@@ -314,14 +315,9 @@ class GraphBuilder:
         graph: Graph = nx.DiGraph() if self.directed else nx.Graph()
         graph.add_nodes_from((names[name], data) for name, data in self.nodes.items())
         listings: dict[object, list[NamedEdge]] = {}
-        duplicates = []
         for edge in self.edges:
-            u, v, place, _ = edge
-            listed = listings.setdefault((u, v) if self.directed else frozenset((u, v)), [])
-            listed.append(edge)
-            if len(listed) > 1:
-                places = "" if listed[0].place == place else f", in {listed[0].place} and {place}"
-                duplicates.append(f"{u} - {v}{places}")
+            u, v = edge.source, edge.target
+            listings.setdefault((u, v) if self.directed else frozenset((u, v)), []).append(edge)
         conflicts = []
         for listed in listings.values():
             first = listed[0]
@@ -329,15 +325,12 @@ class GraphBuilder:
             other = next((edge for edge in listed if edge.weight != weight), None)
             if other is not None:  # as for other attributes, a user's weighting gets all values
                 conflicts.append(_describe_conflict(first, other))
-                if needs_one_weight or self._may_be_two_directions(listed):
+                if self._may_be_two_directions(listed):
+                    raise GraphError(f"{conflicts[-1]}; if each direction has its own weight, pass --directed")
+                if needs_one_weight:
                     raise GraphError(conflicts[-1])
                 weight = tuple(edge.weight for edge in listed)
             graph.add_edge(first.source, first.target, **({} if weight is None else {"weight": weight}))
-        if duplicates and not self.rounds:
-            self.notes.append(
-                f"{count(len(duplicates), 'edge')} given more than once, the first {duplicates[0]}: duplicates were "
-                "merged"
-            )
         self.notes += conflicts[:1]
         return graph
 
@@ -346,18 +339,19 @@ class GraphBuilder:
         is_undecided = self.form == "edge list" and self.options.directed is None
         return is_undecided and len({edge.source for edge in listed}) > 1
 
-    def _warn_of_missing_reverse_rows(self, graph: Graph) -> None:
-        """Warn if an edge list seems to list directions, because most pairs have both, but some have only one."""
+    def _require_all_reverse_rows(self, graph: Graph) -> None:
+        """Refuse an edge list that has both directions of most links, but only one of some."""
         if self.form != "edge list" or self.directed or self.rounds or self.options.directed is not None:
             return
         places = {(u, v): place for u, v, place, _ in self.edges}
-        without_reverse = [place for (u, v), place in places.items() if (v, u) not in places]
-        if 0 < 2 * len(without_reverse) < graph.number_of_edges():
-            self.notes.append(
-                f"{count(len(without_reverse), 'row')} without a reverse, the first in {without_reverse[0]}, became "
-                "two-way links; to leave out pairs that work in one direction only, add a column delivery"
+        without_reverse = [(u, v) for u, v in places if (v, u) not in places]
+        if 0 < 2 * len(without_reverse) < graph.number_of_edges() - nx.number_of_selfloops(graph):
+            u, v = without_reverse[0]
+            raise GraphError(
+                f"{places[u, v]}: {u} - {v} is listed in one direction, but most links in both; add the reverse row, "
+                "or pass --directed for one-way links, or --undirected to use each row in both directions (in Python, "
+                "directed=)"
             )
-            warn_user(self.notes[-1])
 
     def _note_similar_names(self, names: Iterable[Any]) -> None:
         first_spellings: dict[str, str] = {}
@@ -369,6 +363,12 @@ class GraphBuilder:
             if other != name:
                 difference = "case" if other.casefold() == name.casefold() else "spelling"
                 self.notes.append(f"{other} and {name} differ only in {difference}: treated as two nodes")
+
+
+@lru_cache(maxsize=100)
+def _is_measurement(name: str) -> bool:
+    """Return whether an edge attribute belongs to a network, and is no mixing weight."""
+    return name == "capacity" or parse_heading(name, MEASUREMENT_ROLES).role != IGNORED_ROLE
 
 
 def _describe_conflict(first: NamedEdge, other: NamedEdge) -> str:

@@ -21,21 +21,21 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import InputError, count, join_with_and
-from topokit.readers.neighbour_rows import diagnose_neighbour_rows
-from topokit.readers.table_extras import (
-    diagnose_input_errors,
-    diagnose_matrix_totals,
-    diagnose_totals_row,
-    raise_if_diagnosed,
-)
 from topokit.system.sizes import (
     DENSE_FILE_ENTRIES_LIMIT,
     PERIOD_NONZEROS_LIMIT,
     SCHEDULE_NODES_LIMIT,
     UNPACKED_BYTES_LIMIT,
 )
-from topokit.text.columns import MAX_TITLE_ROWS, count_header_rows, is_index_sequence
-from topokit.text.files import Row, Table, decode_text, match_rows_to_column_names, read_number, read_table
+from topokit.text.cells import Row, Table, match_rows_to_column_names, read_table
+from topokit.text.columns import (
+    MAX_TITLE_ROWS,
+    describe_titles,
+    find_header,
+    is_index_sequence,
+    refuse_totals_in_matrix,
+)
+from topokit.text.files import decode_text, read_number
 from topokit.text.tables import escape_spreadsheet_formula
 
 NUMBER_PATTERN = re.compile(r"[-+0-9.,/eE]+")
@@ -101,10 +101,7 @@ def read_matrices(data: bytes, suffix: str) -> Matrices:
         DENSE_FILE_ENTRIES_LIMIT.check(
             len(lines) * len(re.findall(r"[^\s,;|]+", lines[-1]))
         )  # before millions of cells are split
-        table = read_table_or_nested_list(text)
-        raise_if_diagnosed(diagnose_neighbour_rows(table.rows))  # those of a hub would pass for column numbers
-        with diagnose_input_errors(table.rows):
-            matrices = matrices_from_table(table)
+        matrices = matrices_from_table(read_table_or_nested_list(text))
         names = [_unescape_node_name(name) for name in matrices.names or ()]
         if names and lines[0].rstrip() == format_csv_header(names):
             return matrices._replace(names=names)
@@ -183,6 +180,7 @@ def find_named_matrix_rows(rows: list[Row]) -> list[Row]:
         if not has_weights:
             named = match_rows_to_column_names([(line, header), *below])
             if len(named) == len(below):
+                refuse_totals_in_matrix(header)
                 return named
         if len(rows[first][1]) > 1:  # only titles may be above the header
             break
@@ -193,12 +191,8 @@ def matrices_from_table(table: Table) -> Matrices:
     """Read a table as a matrix, with or without names, or as several matrices one below the other."""
     named = find_named_matrix_rows(table.rows)
     if named:
-        matrix = matrix_from_named_rows(named)
-        raise_if_diagnosed(diagnose_matrix_totals(matrix) or diagnose_totals_row(named))
-        return Matrices([matrix], [cells[0] for _, cells in named], table.notes)
-    first = count_header_rows(table, is_column_number_row, of_numbers=True)
-    above = table.rows[:first]
-    rows = table.rows[first:]
+        return Matrices([matrix_from_named_rows(named)], [cells[0] for _, cells in named], table.notes)
+    titles, header, rows = find_header(table, is_column_number_row, of_numbers=True)
     if all(read_number(cell) is None for _, cells in rows for cell in cells):
         raise InputError("the file has no row of numbers")
     if all(read_number(cells[0]) is None for _, cells in rows):
@@ -210,13 +204,12 @@ def matrices_from_table(table: Table) -> Matrices:
     numbers = np.array([_parse_number_row(line, cells) for line, cells in rows])
     if len(rows) % size:
         raise InputError(f"a matrix must be square, but there are {count(len(rows), 'row')} of {count(size, 'number')}")
-    if len(rows) == size:
-        raise_if_diagnosed(diagnose_matrix_totals(numbers))
-    header = above[-1][1] if above else []
-    names = header if len(set(header)) == len(header) == size else None
-    titles = above[:-1] if names else above
-    notes = [f"line {line} was skipped as a title" for line, _ in titles[:MAX_TITLE_ROWS]]
-    return Matrices(list(numbers.reshape(-1, size, size)), names, [*table.notes, *notes])
+    names = None
+    if header is not None and len(set(header[1])) == len(header[1]) == size:
+        _, names = header
+    elif header is not None:
+        titles = [*titles, header]
+    return Matrices(list(numbers.reshape(-1, size, size)), names, [*table.notes, *describe_titles(titles)])
 
 
 def is_column_number_row(rows: list[Row], k: int) -> bool:

@@ -11,12 +11,14 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
-from topokit.errors import GraphError, InputError, warn_user
+from topokit.errors import GraphError, InputError
 from topokit.graphs.links import is_zero_weight, map_texts_to_equal_numbers
 from topokit.matrix import Graph
 from topokit.readers.adjacency_lists import describe_name_mismatch
-from topokit.readers.edge_tables import find_edge_header, is_clearly_edge_list
-from topokit.text.files import Table, read_number
+from topokit.readers.edge_tables import find_edge_headings
+from topokit.readers.edges_or_matrix import is_clearly_edge_list
+from topokit.text.cells import Table
+from topokit.text.files import read_number
 from topokit.text.frames import index_matches_columns, is_default_index, is_frame, table_of_frame
 
 SAMPLE_ROWS = 1000  # the rows that decide whether a list has edges
@@ -232,8 +234,7 @@ def _is_matrix_frame(frame: Any) -> bool:
         return True
     if len(frame.index) != len(frame.columns) or any(dtype.kind not in "biuf" for dtype in frame.dtypes):
         return False
-    _, columns = find_edge_header(table_of_frame(frame.iloc[:0]))
-    return not columns
+    return not find_edge_headings(table_of_frame(frame.iloc[:0]))
 
 
 def _is_neighbour_list(peers: Any, nodes: Mapping[Any, Any]) -> bool:
@@ -285,7 +286,6 @@ def _graph_from_neighbours(neighbours: Mapping[Any, Any], directed: bool | None)
         if all(data is None for data in pair_data.values()):
             raise GraphError(mismatch)
         raise GraphError(f"{mismatch}; {MATRIX_FRAME_ADVICE}")
-    warn_user(mismatch)
     absent = {pair for pair, data in pair_data.items() if is_zero_weight(_as_edge_attributes(data).get("weight"))}
     edges = {pair: data for pair, data in pair_data.items() if pair not in absent}
     if all(isinstance(data, Number | np.bool_) and data == 1 for data in edges.values()):

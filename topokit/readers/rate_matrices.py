@@ -16,9 +16,9 @@ from topokit.readers.matrix_files import (
     read_table_or_nested_list,
 )
 from topokit.readers.rates import RateCell
-from topokit.readers.table_extras import diagnose_totals_row, diagnose_units_row, raise_if_diagnosed
-from topokit.text.columns import PERCENT_PATTERN, RATE_ROLES, count_header_rows, parse_heading
-from topokit.text.files import MISSING_VALUE_WORDS, Table, decode_text
+from topokit.text.cells import Table
+from topokit.text.columns import PERCENT_PATTERN, RATE_ROLES, find_header, parse_heading
+from topokit.text.files import MISSING_VALUE_WORDS, decode_text
 from topokit.text.frames import is_default_index, is_frame, table_of_frame
 
 SQUARE_MATRIX_ADVICE = (
@@ -42,19 +42,15 @@ def is_rate_matrix_header(header: str | None) -> bool:
 def read_rate_matrix(what: Any, header: str, suffix: str = "") -> RateMatrix:
     """Read an array, a frame, or the bytes of a file with this `suffix`."""
     table = _matrix_to_table(what, suffix)
-    raise_if_diagnosed(diagnose_units_row(table.rows) or diagnose_totals_row(table.rows))
     nodes: list[str] | range
     named = find_named_matrix_rows(table.rows)
     if named:
         nodes = [cells[0] for _, cells in named]
         rows = [cells[1:] for _, cells in named]
     else:
-        first = count_header_rows(table, is_column_number_row, of_numbers=True)
-        rows = [cells for _, cells in table.rows[first:]]
-        if first:
-            _, nodes = table.rows[first - 1]
-        else:
-            nodes = range(len(rows))
+        _, header_row, below = find_header(table, is_column_number_row, of_numbers=True)
+        rows = [cells for _, cells in below]
+        nodes = header_row[1] if header_row else range(len(rows))
     width = max(map(len, rows), default=0)
     has_one_node_per_row = len(set(nodes) - {""}) == len(rows)
     # Rows with names may all end in empty cells, which were dropped.

@@ -13,7 +13,7 @@ import networkx as nx
 
 from topokit.errors import GraphError, count, join_with_and
 from topokit.matrix import Graph
-from topokit.text.columns import PERCENT_PATTERN, RATE_ROLES, InputColumn, has_non_share_unit, parse_heading
+from topokit.text.columns import PERCENT_PATTERN, RATE_ROLES, InputColumn, is_no_share, parse_heading
 from topokit.text.files import read_number
 
 NodePair: TypeAlias = tuple[Hashable, Hashable]
@@ -50,16 +50,14 @@ class MeasuredDelivery(NamedTuple):
 
 
 def read_delivery_rates(
-    cells: Iterable[RateCell], notes: list[str], *, is_given: bool, may_repeat: bool = False
+    cells: Iterable[RateCell], notes: list[str], *, may_repeat: bool = False
 ) -> list[MeasuredDelivery]:
-    """Read one rate for each direction. The columns' role `is_given` by ``--header``, or else by their headings.
+    """Read one rate for each direction.
 
     Pairs `may_repeat` if the user has left out a column, such as a time, that tells their rows apart.
     """
     rates_by_pair: dict[NodePair, list[MeasuredDelivery]] = {}
     for u, v, columns, row, place in cells:
-        if not is_given and has_non_share_unit(columns[0]):
-            raise GraphError(f"{columns[0].heading!r} is in {columns[0].unit}; expected a share of the messages")
         delivery = prod(
             (_parse_delivery_rate(column, column.cells[row], place) for column in columns), start=Decimal(1)
         )
@@ -111,19 +109,18 @@ def rate_column_for_name(name: str) -> InputColumn | None:
     ('delivery', None)
     """
     column = parse_heading(name, RATE_ROLES)
-    if column.role in RATE_ROLES and name.lower() not in EVENT_COUNT_HEADINGS:
+    if column.role in RATE_ROLES and not is_no_share(column) and name.lower() not in EVENT_COUNT_HEADINGS:
         return column
     return None
 
 
 def find_rate_attribute(attributes: Mapping[Any, Any]) -> list[InputColumn]:
     """Return the first attribute of an edge that is a rate, as a column with one cell, or nothing."""
-    columns = []
     for name, value in attributes.items():
         column = rate_column_for_name(str(name))
         if column is not None:
-            columns.append(column._replace(cells=[str(value)]))
-    return sorted(columns, key=has_non_share_unit)[:1]
+            return [column._replace(cells=[str(value)])]
+    return []
 
 
 def has_loss_rates(graph: Graph) -> bool:

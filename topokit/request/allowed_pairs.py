@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence, Sized
+from dataclasses import replace
 from typing import Any
 
 import networkx as nx
@@ -50,7 +51,7 @@ def read_allowed_pairs(allowed: Any, names: NodeNames, header: str | None = None
     elif isinstance(allowed, Sized) and len(allowed) == 0:
         pairs = np.zeros((0, 2), dtype=np.int64)
     else:
-        links = _read_links(allowed)
+        links = _with_first_pair(_read_links(allowed), names.name_lists[0])
         edges = np.array(list(links.as_one_graph().edges()), dtype=np.int64).reshape(-1, 2)
         pairs = _renumber(edges, node_names_of(links).ids, names)
     return np.unique(np.sort(pairs[pairs[:, 0] != pairs[:, 1]], axis=1), axis=0)
@@ -71,14 +72,26 @@ def as_graph_or_pairs(allowed: Any, graph: Graph) -> Any:
         return allowed
     if isinstance(allowed, Collection) and all(is_pair_of_nodes(pair, graph) for pair in allowed):
         return allowed
-    links = _read_links(allowed)
     node_of = {canonical_name(node): node for node in graph}
+    links = _with_first_pair(_read_links(allowed), node_of)
     names = list(map(canonical_name, node_names_of(links).ids))
     pairs = [(names[u], names[v]) for u, v in links.as_one_graph().edges()]
     is_table = links.form in ("edge list", "adjacency list") or not isinstance(allowed, str | os.PathLike)
     if is_table and all(u in node_of and v in node_of for u, v in pairs):
         return [(node_of[u], node_of[v]) for u, v in pairs]
     return links
+
+
+def _with_first_pair(links: Links, nodes: Collection[str]) -> Links:
+    """Add the header of a table as a pair if it names two of the `nodes`. No other pair needs to mention them."""
+    headings = links.provenance.get("columns", {}).get("used", {})
+    pair = [headings.get("source"), headings.get("target")]
+    if not all(name in nodes for name in pair):
+        return links
+    graph = links.as_one_graph().copy()
+    graph.add_nodes_from((node, {"label": name}) for node, name in enumerate(pair, links.nodes))
+    graph.add_edge(links.nodes, links.nodes + 1)
+    return replace(links, graph=graph)
 
 
 def _open(allowed: Any, header: str | None) -> Any:

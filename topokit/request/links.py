@@ -101,10 +101,7 @@ def notes_on_reading_links(links: Links) -> list[str]:
     notes = []
     if links.form:
         direction = "a directed" if links.directed else "an undirected"
-        note = f"read as {direction} {links.form} of {count(links.nodes, 'node')}"
-        if links.form in ("edge list", "adjacency list") and not (links.directed or links.losses):
-            note += "; for one-way links, pass --directed"
-        notes.append(note)
+        notes.append(f"read as {direction} {links.form} of {count(links.nodes, 'node')}")
     notes += links.notes
     if is_weighted(links.graph):
         notes.append(EDGE_VALUES_IGNORED_NOTE)

@@ -13,7 +13,7 @@ import numpy as np
 from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures
 from topokit.designer import design, was_interrupted
 from topokit.errors import InputError, prefixing_errors
-from topokit.facts import add_failures, warn_of_ignored_rate_columns
+from topokit.facts import add_failures
 from topokit.graphs.edge_weights import is_weighted, warn_if_weighted
 from topokit.inputs import Reading, check_input_keywords
 from topokit.kinds.link_losses import LinkLosses
@@ -230,7 +230,6 @@ def recommend(
         caller=Caller(status=progress),
         **check_input_keywords(reading),
     )
-    warn_of_ignored_rate_columns(request.links, reading.get("header"))
     if goal is None and not request.form.for_training:
         request = replace(request, goal="agreement")  # without a goal, links that fit the limits would not be ranked
     links = request.links

@@ -20,7 +20,7 @@ from scipy import sparse
 
 from topokit.errors import InputError
 from topokit.kinds import Kind, Teleport
-from topokit.matrix import FloatArray, MixingMatrix
+from topokit.matrix import FloatArray, Graph, MixingMatrix
 from topokit.matrix.tree_mean import tree_mean_rounds
 from topokit.readers.matrix_files import format_csv_header
 from topokit.schedule.model import Schedule
@@ -92,7 +92,7 @@ def to_node_link(W: MixingMatrix, *, directed: Literal[True] | None = True) -> d
     >>> data["directed"], len(data["nodes"]), len(data["edges"])
     (True, 4, 12)
     """
-    data: dict[str, Any] = nx.node_link_data(W.to_graph(directed=directed), edges="edges")
+    data: dict[str, Any] = nx.node_link_data(_graph_with_self_weights(W, directed), edges="edges")
     return data
 
 
@@ -102,8 +102,16 @@ def to_graphml(W: MixingMatrix, *, directed: Literal[True] | None = True) -> byt
     Edges are as in `to_node_link`; their ``weight`` is a double.
     """
     buffer = io.BytesIO()
-    nx.write_graphml_xml(W.to_graph(directed=directed), buffer, named_key_ids=True)
+    nx.write_graphml_xml(_graph_with_self_weights(W, directed), buffer, named_key_ids=True)
     return buffer.getvalue() + b"\n"
+
+
+def _graph_with_self_weights(W: MixingMatrix, directed: Literal[True] | None) -> Graph:
+    """Return the graph of a round. It needs a self-loop to be read back as weights, even if all of those are 0."""
+    graph = W.to_graph(directed=directed)
+    if not nx.number_of_selfloops(graph):
+        graph.add_weighted_edges_from((node, node, 0.0) for node in range(W.nodes))
+    return graph
 
 
 def to_npz(W: MixingMatrix) -> bytes:

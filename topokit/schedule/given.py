@@ -32,14 +32,10 @@ from topokit.kinds.rounding import detect_mixing, notes_on_rounding, notes_on_su
 from topokit.matrix import Graph, MixingMatrix
 from topokit.node_names import name_as_integer
 from topokit.readers import matrix_files
-from topokit.readers.edge_tables import (
-    ReadOptions,
-    find_edge_header,
-    is_clearly_edge_list,
-    is_long_edge_list,
-    read_table_with_comment_header,
-)
-from topokit.readers.edge_tables import is_matrix as is_matrix_table
+from topokit.readers.edge_rows import ReadOptions
+from topokit.readers.edge_tables import read_table_with_comment_header
+from topokit.readers.edges_or_matrix import has_edge_header, is_clearly_edge_list
+from topokit.readers.edges_or_matrix import is_matrix as is_matrix_table
 from topokit.readers.files import READERS, links_of_file, links_of_object
 from topokit.readers.matrix_files import Matrices, decompress_if_gzip, format_suffix, is_matrix_file, read_matrices
 from topokit.readers.objects import (
@@ -56,7 +52,8 @@ from topokit.registry import TOPOLOGIES, WeightsLike
 from topokit.schedule.model import Schedule
 from topokit.schedule.notes import without_reading_notes
 from topokit.system.own_code import is_function
-from topokit.text.files import Table, decode_text, read_bytes, read_json
+from topokit.text.cells import Table
+from topokit.text.files import decode_text, read_bytes, read_json
 from topokit.text.frames import frame_node_names, is_frame
 from topokit.text.times import RoundLength
 from topokit.version import __version__
@@ -97,7 +94,9 @@ def read_input(
     >>> read_input([[0, 1], [1, 0]]).form, read_input([[0.5, 0.5], [0.5, 0.5]]).period
     ('adjacency matrix', 1)
     """
-    reading = ReadOptions(directed, header, round_length, is_graph=as_graph or weights is not None)
+    is_own_rule = is_function(weights) or ":" in str(weights)  # as in module:function
+    is_graph = as_graph or weights is not None
+    reading = ReadOptions(directed, header, round_length, is_graph=is_graph, keeps_attributes=is_own_rule)
     result = _read_by_type(what, reading, weights, as_graph)
     if directed is False and isinstance(result, Links) and result.directed:
         raise InputError(
@@ -267,7 +266,7 @@ def is_graph_file(path: str, data: bytes, has_roles: bool = False) -> bool:
         if text.lstrip().startswith("{"):
             return False
         table = read_table_with_comment_header(text)
-        is_table = suffix in READERS or bool(find_edge_header(table)[1]) or is_long_edge_list(table)
+        is_table = suffix in READERS or has_edge_header(table)
         return has_roles or (is_table and is_clearly_edge_list(table))
     return False
 

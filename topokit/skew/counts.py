@@ -18,12 +18,13 @@ from numpy.typing import ArrayLike
 from topokit.errors import InputError, count, join_with_and, prefixing_errors, warn_user
 from topokit.matrix import FloatArray
 from topokit.node_names import NodeNames
-from topokit.skew.extras import drop_totals_and_indices
 from topokit.skew.tables import (
     RawLabelCounts,
     count_dicts_to_rows,
     counts_from_table,
     find_node_column,
+    find_unclear_classes,
+    is_total_heading,
     long_format_roles,
 )
 from topokit.system.sizes import (
@@ -32,8 +33,9 @@ from topokit.system.sizes import (
     LABEL_COUNT_NODES_LIMIT,
     PER_SAMPLE_ROWS_ADVICE,
 )
-from topokit.text.columns import HEADING_PATTERNS, are_mostly_words
-from topokit.text.files import decode_text, read_bytes, read_json, read_table
+from topokit.text.cells import read_table
+from topokit.text.columns import HEADING_PATTERNS, TOTAL_HEADING_PATTERN, are_mostly_words
+from topokit.text.files import decode_text, read_bytes, read_json
 from topokit.text.frames import csv_of_frame, is_default_index, is_frame, refuse_schedule, table_of_csv
 
 LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
@@ -146,9 +148,9 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
     what : array_like of shape (nodes, classes), DataFrame, mapping, str or Path
         Counts or shares. A mapping has the form ``{node: {label: count}}`` or ``{node: [counts]}``. A file is ``.npy``,
         ``.json``, or a text table with one row per node, with or without a header and node names. A table with the
-        header ``node,label,count`` has one row per node and class. Totals, sizes and indices are left out with a note,
-        except in a plain array or list. If a class is mistaken for such a column, begin its heading with ``class_``.
-        Beside numbered classes, any other column, such as ``seed`` or ``other``, stays a class, but gets a warning.
+        header ``node,label,count`` has one row per node and class. Totals, sizes and indices are left out by
+        their headings. If a class has such a name, begin it with ``class_``. Beside numbered classes, any other
+        column, such as ``seed`` or ``other``, is an error unless `header` gives its role.
     header : str, optional
         The roles of a text table's columns, such as ``"node,-,count,count"`` or ``"label,node,count"``.
 
@@ -182,14 +184,14 @@ def read_label_counts(what: LabelCountsLike, header: str | None = None) -> Label
     if not isinstance(what, str | os.PathLike):
         raw = _counts_from_object(what)
         if raw.classes:
-            raw = _keep_only_class_counts(raw)
+            raw = _check_rows_are_nodes(raw)
         return _validate_counts(raw)
     with prefixing_errors(os.fspath(what)), suppress(OSError):
         LABEL_COUNT_FILE_BYTES_LIMIT.check(os.path.getsize(what))
     data = read_bytes(os.fspath(what))
     with prefixing_errors(os.fspath(what)):
         if header is None:
-            raw = _keep_only_class_counts(_parse_counts_file(data))
+            raw = _check_rows_are_nodes(_parse_counts_file(data))
         else:
             text = decode_text(data)
             raw = counts_from_table(read_table(text), text.split("\n"), header)
@@ -228,7 +230,7 @@ def counts_of_csv(data: bytes, header: str | None = None) -> LabelCounts:
     with prefixing_errors("the frame as CSV"):
         raw = counts_from_table(table_of_csv(data), roles=header)
     if not header:
-        raw = _keep_only_class_counts(raw)
+        raw = _check_rows_are_nodes(raw)
     return _validate_counts(raw)
 
 
@@ -251,12 +253,13 @@ def _counts_from_object(what: Any) -> RawLabelCounts:
     names = None
     classes: list[str] = []
     if isinstance(what, Mapping):
+        what = {name: row for name, row in what.items() if not TOTAL_HEADING_PATTERN.fullmatch(str(name))}
         names = list(map(str, what))
         what = list(what.values())
     if isinstance(what, list | tuple) and what and all(isinstance(row, Mapping) for row in what):
         if names is None:
             names, what = _split_off_node_ids(what)
-        what, classes = count_dicts_to_rows(what)
+        what, classes = count_dicts_to_rows(_without_totals(what))
     refuse_schedule(what, "label counts")
     try:
         return RawLabelCounts(np.asarray(what, dtype=np.float64), names, classes=classes)
@@ -266,8 +269,19 @@ def _counts_from_object(what: Any) -> RawLabelCounts:
         ) from None
 
 
-def _keep_only_class_counts(raw: RawLabelCounts) -> RawLabelCounts:
-    """Leave out what is no node or no class, and say what was read."""
+def _without_totals(nodes: Sequence[Mapping[Any, Any]]) -> list[dict[Any, Any]]:
+    """Leave out the keys that name a total, and refuse those that may not name a class."""
+    labels = dict.fromkeys(str(label) for node in nodes for label in node)
+    classes = [label for label in labels if not is_total_heading(label)]
+    unclear = find_unclear_classes(classes)
+    if unclear:
+        raise InputError(f"{unclear[0]!r} may not be a class; remove it, or begin its name with class_")
+    totals = labels.keys() - classes
+    return [{label: number for label, number in node.items() if str(label) not in totals} for node in nodes]
+
+
+def _check_rows_are_nodes(raw: RawLabelCounts) -> RawLabelCounts:
+    """Refuse a transposed table and lists of sample indices, and say what was read."""
     _require_2d_counts(raw.counts)
     if _look_like_node_names(raw.classes) and not _look_like_node_names(raw.names or ()):
         raise InputError(
@@ -279,10 +293,7 @@ def _keep_only_class_counts(raw: RawLabelCounts) -> RawLabelCounts:
             "no number occurs twice, so the rows seem to list the indices of samples; count each node's labels, for "
             f"instance with np.bincount(labels[indices], minlength=classes), and save a table or {JSON_FORMAT_TEXT}"
         )
-    if not np.isfinite(raw.counts).all():
-        return raw  # the validation names the count
-    with np.errstate(over="ignore", invalid="ignore"):  # the sums of huge counts overflow, and then match nothing
-        counts, names, notes, classes, *_ = drop_totals_and_indices(raw)
+    counts, names, notes, classes = raw
     of_nodes = f" ({join_with_and(names, most=4)})" if names else ""
     of_classes = f" ({join_with_and(classes, most=4)})" if classes else ""
     summary = f"read {count(len(counts), 'node')}{of_nodes} and {counts.shape[1]} classes{of_classes}"

@@ -13,8 +13,9 @@ from topokit.errors import InputError, count, prefixing_errors, warn_user
 from topokit.matrix import FloatArray, IntArray
 from topokit.node_names import NodeNames, canonical_name
 from topokit.skew.counts import MIN_INDEX_LIST_LENGTH, LabelCounts, read_label_counts
+from topokit.text.cells import read_table
 from topokit.text.columns import is_index_sequence
-from topokit.text.files import decode_text, read_bytes, read_json, read_number, read_table
+from topokit.text.files import decode_text, read_bytes, read_json, read_number
 
 # The first bytes of these files.
 NPY_MAGIC = b"\x93NUMPY"

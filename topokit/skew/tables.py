@@ -1,54 +1,57 @@
-"""Find the label counts in a text table: with or without titles, a header, units and node names."""
+"""Find the label counts in a text table: with one row per node, per class, or per node and class."""
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from topokit.errors import InputError, count
+from topokit.errors import InputError, count, join_with_and
 from topokit.graphs.links import map_texts_to_equal_numbers
 from topokit.matrix import FloatArray
-from topokit.readers.table_extras import is_mean_label, is_total_label, is_units_row
 from topokit.system.sizes import LABEL_COUNT_CLASSES_LIMIT, LABEL_COUNT_NODES_LIMIT, PER_SAMPLE_ROWS_ADVICE
+from topokit.text.cells import Row, Table
 from topokit.text.columns import (
     GROUPED_DIGITS_PATTERN,
     HEADING_PATTERNS,
     IGNORED_ROLE,
     LABEL_COUNT_ROLES,
+    SUMMARY_HEADING_PATTERN,
+    TOTAL_HEADING_PATTERN,
+    ColumnTable,
     InputColumn,
     apply_header_roles,
     are_mostly_words,
-    count_header_rows,
     describe_column_roles,
-    fill_columns,
+    format_header_option,
     is_index_sequence,
     is_number_cell,
-    is_text_row,
     parse_heading,
+    read_columns,
 )
-from topokit.text.files import MISSING_VALUE_WORDS, Row, Table, read_number
+from topokit.text.files import MISSING_VALUE_WORDS, read_number
 
-WORD_HEADING_PATTERN = re.compile(r"(?i)(?!nan|null|none)[^\W\d]{3}")  # a word, unlike a missing value or a typo
-PANDAS_INDEX_HEADINGS = ("", "unnamed: 0")  # the heading of the index that pandas writes
+INDEX_HEADING_PATTERN = re.compile(r"(?i)|unnamed: \d+|([a-z]+[\W_])?(c?id|idx|index)")  # pandas writes the first two
+SIZE_HEADING_PATTERN = re.compile(
+    r"(?i)((total|local|train|test|val|data(set)?|sample|client|node|n|num|number|of)[\W_]?){0,4}"
+    r"(total|size|amount|samples|examples|images|instances|len)"
+    r"|(n|num|number)[\W_]?(of[\W_])?(train|test|val|data|classes|labels)"
+)
+COUNT_HEADINGS = {"n", "num", "number", "count"}  # these may name a size or a class
+NUMBERED_HEADING_PATTERN = re.compile(r"(\D*)[0-9]+(\.0)?")
 SHARE_SUM_TOLERANCE = 0.02  # shares may sum to 1 with this error
 
 
 class RawLabelCounts(NamedTuple):
-    """Label counts that are not validated yet, with the names of their rows and columns, and notes on reading them.
-
-    `columns` are those of the user's table, if a ``--header`` with their roles would give these counts. `doubt` says
-    why the user must remove a column or pass that header.
-    """
+    """Label counts that are not validated yet, with the names of their rows and columns, and notes on reading them."""
 
     counts: FloatArray
     names: Sequence[str] | None = None
     notes: Sequence[str] = ()
     classes: Sequence[str] = ()
-    columns: Sequence[InputColumn] = ()
-    doubt: str = ""
 
 
 def count_dicts_to_rows(nodes: Sequence[Mapping[Any, Any]]) -> tuple[list[list[Any]], list[str]]:
@@ -69,165 +72,179 @@ def find_node_column(header: Sequence[object]) -> int | None:
 
 
 def _role_of_heading(heading: str) -> str:
-    return parse_heading(heading, LABEL_COUNT_ROLES).role if heading else "node"
+    return parse_heading(heading, LABEL_COUNT_ROLES).role
+
+
+def is_total_heading(heading: str) -> bool:
+    """Return whether a heading names a total or a size, and so neither a class nor a node.
+
+    Examples
+    --------
+    >>> [is_total_heading(heading) for heading in ("Total", "num_samples", "train size", "train", "class_total")]
+    [True, True, True, False, False]
+    """
+    return bool(TOTAL_HEADING_PATTERN.fullmatch(heading) or SIZE_HEADING_PATTERN.fullmatch(heading))
+
+
+def find_unclear_classes(headings: Sequence[str]) -> list[str]:
+    """Return the headings that may not name a class: words such as "All", and any other word beside numbered classes.
+
+    Examples
+    --------
+    >>> find_unclear_classes(["class_0", "class_1", "seed", "class_other"]), find_unclear_classes(["cat", "dog", "n"])
+    (['seed'], ['n'])
+    """
+    stems = [match[1] if (match := NUMBERED_HEADING_PATTERN.fullmatch(heading)) else None for heading in headings]
+    common_stem, times = Counter(stems).most_common(1)[0] if stems else (None, 0)
+    num_numbered = times if common_stem is not None else 0
+    are_numbered = num_numbered > 1 and 2 * num_numbered >= len(headings)
+    unclear = []
+    for heading, stem in zip(headings, stems, strict=True):
+        is_summary = bool(SUMMARY_HEADING_PATTERN.fullmatch(heading)) or heading.lower() in COUNT_HEADINGS
+        is_odd = are_numbered and stem != common_stem and not heading.lower().startswith(("class", "label"))
+        if is_summary or is_odd:
+            unclear.append(heading)
+    return unclear
 
 
 def counts_from_table(table: Table, lines: Sequence[str] = (), roles: str | None = None) -> RawLabelCounts:
     """Read the label counts in a table. `lines` are the lines of its file, and `roles` is ``--header``."""
-    units = [line for line, cells in table.rows[1:] if is_units_row(cells)][:1]
-    data_rows = [(line, [cell.replace("\n", " ") for cell in cells]) for line, cells in table.rows if line not in units]
-    notes = [*table.notes, *(f"line {line} was skipped as a row of units" for line in units)]
-    header, rows = _split_header_and_rows(table._replace(rows=data_rows), notes)
-    is_transposed = roles is None and bool(header) and _role_of_heading(header[0]) == "label"
-    rows = _drop_total_rows(rows, notes, are_classes=is_transposed)
-    roles = roles or long_format_roles(header)
-    if header and all(len(cells) == len(header) + 1 for _, cells in rows):  # R writes no cell above the names
-        header = ["", *header]
-    if lines:
-        _require_full_rows(rows, len(header), lines, table.separator)
-    columns = fill_columns(list(map(InputColumn, header)), rows)
-    doubt = ""
-    if not roles:
-        columns, doubt = _assign_wide_format_roles(columns, header, is_transposed)
-    else:
-        columns = apply_header_roles(columns, roles, LABEL_COUNT_ROLES)
-        notes.append(describe_column_roles(columns))
-    line_numbers = [line for line, _ in rows]
-    raw = _counts_from_columns(columns, line_numbers, header, is_file=bool(lines))
-    is_wide_file = bool(lines) and not roles  # a frame's index may have become a column that the user does not see
-    return raw._replace(notes=notes, columns=columns if is_wide_file else (), doubt=doubt)
-
-
-def _split_header_and_rows(table: Table, notes: list[str]) -> tuple[list[str], list[Row]]:
-    """Return a table's header, which may be empty, and its rows of counts. Add notes on the skipped text."""
-    rows = table.rows
-    first = count_header_rows(table, _is_numeric_header, of_numbers=True)
-    numeric = [k for k in range(first, len(rows)) if any(map(is_number_cell, rows[k][1]))]
-    if not numeric:
+    rows = [(line, [cell.replace("\n", " ") for cell in cells]) for line, cells in table.rows]
+    data = read_columns(table._replace(rows=rows), _is_header, of_numbers=True)
+    if data.rows and data.headings[-1:] == data.rows[-1][1][:1] == ["All"]:  # the margins of a pandas table
+        rows = [(line, ["Total" if cell == "All" else cell for cell in cells]) for line, cells in rows]
+        data = read_columns(table._replace(rows=rows), _is_header, of_numbers=True)
+    if not any(is_number_cell(cell) for _, cells in data.rows for cell in cells):
         raise InputError("the file has no row of counts; expected one row per node and one column per class")
-    line = 0
-    header: list[str] = []
-    if first:
-        line, header = rows[first - 1]
-    width = max(len(cells) for _, cells in rows[first : numeric[-1] + 1])
-    if len(header) < max(2, width - 1):
-        header = []
-    elif (
-        not table.header_rows
-        and _is_numeric_header(rows, first - 1)
-        and _role_of_heading(header[0]) not in ("node", "label")
-    ):
-        notes.append(f"line {line} was read as the header, because it counts up")
-    end = numeric[-1] + 1
-    while is_text_row(rows[end - 1][1]) and len(rows[end - 1][1]) < width:  # a footer
-        end -= 1
-    # A last row without numbers may still be a node: a name without counts, or a full row with typos.
-    while end < len(rows) and (len(rows[end][1]) == width or " " not in " ".join(rows[end][1])):
-        end += 1
-    num_titles = first - 1 if header else first
-    skipped = [*rows[:num_titles], *rows[end:]]
-    notes += [f"line {line} was skipped as text: {' '.join(cells)[:40]!r}" for line, cells in skipped[:4]]
-    return header, rows[first:end]
+    if lines:
+        _require_full_rows(data.rows, len(data.headings), lines, table.separator)
+    notes = list(data.notes)
+    given_roles = roles or long_format_roles(data.headings)
+    if given_roles:
+        columns = apply_header_roles(data.columns, given_roles, LABEL_COUNT_ROLES)
+        notes.append(describe_column_roles(columns))
+    else:
+        columns = _assign_wide_format_roles(data)
+        left_out = [column.heading for column in columns if column.role == IGNORED_ROLE]
+        notes += [f"the column {heading} was left out" for heading in left_out]
+    raw = _counts_from_columns(columns, [line for line, _ in data.rows], data.headings, is_file=bool(lines))
+    return raw._replace(notes=notes)
 
 
-def _is_numeric_header(rows: list[Row], k: int) -> bool:
-    """Return whether a row contains numbers, and yet is a header."""
+def _is_header(rows: list[Row], k: int) -> bool:
+    """Return whether a row begins with a heading such as ``node``, or numbers the classes as pandas does."""
     corner, *others = rows[k][1]
-    numbers = sum(map(is_number_cell, others))
-    if not numbers:
+    below = [cells for _, cells in rows[k + 1 : k + 1 + LABEL_COUNT_NODES_LIMIT.most]]
+    if not others or not below or not any(map(is_number_cell, below[0])):  # a title may begin with any word
         return False
-    below = [cells[0] for _, cells in rows[k + 1 : k + LABEL_COUNT_NODES_LIMIT.most] if any(map(is_number_cell, cells))]
-    # Numbered classes may stand beside the headings of totals.
-    classes = [
-        cell for cell in others if not (is_total_label(cell) or (numbers > 1 and WORD_HEADING_PATTERN.match(cell)))
-    ]
     if _role_of_heading(corner) in ("node", "label"):
-        return bool(corner) or is_index_sequence(classes) or is_index_sequence(below) or are_mostly_words(below)
-    if k and len(rows[k - 1][1]) == len(rows[k][1]):  # below a header, 1, 2, 3 are a node's counts
+        return True
+    if k and len(rows[k - 1][1]) == len(rows[k][1]):  # below a header, 0, 1, 2 are a node's counts
         return False
     if is_number_cell(corner):
-        return len(classes) > 1 and is_index_sequence([corner, *classes])
-    return is_index_sequence(classes) and (len(classes) > 2 or not are_mostly_words(below))
+        return len(others) > 1 and read_number(corner) == 0 and is_index_sequence([corner, *others])
+    numbers = [cell for cell in others if is_number_cell(cell)]
+    if len(numbers) < 2 or not is_index_sequence(numbers):
+        return not corner and are_mostly_words([cells[0] for cells in below])
+    # As in a cross table, the corner is empty, or is a word above numbers.
+    return not corner or not are_mostly_words([cells[0] for cells in below])
 
 
 def long_format_roles(header: Sequence[str]) -> str | None:
-    """Return the roles of a table with one row per node and class, if the header has just these columns."""
+    """Return the roles of a table with one row per node and class, if the header has just these columns.
+
+    One of the three may have any heading, unless the first is the label, as in a table with one row per class.
+    """
     has_index = len(header) == 4 and not header[0]  # pandas numbers the rows
     start = 1 if has_index else 0
     roles = [_role_of_heading(heading) for heading in header[start:]]
-    # A header that begins with "label" belongs to a table with one row per class, unless a node and a count follow.
+    missing = set(LABEL_COUNT_ROLES) - set(roles)
+    if len(roles) == 3 and len(missing) == 1 and IGNORED_ROLE in roles and "label" in roles[1:]:
+        roles[roles.index(IGNORED_ROLE)] = missing.pop()
     if sorted(roles) != sorted(LABEL_COUNT_ROLES):
-        if len(roles) != 3 or roles.count(IGNORED_ROLE) > 1 or "label" not in roles[1:]:
-            return None
-        if header[start].casefold() in PANDAS_INDEX_HEADINGS and "count" not in roles:  # each row may be one sample
-            return None
-        missing = set(LABEL_COUNT_ROLES) - set(roles)
-        if len(missing) == 1 and IGNORED_ROLE in roles:
-            roles[roles.index(IGNORED_ROLE)] = missing.pop()
-        else:
-            roles = list(LABEL_COUNT_ROLES)
+        return None
     return ",".join([IGNORED_ROLE] * start + roles)
 
 
-def _assign_wide_format_roles(
-    columns: list[InputColumn], header: Sequence[str], is_transposed: bool
-) -> tuple[list[InputColumn], str]:
-    """Give roles to the columns of a table with one row per node, or per class if it `is_transposed`.
-
-    Also return the doubt about a column of text, if there is one; see `RawLabelCounts`.
-    """
+def _assign_wide_format_roles(data: ColumnTable) -> list[InputColumn]:
+    """Give roles to the columns of a table with one row per node, or per class if its first heading is the label."""
+    headings = data.headings
+    is_transposed = bool(headings) and _role_of_heading(headings[0]) == "label"
+    row_limit, column_limit = LABEL_COUNT_NODES_LIMIT, LABEL_COUNT_CLASSES_LIMIT
     if is_transposed:
-        row_limit, column_limit = LABEL_COUNT_CLASSES_LIMIT, LABEL_COUNT_NODES_LIMIT
-    else:
-        row_limit, column_limit = LABEL_COUNT_NODES_LIMIT, LABEL_COUNT_CLASSES_LIMIT
-    row_limit.check(len(columns[0].cells))
-    column_limit.check(len(columns) - 2)  # without a name and a total
-    has_ids = find_node_column(header[1:]) is not None and header[0].casefold() in PANDAS_INDEX_HEADINGS
-    has_index = has_ids and all(map(str.isdecimal, columns[0].cells))
-    start = 1 if has_index else 0
-    name_column = 0 if is_transposed else _find_name_column(columns, header, start)
-    text_columns = [k for k, column in enumerate(columns) if k != name_column and _has_only_words(column)]
-    roles = [IGNORED_ROLE if k < start or k in text_columns else "count" for k in range(len(columns))]
-    if name_column is not None:
-        roles[name_column] = "label" if is_transposed else "node"
-    if any(k != name_column and heading.casefold() in ("label", "class") for k, heading in enumerate(header)):
+        row_limit, column_limit = column_limit, row_limit
+    row_limit.check(len(data.rows))
+    column_limit.check(len(data.columns) - 2)  # without a name and a total
+    if any(heading.casefold() in ("label", "class") for heading in headings[1:]):
         raise InputError(
             f"the labels are in one column, but no column is known to hold their counts; {PER_SAMPLE_ROWS_ADVICE}; "
             "otherwise, name the roles node, label and count with --header"
         )
-    doubt = ""
-    if text_columns:
-        heading, _, _, cells = columns[text_columns[0]]
-        subject = heading if heading.startswith("column ") else f"the column {heading}"
-        example = next(filter(None, cells))[:40]
-        doubt = f"{subject} holds text, such as {example!r}; remove it"
-    return [column._replace(role=role) for column, role in zip(columns, roles, strict=True)], doubt
+    roles = ["count"] * len(data.columns)
+    for k, heading in enumerate(headings):
+        if is_total_heading(heading) or INDEX_HEADING_PATTERN.fullmatch(heading):
+            roles[k] = IGNORED_ROLE
+    name_column = 0 if is_transposed else _find_name_column(data)
+    if name_column is not None:
+        roles[name_column] = "label" if is_transposed else "node"
+    columns = [column._replace(role=role) for column, role in zip(data.columns, roles, strict=True)]
+    _require_clear_count_columns(columns, data, are_classes=not is_transposed)
+    return columns
 
 
-def _find_name_column(columns: list[InputColumn], header: Sequence[str], start: int) -> int | None:
-    """Return the column that has a heading such as ``node``, or else the first column of distinct words, or None."""
-    if header and _role_of_heading(header[start]) == "node":
-        return start
-    distinct = [k for k, column in enumerate(columns) if len(set(column.cells)) == len(column.cells)]
-    if are_mostly_words(columns[start].cells):
-        if start in distinct:
-            return start
-        # Words that repeat may be a setting of the experiment, such as its topology.
-        with_node_heading = [k for k in distinct if _role_of_heading(columns[k].heading) == "node"]
-        if with_node_heading:
-            return with_node_heading[0]
-        if len(set(columns[start].cells)) > 1:
-            return start
-    if len(header) - 1 in distinct and _role_of_heading(header[-1]) == "node":
-        return len(header) - 1
-    return next((k for k in distinct if _has_only_words(columns[k])), None)
+def _find_name_column(data: ColumnTable) -> int | None:
+    """Return the column with a heading such as ``node`` or ``id``, or else the first one that has names."""
+    headings = data.headings
+    for pattern in (HEADING_PATTERNS["node"], INDEX_HEADING_PATTERN):
+        for k, heading in enumerate(headings):
+            if pattern.fullmatch(heading):
+                return k
+    is_cross_table = len(headings) > 2 and not is_number_cell(headings[0]) and is_index_sequence(headings[1:3])
+    if is_cross_table and not is_total_heading(headings[0]):
+        return 0
+    for k, column in enumerate(data.columns):
+        # Words that are the same in all rows are a setting of the experiment, such as its topology.
+        if are_mostly_words(column.cells) and len(set(column.cells)) > 1:
+            return k
+    return None
+
+
+def _require_clear_count_columns(columns: list[InputColumn], data: ColumnTable, *, are_classes: bool) -> None:
+    """Refuse the columns and rows that may hold something else than counts, and offer both readings."""
+    roles = [column.role for column in columns]
+    counts = [column for column in columns if column.role == "count"]
+    option = format_header_option(roles)
+    if "node" not in roles and are_classes and len(data.rows) > 2 and is_index_sequence(columns[0].cells):
+        raise InputError(
+            f"the first column may number the nodes; if so, pass {format_header_option(['node', *roles[1:]])}, and if "
+            f"it is a class, pass {option}"
+        )
+    names = next((column.cells for column in columns if column.role in ("node", "label")), [""])
+    if SUMMARY_HEADING_PATTERN.fullmatch(names[-1]):
+        raise InputError(
+            f"line {data.rows[-1][0]}: {names[-1]} may be a total; remove it, or to keep it, pass {option}"
+        )
+    texts = [column.heading for column in counts if _has_only_words(column)]
+    unclear = []
+    if data.headings:
+        unclear = find_unclear_classes([column.heading for column in counts if column.heading not in texts])
+    if not (unclear or texts):
+        return
+    ignoring = format_header_option(
+        [IGNORED_ROLE if each.heading in unclear + texts else each.role for each in columns]
+    )
+    if texts:
+        ignored = join_with_and([repr(heading) for heading in (*texts, *unclear)], most=4)
+        raise InputError(f"{texts[0]!r} holds text; to ignore {ignored}, pass {ignoring}")
+    raise InputError(
+        f"{join_with_and(map(repr, unclear), most=4)} may not be a {'class' if are_classes else 'node'}; to ignore it, "
+        f"pass {ignoring}, and to keep it, pass {option}"
+    )
 
 
 def _has_only_words(column: InputColumn) -> bool:
-    return not any(map(is_number_cell, column.cells)) and not {*map(str.casefold, column.cells)} <= {
-        "",
-        *MISSING_VALUE_WORDS,
-    }
+    words = {cell.casefold() for cell in column.cells} - {"", *MISSING_VALUE_WORDS}
+    return bool(words) and not any(map(is_number_cell, words))
 
 
 def _counts_from_columns(
@@ -250,6 +267,8 @@ def _counts_from_columns(
     for k, (node, label) in enumerate(zip(cells["node"], cells["label"], strict=True)):
         if counts.shape[1] != 1 or not (node and label and cells["count"][k]):
             raise InputError(f"line {lines[k]}: expected a node, a label and one count")
+        if is_total_heading(label):
+            continue
         if label in nodes.setdefault(node, {}):
             raise InputError(
                 f"line {lines[k]}: node {node} already has a count for the label {label}; {PER_SAMPLE_ROWS_ADVICE}"
@@ -273,21 +292,6 @@ def _require_full_rows(rows: list[Row], columns: int, lines: Sequence[str], sepa
                 f"line {line} has {count(length, 'cell')}, but {other} has {width}; expected one count per class, "
                 "with 0 for a class that a node lacks"
             )
-
-
-def _drop_total_rows(rows: list[Row], notes: list[str], *, are_classes: bool) -> list[Row]:
-    """Drop the last rows if they begin with a word such as "Total". They need not be complete, or hold numbers."""
-    end = len(rows)
-    while end > 1:
-        _, cells = rows[end - 1]
-        name = next(filter(None, cells))
-        if not is_total_label(name):
-            break
-        if are_classes and is_mean_label(name):  # its values tell whether it is a class
-            break
-        end -= 1
-    notes += [f"line {line} was skipped as a total" for line, _ in rows[end:]]
-    return rows[:end]
 
 
 def _require_nonnegative_numbers(rows: list[Row], values: Mapping[str, Any]) -> None:

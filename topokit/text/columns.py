@@ -1,14 +1,18 @@
-"""Find the header of any table, and give each column one role, by its heading or by ``--header``."""
+"""Find the header of a table, and give its columns their roles. Edges, links, loss rates and label counts share this.
+
+The rules are stated in docs/own-topology.md. A role comes from a heading or from ``--header``, and never from values.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Sequence
 from itertools import zip_longest
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from topokit.errors import InputError, count, describe_choices
-from topokit.text.files import Row, Table, read_number
+from topokit.text.cells import Row, Table
+from topokit.text.files import MISSING_VALUE_WORDS, read_number
 
 
 def _compile_heading_pattern(words: str, qualifiers: str = "id|name|index|number|no") -> re.Pattern[str]:
@@ -26,6 +30,7 @@ HEADING_PATTERNS = {  # any other role has only its own name as a heading
     "date": _compile_heading_pattern("date|day", "start|utc"),
     "time": _compile_heading_pattern("t|times?|epoch|start|begin|onset", "date|stamp|utc|round|step"),
     "end": _compile_heading_pattern("end|stop|terminus", "t|time|date|stamp|utc|round|step"),
+    "duration": _compile_heading_pattern("duration", "in|(milli)?seconds|minutes|hours|days"),
     "weight": re.compile("(?i)weight|value"),
     "state": re.compile("(?i)state|status|event"),
     "bandwidth": _compile_heading_pattern(
@@ -36,12 +41,14 @@ HEADING_PATTERNS = {  # any other role has only its own name as a heading
     "success": re.compile("(?i)success(ful)?|ok|connected|reachable"),
     "loss": _compile_heading_pattern("loss(es)?|lost|failures?", SHARE_QUALIFIERS),
     "delivery": _compile_heading_pattern("delivery|pdr|prr", SHARE_QUALIFIERS),
-    "node": _compile_heading_pattern(
-        "unnamed: 0|id|name|index|(node|client|worker|rank|site|host|machine|party|user|device)s?"
-    ),
+    "node": _compile_heading_pattern("id|name|index|(node|client|worker|rank|site|host|machine|party|user|device)s?"),
     "label": _compile_heading_pattern("(label|classe?|category|target)s?"),
     "count": re.compile("(?i)counts?|n|size|samples|n(um)?[ _]samples|share|proportion"),
 }
+# These name the source and the target only together.
+ENDPOINT_HEADING_PAIRS = [("host", "peer"), ("node1", "node2"), ("u", "v"), ("i", "j")]
+TOTAL_HEADING_PATTERN = re.compile(r"(?i)(grand |row |col(umn)? )?(totals?|sums?)([ _]samples)?\W*")
+SUMMARY_HEADING_PATTERN = re.compile(r"(?i)(all|overall|mean|average|avg)\W*")  # these may also name a class or a node
 IGNORED_ROLE = "-"
 RATE_ROLES = ("delivery", "loss")
 EDGE_ROLES = (
@@ -59,6 +66,7 @@ EDGE_ROLES = (
     *RATE_ROLES,
 )
 LINK_ROLES = ("source", "target", "bandwidth", "rtt", "latency", "success")
+MEASUREMENT_ROLES = ("bandwidth", "latency", "rtt")  # rtt is the round-trip time
 LOSS_TABLE_ROLES = ("source", "target", *RATE_ROLES)
 LABEL_COUNT_ROLES = ("node", "label", "count")
 BANDWIDTH_UNIT_REGEX = r"[kmgt]?i?(b|bits?|bytes?)(/s|/sec|ps)|[kmgt]?bit"
@@ -73,12 +81,18 @@ GROUPED_DIGITS_PATTERN = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[
 PERCENT_PATTERN = re.compile(r"(?i)%|percent|pct")
 # The unit of a share, as in "loss (0-1)".
 SHARE_UNIT_PATTERN = re.compile(rf"(?i)({SHARE_QUALIFIERS}|fraction|share|proportion|pdr|prr|plr|per|p|to|[\W01])*")
+LINK_EVENT_WORDS = {"up": True, "down": False, "connect": True, "disconnect": False}
+ON_OFF_WORDS = LINK_EVENT_WORDS | dict.fromkeys(("true", "t", "yes", "y", "on", "x"), True)
+ON_OFF_WORDS |= dict.fromkeys(("false", "f", "no", "n", "off", "failed", "", "inf", *MISSING_VALUE_WORDS), False)
+NO_LINK_WORDS = {"false", "down", "failed"}  # a column without a role must not have these
 MAX_TITLE_ROWS = 4  # the most rows above a header
 # How to pass the capacities or delays on a graph's edges. A graph's file does not say which units they have.
 LINKS_TABLE_ADVICE = (
     "save them as a CSV table with units in its headings, such as source,target,bandwidth_mbps,latency_ms, and pass "
     "that with --links"
 )
+
+HeaderTest: TypeAlias = Callable[[list[Row], int], object]  # whether row k has the headings that a table needs
 
 
 class InputColumn(NamedTuple):
@@ -88,6 +102,16 @@ class InputColumn(NamedTuple):
     role: str = IGNORED_ROLE
     unit: str = ""
     cells: Sequence[str] = ()
+
+
+class ColumnTable(NamedTuple):
+    """The data of a table by row and by column. The columns have headings, but no roles yet."""
+
+    rows: list[Row]
+    columns: list[InputColumn]
+    headings: list[str]  # as the file has them; empty if it has no header
+    header_line: int
+    notes: list[str]
 
 
 def parse_heading(heading: str, roles: Collection[str]) -> InputColumn:
@@ -122,6 +146,7 @@ def split_name_and_unit(heading: str) -> tuple[str, str]:
 def assign_roles_by_heading(headings: Sequence[str], roles: Collection[str]) -> list[InputColumn]:
     """Give each role to one column: the first of those with the plainest heading. One column of rates is enough."""
     columns = [parse_heading(heading, roles) for heading in headings]
+    columns = [InputColumn(column.heading) if is_no_share(column) else column for column in columns]
     best: dict[str, InputColumn] = {}
     for column in sorted(columns, key=_heading_sort_key):
         best.setdefault("rates" if column.role in RATE_ROLES else column.role, column)
@@ -130,16 +155,25 @@ def assign_roles_by_heading(headings: Sequence[str], roles: Collection[str]) -> 
     return [column if id(column) in chosen_ids else InputColumn(column.heading) for column in columns]
 
 
-def _heading_sort_key(column: InputColumn) -> tuple[bool, bool, int]:
-    """Sort shares before other units, delivery before loss, and plain headings before vague ones."""
-    return has_non_share_unit(column), column.role == "loss", _heading_vagueness(column)
+def _heading_sort_key(column: InputColumn) -> tuple[bool, int]:
+    """Sort delivery before loss, and plain headings before vague ones."""
+    return column.role == "loss", _heading_vagueness(column)
 
 
-def has_non_share_unit(column: InputColumn) -> bool:
+def is_no_share(column: InputColumn) -> bool:
     """Return whether a column is named like a rate, but has a unit such as dB or ms."""
     return column.role in RATE_ROLES and not (
         PERCENT_PATTERN.search(column.unit) or SHARE_UNIT_PATTERN.fullmatch(column.unit)
     )
+
+
+def assign_roles(columns: Sequence[InputColumn], roles: Collection[str]) -> list[InputColumn]:
+    """Like `assign_roles_by_heading`, for columns that have their cells."""
+    named = assign_roles_by_heading([column.heading for column in columns], roles)
+    return [
+        new._replace(cells=column.cells, unit=new.unit or _time_unit_in_words(new.role, new.heading))
+        for new, column in zip(named, columns, strict=True)
+    ]
 
 
 def _heading_vagueness(column: InputColumn) -> int:
@@ -184,14 +218,16 @@ def apply_header_roles(file_columns: Sequence[InputColumn], header: str, roles: 
 
 def _unit_from_heading(role: str, heading: str) -> str:
     """Return the unit in the heading of a column to which the user has given a role."""
-    if role in ("time", "end", "duration"):
-        match = TIME_UNIT_WORD_PATTERN.search(heading)
-        if match:
-            return match[0]
     _, unit = split_name_and_unit(heading)
     if role in LINK_ROLES and unit.lower() == "min":  # rtt_min is a minimum
         return ""
-    return unit
+    return _time_unit_in_words(role, heading) or unit
+
+
+def _time_unit_in_words(role: str, heading: str) -> str:
+    """Return the unit in a heading such as "duration_minutes"."""
+    match = TIME_UNIT_WORD_PATTERN.search(heading)
+    return match[0] if match and role in ("time", "end", "duration") else ""
 
 
 def table_kind_from_header(header: str) -> str:
@@ -201,7 +237,7 @@ def table_kind_from_header(header: str) -> str:
     } - {IGNORED_ROLE}
     if roles and roles <= set(LABEL_COUNT_ROLES):
         return "label_counts"
-    if roles <= set(LINK_ROLES) and roles & {"bandwidth", "rtt", "latency"}:
+    if roles <= set(LINK_ROLES) and not roles.isdisjoint(MEASUREMENT_ROLES):
         return "links"
     return "edges"
 
@@ -211,44 +247,117 @@ def header_has_rate_role(header: str | None) -> bool:
     return any(parse_heading(word.strip(), RATE_ROLES).role != IGNORED_ROLE for word in (header or "").split(","))
 
 
-def count_header_rows(table: Table, is_header: Callable[[list[Row], int], object], *, of_numbers: bool = False) -> int:
-    """Count the rows above a table's data. The last of them is the header, and the others are titles.
+def read_columns(table: Table, is_header: HeaderTest, *, of_numbers: bool = False) -> ColumnTable:
+    r"""Split a table into its titles, its header, its data and its totals; see `find_header`.
 
-    The header is the first row k for which ``is_header(rows, k)`` holds, or else the last row of text at the top. In a
-    table `of_numbers`, the search ends at the first row of numbers, because later rows may look like a header too.
+    Examples
+    --------
+    >>> from topokit.text.cells import read_table
+    >>> table = read_columns(read_table("My lab\nparent,child\na,b\nb,c"), lambda rows, k: False)
+    >>> table.headings, table.columns[0].cells, table.notes
+    (['parent', 'child'], ('a', 'b'), ['line 1 was skipped as a title'])
     """
-    if table.header_rows is not None:
-        return table.header_rows
+    titles, header, rows = find_header(table, is_header, of_numbers=of_numbers)
+    notes = [*table.notes, *describe_titles(titles)]
+    while len(rows) > 1 and _is_totals_row(rows[-1], rows[:-1]):
+        notes.append(f"line {rows[-1][0]} was skipped as a total")
+        rows = rows[:-1]
+    header_line, headings = header or (0, [])
+    if of_numbers and headings and all(len(cells) == len(headings) + 1 for _, cells in rows):
+        headings = ["", *headings]  # R writes no cell above the names of the rows
+    columns = fill_columns(list(map(InputColumn, headings)), rows)
+    return ColumnTable(rows, columns, headings, header_line, notes)
+
+
+def find_header(
+    table: Table, is_header: HeaderTest, *, of_numbers: bool = False
+) -> tuple[list[Row], Row | None, list[Row]]:
+    """Return the titles of a table, its header if it has one, and the rows below.
+
+    The header is the first row k with the required headings, which ``is_header(rows, k)`` tests. Without one, it is a
+    row of text above the data that has a cell for each column. In a table `of_numbers`, a row of words is text. In
+    other tables, whose data are words too, its words must occur nowhere else.
+    """
     rows = table.rows
-    if of_numbers:
-        first_data_row = _first_row_of_numbers(rows)
-        last_candidate = first_data_row
-    else:
-        first_data_row = _first_data_row(rows)
-        last_candidate = MAX_TITLE_ROWS
+    if table.header_rows is not None:
+        header = rows[0] if table.header_rows and rows else None
+        return [], header, rows[table.header_rows :]
+    num_text_rows = _count_rows_above_numbers(rows) if of_numbers else _count_rows_of_new_words(rows)
+    last_candidate = num_text_rows if of_numbers else MAX_TITLE_ROWS
     for k in range(min(last_candidate + 1, len(rows))):
         if is_header(rows, k):
-            return k + 1
-    return first_data_row
+            return rows[:k], rows[k], rows[k + 1 :]
+    width = len(rows[num_text_rows][1]) if num_text_rows < len(rows) else 0
+    candidates = range(num_text_rows)
+    if of_numbers and table.separator == " ":  # a title may have as many words as the header below it
+        candidates = candidates[-1:]
+    for k in candidates:
+        size = len(rows[k][1])
+        lacks_corner = of_numbers and size == width - 1 and k == num_text_rows - 1
+        # Spaces split a title into any number of cells. Other separators allow empty cells at the end of a row.
+        has_empty_ends = size > width and table.separator != " "
+        if size > 1 and (size == width or lacks_corner or has_empty_ends):
+            return rows[:k], rows[k], rows[k + 1 :]
+    return rows[:num_text_rows], None, rows[num_text_rows:]
 
 
-def _first_data_row(rows: list[Row]) -> int:
-    """Return the first row that has a number, or a word that a later row repeats."""
-    for k, (_, cells) in enumerate(rows[: MAX_TITLE_ROWS + 2]):
+def _count_rows_of_new_words(rows: list[Row]) -> int:
+    """Count the first rows that have neither a number nor a word of a later row. The last row is always data."""
+    candidates = rows[:-1][: MAX_TITLE_ROWS + 1]
+    for k, (_, cells) in enumerate(candidates):
         words = set(cells) - {""}
-        is_data = any(map(NUMERIC_CELL_PATTERN.fullmatch, words)) or not all(
-            words.isdisjoint(row) for _, row in rows[k + 1 :]
-        )
-        is_numbering = k == 0 and len(cells) > 3 and cells[0] == "0" and is_index_sequence(cells)  # as pandas writes it
-        if is_data and not is_numbering:
+        if any(map(NUMERIC_CELL_PATTERN.fullmatch, words)):
             return k
-    return 0
+        if not all(words.isdisjoint(later) for _, later in rows[k + 1 :]):
+            return k
+    return len(candidates)
 
 
-def _first_row_of_numbers(rows: list[Row]) -> int:
-    """Return the first row that is not text. If columns of text prevail in all rows, the first that has a number."""
-    numeric = [k for k, (_, cells) in enumerate(rows) if any(map(is_number_cell, cells))]
-    return next((k for k in numeric if not is_text_row(rows[k][1])), min(numeric, default=len(rows)))
+def _count_rows_above_numbers(rows: list[Row]) -> int:
+    """Count the rows of text above the numbers. If words prevail in all rows, the first number ends the text."""
+    first_with_number = len(rows)
+    for k, (_, cells) in enumerate(rows):
+        if any(map(is_number_cell, cells)):
+            if is_number_cell(cells[0]) or not are_mostly_words(cells[1:]):
+                return k
+            first_with_number = min(first_with_number, k)
+    return first_with_number
+
+
+def describe_titles(titles: Sequence[Row]) -> list[str]:
+    """Return a note for each of the first rows that were skipped above a table."""
+    return [f"line {line} was skipped as a title" for line, _ in titles[:MAX_TITLE_ROWS]]
+
+
+def _is_totals_row(row: Row, others: Sequence[Row]) -> bool:
+    """Return whether a row begins with a word such as "Total", which names no node of another row."""
+    name = next(filter(None, row[1]))
+    return bool(TOTAL_HEADING_PATTERN.fullmatch(name)) and all(name not in cells for _, cells in others)
+
+
+def require_headings_for_all_cells(table: ColumnTable) -> None:
+    """Refuse a row that is longer than the header, as it is if a number has a decimal comma without quotes."""
+    width = len(table.headings)
+    if 0 < width < len(table.columns):
+        line, cells = next(row for row in table.rows if len(row[1]) > width)
+        raise InputError(
+            f"line {line} has {len(cells)} cells, but the header has {width}; correct it, or name the role of each "
+            "column in --header"
+        )
+
+
+def refuse_totals_in_matrix(names: Sequence[str]) -> None:
+    """Refuse a matrix whose last row and column have a heading such as "Total" or "All"."""
+    if TOTAL_HEADING_PATTERN.fullmatch(names[-1]) or SUMMARY_HEADING_PATTERN.fullmatch(names[-1]):
+        raise InputError(f"the row and the column {names[-1]} hold totals; remove them, or rename that node")
+
+
+def parse_on_off(cell: str) -> bool | None:
+    """Return whether a cell such as 1, False or "down" says that a link exists, or None if it says neither."""
+    number = read_number(cell)
+    if number is None or number < 0:
+        return ON_OFF_WORDS.get(cell.lower())
+    return number != 0
 
 
 def is_number_cell(cell: str) -> bool:
@@ -260,11 +369,6 @@ def are_mostly_words(cells: Sequence[str]) -> bool:
     """Return whether most cells are words."""
     words = [cell for cell in cells if cell and not is_number_cell(cell)]
     return 2 * len(words) > len(cells)
-
-
-def is_text_row(cells: Sequence[str]) -> bool:
-    """Return whether a row that contains a number is a title or a footer, and not a row of numbers with a typo."""
-    return not is_number_cell(cells[0]) and are_mostly_words(cells[1:])
 
 
 def is_index_sequence(cells: Sequence[str]) -> bool:
@@ -309,3 +413,21 @@ def format_header_option(roles: Sequence[str], one_way: bool = False) -> str:
     if value.startswith("-"):
         return f"--header={value}"
     return f"--header {value}"
+
+
+def format_header_with_role(columns: Sequence[InputColumn], column: InputColumn, role: str) -> str:
+    """Write the option that gives one of the columns another role, and keeps the roles of the others.
+
+    Examples
+    --------
+    >>> columns = assign_roles_by_heading(["from", "to", "km", "alive"], EDGE_ROLES)
+    >>> format_header_with_role(columns, columns[3], "connected")
+    '--header source,target,-,connected'
+    """
+    roles = [role if each is column else each.role for each in columns]
+    return format_header_option(roles, has_sender_heading(columns))
+
+
+def has_sender_heading(columns: Sequence[InputColumn]) -> bool:
+    """Return whether the source is called the sender, which makes the links one-way."""
+    return any(column.role == "source" and "sender" in column.heading.lower() for column in columns)

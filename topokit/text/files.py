@@ -1,8 +1,7 @@
-"""Read text files and tables in common encodings and formats, and write files atomically."""
+"""Read text files in common encodings and formats, and write files atomically."""
 
 from __future__ import annotations
 
-import csv
 import json
 import os
 import re
@@ -10,50 +9,22 @@ import stat
 import time
 import unicodedata
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from fractions import Fraction
-from itertools import pairwise, takewhile
 from math import isfinite
 from pathlib import Path
 from secrets import token_hex
-from typing import Any, BinaryIO, NamedTuple, TypeAlias
+from typing import Any, BinaryIO
 
 from topokit.errors import InputError
 
-ATTRIBUTE_DICT_PATTERN = re.compile(r"\{[^{}\n]*\}")  # attributes of an edge, as networkx writes them
-ESCAPED_FORMULA_PATTERN = re.compile(r"""(?<![^,;\t])"'(?=\s*[-+=@](?:[^"]|""))""")  # the start of the cell "'=1+1"
-TRAILING_COMMENT_PATTERN = re.compile(r"\s+#\s.*$")
 # Matches "0,5", but not "1,000".
 DECIMAL_COMMA_PATTERN = re.compile(r"[-+]?(?![1-9][0-9]{0,2},[0-9]{3}$)[0-9]*,[0-9]+(?:[eE][-+]?[0-9]+)?")
-GRID_NODE_PATTERN = re.compile(r"-?[0-9]+(?:,-?[0-9]+)+")  # the name of a node in a grid, such as 0,1
-NAME_WITH_COMMAS_PATTERN = re.compile(r'[^\s,;|"]+(?:,[^\s,;|"]+)+')  # any name with commas, such as rack1,gpu0
-TUPLE_REGEX = r'\((?=[^)\n]*,)(?:[^()"\n]|\([^()"\n]*\))*\)'  # such as (0, 1) or ((0, 1), 2)
-# An edge of a grid, after any time.
-TUPLE_EDGE_PATTERN = re.compile(rf"(?m)^ *(?:[0-9.]+[,;|\s] *)?{TUPLE_REGEX}[,;|\t ]+{TUPLE_REGEX}")
-QUOTED_CELL_PATTERN = re.compile(r'"[^"\n]*"')
-TUPLE_CELL_PATTERN = re.compile(
-    rf"{ATTRIBUTE_DICT_PATTERN.pattern}|{QUOTED_CELL_PATTERN.pattern}|({TUPLE_REGEX})(?: +(?=[,;|\t]))?"
-)
 FRACTION_PATTERN = re.compile(r"[-+]?[0-9]+/[0-9]+")
-MARKDOWN_RULE_PATTERN = re.compile(r" *\|?(?: *:?-{3,}:? *\|)+(?: *:?-{3,}:?)? *")  # the line below a header
-MARKDOWN_MARKUP_PATTERN = re.compile(r"^ *\||\*\*|`")  # the left border of a table, bold and code
 # Cells without a value, in lower case.
 MISSING_VALUE_WORDS = {"n/a", "na", "#n/a", "<na>", "nan", "null", "none", "-", "--", "?"}
-SEPARATOR_SAMPLE_LINES = 5000  # the lines that decide on the separator
-MAX_COORDINATES = 3  # in the name of a grid's node
 MOVE_RETRIES = 20 if os.name == "nt" else 0  # Windows refuses to rename a file while a reader has it or its target open
-
-Row: TypeAlias = "tuple[int, list[str]]"  # the line number where the row begins, and the row's cells
-
-
-class Table(NamedTuple):
-    """A parsed text table: its rows (without trailing empty cells), its separator, and notes on skipped lines."""
-
-    rows: list[Row]
-    separator: str
-    notes: list[str]
-    header_rows: int | None = None  # known only for Python objects: 1 for a frame, and 0 for a list
 
 
 def read_bytes(path: str | Path) -> bytes:
@@ -147,190 +118,6 @@ def read_number(text: str) -> Fraction | float | None:
         if isfinite(number):
             return number
     return None
-
-
-def read_table(text: str) -> Table:
-    r"""Read a table. The separator is the most frequent of comma, semicolon, tab and ``|``, or else a space.
-
-    Empty rows and comments are skipped. A comment is a line that begins with ``#``, or the text after a ``#`` that is
-    surrounded by spaces. A Markdown table is read without its borders and code fences. In two columns of names
-    such as ``(0, 1)`` or ``0,1``, the names stay whole. A matrix may have both tabs and spaces between its numbers.
-    A quoted cell loses the apostrophe that keeps a spreadsheet from running it as a formula.
-
-    Examples
-    --------
-    >>> read_table("# hosts\na;b;;\n;;;\n\"c;d\";e").rows
-    [(2, ['a', 'b']), (4, ['c;d', 'e'])]
-    >>> read_table("(0, 1) (0, 2)").rows, read_table("0,1 0,2").rows
-    ([(1, ['(0, 1)', '(0, 2)'])], [(1, ['0,1', '0,2'])])
-    """
-    if "(" in text and TUPLE_EDGE_PATTERN.search(text):
-        text = TUPLE_CELL_PATTERN.sub(_quote_tuple, text)
-    lines = text.split("\n")
-    has_comments = "#" in text or "```" in text
-    content = list(map(_strip_comment, lines) if has_comments else lines)
-    is_markdown = "---" in text and any(map(MARKDOWN_RULE_PATTERN.fullmatch, content))
-    if is_markdown:
-        content = [
-            "" if MARKDOWN_RULE_PATTERN.fullmatch(line) else MARKDOWN_MARKUP_PATTERN.sub("", line) for line in content
-        ]
-        separator = "|"
-    else:
-        separator = _detect_separator(content[:SEPARATOR_SAMPLE_LINES])
-    if separator == "\t" and " " in text and _mixes_tabs_and_spaces(content[:SEPARATOR_SAMPLE_LINES]):
-        content = [line.replace("\t", " ") for line in content]
-        separator = " "
-    if content[0].lower() == f"sep={separator}":  # Excel declares the separator in a first line such as "sep=;"
-        content[0] = ""
-    if "\"'" in text:
-        content = [ESCAPED_FORMULA_PATTERN.sub('"', line) for line in content]
-    rows = split_rows(content, separator)
-    notes = _notes_on_comments(lines, separator) if has_comments else []
-    return Table(rows, separator, notes)
-
-
-def _quote_tuple(match: re.Match[str]) -> str:
-    """Put a tuple in quotes, and leave attributes and quoted cells as they are."""
-    return f'"{match[1]}"' if match[1] else match[0]
-
-
-def _strip_comment(line: str) -> str:
-    if line.lstrip().startswith(("#", "```")):
-        return ""
-    if '"' in line or "#" not in line:
-        return line
-    return TRAILING_COMMENT_PATTERN.sub("", line)
-
-
-def split_rows(lines: list[str], separator: str) -> list[Row]:
-    """Split the lines into cells. Empty rows, and the empty cells at the end of a row, are dropped."""
-    reader = csv.reader((line + "\n" for line in lines), delimiter=separator, skipinitialspace=True, strict=True)
-    rows = []
-    begin = 1  # the line on which the next row begins; a quoted cell may span lines
-    try:
-        for row in reader:
-            cells = list(map(str.strip, row))
-            while cells and not cells[-1]:
-                cells.pop()
-            if cells:
-                rows.append((begin, cells))
-            begin = reader.line_num + 1
-    except csv.Error as error:
-        raise InputError(f"line {begin}: the file is not CSV: {error}") from None
-    return rows
-
-
-def _notes_on_comments(lines: list[str], separator: str) -> list[str]:
-    """Return notes on the first comments that could be rows whose first cell begins with ``#``."""
-    comments = [k for k, line in enumerate(lines) if line.lstrip().startswith("#")]
-    possible_rows = [k for k in comments if separator in lines[k].strip() and not lines[k].lstrip().startswith("# ")]
-    return [
-        (
-            f"line {k + 1} begins with # and was skipped as a comment: {lines[k].strip()[:60]!r}; if it begins with a "
-            "name, put the name in quotes"
-        )
-        for k in possible_rows[:3]
-    ]
-
-
-def _detect_separator(lines: list[str]) -> str:
-    unquoted = QUOTED_CELL_PATTERN.sub("", ATTRIBUTE_DICT_PATTERN.sub("", "\n".join(lines)))
-    nonempty = [line.strip() for line in lines if line.strip()]
-    between_names = _detect_separator_between_comma_names(nonempty)
-    if between_names:
-        return between_names
-    if 2 * sum(";" in line or "\t" in line for line in nonempty) > len(nonempty):
-        unquoted = re.sub("(?<=[0-9]),(?=[0-9])", "", unquoted)  # decimal commas may outnumber the separators
-    separator = max(",;\t|", key=unquoted.count)
-    return separator if separator in unquoted else " "
-
-
-def _mixes_tabs_and_spaces(lines: list[str]) -> bool:
-    """Return whether the lines end in a square matrix, or a stack of them, that tabs alone do not split."""
-    lines = [line.strip() for line in lines if line.strip()]
-    width = len(lines[-1].split()) if lines else 0
-    if width < 2:
-        return False
-    body = list(takewhile(lambda line: _is_row_of_numbers(line.split(), width), reversed(lines)))
-    has_row_names = len(body) == width - 1
-    if not body or not (has_row_names or len(body) % width == 0):
-        return False
-    rows = [[cell.split() for cell in line.split("\t") if cell.strip()] for line in body]
-    do_tabs_split_rows = all(len(row) == width for row in rows)
-    names = [line.split()[0] for line in reversed(body)]
-    header = lines[-len(body) - 1] if len(lines) > len(body) else ""
-    if header.split()[-len(names) :] == names:  # so no name has a space
-        headings = [cell.strip() for cell in header.split("\t")]
-        return not do_tabs_split_rows or headings[-len(names) :] != names
-    return not do_tabs_split_rows and not all(map(_may_have_names_with_spaces, rows))
-
-
-def _is_row_of_numbers(words: list[str], width: int) -> bool:
-    """Return whether there are `width` words, of which only the first may be a name."""
-    values = (word for word in words[1:] if word.lower() not in MISSING_VALUE_WORDS)
-    return len(words) == width and all(read_number(word) is not None for word in values)
-
-
-def _may_have_names_with_spaces(cells: list[list[str]]) -> bool:
-    """Return whether the words of a row's cells begin with a name such as ``client 1``, or two such as ``0 1``."""
-    if len(cells) < 2 or any(len(words) > 1 for words in cells[2:]):
-        return False
-    first, second = cells[:2]
-    if read_number(first[0]) is None:
-        return len(second) == 1
-    are_integers = all(word.lstrip("-").isdecimal() for word in first + second)
-    return are_integers and len(first) == len(second) <= MAX_COORDINATES
-
-
-def _detect_separator_between_comma_names(lines: list[str]) -> str | None:
-    """Return the separator of two columns whose names contain commas, if the lines have such columns."""
-    has_header = len(lines) > 1 and "," not in lines[0]
-    body = lines[1:] if has_header else lines
-    if not any("," in line for line in body):
-        return None
-    for separator in " \t;|":
-        if separator not in lines[0]:  # a header has it too
-            continue
-        rows = ([cell.strip() for cell in line.split(separator) if cell] for line in body)
-        columns = zip(*rows, strict=False)
-        if any(_are_names_with_commas(one, other) for one, other in pairwise(columns)):
-            return separator
-    return None
-
-
-def _are_names_with_commas(one: Sequence[str], other: Sequence[str]) -> bool:
-    """Tell two columns of names from the halves of rows such as ``oslo,new york,5``, which share no name."""
-    cells = (*one, *other)
-    if all(map(GRID_NODE_PATTERN.fullmatch, cells)) and len({cell.count(",") for cell in cells}) == 1:
-        return True
-    return any(map(NAME_WITH_COMMAS_PATTERN.fullmatch, set(one).intersection(other)))
-
-
-def match_rows_to_column_names(rows: list[Row], first: int = 0) -> list[Row]:
-    r"""Detect a matrix with row and column names whose header is ``rows[first]``, and return its data rows.
-
-    Return an empty list if there is no such matrix.
-
-    The rows are sorted in the order of the column names.
-
-    Examples
-    --------
-    >>> match_rows_to_column_names(read_table("ms,a,b\nb,7,0\nA,0,7").rows)
-    [(3, ['a', '0', '7']), (2, ['b', '7', '0'])]
-    """
-    corner, *names = rows[first][1]
-    below = rows[first + 1 : first + 1 + len(names)]
-    rows_by_name = {cells[0].casefold(): (line, cells) for line, cells in below}
-    if sorted(rows_by_name) != sorted(map(str.casefold, names)):
-        return []
-    min_names = 2 if corner else 1  # "a,b" above "b,c" is a list of edges
-    if len(names) < min_names or corner[:1].isdigit():
-        return []
-    ordered_rows = []
-    for name in names:
-        line, cells = rows_by_name[name.casefold()]
-        ordered_rows.append((line, [name, *cells[1:]]))
-    return ordered_rows
 
 
 def write_bytes(path: str | Path, data: bytes) -> None:

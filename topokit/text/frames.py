@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 from topokit.errors import InputError
-from topokit.text.files import Table, decode_text, split_rows
+from topokit.text.cells import Table, split_rows
+from topokit.text.files import decode_text
 
 
 class Frame(Protocol):

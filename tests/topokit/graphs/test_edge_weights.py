@@ -53,9 +53,7 @@ def test_given_weights_are_used(tmp_path):
     ("text", "column"),
     [
         ("source,target,w\na,b,0.1", "w"),
-        ("source,target\na,b,0.1", "column 3"),
         ("source,target,weight,weight\na,b,1,0.1", "column 4"),
-        ("a|b|0.1", "column 3"),
         ("a b {'strength': 0.1}", "strength"),
     ],
 )

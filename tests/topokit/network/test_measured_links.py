@@ -60,7 +60,7 @@ def test_pairs_that_are_listed_once_apply_to_both_directions():
     network = Network.loads(ONCE)
     listed = {("oslo", "bonn"): (1500, 12), ("oslo", "lyon"): (500, 20), ("bonn", "lyon"): (2000, 8)}
     assert table(network) == listed | {pair[::-1]: values for pair, values in listed.items()}
-    assert network.notes == ("each pair is listed once: its values are used in both directions",)
+    assert network.notes == ()
     triangle = (
         "Mbit/s,oslo,bonn,lyon\noslo,-,1500,500\nbonn,,-,2000\nlyon,,,-\nms,oslo,bonn,lyon\noslo\nbonn,12\nlyon,20,8"
     )
@@ -73,10 +73,22 @@ def test_a_listed_or_failed_reverse_link_is_not_replaced():
     assert table(Network.loads(header + "bonn,oslo,N/A")) == {("oslo", "bonn"): (940, 0)}
 
 
-def test_a_directed_ring_gets_no_reverse_links():
-    network = Network.loads(ONCE.replace("oslo,lyon", "lyon,oslo"))
-    assert set(table(network)) == {("oslo", "bonn"), ("bonn", "lyon"), ("lyon", "oslo")}
-    assert "a row applies to one direction" in said(network)
+def test_the_order_within_a_row_does_not_change_the_links():
+    assert table(Network.loads(ONCE.replace("oslo,lyon", "lyon,oslo"))) == table(Network.loads(ONCE))
+
+
+def test_an_empty_latency_needs_a_value():
+    text = ONCE.replace("20ms", "")
+    with pytest.raises(InputError, match=r"line 3: the link from oslo to lyon has no latency.*pass --latency"):
+        Network.loads(text)
+    assert Network.loads(text, latency="20ms") == Network.loads(ONCE)
+
+
+def test_a_matrix_of_times_has_one_meaning():
+    times = "ms,a,b\na,,100\nb,100,\n"
+    assert table(Network.loads(times + "Mbit/s,a,b\na,,8\nb,8,"))["a", "b"] == (8, 100)
+    with pytest.raises(InputError, match="line 1: these times may be round trips or one way; write 'RTT ms'"):
+        Network.loads(times, bandwidth="8Mbit/s")
 
 
 def test_with_a_table_of_hosts_a_missing_reverse_link_is_reported():
@@ -122,7 +134,7 @@ def test_repeated_measurements_give_their_median():
 
 
 PINGED = """\
-To \\ From\tnorth-1\twest-2\tsouth-3\teast-4
+RTT To \\ From\tnorth-1\twest-2\tsouth-3\teast-4
 north-1\t2.91ms\t71.40ms\t181.02ms\t224.75ms
 west-2\t70.88ms\t3.35ms\t120.60ms\t151.13ms
 south-3\t180.47ms\t121.94ms\t4.02ms\tN/A
@@ -133,15 +145,15 @@ east-4\t226.01ms\t150.29ms\t301.66ms\t1.87ms
 @pytest.mark.parametrize(
     ("corner", "there", "missing"),
     [
-        ("To \\ From", 70.88 / 2, ("east-4", "south-3")),
-        ("From \\ To", 71.40 / 2, ("south-3", "east-4")),
-        ("", 71.40 / 2, ("south-3", "east-4")),
+        ("RTT To \\ From", 70.88 / 2, ("east-4", "south-3")),
+        ("RTT From \\ To", 71.40 / 2, ("south-3", "east-4")),
+        ("ping", 71.40 / 2, ("south-3", "east-4")),
         ("min RTT (ms)", 71.40 / 2, ("south-3", "east-4")),
         ("latency", 71.40, ("south-3", "east-4")),
     ],
 )
 def test_a_matrix_of_round_trips_beside_a_bandwidth(corner, there, missing):
-    links = table(Network.loads(PINGED.replace("To \\ From", corner), bandwidth="1Gbit/s"))
+    links = table(Network.loads(PINGED.replace("RTT To \\ From", corner), bandwidth="1Gbit/s"))
     assert links["north-1", "west-2"] == (1000, there)
     assert len(links) == 11
     assert missing not in links
@@ -181,11 +193,11 @@ REPORTS = [
 
 @pytest.mark.parametrize("text", ["\n".join(REPORTS), "".join(REPORTS), "[\n" + ",".join(REPORTS) + "]"])
 def test_reports_of_iperf3(text):
-    network = Network.loads(text)
+    network = Network.loads(text, latency="3ms")
     assert table(network) == {
         (A, B): (940, 0.15),
         (B, A): (800, 0.15),
-        (A, C): (95, 0),
+        (A, C): (95, 3),
         (B, C): (50, 1),
         (C, B): (60, 1),
     }
@@ -218,8 +230,8 @@ rtt min/avg/max/mdev = 0.042/0.103/0.164/0.061 ms
 
 
 def test_the_text_of_iperf3_and_ping():
-    expected = {(A, B): (101, 0.021), (B, A): (8 * 2**20 / 1e6, 0.021), (A, C): (30.4, 0), (C, A): (1200, 0)}
-    assert table(Network.loads(IPERF_TEXT)) == expected
+    expected = {(A, B): (101, 0.021), (B, A): (8 * 2**20 / 1e6, 0.021), (A, C): (30.4, 3), (C, A): (1200, 3)}
+    assert table(Network.loads(IPERF_TEXT, latency="3ms")) == expected
 
 
 PDSH = """\
@@ -296,6 +308,8 @@ PIECES = [
 def test_damaged_files_give_a_network_or_an_input_error(text, trials):
     rng = random.Random(0)
     options = {"bandwidth": "1Gbit/s"} if text in (PINGED, PDSH) else {}
+    if text in ("\n".join(REPORTS), IPERF_TEXT):
+        options = {"latency": "3ms"}
     refusals = []
     for _ in range(trials):
         damaged = text
@@ -374,7 +388,7 @@ def test_published_latency_tables_are_read_or_refused_with_advice():
         "| Average RTT (ms) | Lima | Oslo |\n| --- | :---: | :---: |\n| **Lima** |  | 210 |\n| **Oslo** | 212 |  |\n"
     )
     assert table(load(markdown)) == {("Lima", "Oslo"): (1, 105), ("Oslo", "Lima"): (1, 106)}
-    assert "read as one way; write RTT" in said(load(markdown.replace("RTT", "latency")))
+    assert table(load(markdown.replace("RTT", "latency")))["Lima", "Oslo"] == (1, 210)
     with pytest.raises(InputError, match="a matrix needs names: add a first row"):
         load("0\t0.21\n0.21\t0\n")
     with pytest.raises(InputError, match="see 'Bonn'; give a host that only sends or only receives an empty column"):

@@ -106,8 +106,8 @@ def test_links_files_accept_the_same_dialects_as_graph_files():
     for text in (titled, in_header, in_header.replace("a,b,", "A,b,")):
         assert Network.loads(text) == Network.loads(HOSTS)
     assert Network.loads(text).notes == (
-        "the title above the header in line 2 was skipped",
-        "the title above the header in line 7 was skipped",
+        "line 1 was skipped as a title",
+        "line 6 was skipped as a title",
         "A was read as the host a",
     )
     alone = Network.loads(HOSTS[HOSTS.index("from") :])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from topokit import as_schedule, read_graph
+from topokit import read_graph
 from topokit.errors import GraphError
 
 EDGES = [(0, 1), (0, 2), (0, 4), (1, 2), (2, 3), (3, 4)]
@@ -30,13 +30,14 @@ def test_counts_that_may_be_the_edge_to_one_more_node_are_refused(tmp_path):
     assert len(read_graph(written(tmp_path, "source target\n5 6", 1))) == 6
 
 
-@pytest.mark.parametrize(("first", "edges"), [("5 7", EDGES), ("5 4", EDGES[:3] + EDGES[4:5])])
-def test_a_doubtful_edge_is_kept_with_a_note(tmp_path, first, edges):
-    assert f"line 1: {first} was read as an edge" in as_schedule(written(tmp_path, first, 1, edges=edges)).notes[1]
+def test_counts_that_may_be_an_edge_between_known_nodes_are_refused(tmp_path):
+    tree = [(0, 1), (0, 2), (0, 3), (0, 4), (1, 5)]
+    with pytest.raises(GraphError, match="line 1: 6 5 may count the nodes and edges, or be an edge"):
+        read_graph(written(tmp_path, "6 5", 1, edges=tree))
 
 
 def test_a_matrix_size_line_is_not_read_as_an_edge(tmp_path):
-    with pytest.raises(GraphError, match="line 1 gives the size of the matrix"):
+    with pytest.raises(GraphError, match="line 2 has 3 cells, but line 1 has 2"):
         read_graph(written(tmp_path, "3 3\n0 1 1\n1 0 1\n1 1 0", 0, edges=[]))
 
 

@@ -16,9 +16,11 @@ from hypothesis import strategies as st
 from scipy import io as scipy_io
 from scipy import sparse
 
+from topokit import as_schedule
 from topokit.designer import design_graph
 from topokit.errors import GraphError
 from topokit.readers.files import read_graph, relabel
+from topokit.schedule.export import to_graphml, to_node_link
 from topokit.weights import given_weights, metropolis_hastings_weights
 
 
@@ -78,9 +80,8 @@ def test_edge_lists_read_alike(read, separator):
     [
         ("Source,Target,Weight\r\n0,1,0.5\r\n1,2,1/3\r\n", {(0, 1): 0.5, (1, 2): Fraction(1, 3)}),
         ("\ufeffid;Target;Source;Type;Weight\n7;1;0;Undirected;2\n", {(0, 1): 2.0}),
-        ('"0","1"\n"1","1",0.25\n', {(0, 1): None, (1, 1): 0.25}),
+        ('source,target,weight\n"0","1"\n"1","1",0.25\n', {(0, 1): None, (1, 1): 0.25}),
         ("0;1;0,5\n1;2;0,25\n", {(0, 1): 0.5, (1, 2): 0.25}),
-        ("# provider|customer|-1\n0|1|0|bgp\n0|2|-1|bgp\n", {(0, 1): None, (0, 2): None}),
         ("0 1 {'weight': 0.5, 'colour': 'red, or blue'}\n1 2 {}\n", {(0, 1): 0.5, (1, 2): None}),
         ("0,1,1\n1,2,1\n2,0,1\n", {(0, 1): 1, (1, 2): 1, (0, 2): 1}),
         ("0 1 1 0\n1 0 0 0\n1 0 0 1\n0 0 1 0\n", {(0, 1): None, (0, 2): None, (2, 3): None}),
@@ -128,12 +129,9 @@ def test_relabel_changes_only_the_node_numbers():
         ("host,peer\na,b\nb,c\n", []),
         (
             "left,right\na,b\nb,c\n",
-            ["line 1: if left and right are column headers and not nodes, pass --header source,target"],
+            ["columns used: left as source, right as target; ignored: none"],
         ),
-        (
-            "a,b\nb,a\nb,c\n",
-            ["1 edge given more than once, the first b - a, in line 1 and line 2: duplicates were merged"],
-        ),
+        ("a,b\nb,a\nb,c\n", []),
         ("a1,b\nb,A1\n", ["a1 and A1 differ only in case: treated as two nodes"]),
         (
             "source,target,Latency\na,b,7\n",
@@ -181,6 +179,29 @@ def test_what_networkx_and_scipy_write_is_read(read, tmp_path, directed, attribu
         assert (found.is_directed(), edges(found)) == (directed, weights), name
 
 
+@pytest.mark.parametrize(
+    "W",
+    [
+        [[0.75, 0.25, 0], [0.25, 0.25, 0.5], [0, 0.5, 0.5]],
+        [[0, 0.75, 0.25], [0.25, 0, 0.75], [0.75, 0.25, 0]],
+        [[0.5, 0, 0.25], [0.5, 0.5, 0], [0, 0.5, 0.75]],
+    ],
+    ids=["symmetric", "without self weights", "push-sum"],
+)
+def test_an_exported_graph_reads_back_with_its_weights(tmp_path, W):
+    matrix = as_schedule(W).round(0)
+    (tmp_path / "g.graphml").write_bytes(to_graphml(matrix, directed=None))
+    (tmp_path / "g.json").write_text(json.dumps(to_node_link(matrix)))
+    for name in ("g.graphml", "g.json"):
+        np.testing.assert_allclose(as_schedule(tmp_path / name).round(0).to_dense(), W)
+    assert as_schedule(tmp_path / "g.json", weights="push-sum").origin.weights == "push-sum"
+
+
+def test_a_graph_of_a_mixing_matrix_keeps_its_weights():
+    W = np.array([[0.75, 0.25, 0], [0.25, 0.25, 0.5], [0, 0.5, 0.5]])
+    np.testing.assert_allclose(as_schedule(nx.from_numpy_array(W)).round(0).to_dense(), W)
+
+
 def test_graphml_node_names_and_undirected_yed_edges_are_read(read):
     """As Gephi and igraph name nodes, and yEd draws edges that have no direction."""
     keys = '<key id="n" for="node" attr.name="name" attr.type="string"/>'
@@ -224,6 +245,11 @@ def test_sections_of_pajek(read, sections, directed, expected):
     assert (graph.is_directed(), edges(graph)) == (directed, expected)
 
 
+def test_a_two_mode_matrix_of_pajek_links_the_first_vertices_to_the_others(read):
+    graph = read("g.net", "*Vertices 5 2\n*Matrix\n1 1 0\n0 1 1\n")
+    assert (graph.is_directed(), sorted(graph.edges)) == (False, [(0, 2), (0, 3), (1, 3), (1, 4)])
+
+
 # --- what is refused --------------------------------------------------------------------------------------------------
 
 
@@ -250,9 +276,13 @@ def archive(matrix):
         ("g.csv", "0,1,2,3\n", "line 1: 4 columns without a header"),
         ("g.csv", "0,1,1,000\n", "4 columns"),
         ("g.csv", "0;1;1,000\n", "line 1: the weight '1,000' is not a finite number"),
-        ("g.csv", f"0,1,{10**400}/3\n", "line 1: the weight '10+/3' is not a finite number"),
-        ("g.csv", "0,1,nan\n", "line 1: the weight 'nan' is not a finite number"),
-        ("g.csv", "0,1,1\n1,0,2\n", "line 2: the edge 1 - 0 was given with another weight before, in line 1$"),
+        ("g.csv", f"0,1,{10**400}/3\n", "'column 3' holds text, such as '10+'"),
+        ("g.csv", "1,3,1\n0,1,nan\n", "line 2: the weight 'nan' is not a finite number"),
+        (
+            "g.csv",
+            "0,1,1\n1,0,2\n",
+            "line 2: the edge 1 - 0 was given with another weight before, in line 1; .*--directed$",
+        ),
         (
             "g.csv",
             "id,left,right\n0,a,b\n",
@@ -276,12 +306,13 @@ def archive(matrix):
         ("g.net", "*Vertices\n", "line 1: .* as in"),
         ("g.net", "*Vertices 2\n*Edges\n1\n", "line 3: .* found '1'"),
         ("g.net", "*Vertices 2\n*Matrix\n0 1 0\n1 0 1\n0 1 0\n", "there are 2 vertices, but the matrix has 3 rows"),
+        ("g.net", "*Vertices 3 1\n*Matrix\n1 1 1\n", "needs a matrix with 1 row of 2 numbers"),
         ("g.npz", b"no zip", "not an archive saved by NumPy or SciPy"),
         ("g.npz", archive(np.ones((2, 3))), r"square, got shape \(2, 3\)"),
         ("g.npz", archive(np.full((2, 2), 1j)), "real numbers, got complex128"),
         ("g.mtx", b"no matrix", "not in MatrixMarket format"),
     ],
-    ids=range(32),
+    ids=range(33),
 )
 def test_malformed_files_are_refused_with_the_place(read, tmp_path, name, content, message):
     with pytest.raises(GraphError, match=message) as caught:

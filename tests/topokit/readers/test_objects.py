@@ -102,7 +102,7 @@ def test_the_header_of_an_object_is_never_guessed():
     [
         (MATRIX.rename(index={"oslo": "lima"}), "same names for its rows and columns.*'oslo'"),
         ([MATRIX, pd.DataFrame(W)], "in all rounds"),
-        (TABLE.set_axis(["left", "right"], axis=1), "--header source,target"),
+        (TABLE.set_axis(["left", "right"], axis=1).assign(side=1), "each of the 3 columns in --header"),
         ({0: [1], 1: [2], 2: [0]}, "1 does not list 0; pass --undirected"),
         ([[1, 4], [0, 2], [1, 3], [2, 4], [3, 0]], r"dict\(enumerate"),
         ([[1], [0, 2], [1, 3], [2]], r"dict\(enumerate"),
@@ -128,7 +128,7 @@ def test_lists_of_neighbours_need_their_suffix(tmp_path):
     np.testing.assert_allclose(as_schedule(tmp_path / "kite.adjlist").round(0).to_dense(), W)
     for graph in (nx.cycle_graph(8), nx.petersen_graph(), GRAPH):
         (tmp_path / "peers.txt").write_text("\n".join(" ".join(map(str, [u, *graph[u]])) for u in graph))
-        with pytest.raises(InputError, match=r"neighbours.*\.adjlist"):
+        with pytest.raises(InputError, match=r"--header|another weight"):
             as_schedule(tmp_path / "peers.txt")
 
 

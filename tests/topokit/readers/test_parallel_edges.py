@@ -17,10 +17,9 @@ def graph(request, tmp_path):
     return tmp_path / f"lines.{request.param}"
 
 
-def test_they_are_one_link_with_a_note(graph):
+def test_they_are_one_link(graph):
     schedule = topokit.as_schedule(graph, weights="metropolis")
     assert schedule == topokit.design("path", 3, weights="metropolis")
-    assert any("duplicates were merged" in note for note in schedule.notes)
 
 
 def test_given_weights_refuse_them_and_name_a_way_out(graph):

@@ -118,30 +118,41 @@ RING = ["ab", "bc", "cd", "da", "ba"]
         ("loss", [0.1, -0.2, 0.3, 0.1], "the loss is '-0.2'"),
         ("loss", [0.1, None, 0.3, 0.2], "b - c has no delivery or loss rate|line 3: the loss is ''"),
         ("delivery", ["air", "sea", "air", "rail"], "the delivery is 'air'"),
-        ("delivery_ms", [0.5, 0.2, 0.1, 0.3], "is in ms"),
-        ("loss (dB)", [0.5, 0, 1, 0.3], "is in dB"),
         ("loss", [0.1, 0.2, 0.1, 0.3, 0.1], "a - b is listed in both directions"),
         ("pdr", [0.1, 0.2, 0.1, 0.3, 0.4], "a - b is listed in both directions"),
     ],
 )
-def test_unclear_rates_leave_the_links_and_give_one_note(tmp_path, name, values, reason):
+def test_unclear_rates_are_refused(tmp_path, name, values, reason):
     graph = nx.DiGraph((*pair, {} if p is None else {name: p}) for pair, p in zip(RING, values, strict=False))
     nx.write_graphml(graph, tmp_path / "g.graphml")
     (frame := nx.to_pandas_edgelist(graph)).to_csv(tmp_path / "g.csv", index=False)
-    forms = (graph, tmp_path / "g.graphml", frame, tmp_path / "g.csv")
-    for form, kind in zip(forms, (nx.DiGraph, nx.DiGraph, nx.Graph, nx.Graph), strict=True):
-        with pytest.warns(InputWarning, match=reason) as caught:
-            schedule = topokit.with_failures(form)
-        assert schedule == topokit.design(kind(list(graph.edges)))
-        assert [note for note in schedule.notes if repr(name) in note] == [str(each.message) for each in caught]
+    for form in (graph, tmp_path / "g.graphml", frame, tmp_path / "g.csv"):
+        with pytest.raises(InputError, match=reason):
+            topokit.with_failures(form)
     if len(values) == 4:
         with pytest.raises(InputError, match=reason):
             read_losses(tmp_path / "g.csv")
 
 
-def test_directions_with_their_own_weights_stay_directed():
-    with pytest.warns(InputWarning, match="'loss' was not used"):
-        assert read_input(nx.DiGraph((k, 1 - k, {"loss": 0.1, "weight": k + 1}) for k in range(2))).directed
+@pytest.mark.parametrize("heading", ["delivery_ms", "loss (dB)"])
+def test_a_heading_with_another_unit_names_no_rate(tmp_path, heading):
+    assert losses_of(table(tmp_path, f"source,target,{heading}", [("a", "b", 3), ("b", "c", 0.5)])) == {}
+
+
+def test_directions_with_their_own_weights_and_rates_need_a_direction():
+    graph = nx.DiGraph((k, 1 - k, {"loss": 0.1, "weight": k + 1}) for k in range(2))
+    with pytest.raises(InputError, match="another weight"):
+        read_input(graph)
+    assert read_input(graph, directed=True).directed
+
+
+@pytest.mark.parametrize(("heading", "cell"), [("reliability", str), ("quality (%)", lambda p: round(100 * p))])
+def test_shares_under_an_unknown_heading_need_a_role(tmp_path, heading, cell):
+    path = table(tmp_path, f"source,target,{heading}", [("a", "b", 0.9), ("b", "c", 0.5)], cell)
+    with pytest.raises(InputError, match="--header source,target,delivery to use it"):
+        topokit.spectral_gap(path)
+    assert losses_of(path, header="source,target,delivery") == {"ab": 0.1, "bc": 0.5}
+    assert topokit.read_graph(path).edges[0, 1][heading] == float(cell(0.9))
 
 
 def test_percentages_with_zeros_do_not_link_dead_pairs(tmp_path):
@@ -176,12 +187,11 @@ def test_a_network_with_wildcards_is_no_edge_list(tmp_path):
 
 
 @pytest.mark.parametrize("heading", ["time", "channel"])
-def test_a_repeated_survey_lists_the_roles_and_then_takes_the_mean(tmp_path, heading):
+def test_a_repeated_survey_names_the_option_and_then_takes_the_mean(tmp_path, heading):
     rows = [(u, v, f"{11 + k},{p + (0 < p < 1) * (k - 0.5) / 5:.1f}") for k in range(2) for u, v, p in HEARD]
     path = table(tmp_path, f"src,dst,{heading},pdr", rows)
-    with pytest.raises(InputError, match="delivery if it is the share") as error:
+    with pytest.raises(InputError, match="--header source,target,-,delivery "):
         read_input(path)
-    assert "source,target" not in str(error.value)
     with pytest.warns(InputWarning, match=LEFT_OUT):
         assert losses_of(path, header="source,target,-,delivery") == LOSSES
     assert ("a", "b", 0.55) in read_losses(path, "source,target,-,delivery").rows
@@ -208,10 +218,11 @@ def test_a_matrix_of_delivery_rates_is_read_like_its_list(tmp_path):
             read_input(form, header="delivery")
 
 
-def test_directions_without_rates_are_counted(tmp_path):
+def test_directions_without_rates_need_their_reverse(tmp_path):
     (path := tmp_path / "heard.csv").write_text("src,dst\n" + "".join(f"{u},{v}\n" for u, v, p in HEARD if p))
-    with pytest.warns(InputWarning, match="2 rows without a reverse, the first in line 6"):
+    with pytest.raises(InputError, match=r"line 6: a - c is listed in one direction.*--directed.*--undirected"):
         read_input(path)
+    assert [read_input(path, directed=directed).graph.size() for directed in (True, False)] == [8, 5]
 
 
 @pytest.mark.parametrize("name", ["rates.csv", "rates.npy", "named.csv"])
@@ -266,8 +277,10 @@ def test_no_design_on_a_graph_uses_a_dead_link():
         assert not any(W.to_dense()[0, 1] for W in schedule.rule.connections())
 
 
-def test_a_time_that_differs_by_direction_is_not_suggested_as_a_weight(tmp_path):
-    rows = [(u, v, f"{9 - u}.{v}") for u in range(5) for v in range(5) if u != v]
-    notes = " ".join(read_input(table(tmp_path, "src,dst,rtt_ms", rows), as_graph=True).notes)
-    assert "--header source,target,-" in notes
-    assert "source,target,weight" not in notes
+@pytest.mark.parametrize("heading", ["rtt_ms", "Bandwidth (Gbps)"])
+def test_a_table_of_measurements_points_to_the_option_for_links(tmp_path, heading):
+    rows = [(u, v, f"{9 - u}.{v},rack {u}") for u in range(5) for v in range(5) if u != v]
+    path = table(tmp_path, f"src,dst,{heading},Notes", rows)
+    assert "with --links" in " ".join(read_input(path, as_graph=True).notes)
+    with pytest.raises(InputError, match=r"pass the file with --links; .*--header source,target,-,- "):
+        read_input(path)

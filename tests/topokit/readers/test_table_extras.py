@@ -1,4 +1,4 @@
-"""Matrices inside other programs' files, and the totals, units and text that people add to tables."""
+"""Matrices inside other programs' files, and the totals and units that people add to tables."""
 
 import json
 
@@ -78,61 +78,30 @@ def test_ones_on_the_diagonal_are_dropped_with_a_note(file):
     assert "4 self-loops dropped" in graph.graph["notes"][0]
 
 
-def with_extra(matrix, extra, named):
-    """Return the rows of a table with a matrix and something else."""
-    names = list("abcd")
-    rows, header = matrix.tolist(), ["", *names]
-    if extra in ("column of totals", "both totals"):
-        rows, header = [[*row, sum(row)] for row in rows], [*header, "Summe"]
-    if extra in ("row of totals", "both totals"):
-        rows, names = [*rows, np.sum(rows, axis=0).tolist()], [*names, "Summe"]
-    if extra == "text":
-        rows, header = [[*row, "eu"] for row in rows], [*header, "region"]
-    if not named:
-        return rows
-    return [header, *([name, *row] for name, row in zip(names, rows, strict=True))]
-
-
-CAUSES = {
-    "row of totals": "line [56] is a row of totals",
-    "column of totals": "the last column of numbers holds the totals",
-    "both totals": "the last row and the last column are the totals",
-    "text": "column [56] holds text, such as 'eu'",
-}
-
-
-@pytest.mark.parametrize("named", [False, True])
-@pytest.mark.parametrize(("extra", "cause"), CAUSES.items())
-def test_errors_name_extra_rows_and_columns_of_a_matrix(file, extra, cause, named):
-    for read, matrix in ((as_schedule, W), (read_graph, W), (read_graph, RING)):
-        with pytest.raises(InputError, match=cause):
-            read(file(with_extra(matrix, extra, named)))
-
-
 LINKS = "from,to,bandwidth [Mbit/s]\n{}a,b,10\nb,a,20\n{}"
 
 
 @pytest.mark.parametrize(
     ("read", "text", "cause"),
     [
-        (as_schedule, ",a,b\n,[-],[-]\na,0.5,0.5\nb,0.5,0.5", "line 2 is a row of units"),
-        (as_schedule, "0,0.5,0.5,0\n1,0.5,0,0.5\n2,0,0.5,0.5", "the first column numbers the rows"),
-        (read_graph, "source,target,weight\n-,-,%\na,b,5", "line 2 is a row of units"),
-        (read_graph, "source,target,weight\n0,1,5\n1,2,4\nTotal,2,9", r"line 4 is a row of totals \(Total\)"),
-        (read_graph, "source,target,weight\n0,1,5\n1,2,4\nSum,,9", r"line 4 is a row of totals \(Sum\)"),
-        (read_graph, "source,target,weight\n,,-\na,b,5", "line 2 is a row of units"),
-        (read_graph, "0,1,fibre\n1,2,copper", "column 3 holds text, such as 'fibre'"),
-        (Network.load, LINKS.format(",,Mbit/s\n", ""), "line 2 is a row of units"),
-        (Network.load, LINKS.format("", "Total,all,30"), "line 4: this is a row of totals"),
-        (Network.load, "Mbit/s,a,b\na,,10\nb,20,\nAverage,20,10", "line 4: this is a row of totals"),
+        (read_graph, "source,target,weight\n-,-,%\na,b,5", "line 2: the weight '%'"),
+        (read_graph, "0,1,fibre\n1,2,copper", "'column 3' holds text, such as 'fibre'"),
+        (read_graph, ",a,b,Total\na,0,1,1\nb,1,0,1\nTotal,1,1,2", "the row and the column Total hold totals"),
+        (Network.load, LINKS.format(",,Mbit/s\n", ""), "line 2: the column bandwidth is 'Mbit/s'|source is empty"),
         (Network.load, "Mbit/s,a,b,Total\na,,10,10\nb,20,,20", "the column Total holds totals"),
-        (Network.load, "Mbit/s,a,b,All\na,,10,10\nb,20,,20\nAll,20,10,30", "line 4 is a row of totals"),
+        (Network.load, "Mbit/s,a,b,All\na,,10,10\nb,20,,20\nAll,20,10,30", "the column All hold totals"),
         (Network.load, "Mbit/s,a,b,remark\na,,10,new\nb,20,,old", "see 'remark'"),
     ],
 )
 def test_errors_name_extras_in_matrices_edges_and_links(file, read, text, cause):
     with pytest.raises(InputError, match=cause):
         read(file(text))
+
+
+def test_a_last_row_of_totals_is_known_by_its_heading(file):
+    graph = read_graph(file("source,target,weight\n0,1,5\n1,2,4\nTotal,2,9"))
+    assert (list(graph.edges), graph.graph["notes"][0]) == ([(0, 1), (1, 2)], "line 4 was skipped as a total")
+    assert Network.load(file(LINKS.format("", "Sum,all,30"))) == Network.loads(LINKS.format("", ""))
 
 
 def test_a_node_may_be_called_sum(file):

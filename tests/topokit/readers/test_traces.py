@@ -97,7 +97,7 @@ def test_connected_graphs_are_compared_with_each_other_and_give_their_size():
         ("time,source,target\n01/02/2024,a,b", "line 2: the time '01/02/2024'"),
         ("start,end,source,target\n0,2,a,b\n1,5,b,c", "--round-length 1s gives 5 rounds"),
         ("s,t,w\n0,1,2\n1,2,1\n2,3,1\n3,0,2", "name the two node columns"),
-        ("0 0 1\n0 2 3\n1 1 2\n1 3 0", "--header time,source,target"),
+        ("0 0 1\n0 2 3\n1 1 2\n1 3 0", "a column may hold times"),
     ],
 )
 def test_a_wrong_trace_is_refused_with_its_cause(read, text, message):
@@ -134,13 +134,11 @@ def test_damaged_files_are_read_or_refused_in_one_line(read, cases):
     assert set(outcomes) == {"read", "refused"}
 
 
-def test_a_column_of_times_that_holds_none_leaves_one_graph(read):
-    path = as_schedule(nx.path_graph(3))
-    assert read("Source,Target,timestamp\na,b,\nb,c,") == path
+def test_a_column_of_times_that_holds_none_needs_another_role(read):
     delays = "source,target,time\na,b,5ms\nb,c,2ms"
     with pytest.raises(InputError, match="--header source,target,- "):
         read(delays)
-    assert read(delays, weights="metropolis") == path
+    assert read(delays, header="source,target,-") == as_schedule(nx.path_graph(3))
     with pytest.raises(InputError, match="line 3"):  # one mistake in a trace does not make it one graph
         read(delays.replace("5ms", "5"), weights="metropolis")
 

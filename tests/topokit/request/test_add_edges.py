@@ -300,3 +300,10 @@ def test_every_form_of_the_allowed_pairs_names_the_same_nodes(tmp_path):
         {1: [4]},
     ]
     assert [add_edges(graph, 1, allowed=form).added for form in forms] == [[(1, 4)]] * len(forms)
+
+
+@pytest.mark.parametrize("header", ["", "parent,child\n"])
+def test_the_first_allowed_pair_of_a_file_is_no_header(tmp_path, header):
+    (tmp_path / "allowed.csv").write_text(f"{header}a,f\nb,d\nb,e\n")
+    (added,) = topokit.add_edges(nx.path_graph("abcdef"), 1, allowed=tmp_path / "allowed.csv").added
+    assert set(added) == {"a", "f"}

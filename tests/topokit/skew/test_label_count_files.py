@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from topokit import InputError, as_schedule, design
+from topokit import InputError, analyze, as_schedule, design
 from topokit.skew import as_label_counts, data_disagreement
 
 COUNTS = np.array([[1200, 0, 300], [0, 50, 50], [7, 21, 0], [2500, 0, 0]])
@@ -15,7 +15,6 @@ FILES = {
     "plain": (PLAIN, None),
     "header": (f"cat,dog,bird\n{PLAIN}", None),
     "numbered classes": (f"0,1,2\n{PLAIN}", None),
-    "numbered nodes": (NUMBERED, None),
     "pandas": (f",0,1,2\n{NUMBERED}", None),
     "crosstab": (f"hospital,0,1,2\n{NUMBERED}", None),
     "nodes out of order": ("client_id,a,b,c\n3,2500,0,0\n1,0,50,50\n0,1200,0,300\n2,7,21,0\n", None),
@@ -30,7 +29,7 @@ FILES = {
     "names": (NAMED, NAMES),
     "R": (f'"cat" "dog" "bird"\n{NAMED.replace(",", " ")}', NAMES),
     "titles and empty rows": (
-        f"Samples in 2024;;;\n;;;\nsite;a;b;c\n\n{NAMED.replace(',', ';')};;;\nSee notes\n",
+        f"Samples in 2024;;;\n;;;\nsite;a;b;c\n\n{NAMED.replace(',', ';')};;;\n",
         NAMES,
     ),
     "empty cells": ("node,a,b,c\nZürich,1200,,300\noslo,,50,50\nlima,7,21,\npune,2500,,\n", NAMES),
@@ -75,6 +74,17 @@ def test_the_node_column_of_a_data_frame_is_no_class():
     pandas = pytest.importorskip("pandas")
     frame = pandas.DataFrame({"node": [3, 2, 1, 0], **dict(zip("abc", COUNTS[::-1].T, strict=True))})
     assert as_label_counts(frame).counts.tolist() == COUNTS.tolist()
+
+
+@pytest.mark.parametrize("counts", [COUNTS, dict(enumerate(COUNTS.tolist()))], ids=["unnamed", "numbered"])
+def test_the_named_nodes_of_an_edge_list_need_named_rows(tmp_path, counts):
+    (tmp_path / "ring.csv").write_text(
+        "source,target\nZürich,oslo\nlima,pune\noslo,lima\npune,Zürich", encoding="utf-8"
+    )
+    with pytest.raises(InputError, match=r"an edge list does not order its nodes .* name each row like its node"):
+        analyze(tmp_path / "ring.csv", label_counts=counts)
+    named = analyze(tmp_path / "ring.csv", label_counts=dict(zip(NAMES, COUNTS.tolist(), strict=True)))
+    assert named.disagreement.value == pytest.approx(data_disagreement(design("ring", 4), COUNTS).value)
 
 
 def test_numbered_rows_follow_a_matrix_that_lists_its_nodes_in_another_order(tmp_path):

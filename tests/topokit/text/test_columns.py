@@ -2,7 +2,7 @@
 
 import re
 from datetime import timedelta
-from itertools import combinations
+from itertools import combinations, product
 from random import Random
 
 import pytest
@@ -10,6 +10,7 @@ import pytest
 import topokit
 from topokit import InputError
 from topokit.network import Network
+from topokit.network.losses import read_losses
 from topokit.schedule.given import read_input
 from topokit.skew import as_label_counts
 
@@ -46,10 +47,10 @@ def suggested(read, path, option="--header", **options):
         ("", "TRUE", "FALSE", True),
         ("source,target,weight", "0.5", "", True),
         ("source,target,link", "x", "", True),
-        ("source,target,status", "up", "down", True),
+        ("source,target,status", "up", "down", False),
         ("source,target,packets", "1{}", "0", True),
         ("source,target,distance", "1{}", "inf", True),
-        ("left,right,ok", "yes", "no", True),
+        ("left,right,connected", "yes", "no", False),
     ],
 )
 @pytest.mark.parametrize("weights", [None, "metropolis"])
@@ -60,29 +61,30 @@ def test_a_table_of_all_pairs_is_the_ring(file, header, on, off, asks, weights):
 
 
 @pytest.mark.parametrize(
-    ("header", "row", "asks"),
+    ("header", "row", "roles"),
     [
-        ("date,time,source,target", "2024-03-01,09:{k:02}:00,{u},{v}", False),
-        ("day,time,source,target", "3,9:{k:02} PM,{u},{v}", False),
-        ("start_time,source,target", "2024-03-01 09:{k:02}:00,{u},{v}", False),
-        ("Source,Target,Time", "{u},{v},3/13/2024 9:{k:02}", False),
-        ("time;src_id;dst_id", "01.03.2024 09:{k:02};{u};{v}", False),
-        (",time_ms,i,j,room", "{k},{s}000,{u},{v},hall", False),
-        ("when,source,target", "2024-03-01T09:{k:02}Z,{u},{v}", True),
-        ("Datum,time,source,target", "2024-03-01,09:{k:02},{u},{v}", True),
-        ("source,target,sec", "{u},{v},{s}", True),
-        ("Zeit,von,nach", "{s},{u},{v}", True),
-        ("", "{s} {u} {v}", True),
-        ("% sym\n% 15 6 6", "{u} {v} 1 {s}", True),
-        ("", "{s}\t{u}\t{v}\tMED\tADM", True),
-        ("", "{u}\t{v}\t{s}\t{s}.5\t1\t0", True),
-        ("", "{s} CONN {u} {v} up\n{s} C M1 0 1 5\n{s}.5 CONN {v} {u} down", False),
+        ("date,time,source,target", "2024-03-01,09:{k:02}:00,{u},{v}", None),
+        ("day,time,source,target", "3,9:{k:02} PM,{u},{v}", None),
+        ("start_time,source,target", "2024-03-01 09:{k:02}:00,{u},{v}", None),
+        ("Source,Target,Time", "{u},{v},3/13/2024 9:{k:02}", None),
+        ("time;src_id;dst_id", "01.03.2024 09:{k:02};{u};{v}", None),
+        (",time_ms,i,j,room", "{k},{s}000,{u},{v},hall", None),
+        ("when,source,target", "2024-03-01T09:{k:02}Z,{u},{v}", "time,source,target"),
+        ("Datum,time,source,target", "2024-03-01,09:{k:02},{u},{v}", "date,time,source,target"),
+        ("source,target,sec", "{u},{v},{s}", "source,target,time"),
+        ("Zeit,von,nach", "{s},{u},{v}", "time,source,target"),
+        ("", "{s} {u} {v}", "time,source,target"),
+        ("", "{s}\t{u}\t{v}\tMED\tADM", "time,source,target,-,-"),
+        ("", "{u}\t{v}\t{s}\t{s}.5\t1\t0", "source,target,time,end,-,-"),
+        ("", "{s} CONN {u} {v} up\n{s} C M1 0 1 5\n{s}.5 CONN {v} {u} down", None),
     ],
 )
-def test_consecutive_contacts_fall_into_separate_rounds(file, header, row, asks):
+def test_consecutive_contacts_fall_into_separate_rounds(file, header, row, roles):
     lines = (row.format(k=k, s=100 + 60 * k, u=u, v=v) for k, (u, v) in enumerate(PAIRS))
-    path = file(header, *lines, name="contacts.log")
-    roles = suggested(read_input, path) if asks else None
+    path = file(header, *lines, name="contacts.dat")
+    if roles:
+        with pytest.raises(InputError, match="--header"):
+            topokit.as_schedule(path, round_length="1min")
     assert rounds(read_input(path, header=roles, round_length="1min")) == [{pair} for pair in PAIRS]
 
 
@@ -116,9 +118,9 @@ def test_open_ended_links_persist_and_empty_rounds_are_kept(file):
     [
         ("1,2,3,4 2,3,4,6", "source,target,start,end", 1, [1, 1, 1]),
         ("day,time,source,target 1,100,a,b 2,500,b,c 3,300,c,a", "asks", "1d", [1, 1, 1]),
-        ("day,time,source,target 1,100,a,b 2,86900,b,c", None, "1d", [1, 1]),
+        ("day,time,source,target 1,100,a,b 2,86900,b,c", "-,time,source,target", "1d", [1, 1]),
         ("start,bis,source,target 1,4,a,b 2,3,b,c", "asks", 1, [1, 2, 1]),
-        ("time,source,target,duration_minutes 0,a,b,3 60,b,c,1", "asks", 60, [1, 2, 1]),
+        ("time,source,target,duration_minutes 0,a,b,3 60,b,c,1", None, 60, [1, 2, 1]),
         ("hour,source,target 1,a,b 3,b,c", "time,source,target", "1h", [1, 0, 1]),
         ("source,target,start_date,end_date b,c,20240201, a,b,20240131,20240202", None, "1d", [1, 2]),
         ("source,target,day,end a,b,0,1 b,c,0,2", None, "1d", [2, 1]),
@@ -132,9 +134,42 @@ def test_date_and_time_columns_are_not_counted_twice(file, text, header, length,
     assert list(map(len, read_input(path, header=roles, round_length=length).rounds)) == contacts
 
 
-def test_a_row_that_may_number_the_columns_is_not_skipped_silently(file):
-    links = read_input(file("0,1,2,3", "1,2,4,6"), header="source,target,-,-")
-    assert "line 1 was read as the header" in links.notes[0]
+@pytest.mark.parametrize("header", ["node,neighbor", "parent,child", "site_a,site_b", "My lab\nrouter1,router2"])
+@pytest.mark.parametrize("names", ["abcd", "0123"])
+def test_a_first_line_of_words_that_occur_nowhere_else_is_the_header(file, header, names):
+    path = file(header, *(f"{names[k - 1]},{names[k]}" for k in range(4)))
+    assert topokit.spectral_gap(path) == pytest.approx(2 / 3)
+
+
+def test_only_one_line_of_new_words_is_a_header(file):
+    assert read_input(file("parent,child", "a,b", "c,d", "d,e")).graph.size() == 3
+
+
+def test_the_hint_gives_the_role_to_the_column_that_it_names(file):
+    path = file("from,to,km,alive", "a,b,5,yes", "b,c,7,yes", "c,a,9,no")
+    with pytest.raises(InputError, match=r"'alive' may say .*--header source,target,-,connected to use it"):
+        read_input(path)
+
+
+TABLES = {
+    "edges": (lambda path: topokit.as_schedule(path, weights="given"), "source,target,weight a,b,0.25 b,c,0.5"),
+    "new words": (topokit.as_schedule, "parent,child a,b b,c c,d"),
+    "no header": (topokit.as_schedule, "0,1 1,2 2,3 3,0"),
+    "rounds": (topokit.as_schedule, "round,source,target 0,a,b 0,c,d 1,b,c 1,a,d"),
+    "links": (Network.load, "from,to,bandwidth,latency a,b,1Gbit/s,5ms b,c,2Gbit/s,7ms"),
+    "losses": (lambda path: read_losses(path).rows, "source,target,loss a,b,0.1 b,c,0.25"),
+    "label counts": (lambda path: as_label_counts(path).counts.tolist(), "node,cat,dog a,5,1 b,2,7 c,0,3"),
+}
+
+
+@pytest.mark.parametrize("kind", TABLES)
+@pytest.mark.parametrize("separator", ",;\t| ")
+def test_separators_letter_case_empty_rows_and_titles_make_no_difference(file, kind, separator):
+    read, text = TABLES[kind]
+    expected = read(file(*text.split()))
+    first, *rows = (line.replace(",", separator) for line in text.split())
+    for title, case, empty in product(["", "Survey", "Our lab in Oslo"], [str, str.upper], ["", separator * 2]):
+        assert read(file(title, empty, case(first), rows[0], empty, *rows[1:], empty)) == expected
 
 
 def test_all_pairs_of_a_one_way_ring_need_a_direction(file):
@@ -184,21 +219,17 @@ def test_a_trace_over_a_limit_gets_a_suggested_round_length(file, monkeypatch, l
     ("text", "options", "message"),
     [
         ("time,target 0,a 1,b", {}, "does not name the two node columns"),
-        (",source,target 2024-01-01,a,b 2024-01-02,b,c", {}, "--header date,source,target"),
+        (",source,target 2024-01-01,a,b 2024-01-02,b,c", {}, "--header time,source,target"),
         ("time,source,target 9,a,b 9,5,b,c", {}, "line 3 has 4 cells"),
         ("time;source;target 900;a;b 1.050;b;c", {}, "may mark thousands"),
         ("time,source,target 45363.4,a,b 45363.5,b,c", {"round_length": "1h"}, "if they count days"),
         ("time,source,target,Art 1,a,b,up 2,a,b,down 3,a,c,slow", {}, "'Art' may say which links exist"),
-        ("source,target,status a,b,active b,c,inactive", {}, "'status' may say which links exist"),
+        ("source,target,status a,b,active b,c,inactive", {}, "'status' has 'active', and not up or down"),
         ("sender,receiver", {}, "no edges"),
         ("time,source,target,state 0,a,b,up 1,a,b,down", {}, "up and down events need the length"),
-        ("time,source,target,connected 0,a,b,1 1,a,b,0", {}, "write state for connected"),
-        ("time,source,target,Art 0,a,b,auf 1,a,b,ab", {}, "'Art' may say when links go up and down"),
-        ("epoch,step,source,target 0,0,a,b 0,1,b,c 1,0,a,c 1,1,c,d", {}, "'epoch' may say when"),
-        ("source,target,frame a,b,7 b,c,3 a,b,5", {"weights": "metropolis"}, "repeat with different values in 'frame'"),
-        ("a,b,0 b,c,5 c,d,3", {}, "a 0 in 'column 3'"),
-        ("a,b,0 b,c,1 c,d,2 d,a,3", {"weights": "metropolis"}, "column 3 may hold times"),
-        ("source,target 1,a,b 2,b,c 3,c,d 4,d,a", {}, "--header=-,source,target"),
+        ("epoch,step,source,target 0,0,a,b 0,1,b,c 1,0,a,c 1,1,c,d", {}, "either rounds or times"),
+        ("source,target,frame a,b,7 b,c,3 a,b,5", {"weights": "metropolis"}, "'frame' has different values"),
+        ("source,target 1,a,b 2,b,c 3,c,d 4,d,a", {}, "line 2 has 3 cells, but the header has 2"),
         ("time,source,target 23:59,a,b 00:01,b,c", {}, "line 3: the times seem to pass midnight"),
         ("start,end,source,target 5,3,a,b", {"round_length": 1}, "line 2: the link ends before it starts"),
         ("0,a,b", {"header": "source,target"}, "names 2 columns, but the table has 3"),
@@ -235,8 +266,6 @@ def test_an_edge_list_is_told_that_it_is_no_links_file(text):
         Network.loads(text)
 
 
-@pytest.mark.filterwarnings("ignore:.* without a reverse:topokit.errors.InputWarning")
-@pytest.mark.filterwarnings("ignore:.* not numbered:topokit.errors.InputWarning")
 @pytest.mark.parametrize("cases", [300, pytest.param(5000, marks=pytest.mark.slow)])
 def test_any_cells_and_roles_are_read_or_refused_in_one_line(file, cases):
     random = Random(0)

@@ -6,7 +6,8 @@ import pytest
 
 import topokit.text.files
 from topokit.errors import InputError
-from topokit.text.files import open_atomic_write, read_bytes, read_table, write_bytes, write_text
+from topokit.text.cells import read_table
+from topokit.text.files import open_atomic_write, read_bytes, write_bytes, write_text
 
 
 def test_errors_give_the_line_of_unmatched_quotes():
