@@ -2,7 +2,6 @@
 
 import json
 import shlex
-import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,7 +11,6 @@ import pytest
 
 from topokit import Schedule, recommend
 from topokit.network import Link, Network
-from topokit_trainer.runner.stored_run import StoredRun
 
 DESIGN = ("design", "links.csv", "--max-degree", 1)
 
@@ -100,24 +98,3 @@ def test_the_advice_for_one_way_links_leads_to_a_schedule(run):
     assert json.loads(outcome.stdout)["claims"]["exact_averaging"]
     assert "no exact mean in symmetric rounds" in outcome.stderr
     assert run(*DESIGN, "--for", "exact-mean", "--undirected").status != 0  # here, it can only ask for symmetry
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("has_begun_the_mean", [True, False])
-def test_a_race_that_began_with_the_tree_continues_after_the_same_design(run, monkeypatch, has_begun_the_mean):
-    design = ("design", "grid", "-n", 6, "--max-degree", 1, "--for", "training", "-o", "best.json")
-    race = ("train", "best-race/race.toml", "--steps", 2, "--lr", 0.1, "--seed")
-    with monkeypatch.context() as only_trees:
-        only_trees.setattr("topokit.request.exact_mean._shorter_candidates", lambda *_: [])
-        run(*design)
-    run(*race, 0)
-    (folder,) = Path("best-race/runs").iterdir()
-    if not has_begun_the_mean:
-        shutil.rmtree(folder / "exact-mean-seed0")
-    run(*design)
-    assert run(*race, "0,1").status == 0
-    assert list(folder.parent.iterdir()) == [folder]
-    rounds = 5 if has_begun_the_mean else 4
-    for seed in (0, 1):
-        stored = StoredRun(folder / f"exact-mean-seed{seed}")
-        assert stored.intact_schedule().period == stored.settings_or_empty()["rounds_per_step"] == rounds

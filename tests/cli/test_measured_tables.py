@@ -3,7 +3,6 @@
 import json
 import re
 import shlex
-from dataclasses import astuple
 from pathlib import Path
 
 import networkx as nx
@@ -14,7 +13,6 @@ import topokit
 from topokit import Schedule
 
 from support.commands.words import with_options
-from support.released.older import as_older_release
 
 pytestmark = pytest.mark.integration
 
@@ -80,22 +78,6 @@ def test_the_commands_read_the_table_alike(run, header):
         assert set(failing) == {failing[0]} != {reliable}
     assert "fail at the measured rates" in results[0].stderr
     assert "fail at the measured rates" in run("compare", "survey.csv", "all.json", *header).stderr
-
-
-def test_a_run_that_ignored_the_rates_resumes_without_them(run):
-    Path("survey.csv").write_text("source,target\na,b\nb,c\na,c\n")
-    whole = run("train", "survey.csv", *with_options(TRAIN, "--steps", 8)).stdout
-    run("train", "survey.csv", *TRAIN, "--out", "run")
-    Path("survey.csv").write_text("source,target,loss\na,b,0.5\nb,c,0.2\na,c,1\n")
-    assert run("train", "survey.csv", *TRAIN, "--out", "run").status == 1  # this version would have read the rates
-    as_older_release("run")
-    _, resumed, said = astuple(run("train", "survey.csv", *with_options(TRAIN, "--steps", 8), "--out", "run"))
-    assert "resumes without them" in said
-    assert len({re.search(r'"distance_to_optimum": [^,]*', each)[0] for each in (whole, resumed)}) == 1
-    assert (
-        run("train", "survey.csv", *with_options(TRAIN, "--steps", 9), "--out", "run", "--link-failures", 0.1).status
-        == 1
-    )
 
 
 def test_a_sparse_network_needs_rates_only_for_its_links(run, short_searches):

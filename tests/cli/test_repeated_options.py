@@ -2,14 +2,13 @@
 
 import json
 import shlex
-import shutil
 from pathlib import Path
 
 import pytest
 import typer.main
+from topokit_cli.commands.train.repeated import resolve_repeated_options
 
 import topokit
-from topokit_cli.commands.train.repeated import resolve_repeated_options
 from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.main import app
 from topokit_cli.options.help import REPEATED_OPTIONS_KEY
@@ -173,13 +172,3 @@ def test_a_later_option_overrides_the_defaults_also_when_resuming(run, options, 
     for _ in range(2):
         assert "for a sweep, pass --lr 0.001,0.003" in trained(run, f"--lr 0.003 {options}").stderr
         assert stored_rates() == dict.fromkeys(folders, 0.003)
-
-
-@pytest.mark.integration
-def test_an_interrupted_sweep_over_repeated_options_continues(run):
-    trained(run, "--lr 0.001,0.003")  # 0.12.0 joined repeated values like this
-    shutil.rmtree("runs/ring-lr0.003-seed0")
-    done = trained(run, "--lr 0.003")
-    assert "runs holds a sweep, which continues with --lr 0.001,0.003" in done.stderr
-    assert len(json.loads(done.stdout)) == 2
-    assert stored_rates() == {"ring-lr0.001-seed0": 0.001, "ring-lr0.003-seed0": 0.003}

@@ -13,9 +13,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.recipe import (
     hash_of_inputs,
     is_part_of_topokit,
-    link_matrix,
     recipe_of,
-    sorted_links,
     with_recipe,
     without_defaults,
 )
@@ -27,17 +25,14 @@ COMPUTED_TOPOLOGIES = ("matcha", "chebyshev", "d-equistatic", "u-equistatic")
 def with_recipe_of_weights(schedule: Schedule, graph: GraphLike, options: Mapping[str, Any] | None) -> Schedule:
     """Record the graph and the options from which a schedule's optimal weights were computed."""
     inputs = hash_of_inputs(graph, {"weights": schedule.origin.weights}, without_defaults(options or {}, {}))
-    unused = sorted_links(link_matrix(graph) > link_matrix(schedule.round(0).to_csr().T))
-    return with_recipe(schedule, inputs, unused=list(map(list, unused)))
+    return with_recipe(schedule, inputs)
 
 
 def recipe_provenance_of_teams(kind: Teleport, teams: Sequence[Schedule]) -> Mapping[str, Any]:
     """Return TELEPORTATION's recipe from those of its teams, which know the links of a user's file or function."""
-    recipes = list(filter(None, map(recipe_of, teams)))
-    if not recipes:
+    if not any(map(recipe_of, teams)):
         return {}
-    unused = [link for recipe in recipes for link in recipe.unused]
-    return with_recipe(Schedule(kind), hash_of_inputs(kind.name, kind.nodes, teams), unused=unused).provenance
+    return with_recipe(Schedule(kind), hash_of_inputs(kind.name, kind.nodes, teams)).provenance
 
 
 def with_recipe_of_topology(
@@ -70,4 +65,4 @@ def with_recipe_of_topology(
         given[entry.nested] = inner  # its weights and their options follow
     options = without_defaults(options or nested.weight_options or {}, {})
     inputs = hash_of_inputs(entry.name, schedule.nodes, given, {"weights": weights}, options)
-    return with_recipe(schedule, inputs, is_named=isinstance(inner, str | None))
+    return with_recipe(schedule, inputs)

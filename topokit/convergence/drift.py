@@ -122,19 +122,6 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True, rounds_per_
     return correction
 
 
-def legacy_drift_rule(rule: Kind, *, scale_weights: bool = True) -> DriftRule:
-    """Return the rule of a checkpoint that does not hold one. Topokit 0.10 and earlier scaled only for the eigenvalue.
-
-    Examples
-    --------
-    >>> from topokit import design
-    >>> legacy_drift_rule(design("hypercube", 16).rule).scaling.scale
-    0.83
-    """
-    scaling = stabilising_scaling(rule, TARGET_EIGENVALUE, TARGET_EIGENVALUE) if scale_weights else Scaling()
-    return DriftRule(scaling, largest_gain(rule, scaling.scale))
-
-
 @cached_by_rounds  # a ranking, the checks of a run, and each run of a sweep ask for the same rule
 def _find_drift_rule(rule: Kind, rounds_per_step: int, *, scale_weights: bool) -> DriftRule:
     steps = StepOperators(rule, rounds_per_step)

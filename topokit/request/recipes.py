@@ -17,7 +17,6 @@ from topokit.schedule.recipe import (
     hash_of_inputs,
     is_part_of_topokit,
     with_further_requests,
-    with_partial_requests,
     with_recipe,
     without_defaults,
 )
@@ -36,7 +35,7 @@ def with_recipes_of_candidates(ranking: Recommendation, request: Request) -> Rec
             hashes.insert(0, inputs)
         is_users = candidate.name in TOPOLOGIES and not is_part_of_topokit(TOPOLOGIES[candidate.name])
         if is_users or _has_unread_code(request):  # the user may edit its code, which the request does not hold
-            candidates.append(candidate.edited(partial(_with_partial_requests, hashes)))
+            candidates.append(candidate)
             continue
         recorded = candidate
         if not _names_users_topology(request):  # otherwise, stored runs know only the candidate's own recipe
@@ -55,12 +54,10 @@ def with_recipe_of_answer(schedule: Schedule, request: Request) -> Schedule:
     """Record a request for a search, a placement or a guess. Rankings and optimal weights have their own recipes."""
     is_chosen = request.active == "auto" or request.learn or request.add_edges or request.renumbers
     if is_chosen and _has_unread_code(request):
-        return with_partial_requests(schedule, _hash_of_request(request))
+        return schedule  # the user may edit that code
     if is_chosen and _names_users_topology(request):  # stored runs know only the recipe that the search recorded
         return with_further_requests(schedule, _hash_of_request(request))
-    if request.active == "auto":
-        return with_recipe(schedule, _hash_of_request(request), is_named=True, chosen=["active"])
-    if request.learn or request.add_edges or request.renumbers:
+    if is_chosen:
         return with_recipe(schedule, _hash_of_request(request))
     return schedule
 
@@ -75,16 +72,12 @@ def _with_requests(hashes: list[str | None], schedule: Schedule) -> Schedule:
     return with_further_requests(schedule, *hashes)
 
 
-def _with_partial_requests(hashes: list[str | None], schedule: Schedule) -> Schedule:
-    return with_partial_requests(schedule, *hashes)
-
-
 def with_recipe_of_prediction(schedule: Schedule, inner_names: Sequence[str], options: Mapping[str, Any]) -> Schedule:
     """Record the arguments of `topokit.optimal_active_nodes` in the schedule with the number that it chose."""
     if not all(map(_is_built_in, inner_names)):
         return schedule
     inputs = hash_of_inputs("active-nodes", schedule.nodes, inner_names, without_defaults(options, {}))
-    return with_further_requests(schedule, inputs, is_named=True, chosen=["active"])
+    return with_further_requests(schedule, inputs)
 
 
 def _is_built_in(topology: str) -> bool:

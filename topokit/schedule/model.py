@@ -32,7 +32,8 @@ from topokit.matrix import FloatArray, IntArray, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace, stored_matrices
 from topokit.node_names import NodeNames
 from topokit.schedule.claims import Claims, check_claims, compute_claims
-from topokit.schedule.origin import RECIPE_KEY, Origin
+from topokit.schedule.compat import is_hash_of
+from topokit.schedule.origin import Origin
 from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.sizes import DENSE_ARRAY_NODES_LIMIT
 from topokit.text.bounds import format_contraction_bound
@@ -239,7 +240,7 @@ class Schedule(PickledWithoutCaches):
             placement = [Place(**place.model_dump()) for place in file.placement]
         claims = Claims(**file.claims.model_dump())
         schedule = cls.of(rule, provenance=file.provenance, claims=claims, placement=placement)
-        if file.hash is not None and not schedule.has_hash(file.hash):
+        if file.hash is not None and not is_hash_of(schedule, file.hash):
             raise ScheduleError(
                 f"the content does not match its hash: expected {file.hash[:19]}..., found "
                 f"{schedule.content_hash[:19]}...; the file was changed after it was written (if that was "
@@ -486,23 +487,8 @@ class Schedule(PickledWithoutCaches):
         )
 
     def has_hash(self, stored: str | None) -> bool:
-        """Return whether a stored hash matches this schedule. Hashes written by topokit 0.1.0 are also recognised.
-
-        That version hashed all of `content`, including its own version number in the provenance.
-
-        Examples
-        --------
-        >>> schedule = Schedule.cyclic([np.full((2, 2), 0.5)])
-        >>> schedule.has_hash(schedule.content_hash), schedule.has_hash(None)
-        (True, False)
-        """
-        if stored == self.content_hash:
-            return True
-        if stored is None:
-            return False
-        provenance = {key: value for key, value in self.provenance.items() if key != RECIPE_KEY}
-        as_of_first_release = replace(self, provenance={**provenance, "topokit": "0.1.0"})
-        return any(stored == topokit.schedule.files.hash_content(each.content) for each in (self, as_of_first_release))
+        """Return whether a stored hash matches this schedule."""
+        return is_hash_of(self, stored)
 
 
 def _choose_period_storage(rule: Kind, provenance: Mapping[str, Any]) -> Kind:

@@ -2,9 +2,6 @@
 
 Such results differ between processors and between versions of topokit. Their provenance therefore has a ``recipe``: a
 hash of the links, the rule and its options. Runs store these hashes, so `hash_of_inputs` must not change.
-
-Topokit 0.13 left some inputs out. The hash of such a request has the form ``complete~partial``, whose second part is
-what that release stored.
 """
 
 from __future__ import annotations
@@ -13,7 +10,6 @@ import hashlib
 import inspect
 import json
 import os
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
 from functools import wraps
@@ -45,8 +41,6 @@ IGNORED_NAMES = {
 }
 INPUTS_ATTRIBUTE = "_hash_of_inputs"  # of a search's result that is not a schedule yet
 REQUEST_ATTRIBUTE = "_hash_of_further_request"  # the same for `records_further_request`
-PARTIAL_KEY = "~partial"  # of a graph as topokit 0.13 hashed it
-FIRST_PART_OF_HASH = re.compile(r"[0-9a-f]{32}~")
 
 
 class Recipe(NamedTuple):
@@ -56,21 +50,12 @@ class Recipe(NamedTuple):
     ----------
     inputs : sequence of str
         The `hash_of_inputs` of each request that the schedule answers.
-    is_named : bool
-        Whether the topology's name and parameters determine the links.
-    chosen : sequence of str
-        The parameters that topokit chose, and not the user.
-    unused : sequence of pairs
-        The links, as source and target, to which optimal weights gave no weight.
     hashed_by_content : bool
         Whether the schedule counts by its rounds where it is an input of another design, or of the user's code. These
-        are the results that had no recipe in topokit 0.13, so the hashes in stored runs stay valid.
+        are the results of a formula, which a request has only chosen.
     """
 
     inputs: Sequence[str]
-    is_named: bool = False
-    chosen: Sequence[str] = ()
-    unused: Sequence[Sequence[int]] = ()
     hashed_by_content: bool = False
 
 
@@ -84,8 +69,8 @@ def recipe_of(schedule: Schedule) -> Recipe | None:
     Examples
     --------
     >>> from topokit import design
-    >>> recipe_of(design("path", 4, weights="fmmc")).is_named, recipe_of(design("path", 4))
-    (True, None)
+    >>> len(recipe_of(design("path", 4, weights="fmmc")).inputs), recipe_of(design("path", 4))
+    (1, None)
     """
     entry = schedule.origin.recipe
     if not isinstance(entry.get("inputs"), list) or not entry["inputs"]:
@@ -95,24 +80,24 @@ def recipe_of(schedule: Schedule) -> Recipe | None:
     return Recipe(**{name: entry[name] for name in Recipe._fields if name in entry})
 
 
-def with_recipe(schedule: Schedule, *inputs: str | None, **details: Any) -> Schedule:
-    """Replace a schedule's recipe. `inputs` are results of `hash_of_inputs`, and `details` other fields of `Recipe`."""
+def with_recipe(schedule: Schedule, *inputs: str | None, hashed_by_content: bool = False) -> Schedule:
+    """Replace a schedule's recipe. `inputs` are results of `hash_of_inputs`."""
     if None in inputs or schedule.origin.was_stopped_by("interrupt"):
         return schedule
-    entry = {"inputs": list(inputs), "result": without_failures(schedule).content_hash}
-    entry |= {name: value for name, value in details.items() if value}
+    entry: dict[str, Any] = {"inputs": list(inputs), "result": without_failures(schedule).content_hash}
+    if hashed_by_content:
+        entry["hashed_by_content"] = True
     return schedule.recording(**{RECIPE_KEY: entry})
 
 
-def with_further_requests(schedule: Schedule, *inputs: str | None, **details: Any) -> Schedule:
+def with_further_requests(schedule: Schedule, *inputs: str | None) -> Schedule:
     """Append requests to those that a schedule has recorded.
 
     Unlike `with_recipe`, this does not change the hash of a later request that has the schedule as an input.
     """
     recipe = recipe_of(schedule) or Recipe((), hashed_by_content=True)
-    details = recipe._asdict() | details
-    distinct_inputs = dict.fromkeys([*details.pop("inputs"), *inputs])
-    return with_recipe(schedule, *distinct_inputs, **details)
+    distinct_inputs = dict.fromkeys([*recipe.inputs, *inputs])
+    return with_recipe(schedule, *distinct_inputs, hashed_by_content=recipe.hashed_by_content)
 
 
 def without_recipe(schedule: Schedule) -> Schedule:
@@ -199,29 +184,7 @@ def hash_of_inputs(*inputs: Any) -> str | None:
         text = json.dumps(_as_json(inputs))
     except _OpaqueInputError:
         return None
-    if PARTIAL_KEY not in text and not FIRST_PART_OF_HASH.search(text):
-        return _hash_of_text(text)
-    partial_inputs = json.loads(with_partial_hashes(text), object_hook=lambda graph: graph[PARTIAL_KEY])
-    return f"{_hash_of_text(text)}~{_hash_of_text(json.dumps(partial_inputs))}"
-
-
-def _hash_of_text(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:32]
-
-
-def with_partial_hashes(text: str) -> str:
-    """Replace each result of `hash_of_inputs` in a text by the hash that topokit 0.13 gave the same inputs."""
-    return FIRST_PART_OF_HASH.sub("", text)
-
-
-def with_partial_requests(schedule: Schedule, *inputs: str | None) -> Schedule:
-    """Record requests that depend on the user's code, such as a registered topology.
-
-    The hashes in `inputs` cannot notice an edit of that code. Each is therefore combined with the hash of the
-    schedule's rounds, so that a stored run is refused if the edited code gives other rounds.
-    """
-    hashes = [f"{_hash_of_text(each + schedule.content_hash)}~{with_partial_hashes(each)}" for each in inputs if each]
-    return with_further_requests(schedule, *hashes) if hashes else schedule
 
 
 def without_defaults(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
@@ -286,21 +249,13 @@ def _object_as_json(value: Any) -> Any:
 def _graph_as_json(graph: GraphLike) -> Any:
     links = link_matrix(graph)
     content = [Links(graph).nodes, sorted_links(links)]
-    partial = list(content)
-    if isinstance(graph, nx.Graph) and _zero_weight_edges(graph):
-        partial[1] = sorted_links(link_matrix(graph, keep_zero_weights=True))
     if isinstance(graph, nx.DiGraph) and sorted_links(links) == sorted_links(links.T.tocsr()):
         content.append("directed")  # such a graph gets other designs than the undirected one with the same links
-    return content if content == partial else {"complete": content, PARTIAL_KEY: partial}
+    return content
 
 
 def _zero_weight_edges(graph: Any) -> list[tuple[Any, Any]]:
     return [(u, v) for u, v, data in graph.edges(data=True) if is_zero_weight(data.get("weight"))]
-
-
-def links_of_graph(graph: Any) -> set[tuple[int, int]]:
-    """Return the source and the target of each link of a networkx graph or an adjacency matrix, in both directions."""
-    return set(sorted_links(link_matrix(graph)))
 
 
 def sorted_links(links: sparse.csr_array) -> list[tuple[int, int]]:
@@ -309,11 +264,11 @@ def sorted_links(links: sparse.csr_array) -> list[tuple[int, int]]:
     return list(zip(source.tolist(), target.tolist(), strict=True))
 
 
-def link_matrix(graph: Any, *, keep_zero_weights: bool = False) -> sparse.csr_array:
-    """Return the boolean matrix of `links_of_graph`."""
+def link_matrix(graph: Any) -> sparse.csr_array:
+    """Return the boolean matrix of the links of a networkx graph or an adjacency matrix, in both directions."""
     if isinstance(graph, nx.Graph):
         absent = _zero_weight_edges(graph)
-        if absent and not keep_zero_weights:
+        if absent:
             graph = graph.copy()
             graph.remove_edges_from(absent)
         is_numbered = set(graph) == set(range(len(graph)))

@@ -46,14 +46,6 @@ WRAPPED = [
     "def f(a):\n for b in a:\n  if b: pass\n  else: continue",
     "def f():\n\n\n class A:\n\n  b: int = 1\n return A",
 ]
-# Run folders of topokit 0.8.0 store these hashes of `RELEASED_CELL`.
-RELEASED_CELL = "def f(a, b):\n try:\n  return print(a, b['c'], sep='') if a else 0.5\n except KeyError:\n  pass"
-RELEASED = {
-    (3, 11): "c7c8c2bfd680aa7f",
-    (3, 12): "f4e053499060d590",
-    (3, 13): "84db8c05e743040a",
-    (3, 14): "3bca92989e6886b9",
-}
 
 
 def load(source=SOURCE):
@@ -70,16 +62,15 @@ def load(source=SOURCE):
     return module
 
 
-def hashes(module, code, **options):
+def hashes(module, code):
     """Run code as a notebook does, and return the hashes of its f."""
     script = sys.modules["__main__"]
     cell = sys.modules["__main__"] = ModuleType("__main__")
     try:
         exec(IMPORTS + code, vars(cell))
-        found = module.ObjectHashes(cell.f, **options)
+        found = module.ObjectHashes(cell.f)
     finally:
         sys.modules["__main__"] = script
-    assert not found.unreadable, code
     return {name: each.digest for name, each in found.by_name.items()}
 
 
@@ -94,9 +85,6 @@ def failures(module):
     for code in WRAPPED:
         if hashes(module, code) != hashes(module, ast.unparse(ast.parse(code))):
             yield f"a wrapped line counts as an edit: {code!r}"
-    released = hashes(module, RELEASED_CELL, as_released=True)[""]
-    if released != RELEASED.get(sys.version_info[:2], released):
-        yield "the folders of topokit 0.8.0 would be refused"
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@ import json
 from pathlib import Path
 
 from topokit.schedule.recipe import without_recipe
-from topokit_trainer.compat.stored_runs import RULES_KEY
 from topokit_trainer.mixer.state_keys import unpacked
 
 
@@ -12,10 +11,12 @@ def older_schedule(schedule, version="0.12.0"):
     return without_recipe(schedule).recording(topokit=version)
 
 
-def as_older_release(folder):
-    """Give all runs in and below a folder the rules of topokit 0.11 to 0.13."""
+def as_older_release(folder, rules="0.14"):
+    """Remove the identity from all runs in and below a folder, which may have no code of the user."""
     for file in Path(folder).rglob("config.json"):
-        file.write_text(json.dumps(json.loads(file.read_text()) | {RULES_KEY: "0.11"}))
+        entries = {"topokit_rules": rules, "code": {"--python": "3.11"}}
+        file.write_text(json.dumps(json.loads(file.read_text()) | entries))
+        file.with_name("identity.json").unlink()
 
 
 def older_state(state):

@@ -87,7 +87,7 @@ def store_trainer(library, folder, scratch):
         on_ranks(1, trainers.store_resumed_site, library, folder / "site", scratch / "resumed", address)
 
 
-def store_code_hashes(scratch):
+def store_code_hashes():
     """Hash the notebook cells of the earlier releases, each of which defines a loss f."""
     records = json.loads(CODE_HASHES.read_text())
     cells = [code for by_code in records.values() for code in by_code]
@@ -97,7 +97,8 @@ def store_code_hashes(scratch):
         original = sys.modules["__main__"]
         sys.modules["__main__"] = script
         exec(code, vars(script))
-        records[__version__][code] = UserCodeHashes(TrainConfig(), {"loss": script.f}, scratch).record
+        hashes = UserCodeHashes(TrainConfig(), {"loss": script.f})
+        records[__version__][code] = {"python": hashes.python, "code": hashes.checksums}
         sys.modules["__main__"] = original
     CODE_HASHES.write_text(json.dumps(records, indent=1) + "\n")
 

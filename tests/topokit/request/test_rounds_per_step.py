@@ -10,8 +10,15 @@ from scipy.linalg import solve_discrete_lyapunov
 
 from topokit import InputError, Schedule, analyze, compare, design, recommend, steady_distance, with_failures
 from topokit.convergence import drift
-from topokit.convergence.drift import CORRECTION_LEAK, StepOperators, drift_rule, legacy_drift_rule
-from topokit.convergence.stability import quasi_global_instability_warning
+from topokit.convergence.drift import (
+    CORRECTION_LEAK,
+    TARGET_EIGENVALUE,
+    DriftRule,
+    StepOperators,
+    drift_rule,
+    largest_gain,
+)
+from topokit.convergence.stability import quasi_global_instability_warning, stabilising_scaling
 from topokit.kinds.steps import LazyMatrixProduct
 from topokit.learned.rounds.baselines import edge_colouring_links, schedule_with_common_weight
 from topokit.network import Network, seconds_per_step
@@ -84,12 +91,17 @@ def test_the_gain_limit_is_where_the_products_become_unstable(rounds, dense_node
     assert growth(0.8 * rule.limit) < 1 < growth(1.25 * rule.limit)
 
 
+def scaled_for_eigenvalue(rule):
+    scaling = stabilising_scaling(rule, TARGET_EIGENVALUE, TARGET_EIGENVALUE)
+    return DriftRule(scaling, largest_gain(rule, scaling.scale))
+
+
 def test_only_large_weights_that_do_not_average_exactly_are_scaled_for_a_larger_gain():
     swaps = pairs(nx.lollipop_graph(5, 5), 0.7).rule
-    assert drift_rule(swaps, "").limit > 1.3 * legacy_drift_rule(swaps).limit
+    assert drift_rule(swaps, "").limit > 1.3 * scaled_for_eigenvalue(swaps).limit
     assert drift_rule(swaps, "", scale_weights=False).scaling.scale == 1
     for schedule in (pairs(nx.lollipop_graph(5, 5), 0.5), design("base-2", 17), design("one-peer-exponential", 24)):
-        assert drift_rule(schedule.rule, "") == legacy_drift_rule(schedule.rule)
+        assert drift_rule(schedule.rule, "") == scaled_for_eigenvalue(schedule.rule)
 
 
 def test_quasi_global_momentum_is_judged_by_the_product():

@@ -3,7 +3,6 @@
 import shlex
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -14,15 +13,14 @@ import pytest
 from torch.distributed import HashStore
 
 from topokit import Schedule, design, recommend
-from topokit.errors import InputError, InputWarning
+from topokit.errors import InputError
 from topokit.learned import Limits, graph_schedule, learn, learn_sequence, sequence_schedule
 from topokit.request import Request, answer
 from topokit.schedule.recipe import recipe_of, with_recipe
 from topokit_cli.main import main
 from topokit_trainer import TrainConfig, compare_runs, sweep, train
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.same_design import is_same_design
-from topokit_trainer.compat.stored_schedules import find_guess, match_stored_schedule
+from topokit_trainer.common.same_design import is_same_design, match_by_rule
 from topokit_trainer.gossip import schedule_from_state
 from topokit_trainer.runner.asynchronous.worker import _agree_through_store
 from topokit_trainer.runner.schedules import ScheduleCache
@@ -30,26 +28,21 @@ from topokit_trainer.runner.schedules import ScheduleCache
 from support.cases import other_results
 from support.cases.other_results import group_on, lazier, other_result, released_result
 from support.processes.ranks import run_ranks
-from support.released.older import as_older_release, older_schedule
+from support.released.older import as_older_release
 
 pytestmark = pytest.mark.integration
 
 GRAPH = nx.lollipop_graph(4, 2)
 EDITED = nx.Graph([*GRAPH.edges, (0, 5)])
 TASK = {"problem": "quadratic:dimension=2", "lr": 0.1, "steps": 2}
-any_version = pytest.mark.parametrize("result", [other_result, released_result])
 
 
-def warns_if_guessed(result):
-    return pytest.warns(InputWarning, match="older release") if result is released_result else nullcontext()
-
-
-def compute_elsewhere(patch, result):
+def compute_elsewhere(patch):
     build = ScheduleCache._build_schedule
 
     def build_other(cache, options, *arguments):
         schedule = build(cache, options, *arguments)
-        return result(schedule) if cache.name(options) else schedule
+        return other_result(schedule) if cache.name(options) else schedule
 
     patch.setattr(ScheduleCache, "_build_schedule", build_other)
 
@@ -75,24 +68,22 @@ def designs():
     ]
 
 
-@any_version
-def test_a_result_stands_for_its_own_request_and_no_other(designs, result):
-    stored = [Schedule.loads(result(schedule).dumps()) for schedule in designs]
-    matches = [[k for k, schedule in enumerate(designs) if match_stored_schedule(each, schedule)] for each in stored]
+def test_a_result_stands_for_its_own_request_and_no_other(designs):
+    stored = [Schedule.loads(other_result(schedule).dumps()) for schedule in designs]
+    matches = [[k for k, schedule in enumerate(designs) if match_by_rule(each, schedule)] for each in stored]
     assert matches == [[k] for k in range(len(designs))]
 
 
-@any_version
 @pytest.mark.parametrize("form", ["graph", "function", "file"])
-def test_teleportation_is_known_by_the_links_of_the_users_inner_graph(form, result, tmp_path):
+def test_teleportation_is_known_by_the_links_of_the_users_inner_graph(form, tmp_path):
     def on(graph):
         nx.write_edgelist(graph, tmp_path / "inner.txt", data=False)
         inner = {"graph": graph, "function": lambda nodes: graph, "file": str(tmp_path / "inner.txt")}[form]
         return design("teleportation", 8, active=[6], inner=inner, weights="fmmc")
 
-    stored = Schedule.loads(result(on(GRAPH)).dumps())
-    assert match_stored_schedule(stored, on(GRAPH))
-    assert not match_stored_schedule(stored, on(EDITED))
+    stored = Schedule.loads(other_result(on(GRAPH)).dumps())
+    assert match_by_rule(stored, on(GRAPH))
+    assert not match_by_rule(stored, on(EDITED))
 
 
 def test_requests_keep_the_hashes_that_runs_have_stored(designs):
@@ -123,16 +114,6 @@ def test_callbacks_and_the_time_of_day_are_no_inputs_of_a_search():
     assert recipe_of(search()) == recipe_of(plain)
 
 
-@pytest.mark.parametrize(
-    ("name", "options"), [("path", {"link_failures": 0.1}), ("teleportation", {"active": [4], "inner": "path"})]
-)
-def test_a_released_run_warns_if_unrecorded_options_of_its_weights_may_have_changed(name, options):
-    def bounded(upper):
-        return design(name, 5, weights="fmmc", weight_options={"upper": upper}, **options)
-
-    assert "did not record all inputs" in find_guess(older_schedule(bounded(0.2)), bounded(0.3)).describe("it")
-
-
 def test_a_rank_that_restarts_with_another_graph_waits_for_no_other_rank():
     store = HashStore()
     store.set_timeout(timedelta(seconds=20))
@@ -151,8 +132,7 @@ def test_a_chosen_number_of_active_nodes_stays_only_for_its_request():
     guessed = answer(Request.of("teleportation", 8, active="auto", iterations=100)).schedule
     active = guessed.rule.teams[0].active
     stored = design("teleportation", 8, active=[3 if active == 2 else 2])
-    assert not match_stored_schedule(stored, guessed)
-    assert find_guess(older_schedule(stored), guessed)
+    assert not match_by_rule(stored, guessed)
     assert is_same_design(with_recipe(stored, *recipe_of(guessed).inputs), guessed)
     assert not is_same_design(stored, design("teleportation", 8, active=[active]))
 
@@ -162,27 +142,21 @@ def test_a_weight_function_may_round_differently_but_not_change():
         return design("ring", 5, weights=lambda graph: np.eye(5) - weight * nx.laplacian_matrix(graph).toarray())
 
     stored = ring_with(np.pi / 10)
-    released = replace(stored, provenance={k: v for k, v in stored.provenance.items() if "weights_" not in k})
-    for each in (stored, released):
-        assert match_stored_schedule(each, ring_with(np.pi / 10 + 1e-12)) is each
-        assert match_stored_schedule(each, ring_with(0.31)) is None
+    assert match_by_rule(stored, ring_with(np.pi / 10 + 1e-12)) is stored
+    assert match_by_rule(stored, ring_with(0.31)) is None
 
 
-@any_version
-def test_a_run_continues_as_if_it_had_not_stopped(designs, result, tmp_path):
+def test_a_run_continues_as_if_it_had_not_stopped(designs, tmp_path):
     longer = TASK | {"steps": 4}
-    train(result(designs[0]), out=tmp_path, **TASK)
-    as_older_release(tmp_path)
+    train(other_result(designs[0]), out=tmp_path, **TASK)
     with pytest.raises(InputError, match="holds a run with schedule"):
         train(EDITED, weights="fmmc", out=tmp_path, **longer)
     lines = []
-    with warns_if_guessed(result):
-        resumed = train(GRAPH, weights="fmmc", out=tmp_path, report=lines.append, **longer)
-    assert resumed.final["consensus_distance"] == train(result(designs[0]), **longer).final["consensus_distance"]
-    assert any("continuing with the stored graph-6" in line for line in lines) == (result is other_result)
+    resumed = train(GRAPH, weights="fmmc", out=tmp_path, report=lines.append, **longer)
+    assert resumed.final["consensus_distance"] == train(other_result(designs[0]), **longer).final["consensus_distance"]
+    assert any("continuing with the stored graph-6" in line for line in lines)
 
 
-@any_version
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -190,27 +164,26 @@ def test_a_run_continues_as_if_it_had_not_stopped(designs, result, tmp_path):
         ("learned:degree=2:searches=1", {"algorithm": "async-gossip"}),
     ],
 )
-def test_new_seeds_of_a_sweep_join_the_stored_ones(name, options, result, tmp_path, monkeypatch):
+def test_new_seeds_of_a_sweep_join_the_stored_ones(name, options, tmp_path, monkeypatch):
     options = TASK | options | {"nodes": 4}
     with monkeypatch.context() as patch:
-        compute_elsewhere(patch, result)
+        compute_elsewhere(patch)
         sweep(name, seed=[1, 2], out=tmp_path, **options)
         expected = [ScheduleCache(print).of(options | {"schedule": name}, seed) for seed in (1, 2, 3)]
-    as_older_release(tmp_path)
-    with warns_if_guessed(result):
-        assert len(sweep(name, seed=[2, 3], out=tmp_path, **options).methods) == 1
+    assert len(sweep(name, seed=[2, 3], out=tmp_path, **options).methods) == 1
     (runs,) = compare_runs(tmp_path).methods.values()
     assert {run.schedule for run in runs} == set(expected)
 
 
-def test_only_a_run_of_an_older_release_gets_a_guess_and_it_warns_each_time(designs, tmp_path):
-    train(released_result(designs[0]), out=tmp_path, **TASK)
-    with pytest.raises(InputError, match="holds a run with schedule"):
-        train(designs[0], out=tmp_path, **TASK)
+def test_a_stored_result_without_its_request_continues_from_run_toml(designs, tmp_path):
+    stored = released_result(designs[0])
+    train(stored, out=tmp_path, **TASK)
     as_older_release(tmp_path)
-    for steps in (4, 6):
-        with warns_if_guessed(released_result):
-            train(designs[0], out=tmp_path, **TASK | {"steps": steps})
+    with pytest.raises(InputError, match="holds a run with schedule") as refusal:
+        train(designs[0], out=tmp_path, **TASK | {"steps": 4})
+    assert main(shlex.split(str(refusal.value).split("`")[1])[1:]) == 0
+    (run,) = compare_runs(tmp_path).records
+    assert (run.schedule, run.rows[-1]["step"]) == (stored, 4)
 
 
 def test_a_state_names_the_way_to_its_own_schedule(designs):
@@ -232,17 +205,17 @@ def test_the_command_in_a_refusal_continues_the_run(designs, tmp_path):
     assert (run.schedule, run.rows[-1]["step"]) == (designs[5], 4)
 
 
-@any_version
-def test_a_new_row_shares_only_the_recorded_result_of_the_very_same_schedule(designs, result, tmp_path):
+def test_a_new_row_shares_only_the_recorded_result_of_the_very_same_schedule(designs, tmp_path):
     asked = designs[0]
     second_result = other_result(other_result(asked))
-    sweep(methods={"stored": {"schedule": result(asked)}}, out=tmp_path, **TASK)
-    as_older_release(tmp_path)
+    sweep(methods={"stored": {"schedule": other_result(asked)}}, out=tmp_path, **TASK)
     rows = {"same": asked, "stored": asked, "second": second_result}
-    with warns_if_guessed(result):
-        runs = sweep(methods={name: {"schedule": each} for name, each in rows.items()}, out=tmp_path, **TASK)
-    shared = result(asked) if result is other_result else asked
-    assert [runs.methods[name][0].schedule for name in rows] == [shared, result(asked), second_result]
+    runs = sweep(methods={name: {"schedule": each} for name, each in rows.items()}, out=tmp_path, **TASK)
+    assert [runs.methods[name][0].schedule for name in rows] == [
+        other_result(asked),
+        other_result(asked),
+        second_result,
+    ]
 
 
 def test_a_new_row_with_equal_rounds_but_another_request_keeps_them(tmp_path):
@@ -260,21 +233,10 @@ def test_a_race_finds_its_folder(tmp_path, monkeypatch):
     Path("race/race.toml").write_text('race = "race"\nschedule = ["path", "star"]\nnodes = 4\nweights = "fmmc"\n')
     command = ["train", "race/race.toml", "--problem", TASK["problem"], "--steps", "1", "--seed", "0"]
     with monkeypatch.context() as patch:
-        compute_elsewhere(patch, released_result)
+        compute_elsewhere(patch)
         assert main(command) == 0
-    as_older_release("race")
     assert main(command) == 0
     assert len(list(Path("race/runs").iterdir())) == 1
-
-
-@pytest.mark.parametrize(("version", "resumes"), [("0.11.0", True), ("0.12.0", False)])
-def test_a_run_on_a_function_keeps_ignoring_rates_that_its_version_ignored(version, resumes):
-    def lossy(nodes):
-        return nx.Graph((u, v, {"loss": 0.3}) for u, v in nx.cycle_graph(nodes).edges)
-
-    options = {"schedule": lossy, "nodes": 4}
-    stored = ScheduleCache(print).of(options | {"link_failures": 0.0}).recording(topokit=version)
-    assert (match_stored_schedule(stored, ScheduleCache(print).of(options)) is stored) == resumes
 
 
 @pytest.mark.dist

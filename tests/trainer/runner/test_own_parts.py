@@ -12,12 +12,10 @@ from topokit.errors import InputError, InputWarning
 from topokit.topologies import learned
 from topokit_trainer import sweep, train
 from topokit_trainer.common.released_schedules import as_designed_by_old_release
-from topokit_trainer.compat.stored_schedules import find_guess, match_stored_schedule
 from topokit_trainer.mixer.combinations import require_topology_of_sites
 from topokit_trainer.runner.search import plan_search
 
 from support.cases import own_parts
-from support.released.older import as_older_release
 
 RUN = {"steps": 2, "batch_size": 2, "gradients": "loop"}
 LEARNED = "learned:degree=3"
@@ -46,7 +44,7 @@ def test_a_functions_links_fail_at_their_rates():
     assert "lossy_wheel: the links fail at their own loss rates, which the other rows do not have" in runs.notes
 
 
-def test_weights_reach_teleportation_unless_its_stored_run_had_none(tmp_path):
+def test_weights_reach_teleportation(tmp_path):
     name = "teleportation:active=4:inner=star"
     sweep(["star", name], nodes=6, out=tmp_path, **RUN)
     (tmp_path / "star-seed0").rename(tmp_path / ".unused")
@@ -54,10 +52,6 @@ def test_weights_reach_teleportation_unless_its_stored_run_had_none(tmp_path):
     assert sweep(["star", name], **options).methods[name][0].schedule == topokit.design(name, 6, weights="laplacian")
     with pytest.raises(InputError, match="holds a run with schedule"):
         sweep(["star", name], out=tmp_path, **options)
-    as_older_release(tmp_path)
-    with pytest.warns(InputWarning, match="without --weights"):
-        runs = sweep(["star", name], out=tmp_path, seed=[0, 1], **options)
-    assert [run.schedule for run in runs.methods[name]] == [topokit.design(name, 6, seed=seed) for seed in (0, 1)]
 
 
 def test_a_search_for_active_nodes_keeps_parameters_and_weights():
@@ -167,14 +161,3 @@ def test_each_seed_draws_the_weights_of_a_function():
 def test_own_labels_stay_as_typed():
     named = {"Ours:k=2": topokit.design("path", 5, weights="laplacian"), "Ring": "ring", "Lossy": own_parts.lossy_wheel}
     assert list(sweep(named, nodes=5, algorithm="dsgd", **RUN).labels.values()) == list(named)
-
-
-def test_only_a_released_run_keeps_other_weights_of_its_function():
-    before, now = (topokit.design("ring", 5, weights=own_parts.drawn_weights, seed=seed) for seed in (0, 1))
-    released = topokit.Schedule.of(
-        before.rule, provenance={k: v for k, v in before.provenance.items() if "seed" not in k}
-    )
-    assert "resumes with its stored weights" in find_guess(released, now).describe("it")
-    assert match_stored_schedule(released, now) is released
-    assert match_stored_schedule(before, now) is None
-    assert match_stored_schedule(released, topokit.design("path", 5, weights=own_parts.drawn_weights)) is None

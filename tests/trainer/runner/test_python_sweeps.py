@@ -10,11 +10,9 @@ import pytest
 from torch.optim.lr_scheduler import MultiStepLR
 
 from topokit import as_schedule, design, with_failures
-from topokit.convergence.drift import drift_rule, legacy_drift_rule
 from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import Problem, TrainConfig, compare_runs, sweep, train
-from topokit_trainer.compat.stored_runs import RULES_FILE, RULES_KEY, VERSION_KEY
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.record.plots import plot_single_run
 
@@ -292,45 +290,3 @@ def test_a_sweep_warns_if_its_rows_are_tested_on_different_classes(tmp_path):
         sweep("ring", partition=["iid", four], **task)
     for partitions in (["iid", ten], [four, also_four]):
         assert not any("different classes" in note for note in sweep("ring", partition=partitions, **task).notes)
-
-
-def test_further_seeds_are_tested_on_the_classes_of_the_stored_ones(sweep_with_split):
-    assert sweep_with_split("0,1")[0] == 0
-    for file in Path("runs").rglob(RULES_FILE):
-        file.write_text("0.10")
-    status, notes = sweep_with_split("0,1,2")
-    assert status == 0
-    assert "but all are evaluated" in notes
-    assert "different classes" not in notes
-    assert [file.read_text() for file in Path("runs").rglob(RULES_FILE)] == ["0.10"] * 3
-
-
-def as_stored_by_0_10(folder, *, was_resumed):
-    """Remove what 0.11 has added to a run's folder. Resuming writes the new settings again."""
-    for file in folder.glob("checkpoints/*/run.json"):
-        header = json.loads(file.read_text())
-        del header["progress"]["constants"]
-        file.write_text(json.dumps(header))
-    settings = json.loads((folder / "config.json").read_text())
-    del settings[VERSION_KEY], settings[RULES_KEY]
-    if not was_resumed:
-        del settings["rounds_per_step"]
-    (folder / "config.json").write_text(json.dumps(settings))
-
-
-@pytest.mark.parametrize("was_resumed", [False, True])
-def test_further_seeds_correct_the_drift_like_the_stored_ones(tmp_path, was_resumed):
-    def stored_progress(name):
-        return json.loads(max((tmp_path / name).glob("checkpoints/*/run.json")).read_text())["progress"]
-
-    partners = [1, 0, 3, 2, 5, 4], [0, 2, 1, 4, 3, 5]
-    swaps = as_schedule([0.15 * np.eye(6) + 0.85 * np.eye(6)[peers] for peers in partners])
-    old, new = legacy_drift_rule(swaps.rule).to_dict(), drift_rule(swaps.rule, "").to_dict()
-    assert old != new
-    task = {"problem": "quadratic", "lr": 0.002, "steps": 2, "correct_drift": True, "out": tmp_path}
-    sweep({"a": swaps}, **task)
-    as_stored_by_0_10(tmp_path / "a-seed0", was_resumed=was_resumed)
-    sweep({"a": swaps, "b": swaps}, seed=[0, 1], **task)
-    assert [stored_progress(name)["constants"]["drift"] for name in ("a-seed1", "b-seed1")] == [old, new]
-    sweep({"a": swaps}, seed=[0, 1], overwrite=True, **task)
-    assert stored_progress("a-seed1")["constants"]["drift"] == new

@@ -1,6 +1,5 @@
 """A run's seed draws its random schedule, unless a file or the name fixes it, or the run has stored another draw."""
 
-from contextlib import nullcontext
 from itertools import count
 
 import networkx as nx
@@ -8,12 +7,10 @@ import numpy as np
 import pytest
 
 from topokit import Schedule, as_schedule, compare, design, with_failures
-from topokit.errors import InputError, InputWarning
+from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import Problem, compare_runs, sweep, train
 from topokit_trainer.runner.launch.command import main as run_rank
-
-from support.released.older import as_older_release
 
 NODES = 8
 CALLS = count()
@@ -113,44 +110,22 @@ def test_the_runs_of_a_search_draw_their_active_nodes():
 
 
 @pytest.mark.integration
-def test_a_sweep_that_stored_one_draw_for_all_seeds_keeps_it(tmp_path):
-    """Up to 0.8, a sweep stored what it now stores for the `Schedule` of seed 0."""
-    sweep({"erdos-renyi": design("erdos-renyi", NODES)}, seed=[0, 1], out=tmp_path, **TASK)
-    as_older_release(tmp_path)
-    with pytest.warns(InputWarning, match="older release"):
-        runs = sweep("erdos-renyi", seed=[0, 1, 2], out=tmp_path, **TASK | {"steps": 4})
-    [seeds] = runs.methods.values()
-    assert [run.schedule.provenance["seed"] for run in seeds] == [0, 0, 2]
-    assert shared(runs) == shared(compare_runs(tmp_path)) != []
-    again = sweep("erdos-renyi", seed=[0, 1, 2], out=tmp_path, overwrite=True, **TASK)
-    assert [run.schedule.provenance["seed"] for run in again.records] == [0, 1, 2]
-
-
-@pytest.mark.integration
-def test_a_run_resumes_with_its_own_draw_or_that_of_seed_0_and_with_no_other(tmp_path):
+def test_a_run_resumes_with_its_own_draw_and_with_no_other(tmp_path):
     for draw in (0, 3):
         train(design("epidemic", NODES, seed=draw), seed=3, out=tmp_path / str(draw), **TASK)
+    longer = TASK | {"steps": 4, "seed": 3}
     with pytest.raises(InputError, match="holds a run with schedule"):
-        train("epidemic", seed=3, out=tmp_path / "0", **TASK | {"steps": 4})
-    as_older_release(tmp_path)
-    for draw in (0, 3):
-        with pytest.warns(InputWarning, match="seed 0") if draw == 0 else nullcontext():
-            resumed = train("epidemic", seed=3, out=tmp_path / str(draw), **TASK | {"steps": 4})
-        whole = train(design("epidemic", NODES, seed=draw), seed=3, **TASK | {"steps": 4})
-        assert resumed.final["distance_to_optimum"] == whole.final["distance_to_optimum"]
-    with pytest.raises(InputError, match="holds a run with schedule"):
-        train("epidemic:seed=4", seed=3, out=tmp_path / "0", **TASK | {"steps": 4})
+        train("epidemic", out=tmp_path / "0", **longer)
+    resumed = train("epidemic", out=tmp_path / "3", **longer)
+    assert resumed.final["distance_to_optimum"] == train("epidemic", **longer).final["distance_to_optimum"]
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", ["ring", "teleportation:active=2,inner=ring"])
-def test_a_single_search_draws_its_active_nodes_or_keeps_those_of_seed_0(name, tmp_path):
-    words = ["-n", str(NODES), *WORDS, "--search-active", "--seed", "3", "--out"]
-    assert main(["train", "teleportation:active=2,inner=ring,seed=0", *words, str(tmp_path / "0")]) == 0
-    as_older_release(tmp_path)
-    for draw in (0, 3):
-        assert main(["train", name, *words, str(tmp_path / str(draw))]) == 0
-        assert [stored(tmp_path / str(draw) / part).rule.seed for part in ("together", "everyone", "")] == [draw] * 3
+def test_a_single_search_draws_its_active_nodes(name, tmp_path):
+    words = ["-n", str(NODES), *WORDS, "--search-active", "--seed", "3", "--out", str(tmp_path)]
+    assert main(["train", name, *words]) == 0
+    assert [stored(tmp_path / part).rule.seed for part in ("together", "everyone", "")] == [3] * 3
 
 
 def chords(nodes, seed=None):

@@ -1,7 +1,6 @@
 """The one rule for when a run, a mixer or a rank may use one schedule in place of another.
 
-Two schedules match if they are equal up to rounding, or if both record the same request. Runs and states of older
-releases may lack that record; `topokit_trainer.compat.stored_schedules` has the guesses for them.
+Two schedules match if they are equal up to rounding, or if both record the same request.
 """
 
 from __future__ import annotations

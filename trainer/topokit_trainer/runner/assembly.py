@@ -34,13 +34,14 @@ from topokit_trainer.runner.failing_links import check_failures
 from topokit_trainer.runner.for_data import design_schedule_for_data
 from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.data import Data, NodeBatches, as_data, load_data, split_validation
-from topokit_trainer.runner.local.fingerprint import FROZEN_PART, Fingerprint, fingerprint
+from topokit_trainer.runner.local.data_checksums import data_checksums
 from topokit_trainer.runner.local.forms import Signature, lacks_targets
 from topokit_trainer.runner.local.frozen_norms import frozen_layers, norms_in_evaluation_mode
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.gradients import GradientEngine, choose_engine
 from topokit_trainer.runner.local.loaders import notes_on_data_loading, with_workers
 from topokit_trainer.runner.local.losses import choose_loss, cross_entropy
+from topokit_trainer.runner.local.model_checksums import model_checksums, unused_buffers
 from topokit_trainer.runner.local.models import IMAGE_MODELS, ModelFactory, mlp
 from topokit_trainer.runner.local.optimizers import (
     NodeOptimizer,
@@ -72,7 +73,7 @@ from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, Pro
 from topokit_trainer.runner.problems.linear import Linear
 from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
-from topokit_trainer.runner.record.frozen_weights import hashes_of, require_same_frozen_weights
+from topokit_trainer.runner.record.identity import DataAndModel
 from topokit_trainer.runner.record.telemetry import EvaluationCallback
 from topokit_trainer.runner.schedules import with_label_counts
 from topokit_trainer.runner.stored_run import StoredRun
@@ -139,7 +140,7 @@ class Assembly:
     notes: list[str]
     given: dict[str, str]  # names of the objects that the script passed
     schedule: Schedule  # with --for-data, this differs from the schedule that was passed
-    fingerprint: Fingerprint  # empty if there is neither another rank nor a run folder to compare it with
+    checksums: DataAndModel  # empty if there is neither another rank nor a run folder to compare them with
     loss_name: str
 
     def close(self) -> None:
@@ -197,7 +198,7 @@ def assemble(
     """Build this rank's nodes, without communicating with other ranks.
 
     Pass `engine`, the name of a gradient engine, to override ``config.gradients``, as a resumed run does. Pass
-    ``continues_run=False`` if the nodes are only measured, so that their frozen weights need not be a stored run's.
+    ``continues_run=False`` if the nodes are only measured, so that they need no checksums.
     """
     config = with_problem(config, given.problem)
     if config.problem:
@@ -264,7 +265,11 @@ def assemble(
         recomputed=traits.recomputed,
     )
     stacks, notes_on_local = _build_stacks_with_local_layers(stacks_without, model, config, world.size)
-    frozen_hashes = _check_frozen_weights(stacks, config) if continues_run else {}
+    checksums = DataAndModel(unused_buffers=partial(unused_buffers, copier, inputs[0], world.device, config.autocast))
+    if continues_run and (config.out or world.size > 1):
+        checksums.data = data_checksums(readable)
+    if continues_run and config.out and (given.model or ":" in config.model):
+        checksums.model = model_checksums(model)
     optimizer = _build_node_optimizer(stacks, template, make_optimizer, config, given)
     algorithm.check(schedule, optimizer)
 
@@ -298,23 +303,7 @@ def assemble(
     notes += _notes_on_design_and_buffers(schedule, config, stacks, bool(notes_on_local))
     notes += notes_on_data_loading(readable, config)
     names = _names_of_overrides(given, data=data.train, model=model, optimizer=template)
-    checksums: Fingerprint = {}
-    if config.out or world.size > 1:
-        checksums = fingerprint(readable)
-    if frozen_hashes:
-        checksums[FROZEN_PART] = frozen_hashes
     return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name)
-
-
-def _check_frozen_weights(stacks: NodeStacks, config: TrainConfig) -> dict[str, str]:
-    """Compare the frozen tensors with those of the stored run, and return the hashes that this run stores."""
-    if config.out is None:
-        return {}
-    frozen = stacks.constants()
-    hashes = hashes_of(frozen)
-    if stored := StoredRun.to_resume(config.out, config.overwrite):
-        require_same_frozen_weights(stored, frozen, hashes)
-    return hashes
 
 
 def _assemble_problem(
@@ -352,9 +341,9 @@ def _assemble_problem(
     names = _names_of_overrides(given, optimizer=template)
     if config.problem == USER_PROBLEM_NAME:
         names["problem"] = _qualified_name(problem.gradients)
-    checksums: Fingerprint = {}
+    checksums = DataAndModel()
     if config.out or world.size > 1:
-        checksums = engine.fingerprint()
+        checksums.data = {"problem": engine.checksums()}
     loss = str(config.problem)
     return Assembly(None, nodes, evaluator, lambda _: (engine, reason), reason, notes, names, schedule, checksums, loss)
 

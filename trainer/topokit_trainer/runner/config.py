@@ -362,18 +362,6 @@ def changed_settings(config: TrainConfig) -> dict[str, Any]:
     return changed
 
 
-def drop_unused_slowmo_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a run's stored settings, with unused SlowMo defaults replaced by None.
-
-    A run folder may store SlowMo's default `outer_lr` and `outer_momentum` together with ``outer_every = 0``. If they
-    were kept, DiLoCo would treat them as values that the user chose.
-    """
-    unused = {"outer_every": 0, **SLOWMO_DEFAULTS}
-    if all(stored.get(name) == value for name, value in unused.items()):
-        return {**stored, **dict.fromkeys(SLOWMO_DEFAULTS)}
-    return dict(stored)
-
-
 def algorithms_with_option(setting: str) -> list[str]:
     """Return the algorithms that use a setting, or an empty list if the setting is common to all."""
     return [name for name, facts in ALGORITHMS.items() if setting in facts.options]

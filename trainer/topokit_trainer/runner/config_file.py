@@ -12,12 +12,12 @@ from typing import Any
 
 from topokit.errors import InputError, did_you_mean
 from topokit.text.files import read_bytes, write_bytes
+from topokit_trainer.compat.stored_runs import without_unused_slowmo_defaults
 from topokit_trainer.runner.config import (
     DILOCO_ALGORITHMS,
     SETTING_TYPES,
     SLOWMO_DEFAULTS,
     TrainConfig,
-    drop_unused_slowmo_defaults,
 )
 from topokit_trainer.runner.option_values import parse_outer_step
 from topokit_trainer.runner.settings import option_flag, shorten_value_in_errors
@@ -38,7 +38,7 @@ COMMAND_OPTIONS |= {"plot": str, "metric": str, "against": str, "figure_width": 
 COMMAND_OPTIONS |= {"links": str, "model_size": str, "step_time": str, "waiting": str}
 COMMAND_OPTIONS |= {"race": str}  # the folder of a race that `topokit design` has saved; this is no option
 # The settings that a sweep cannot vary; a list in `metric` names several metrics to plot.
-UNSWEPT_OPTIONS = ("out", "overwrite", *COMMAND_OPTIONS)
+UNSWEPT_OPTIONS = ("out", "overwrite", "resume_anyway", *COMMAND_OPTIONS)
 TOML_KEY_TYPES = SETTING_TYPES | SCHEDULE_OPTIONS | COMMAND_OPTIONS
 TYPE_DESCRIPTIONS = {bool: "true or false", int: "a whole number", float: "a number", str: "text in quotes"}
 
@@ -67,7 +67,7 @@ def _parse_settings_file(content: bytes, path: str | Path) -> dict[str, Any]:
     methods = entries.pop("methods", {})
     if not isinstance(methods, dict) or not all(isinstance(table, dict) for table in methods.values()):
         raise InputError(f'{path}: each method is a table, which begins with a line such as [methods."D-SGD"]')
-    stored = drop_unused_slowmo_defaults(_parse_settings_table(entries, str(path)))
+    stored = without_unused_slowmo_defaults(_parse_settings_table(entries, str(path)))
     settings = {name: value for name, value in stored.items() if value is not None}
     if methods:
         settings["methods"] = {
@@ -203,18 +203,17 @@ def read_run_settings(path: str | Path) -> tuple[str, dict[str, Any]]:
 
 
 def write_run_settings(path: Path, config: TrainConfig, schedule: Path, processes: int) -> None:
-    """Write the settings file of a run. It omits ``overwrite``, so that passing the file resumes the run."""
+    """Write the settings file of a run. Passing it resumes the run, after the usual checks."""
     lines = [_toml_line("schedule", str(schedule)), _toml_line("processes", processes)]
     if processes > 1 and config.on_failure == "reweight":
         lines.append(_toml_line("survive", True))
     values = config.to_dict()
-    # Omit ``outer-every = 0``: with it, `drop_unused_slowmo_defaults` would drop SlowMo's default values if a user adds
-    # them to the file.
+    # Omit ``outer-every = 0``: beside it, SlowMo's default values would be dropped if a user adds them to the file.
     values["outer_every"] = config.outer_every or None
     for f in fields(config):
         if f.metadata["group"]:
             lines += ["", f"# {f.metadata['group']}"]
-        if values[f.name] is not None and f.name != "overwrite":
+        if values[f.name] is not None and f.name not in ("overwrite", "resume_anyway"):
             lines.append(_toml_line(_toml_key(f.name), values[f.name]))
     write_bytes(path, "\n".join([*lines, ""]).encode(errors="replace"))
 

@@ -38,6 +38,9 @@ class RunSettings:
     seed: int = option(0, "seed for the model, data split, batches, noise and schedule", at_least=0)
     out: Path | None = option(None, "folder for metrics, checkpoints and the model", changeable=True)
     overwrite: bool = option(False, "replace the run in --out instead of resuming it", changeable=True)
+    resume_anyway: bool = option(
+        False, "resume the run in --out although its code, data or initial model has changed", changeable=True
+    )
     tensorboard: bool = option(False, "also write the metrics to --out as TensorBoard events", changeable=True)
     eval_every: int = option(
         50,

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from torch import nn
 
-from topokit.errors import InputError, prefixing_errors
+from topokit.errors import InputError
 from topokit.names import ScheduleLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
@@ -41,7 +41,6 @@ from topokit_trainer.runner.assembly import (
     with_problem,
 )
 from topokit_trainer.runner.asynchronous.worker import AsyncWorker, uses_real_clock
-from topokit_trainer.runner.catalog import DATASETS
 from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_clock
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.divergence import (
@@ -53,7 +52,6 @@ from topokit_trainer.runner.divergence import (
 from topokit_trainer.runner.for_data import adopt_design_of_rank_0
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.default_batch import with_default_batch
-from topokit_trainer.runner.local.fingerprint import NO_FINGERPRINT_NOTE, require_same_as_saved, require_same_data
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.local.models import ModelFactory
 from topokit_trainer.runner.local.optimizers import OptimizerFactory, SchedulerFactory
@@ -70,19 +68,14 @@ from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
 from topokit_trainer.runner.ranks.signals import deferring_signals
 from topokit_trainer.runner.ranks.stalls import ALONE_SECONDS, StallLimit
 from topokit_trainer.runner.record import telemetry
-from topokit_trainer.runner.record.checkpoint import (
-    RunCheckpoints,
-    RunProgress,
-    notes_on_more_steps,
-)
-from topokit_trainer.runner.record.code_hashes import UserCodeHashes, partition_hash, require_same_as_rank_0
+from topokit_trainer.runner.record.checkpoint import RunCheckpoints, RunProgress
 from topokit_trainer.runner.record.criteria import STEPS_TO_TARGET
 from topokit_trainer.runner.record.estimates import FULL_TEST_SET, is_early_stop_check_due
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, predicted_contraction
+from topokit_trainer.runner.record.identity import IdentityCheck
 from topokit_trainer.runner.record.loadable import LoadableStateCheck
 from topokit_trainer.runner.record.progress import notebook_progress
 from topokit_trainer.runner.record.seed_draws import (
-    config_for_kept_schedule,
     notes_on_kept_schedule,
     schedule_to_resume,
 )
@@ -100,6 +93,7 @@ from topokit_trainer.runner.stored_run import (
     SUMMARY_FILE,
     FolderInUseError,
     StoredRun,
+    with_kept_defaults,
 )
 
 Result = TypeVar("Result")
@@ -230,7 +224,7 @@ class Trainer:
             )
         world = world or World()
         kept = schedule_to_resume(schedule, config)
-        config = config_for_kept_schedule(kept, schedule, config)
+        config = with_kept_defaults(config)
         notes = notes_on_kept_schedule(kept, schedule)
         claims = world.gather(Claim.of(kept, config.node))
         schedule, self._claims = agree_on_schedule(kept, claims, world.rank, world.gather)
@@ -277,8 +271,7 @@ class Trainer:
         config = self.config
         # Nothing here may wait for another rank: if this rank fails, `World.raising_on_all_ranks` must be able to tell
         # the others.
-        self._code = UserCodeHashes(config, vars(given), self.folder.path)
-        self.folder.code = self._code.record
+        self._identity = IdentityCheck(config, self._original_schedule, vars(given), writes=self.world.process == 0)
         self.algorithm = make_algorithm(config)
         stored = StoredRun.to_resume(config.out, config.overwrite)
         self.checkpoints = self._make_checkpoints(stored)
@@ -287,8 +280,7 @@ class Trainer:
             saved = self.checkpoints.progress()
         self.progress = saved or RunProgress()
         self._is_resumed = saved is not None
-        if saved:
-            self._code.require_same()
+        self._identity.require_same_settings_and_code()
 
         assembly = assemble(self.schedule, config, self.world, given, self.algorithm, self.progress.engine)
         self._assembly = assembly
@@ -301,12 +293,9 @@ class Trainer:
         num_nodes = self.schedule.nodes
         self.schedule = assembly.schedule
         self.evaluator.outcomes = self.progress.outcomes
-        if saved and config.out:
-            require_same_as_saved(assembly.fingerprint, saved.data, config.out)
-            is_own_data = callable(given.data) or config.data.partition(":")[0] not in DATASETS
-            if is_own_data and not saved.data:
-                assembly.notes.append(NO_FINGERPRINT_NOTE)
-        self.progress.data = self.folder.data = assembly.fingerprint
+        self._identity.complete(assembly.checksums)
+        self._identity.require_same_data_and_model()
+        self.folder.identity = self._identity.content()
         if config.algorithm not in ASYNCHRONOUS:  # asynchronous algorithms apply the speeds to their clock
             self.nodes.pace = slowdown_for_rank(config, num_nodes, self.world)
         reason = "as before" if saved else assembly.reason
@@ -337,7 +326,6 @@ class Trainer:
         notes += self.algorithm.notes()
         if self._is_resumed and self.checkpoints:
             revived = self.checkpoints.load(self.nodes)
-            notes += notes_on_more_steps(self.checkpoints.planned, config, self.given)
             if revived:
                 who = " and ".join(f"node {node}" for node in revived)
                 notes.append(f"{who} had been lost before the checkpoint: restarted from the mean of the other nodes")
@@ -356,23 +344,16 @@ class Trainer:
             raise InputError(
                 f"{out} holds a run without checkpoints, which cannot be resumed; use another --out or --overwrite"
             )
-        trajectory = self.config.trajectory() | {"schedule": self._original_schedule.content_hash}
-        return RunCheckpoints(out, self.world, trajectory, self.config.keep_checkpoints, self._original_schedule)
+        return RunCheckpoints(out, self.world, self._identity.identity.settings, self.config.keep_checkpoints)
 
     def _check_ranks_agree(self) -> None:
         """Check that all ranks have the same schedule, partition, data and first step, and adopt rank 0's engine."""
         progress = self.progress
-        own_state = {
-            "schedule": self.schedule.content_hash,
-            "partition": partition_hash(self.config),
-            "first step": progress.step,
-        }
-        everyone = self.world.in_process_order().gather((own_state, progress.data, progress.engine))
-        first_state, first_data, engine = everyone[0]
-        for rank, (state, data, _) in enumerate(everyone):
-            require_same_as_rank_0(rank, state, first_state)
-            with prefixing_errors(f"rank {rank}"):
-                require_same_data(data, first_data, "rank 0")
+        own = self._identity.inputs_of_rank({"schedule": self.schedule.content_hash, "first step": progress.step})
+        everyone = self.world.in_process_order().gather((own, progress.engine))
+        first, engine = everyone[0]
+        for rank, (inputs, _) in enumerate(everyone):
+            inputs.require_same_as_rank_0(rank, first)
         # The faster engine is found by timing, so ranks may have chosen differently.
         if progress.engine != engine:
             self.nodes.engine, _ = self._assembly.engine_for(engine)
@@ -383,7 +364,7 @@ class Trainer:
 
         A finished run continues if `steps` has grown. If it ended within a round, that round is not completed.
         The last checkpoint precedes the last evaluation, so a run that fails there resumes without training.
-        An unchanged design keeps its stored schedule. A learning-rate schedule keeps its length: cosine rises again.
+        An unchanged design keeps its stored schedule. More steps are refused if the learning rates depend on them.
 
         A run whose parameters are not finite at the end of a round stops, and saves neither them nor their average.
         One process on a CPU checks this after every round. Others check before they evaluate or save, and about every
@@ -406,7 +387,12 @@ class Trainer:
         if self.config.on_failure == "reweight" and self.world.size > 1:
             self.recovery = Recovery(self.schedule, self.config, self.world, self._continue_with_survivors)
             self.nodes.recovery = self.recovery
-        with self._lock, self._code.ignoring_own_changes(), self.recovery or nullcontext(), closing(self._assembly):
+        with (
+            self._lock,
+            self._identity.code.ignoring_own_changes(),
+            self.recovery or nullcontext(),
+            closing(self._assembly),
+        ):
             return self._train_to_end()
 
     def _train_to_end(self) -> RunResult:

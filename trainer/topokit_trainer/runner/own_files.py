@@ -16,12 +16,14 @@ from topokit.text.files import parse_json, read_bytes
 from topokit_trainer.runner.stored_run import (
     CHECKPOINTS_FOLDER,
     DESIGNED_FILE,
+    IDENTITY_FILE,
     METHOD_FILE,
     METRICS_FILE,
     RUN_FILE,
     SCHEDULE_FILE,
     SEARCH_FILE,
     SETTINGS_FILE,
+    SNAPSHOTS_FOLDER,
     SUMMARY_FILE,
     StoredRun,
 )
@@ -32,11 +34,12 @@ RESULT_FILES = (SUMMARY_FILE, AVERAGED_MODEL_FILE, "plot.png")
 UNFINISHED_CHECKPOINT_PATTERN = r"\.step-\d{8,}\.tmp|\.shared-[0-9a-f]{32}"
 ENTRY_PATTERNS = {
     CHECKPOINTS_FOLDER: rf"step-\d{{8,}}|{UNFINISHED_CHECKPOINT_PATTERN}",
-    "marks": r"\d{8,}|stopped|run\.json",
+    SNAPSHOTS_FOLDER: r"\d{8,}|stopped|run\.json",
     "ranks": r"rank-\d{5,}\.jsonl",
 }
 RUN_NAMES = (
     SETTINGS_FILE,
+    IDENTITY_FILE,
     RUN_FILE,
     SCHEDULE_FILE,
     DESIGNED_FILE,
@@ -75,7 +78,7 @@ def _holds_run(folder: Path) -> bool:
     if _keys_of(folder / SETTINGS_FILE) >= SETTINGS_KEYS:
         return True
     headers = [checkpoint / "run.json" for checkpoint in StoredRun(folder).checkpoints()]
-    headers.append(folder / "marks" / "run.json")
+    headers.append(folder / SNAPSHOTS_FOLDER / "run.json")
     return any(_keys_of(header) >= HEADER_KEYS for header in headers)
 
 

@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from topokit.names import Name, Source
     from topokit.registry import WeightsLike
     from topokit.schedule import Schedule
-    from topokit_trainer.runner.record.seed_draws import ScheduleOfSeed
 
 
 @dataclass(frozen=True, eq=False)
@@ -93,16 +92,6 @@ class ScheduleCache:
         if key not in self._schedules:
             self._schedules[key] = self._build_schedule(options, pairs, seed)
         return self._schedules[key]
-
-    def released_draw(self, options: Mapping[str, Any]) -> ScheduleOfSeed | None:
-        """Return the schedules that the options stood for up to topokit 0.11, if they may differ from today's."""
-        name = self.name(options)
-        text = _strip_label(options["schedule"])
-        if name is None or not isinstance(text, str):
-            return None
-        if name.entry.passes_weights and options.get("weights") is not None:  # sweeps dropped TELEPORTATION's weights
-            return partial(self.of, {**options, "weights": None})
-        return None
 
     def note_if_unseeded(self, options: Mapping[str, Any]) -> None:
         """Say so if a user's function is random but takes no seed, since all seeds then share one of its results."""
@@ -180,14 +169,13 @@ class ScheduleCache:
 
 def schedule_of_run(what: Any, options: Mapping[str, Any], config: TrainConfig) -> Schedule:
     """Return the schedule of a single run. `what` is anything that `topokit.as_schedule` accepts."""
-    from topokit_trainer.runner.record.seed_draws import draw_to_resume, schedule_of_seed
+    from topokit_trainer.runner.record.seed_draws import schedule_of_seed
 
     name = getattr(what, "__name__", None) or getattr(what, "name", None) or "the schedule"
     source = what if isinstance(what, str | PurePath) else Labelled(str(name), what)
     schedules = ScheduleCache(lambda note: None)
     options = {**options, "schedule": source, "algorithm": config.algorithm}
-    draw = draw_to_resume(partial(schedules.of, options), schedules.released_draw(options), config)
-    return schedule_of_seed(draw, config)
+    return schedule_of_seed(partial(schedules.of, options), config.seed)
 
 
 def _strip_label(source: Any) -> Any:
@@ -273,6 +261,6 @@ def _to_pairwise_schedule(source: str, name: Name | None, schedule: Schedule, se
     graph.add_edges_from(sorted(links))
     nx.set_node_attributes(graph, dict(graph_of_first_round(schedule).nodes(data=True)))
     pairs = design("pairwise", schedule.nodes, graph=graph, seed=seed)
-    if recipe := recipe_of(schedule):  # a search found the edges
-        pairs = with_recipe(pairs, hash_of_inputs("pairwise", schedule), is_named=recipe.is_named)
+    if recipe_of(schedule):  # a search found the edges
+        pairs = with_recipe(pairs, hash_of_inputs("pairwise", schedule))
     return pairs.recording(**removed_and_listing_provenance(schedule.names))

@@ -29,13 +29,11 @@ from topokit.topologies.teleportation import search_plan
 from topokit.topologies.underlying import inner_topology_size_error, is_size_dependent_error, underlying_rounds
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.compat.stored_schedules import Guess
 from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.own_files import AVERAGED_MODEL_FILE, refuse_foreign_files
-from topokit_trainer.runner.record.runs import read_record, split_metrics_by_team, team_sizes
-from topokit_trainer.runner.record.seed_draws import keeps_earlier_reading, warn_of_guess
+from topokit_trainer.runner.record.runs import split_metrics_by_team, team_sizes
 from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key, write_json
 from topokit_trainer.runner.stored_run import SCHEDULE_FILE, SEARCH_FILE, StoredRun
 
@@ -282,8 +280,9 @@ def search_active(
     say = report if world.rank == 0 else lambda line: None
     with world.raising_on_all_ranks():
         settings = config_of_search_runs(with_problem(config, parts.get("problem")))
-        plan = _plan_or_resume_search(schedule, config, all_powers, inner, extra)
-        settings = _match_stored_search(settings, config)
+        plan = plan_search(schedule, all_powers=all_powers, seed=config.seed, inner=inner, extra=extra)
+        if config.out and StoredRun(config.out).has_metrics:
+            raise InputError(f"{config.out} already holds a single run; pass a different --out for the search")
         if config.out and world.process == 0:
             for name in ("", *plan.runs):
                 refuse_foreign_files(config.out / name)
@@ -301,9 +300,6 @@ def search_active(
     candidates = [_candidate_from_metrics(active, finals[active]) for active in sorted(finals)]
     for note in plan.notes:
         say(f"note: {note}")
-    if not settings.problem and not all("validation_loss" in row for row in finals.values()):
-        finals = {active: {"loss": row["loss"]} for active, row in finals.items()}
-        say("note: these runs have no validation loss, so the test loss decides; pass --overwrite to search again")
     best = min(candidates, key=lambda candidate: evaluation_sort_key(finals[candidate.active]))
     if min(evaluation_sort_key(finals[best.active])) == inf:
         raise DivergenceError("no candidate ended with a finite loss: a lower --lr or --clip may help")
@@ -318,36 +314,6 @@ def search_active(
         content = {"nodes": plan.nodes, "inner": plan.inner, "best": best.active}
         write_json(config.out / SEARCH_FILE, content | {"candidates": [asdict(one) for one in candidates]})
     return result
-
-
-def _plan_or_resume_search(
-    schedule: Schedule, config: TrainConfig, all_powers: bool, inner: InnerTopology | None, extra: int | None
-) -> SearchPlan:
-    """Plan with the run's seed. A search that has stored the active nodes of seed 0, as up to 0.8, keeps them."""
-    plan = plan_search(schedule, all_powers=all_powers, seed=config.seed, inner=inner, extra=extra)
-    stored = StoredRun.to_resume(config.out, config.overwrite)
-    if stored is None or plan.seed != config.seed:
-        return plan
-    plan_of_seed_0 = plan_search(schedule.recording(seed=0), all_powers=all_powers, inner=inner, extra=extra)
-    if keeps_earlier_reading(stored.first_run_of_search(), lambda: plan_of_seed_0.together, lambda: plan.together):
-        warn_of_guess(Guess.DRAW_OF_SEED_0, config)
-        return plan_of_seed_0
-    return plan
-
-
-def _match_stored_search(settings: TrainConfig, config: TrainConfig) -> TrainConfig:
-    """Refuse the folder of a single run. A search of a released version held out no data, and resumes that way."""
-    if config.out is None:
-        return settings
-    if StoredRun(config.out).has_metrics:
-        raise InputError(f"{config.out} already holds a single run; pass a different --out for the search")
-    stored = StoredRun.to_resume(config.out, config.overwrite)
-    if stored is None or config.validate:
-        return settings
-    first_run = stored.first_run_of_search()
-    if not first_run.has_metrics:
-        return settings
-    return replace(settings, validate=read_record(first_run.folder).config.validate)
 
 
 def _candidate_from_metrics(active: int, row: Metrics) -> Candidate:

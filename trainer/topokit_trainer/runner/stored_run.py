@@ -1,31 +1,27 @@
 """Read the folder of a run. The rest of the runner asks `StoredRun` what a folder holds.
 
 `RunFolder` writes the folder. `RunCheckpoints` and `Snapshots` save and load the nodes' states in their own subfolders.
-`topokit_trainer.compat.stored_runs` knows how the folders of released versions differ.
+`topokit_trainer.compat` converts what earlier versions have stored.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.text.files import parse_json, read_bytes
-from topokit_trainer.compat.stored_runs import (
-    CURRENT_RULES,
-    RULES_FILE,
-    RULES_KEY,
-    Rules,
-    oldest_rules,
-    rules_of_stored_run,
-)
+from topokit_trainer.compat.stored_runs import defaults_of_old_run
+from topokit_trainer.compat.stored_splits import split_of_old_run
+from topokit_trainer.runner.config import TrainConfig, changed_settings
 from topokit_trainer.runner.given_network import links_path
 from topokit_trainer.runner.given_partition import load_partition
+from topokit_trainer.runner.option_values import PARTITIONS
 
 SETTINGS_FILE = "config.json"
 RUN_FILE = "run.toml"  # the settings again, as `topokit train` accepts them
@@ -36,13 +32,32 @@ SUMMARY_FILE = "summary.json"
 METHOD_FILE = "method.json"  # in each run folder of a sweep: the name and the position of the run's row
 SEARCH_FILE = "search.json"  # the result of --search-active
 CHECKPOINTS_FOLDER = "checkpoints"
-CODE_KEY = "code"  # the entry of config.json with the hashes of the user's code
-FINGERPRINT_KEY = "fingerprint"  # its entry for the data of a run without checkpoints, which would hold it
+SNAPSHOTS_FOLDER = "marks"  # of a run on a real clock, which has no checkpoints
+IDENTITY_FILE = "identity.json"  # see `RunIdentity`; its entry "kept" holds the `KeptChoices`
 RATE_AND_SEED_SUFFIX = re.compile(r"(-lr[\d.e+-]+)?-seed\d+$")  # the end of a folder's name in a sweep
 
 
 class FolderInUseError(InputError):
     """Another run is writing to the folder."""
+
+
+@dataclass(frozen=True)
+class KeptChoices:
+    """What a stored run has recorded, and keeps whatever a new run with the same arguments would choose.
+
+    Attributes
+    ----------
+    defaults
+        The values of settings, for a command that leaves them out.
+    partition_rows
+        The row of the partition's file for each node. With None, the names decide.
+    tests_all_classes
+        Whether the test set has those classes too that no node trains on.
+    """
+
+    defaults: dict[str, Any] = field(default_factory=dict)
+    partition_rows: list[int] | None = None
+    tests_all_classes: bool = False
 
 
 @dataclass(frozen=True)
@@ -85,6 +100,11 @@ class StoredRun:
     def has_progress(self) -> bool:
         """Whether the run has finished or has saved a checkpoint."""
         return self.is_finished or any(self.folder.glob(f"{CHECKPOINTS_FOLDER}/step-*"))
+
+    @property
+    def has_snapshots(self) -> bool:
+        """Whether a run on a real clock has saved a node."""
+        return any(self.folder.glob(f"{SNAPSHOTS_FOLDER}/*/rank-*.pt"))
 
     @property
     def has_node_states(self) -> bool:
@@ -148,6 +168,12 @@ class StoredRun:
         """Return the schedule that ``--for-data`` has designed, if any. Raise `InputError` if it is damaged."""
         return _read_schedule(self.folder / DESIGNED_FILE)
 
+    def mixing_schedule(self) -> Schedule | None:
+        """Return the schedule that the run mixes with, or None if its file is missing or damaged."""
+        with suppress(InputError):
+            return self.designed_schedule() or self.schedule()
+        return None
+
     def metrics(self) -> list[dict[str, Any]]:
         """Return the evaluations so far, skipping lines that a crash has truncated."""
         if not self.has_metrics:
@@ -167,39 +193,43 @@ class StoredRun:
         folders = (self.folder / CHECKPOINTS_FOLDER).glob("step-*")
         return sorted(folder for folder in folders if re.fullmatch(r"step-\d{8,}", folder.name))
 
-    def data_fingerprint(self) -> dict[str, Any]:
-        """Return the fingerprint of the data that the run trained on. It is empty if the run did not store one."""
-        if header_files := sorted(self._checkpoint_header_files()):
-            header = _read_json(header_files[-1]).get("progress", {})
-        else:  # a run on a real clock has snapshots instead
-            header = _read_json(self.folder / "marks" / "run.json")
-        return dict(self.settings().get(FINGERPRINT_KEY) or header.get("data", {}))
-
-    def rules(self) -> Rules:
-        """Return the rules of the stored run. A new run in a sweep gets those of the other seeds of its row."""
-        if self._has_rules_file:
-            return Rules(read_bytes(self.folder / RULES_FILE).decode())
-        if not self.has_settings:
-            # A table shows the mean of a row's seeds, so they must all train alike.
-            return oldest_rules([other.rules() for other in self.runs_of_same_row()])
-        return rules_of_stored_run(self.salvaged_settings(), self._intact_checkpoint_headers())
-
-    @property
-    def has_lost_rules(self) -> bool:
-        """Whether `rules` can only guess, because config.json was damaged or deleted."""
-        if self._has_rules_file or RULES_KEY in self.salvaged_settings():
-            return False
-        if not self.has_settings:
-            return self.has_progress
+    def identity(self) -> dict[str, Any]:
+        """Return identity.json, or an empty dict if it is missing. Raise `InputError` if it is damaged."""
         try:
-            return not isinstance(self.settings(), dict)
-        except InputError:
-            return True
+            return dict(_read_json(self.folder / IDENTITY_FILE))
+        except InputError as error:
+            raise self.damaged_identity_error() from error
 
-    @property
-    def _has_rules_file(self) -> bool:
-        # The file is hidden, so it may remain in a folder that the user has emptied.
-        return (self.has_settings or self.has_progress) and (self.folder / RULES_FILE).exists()
+    def damaged_identity_error(self) -> InputError:
+        """Return the error for an identity.json that cannot be used."""
+        return InputError(
+            f"{self.folder / IDENTITY_FILE} is damaged; remove it to resume without comparing the code, the data and "
+            "the model"
+        )
+
+    def newest_header(self) -> dict[str, Any]:
+        """Return the newest intact run.json of the checkpoints or the snapshots, or an empty dict."""
+        for folder in [*reversed(self.checkpoints()), self.folder / SNAPSHOTS_FOLDER]:
+            with suppress(InputError):  # resuming reports a damaged file
+                header = _read_json(folder / "run.json")
+                if all(isinstance(header.get(key, {}), dict) for key in ("trajectory", "progress", "data")) and header:
+                    return dict(header)
+        return {}
+
+    def kept_choices(self) -> KeptChoices:
+        """Return what the run keeps. A run that has saved nothing starts again like a new one."""
+        if not (self.has_progress or self.has_snapshots):
+            return KeptChoices()
+        if identity := self.identity():
+            try:
+                return KeptChoices(**identity["kept"])
+            except (KeyError, TypeError) as error:
+                raise self.damaged_identity_error() from error
+        settings = self.newest_header().get("trajectory", {}) | self.salvaged_settings()
+        split = {}
+        if settings.get("partition", "iid") not in PARTITIONS:
+            split = split_of_old_run(self.folder, settings, self.intact_schedule())
+        return KeptChoices(defaults_of_old_run(settings), **split)
 
     def runs_of_same_row(self) -> list[StoredRun]:
         """Return the stored runs of a sweep that differ from this one only in their seed and learning rate."""
@@ -209,22 +239,20 @@ class StoredRun:
         runs = [StoredRun(file.parent) for file in self.folder.parent.glob(f"*-seed*/{METHOD_FILE}")]
         return [run for run in runs if RATE_AND_SEED_SUFFIX.sub("", run.folder.name) == row and run.has_settings]
 
-    def _checkpoint_header_files(self) -> Iterator[Path]:
-        return self.folder.glob(f"{CHECKPOINTS_FOLDER}/step-*/run.json")
 
-    def _intact_checkpoint_headers(self) -> Iterator[Any]:
-        for file in self._checkpoint_header_files():
-            try:
-                header = parse_json(read_bytes(file))
-            except ValueError:  # resuming reports a damaged file
-                continue
-            yield header
+def kept_choices(config: TrainConfig) -> KeptChoices:
+    """Return what the run in ``--out`` keeps, if `config` continues it."""
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    return KeptChoices() if stored is None else stored.kept_choices()
 
 
-def rules_of_run(out: Path | None, overwrite: bool) -> Rules:
-    """Return the rules of the run that is, or will be, stored in `out`."""
-    stored = StoredRun.to_resume(out, overwrite)
-    return CURRENT_RULES if stored is None else stored.rules()
+def with_kept_defaults(config: TrainConfig) -> TrainConfig:
+    """Return the settings with the defaults under which the run in ``--out`` began."""
+    passed = changed_settings(config)
+    values = {name: value for name, value in kept_choices(config).defaults.items() if name not in passed}
+    if "batch_size" in values:
+        values["_default_batch"] = False
+    return replace(config, **values) if values else config
 
 
 def resolve_run_paths(settings: Mapping[str, Any], file: str | Path) -> dict[str, Any]:

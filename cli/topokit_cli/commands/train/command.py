@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import typer
 
 from topokit.errors import InputError, TopokitError, count
+from topokit.system import shell
 from topokit.text.commands import command_line
 from topokit_cli.commands.train.papers import refuse_misnamed_method
 from topokit_cli.commands.train.race import (
@@ -28,8 +29,8 @@ from topokit_cli.commands.train.race import (
     resolve_race_paths,
     tune_lr_and_repeat_seeds,
 )
-from topokit_cli.commands.train.repeated import resolve_repeated_options
 from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_settings, plan_runs
+from topokit_cli.commands.train.sweep_values import sweep_separators
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain_error
 from topokit_cli.options.formats import Format, LatexFormat
 from topokit_cli.options.help import REPEATED_OPTIONS_KEY, show_full_help
@@ -64,7 +65,7 @@ from topokit_trainer.runner.given_partition import is_given_partition, save_part
 from topokit_trainer.runner.record.criteria import MIXING_METRICS, MODEL_METRICS, PREDICTED_SECONDS, PROBLEM_METRICS
 from topokit_trainer.runner.settings import option_flag
 from topokit_trainer.runner.sweeps.execution import Evaluations, check_sweep_runs, record_of_run, train_unfinished_runs
-from topokit_trainer.runner.sweeps.planning import NoteCallback, SweepRun
+from topokit_trainer.runner.sweeps.planning import SweepRun
 
 if TYPE_CHECKING:
     from topokit.network import Network
@@ -334,19 +335,21 @@ def _plan_command(
 ) -> list[SweepRun]:
     """Return the runs for the settings on the command line and in its settings file."""
     file = context.meta.get(SETTINGS_FILE_KEY, {})
-    schedules = CommandSchedules(out.note)  # all plans share it, because standard input can be read only once
+    _note_repeated_options(given, context.meta[REPEATED_OPTIONS_KEY])
+    schedules = CommandSchedules(out.note)
+    if race:
+        return plan_race(file, given, race, schedules, out.note)
+    return plan_runs(merge_method_settings(file, given), schedules, out.note, plotted=plotted)
 
-    def plan(settings: Mapping[str, Any], note: NoteCallback) -> list[SweepRun]:
-        if race:
-            return plan_race(file, settings, race, schedules, note)
-        return plan_runs(merge_method_settings(file, settings), schedules, note, plotted=plotted)
 
-    folder = None
-    if out_option := given.get("out", file.get("out")):
-        folder = Path(out_option)
-    elif race:
-        folder = race / "runs"
-    return plan(resolve_repeated_options(given, context.meta[REPEATED_OPTIONS_KEY], plan, folder), out.note)
+def _note_repeated_options(given: Mapping[str, Any], repeated: Mapping[str, Sequence[str]]) -> None:
+    """Say how to sweep over the values of a repeated option, which takes its last value."""
+    separators = sweep_separators()
+    for name, values in repeated.items():
+        if name in separators:
+            flag = option_flag(name)
+            sweep = shell.join([flag, separators[name].join(values)])
+            out.note(f"note: the last {flag} applies, {given[name]}; for a sweep, pass {sweep}")
 
 
 def _refuse_ineffective_options(context: typer.Context, launch: LaunchOptions, curves: CurveOptions) -> None:

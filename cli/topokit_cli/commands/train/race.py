@@ -79,7 +79,7 @@ def _warn_if_winner_was_replaced(file: str, race: Mapping[str, Any]) -> None:
         if os.path.abspath(race_folder(path)) != os.path.abspath(race["race"]):  # a rival, or a row of the user
             continue
         schedule = Schedule.load(path)
-        if not schedule.has_hash(recorded[1]):
+        if schedule.content_hash != recorded[1]:
             out.note(
                 f"warning: the row {label!r} trains {schedule.name} from {path}, which is not the winner that "
                 "`topokit design` saved; to race that winner, design it again"
@@ -157,10 +157,8 @@ def _folder_of_runs(parent: Path, runs: Sequence[SweepRun], settings_in_names: s
     own = parent / _hash_runs(runs, settings_in_names)
     # A race judges the schedule files as they are, so a file that was designed again gets a new folder.
     designed = {run.method: run for run in runs if not run.source.endswith(SCHEDULE_SUFFIXES)}
-    if own.exists() or not parent.exists():
+    if own.exists() or not designed:
         return own
-    if not designed:
-        return _folder_with_longer_mean(parent, runs, settings_in_names) or own
     for folder in sorted(parent.glob("*/")):
         kept: dict[Schedule, Schedule] = {}
         for run in designed.values():
@@ -173,28 +171,8 @@ def _folder_of_runs(parent: Path, runs: Sequence[SweepRun], settings_in_names: s
     return own
 
 
-def _folder_with_longer_mean(parent: Path, runs: Sequence[SweepRun], settings_in_names: set[str]) -> Path | None:
-    """Return the folder of a race that began when the same design gave a longer exact mean, if there is one."""
-    mean = next((run for run in runs if run.schedule.origin.replaces), None)
-    if mean is None:
-        return None
-    rounds = mean.config.rounds_per_step
-    max_rounds = rounds  # the user has chosen them, unless they are the period
-    if rounds == mean.schedule.period:
-        # The race may have stopped before it stored the longer mean. A tree has up to about twice the rounds.
-        max_rounds = 3 * rounds
-    for longer_rounds in range(rounds, max_rounds + 1):
-        folder = parent / _hash_runs(runs, settings_in_names, longer_rounds)
-        if folder.exists():
-            return folder
-    return None
-
-
-def _hash_runs(runs: Sequence[SweepRun], settings_in_names: set[str], longer_rounds: int | None = None) -> str:
-    """Return a hash of the schedules and of the settings that change results, except those in the runs' names.
-
-    With `longer_rounds`, a shortened exact mean counts as the one that it replaces, with so many rounds per step.
-    """
+def _hash_runs(runs: Sequence[SweepRun], settings_in_names: set[str]) -> str:
+    """Return a hash of the schedules and of the settings that change results, except those in the runs' names."""
     rows = set()
     for run in runs:
         names = changed_settings(run.config).keys() - settings_in_names
@@ -203,11 +181,7 @@ def _hash_runs(runs: Sequence[SweepRun], settings_in_names: set[str], longer_rou
         row = run.method
         if run.has_own_loss_rates:  # stored races have this in their hash
             row += OWN_LOSS_RATES_SUFFIX
-        schedule_hash = run.schedule.content_hash
-        if longer_rounds and schedule_hash in run.schedule.origin.replaces:
-            schedule_hash = run.schedule.origin.replaces[schedule_hash]
-            settings["rounds_per_step"] = longer_rounds
-        rows.add(json.dumps([row, schedule_hash, settings], sort_keys=True))
+        rows.add(json.dumps([row, run.schedule.content_hash, settings], sort_keys=True))
     return hashlib.sha256("".join(sorted(rows)).encode()).hexdigest()[:8]
 
 

@@ -10,11 +10,13 @@ from topokit import as_schedule
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
+from topokit_trainer.common.checksums import Checksum
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble
 from topokit_trainer.runner.asynchronous.recorder import Recorder, merge_rank_logs
 from topokit_trainer.runner.asynchronous.snapshots import Snapshots
+from topokit_trainer.runner.record.identity import DataAndModel, IdentityCheck
 
 
 def snapshot(rank, step, x=0.0, **other):
@@ -65,19 +67,14 @@ def test_a_damaged_snapshot_is_named(snapshots):
     assert snapshots.at(0, 10) is None, "another rank's evaluation has to do without it"
 
 
-def test_only_a_run_with_the_same_settings_resumes(snapshots):
+def test_a_folder_is_resumed_extended_or_replaced(snapshots):
     assert not snapshots.prepare_folder({"steps": 10, "seed": 0}, overwrite=False)
-    assert snapshots.prepare_folder({"steps": 10, "seed": 0}, overwrite=False)
-    with pytest.raises(InputError, match=r"holds a run with seed 0, not 1; pass its original settings"):
-        snapshots.prepare_folder({"steps": 10, "seed": 1}, overwrite=False)
     snapshots.write(0, 0, snapshot(0, 0))
     (snapshots.out / "summary.json").write_text("{}")
     assert snapshots.prepare_folder({"steps": 10, "seed": 0}, overwrite=False)
     assert (snapshots.out / "summary.json").exists()
     assert snapshots.prepare_folder({"steps": 20, "seed": 0}, overwrite=False)
     assert not (snapshots.out / "summary.json").exists(), "with more steps it is not finished any more"
-    with pytest.raises(InputError, match="holds a run with steps 20, not 10"):
-        snapshots.prepare_folder({"steps": 10, "seed": 0}, overwrite=False)
     (snapshots.out / "summary.json").write_text("{}")
     assert not snapshots.prepare_folder({"steps": 10, "seed": 1}, overwrite=True)
     assert snapshots.steps() == []
@@ -95,7 +92,7 @@ def test_the_folder_of_another_kind_of_run_is_refused(snapshots, left, message):
     snapshots.out.mkdir()
     (snapshots.out / left).write_text("")
     with pytest.raises(InputError, match=message):
-        snapshots.prepare_folder({}, overwrite=False)
+        snapshots.refuse_other_kinds_of_runs(overwrite=False)
 
 
 def test_reports_of_the_same_event_are_merged(tmp_path):
@@ -113,12 +110,14 @@ def test_reports_of_the_same_event_are_merged(tmp_path):
 def test_a_rank_with_other_data_or_files_is_refused(tmp_path):
     store = HashStore()
 
-    def open_as(rank, topology, indices, samples=10):
+    def open_as(rank, topology, indices, samples=10, **changes):
         file = tmp_path / f"split-{rank}.json"
         file.write_text(json.dumps(indices))
-        config = TrainConfig(algorithm="async-gossip", partition=str(file))
-        recorder = Recorder(as_schedule(topology, 4), config, tmp_path / "run", None, epoch=10)
-        return recorder.open(store, rank, "loop", {}, {"training": {"size": samples}})
+        config = TrainConfig(algorithm="async-gossip", partition=str(file), out=tmp_path / "run", **changes)
+        schedule = as_schedule(topology, 4)
+        identity = IdentityCheck(config, schedule, {}, writes=rank == 0)
+        identity.complete(DataAndModel({"training data": {"its size": Checksum(str(samples))}}))
+        return Recorder(schedule, config, config.out, None, epoch=10).open(store, rank, "loop", {}, identity)
 
     split = [[0], [1], [2], [3]]
     assert [open_as(rank, "pairwise", split) for rank in (0, 1)] == [False, False]
@@ -126,9 +125,13 @@ def test_a_rank_with_other_data_or_files_is_refused(tmp_path):
         open_as(2, "pairwise", split[::-1])
     with pytest.raises(InputError, match=r"rank 3 has schedule .* pass the same files"):
         open_as(3, "pairwise:graph=complete", split)
-    with pytest.raises(InputError, match=r"training data differs from that of rank 0 \(9 samples instead of 10"):
+    with pytest.raises(InputError, match=r"training data differs from that of rank 0, in its size"):
         open_as(3, "pairwise", split, samples=9)
+    Snapshots(tmp_path / "run").write(0, 0, snapshot(0, 0))
     store.delete_key("folder")  # as in a resumed run
+    with pytest.raises(InputError, match="holds a run with seed 0, not 1"):
+        open_as(0, "pairwise", split, seed=1)
+    store.delete_key("folder")
     with pytest.raises(InputError, match="training data differs from that of the run in"):
         open_as(0, "pairwise", split, samples=9)
 

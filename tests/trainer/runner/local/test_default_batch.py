@@ -10,7 +10,6 @@ import torch
 from topokit import InputError, design
 from topokit.compat import load_pickle
 from topokit_trainer import TrainConfig, Trainer, sweep, train
-from topokit_trainer.compat.stored_runs import RULES_FILE
 from topokit_trainer.runner.config import arguments_from_config, config_from_arguments
 from topokit_trainer.runner.local.data import digits, labels_of, split_validation
 from topokit_trainer.runner.local.default_batch import with_default_batch
@@ -66,16 +65,13 @@ def test_each_of_many_nodes_gets_samples_of_its_own_classes():
     assert [set(labels[share]) for share in shares] == [{node % 2} for node in range(300)]
 
 
-def test_nodes_are_tested_on_their_classes_unless_a_released_run_resumes(tmp_path):
+def test_nodes_are_tested_on_their_classes(tmp_path):
     def classes():
         evaluator = Trainer(design("ring", 2), config).evaluator
         return [np.unique(labels_of(part)).tolist() for part in (evaluator.dataset, evaluator.validation)]
 
     config = TrainConfig(partition={0: {3: 40, 7: 1}, 1: {3: 1, 7: 40}}, validate=True, out=tmp_path, gradients="loop")
     assert classes() == [[3, 7]] * 2
-    (tmp_path / "config.json").write_text('{"engine": "loop", "keep_checkpoints": 2}')
-    (tmp_path / RULES_FILE).write_text("0.10")
-    assert classes() == [list(range(10))] * 2
 
 
 @pytest.mark.integration

@@ -1,6 +1,5 @@
 """All ranks, loader workers and resumed runs see the same samples."""
 
-import json
 import multiprocessing
 import os
 import random
@@ -14,10 +13,9 @@ from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, TensorData
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit.names import as_schedule
-from topokit_trainer import Data, Trainer
+from topokit_trainer import Trainer
 from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.runner.local.data import labels_of
-from topokit_trainer.runner.local.fingerprint import NO_FINGERPRINT_NOTE, fingerprint, require_same_data
 from topokit_trainer.runner.local.samples import BatchRequest, Prefetcher, Samples
 
 from support.cases.own_models import PAIRS, SIZE, Net, Noisy, Scaled, X, Y, calling
@@ -75,17 +73,6 @@ def test_seeding_restores_all_gpus():
     assert states() == before
 
 
-def test_samples_in_bfloat16_may_be_rounded_differently():
-    def of(values):
-        data = TensorDataset(values.bfloat16(), Y)
-        return fingerprint(Data(data, data))
-
-    values = torch.randn(SIZE, 50, generator=torch.Generator().manual_seed(0))
-    require_same_data(of(values), of(values * 1.002), "the other")
-    with pytest.raises(InputError, match="have other inputs"):
-        require_same_data(of(values), of(values * 1.2), "the other")
-
-
 @pytest.mark.parametrize("function", ["inside", "at_import"])
 def test_a_resumed_run_draws_the_same_split(function, tmp_path, monkeypatch):
     (tmp_path / "random_task.py").write_text(TASK)
@@ -103,53 +90,15 @@ def test_a_resumed_run_draws_the_same_split(function, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("other", "message"),
     [
-        (TensorDataset(X.flip(0), Y), "checked samples have other inputs"),
-        (TensorDataset(X, (Y + 1) % 3), "checked samples have other targets"),
-        (Subset(PAIRS, range(20)), "20 samples instead of 24"),
+        (TensorDataset(X.flip(0), Y), "its inputs"),
+        (TensorDataset(X, (Y + 1) % 3), "its targets"),
+        (Subset(PAIRS, range(20)), "its size"),
     ],
 )
 def test_a_run_does_not_resume_with_other_data(other, message, tmp_path):
     trainer_of((PAIRS, PAIRS), out=tmp_path).run()
     with pytest.raises(InputError, match=f"the test data differs from that of the run in .*{message}"):
         trainer_of((PAIRS, other), out=tmp_path, steps=4)
-
-
-def test_a_checkpoint_without_a_fingerprint_resumes_with_a_note(tmp_path):
-    trainer_of((PAIRS, PAIRS), out=tmp_path).run()
-    [file] = tmp_path.glob("checkpoints/*/run.json")
-    header = json.loads(file.read_text())
-    del header["progress"]["data"]
-    file.write_text(json.dumps(header))
-    lines = []
-    trainer_of(lambda: (PAIRS, PAIRS), out=tmp_path, steps=4, report=lines.append).run()
-    assert {f"note: {NO_FINGERPRINT_NOTE}", "resuming after step 2"} <= set(lines)
-
-
-class Flipped(Subset):
-    """Augments with a generator that no global seed reaches."""
-
-    __getitems__ = None
-
-    def __init__(self, seed, probability):
-        super().__init__(PAIRS, range(SIZE))
-        self.generator = random.Random(seed)
-        self.probability = probability
-
-    def __getitem__(self, index):
-        return -X[index] if self.generator.random() < self.probability else X[index], Y[index]
-
-
-def compare(one, other):
-    require_same_data(fingerprint(Data(one, one)), fingerprint(Data(other, other)), "the other")
-
-
-def test_augmentation_and_rounding_pass_but_another_split_does_not():
-    compare(PAIRS, TensorDataset(X.nextafter(2 * X), Y))
-    for probability in (0.02, 0.5):
-        compare(Flipped(0, probability), Flipped(1, probability))
-    first, second = (Y == 1).nonzero().flatten()[:4].view(2, 2).repeat(1, 8).tolist()  # with equal targets
-    with pytest.raises(InputError, match="other indices"):
-        compare(Subset(Flipped(0, 0.5), first), Subset(Flipped(1, 0.5), second))
 
 
 @pytest.mark.integration

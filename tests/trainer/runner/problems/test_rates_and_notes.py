@@ -69,22 +69,6 @@ def test_only_the_default_rate_of_sgd_is_lowered():
     assert (arguments_from_config(TrainConfig()), arguments_from_config(TrainConfig(lr=0.1))) == ([], ["--lr", "0.1"])
 
 
-@pytest.mark.parametrize(("first", "rate"), [({}, 0.02), ({"lr": 0.1}, 0.1)], ids=["today", "released"])
-def test_stored_runs_and_sweeps_resume_with_their_rate(first, rate, tmp_path):
-    config = TrainConfig(problem="quadratic:smoothness=15", steps=4)
-    whole = run(replace(config, lr=rate))[0][-1]["distance_to_optimum"]
-    run(replace(config, steps=2, out=tmp_path / "run", **first))
-    assert run(replace(config, out=tmp_path / "run"))[0][-1]["distance_to_optimum"] == whole
-    for settings in (first | {"steps": 2}, {}, {}):
-        runs = sweep("ring", replace(config, **settings), nodes=4, seed=[0, 1], out=tmp_path / "sweep")
-    assert [record.config.lr for record in runs.records] == [rate, rate]
-    assert runs.records[0].rows[-1]["distance_to_optimum"] == whole
-    for _ in range(2):  # a further seed joins their row
-        [seeds] = sweep("ring", config, nodes=4, seed=[0, 1, 2], out=tmp_path / "sweep").methods.values()
-        assert [record.rows[-1]["lr"] for record in seeds] == [rate] * 3
-    assert run(replace(config, out=tmp_path / "run", overwrite=True))[0][-1]["lr"] == 0.02
-
-
 def test_a_sweep_keeps_a_passed_rate_that_equals_the_default():
     [record] = sweep("ring", TrainConfig(problem="quadratic", lr=0.1, steps=1), nodes=4).records
     assert record.rows[-1]["lr"] == record.config.lr == 0.1

@@ -7,7 +7,6 @@ import time
 from functools import cache, partial
 from pathlib import Path
 
-import networkx as nx
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -15,14 +14,13 @@ from torch import nn, optim
 from torch.optim import lr_scheduler
 
 from topokit.designer import design
-from topokit.errors import InputError, InputWarning
+from topokit.errors import InputError
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.config import config_from_arguments
 from topokit_trainer.runner.stored_run import read_metrics
 
 from support.cases.problems import CLASSES, FEATURES, batch_norm, blobs, dropout, linear, settings
 from support.processes.ranks import run_ranks
-from support.released.older import as_older_release
 from support.runner.breaking import KilledError, break_off, without_time
 from support.runner.workers import final_parameters, train_in_own_folder
 
@@ -227,14 +225,6 @@ def test_an_extended_run_equals_a_run_with_more_steps(tmp_path, straight):
     assert state_of(longer) == state_of(whole)
 
 
-def test_an_extended_run_keeps_its_learning_rate_schedule_with_a_note(tmp_path):
-    trainer_for(tmp_path, {"steps": 8, "lr_schedule": "step"}).run()
-    lines = []
-    result = trainer_for(tmp_path, {"lr_schedule": "step"}, {"report": lines.append}).run()
-    assert lines[0].startswith("note: the run was started with 8 steps, and keeps the learning-rate schedule")
-    assert result.final["lr"] == pytest.approx(0.001)
-
-
 @pytest.mark.integration
 def test_training_time_excludes_evaluations_and_checkpoints(tmp_path):
     def slow(model):
@@ -281,7 +271,8 @@ def test_a_finished_run_writes_its_model_settings_and_metrics(straight):
     folder = trainer.config.out
     left = {p.name for p in folder.iterdir()}
     metrics = {"metrics.csv", "metrics.jsonl", "run.toml"}
-    assert left == metrics | {"averaged-model.pt", "checkpoints", "config.json", "schedule.json", "summary.json"}
+    settings_files = ["config.json", "identity.json", "schedule.json"]
+    assert left - metrics == {"averaged-model.pt", "checkpoints", "summary.json", *settings_files}
     assert sorted(path.name for path in (folder / "checkpoints").iterdir()) == ["step-00000008", "step-00000010"]
     model = network().double()
     model.load_state_dict(torch.load(folder / "averaged-model.pt", weights_only=True))
@@ -316,9 +307,11 @@ def test_a_finished_run_writes_its_model_settings_and_metrics(straight):
         ),
     ],
 )
+@pytest.mark.filterwarnings("ignore:cannot check whether")
 def test_resuming_with_other_settings_is_refused(broken_off, tmp_path, changes, parts, schedule, message):
     folder = shutil.copytree(broken_off, tmp_path / "copy")
-    (folder / "config.json").unlink()  # the checkpoint suffices, without the hashes of the code
+    for name in ("config.json", "identity.json"):  # the checkpoint suffices, without the hashes of the code
+        (folder / name).unlink()
     with pytest.raises(InputError, match=message):
         trainer_for(folder, changes, parts, schedule)
 
@@ -334,9 +327,11 @@ def test_another_learning_rate_of_an_optimizer_given_from_python_is_refused(tmp_
     run_until(trainer_for(tmp_path, parts=parts(0.02)), 7, "interrupt")
     with pytest.raises(InputError, match=r"the code of optimizer \(lr\) changed"):
         trainer_for(tmp_path, parts=parts(0.01))
-    (tmp_path / "config.json").unlink()
-    with pytest.raises(InputError, match=r"was started with an optimizer with lr 0\.02, not 0\.01; pass the original"):
-        trainer_for(tmp_path, parts=parts(0.01))
+    with (
+        pytest.warns(RuntimeWarning, match="resuming anyway"),
+        pytest.raises(InputError, match=r"was started with an optimizer with lr 0\.02, not 0\.01; pass the original"),
+    ):
+        trainer_for(tmp_path, {"resume_anyway": True}, parts(0.01))
     assert trainer_for(tmp_path, parts=parts(0.02)).nodes.optimizer.lr == 0.02 / 8
 
 
@@ -356,14 +351,14 @@ NOWHERE = b'{"version": 3, "trajectory": {}, "progress": {}}'
         ("rank-00000.pt", lambda whole: whole[:-500], "cannot be read"),
         ("rank-00000.pt", lambda whole: b"", "cannot be read"),
         *(("run.json", lambda whole, content=content: content, "is damaged") for content in (b"[]", b"\xff", NOWHERE)),
-        ("run.json", lambda whole: whole.replace(b'"version": 3', b'"version": 4'), None),
+        ("run.json", lambda whole: whole.replace(b'"version": 4', b'"version": 5'), None),
     ],
 )
 def test_damaged_checkpoints_are_named(finished, name, damage, message):
     file = finished / "checkpoints" / "step-00000010" / name
     file.write_bytes(damage(file.read_bytes()))
     way_on = rf"{name} {message}.*; remove .*step-00000010 to resume from an older one"
-    with pytest.raises(InputError, match=way_on if message else "has version 4, this topokit reads version 3"):
+    with pytest.raises(InputError, match=way_on if message else "has version 5, this topokit reads version 4"):
         trainer_for(finished)
     shutil.rmtree(file.parent)
     assert trainer_for(finished).progress.step == 8
@@ -428,16 +423,3 @@ def test_ranks_that_share_no_folder_say_so_at_the_start(tmp_path):
     config = settings(out=Path("run"), checkpoint_every=10)
     errors = run_ranks(train_in_own_folder, 2, tmp_path, design("ring", 4), config)
     assert all(e.startswith("rank 1: --out run is not the folder in which rank 0 writes") for e in errors), errors
-
-
-@pytest.mark.integration
-def test_a_run_on_numbers_as_text_keeps_the_order_of_its_nodes(tmp_path):
-    graph = nx.path_graph("201")
-    unsorted = design(nx.convert_node_labels_to_integers(graph, label_attribute="label"))  # as 0.7 numbered them
-    assert unsorted.content_hash != design(graph).content_hash
-    trainer_for(tmp_path, {}, {}, unsorted).run()
-    as_older_release(tmp_path)
-    with pytest.warns(InputWarning, match="if you have changed the request"):
-        assert trainer_for(tmp_path, {"steps": 12}, {}, design(graph)).schedule.content_hash == unsorted.content_hash
-    with pytest.raises(InputError, match="holds a run with schedule"):
-        trainer_for(tmp_path, {"steps": 12}, {}, design(nx.path_graph("021")))

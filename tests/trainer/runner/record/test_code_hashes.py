@@ -8,11 +8,14 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+from pydantic import TypeAdapter
 
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
+from topokit_trainer.common.checksums import Checksum, Checksums
+from topokit_trainer.compat.run_identities import identity_of_old_run
 from topokit_trainer.runner.record.code_hashes import UserCodeHashes
-from topokit_trainer.runner.record.object_hashes import ObjectHashes, is_library
+from topokit_trainer.runner.record.object_hashes import is_library
 
 from support.processes.launched import environment
 
@@ -56,7 +59,7 @@ CELLS = [
     "a = topokit.design('ring', 11)\nf = lambda: a.round(0)",
     "a = topokit.design('path', 11, weights='fmmc')\nf = lambda: a.round(0)",
     "a = topokit.analyze('ring', 11, seed=77)\nf = lambda: a.spectral_gap",
-    "a = [topokit.analyze('ring-lattice:degree=' + str(11 % 5 * 2), 7, seed=77)]\nf = lambda: a[0].slem",
+    "a = [topokit.analyze('ring-lattice:degree=' + str(11 % 5 * 2), 7)]\nf = lambda: a[0].slem",
     "a, k = topokit.analyze(nx.circulant_graph(7, [1, 11 - 10])), 'slem'\nf = lambda: getattr(a, k)",
     "g = {1: topokit.slem, 0: topokit.beta}[11 % 2]\nf = lambda: g",
     "a = [np.exp, torch.exp, torch.float32, np.float32(11), re.compile('a')]\nf = lambda: a",
@@ -120,19 +123,19 @@ def train_in(cell, steps=1):
     return "\n".join(cell(f"lines = []\ntrain('ring', {config}, nodes=2, report=lines.append, **parts)").lines)
 
 
-def store(folder, record):
-    (folder / "config.json").write_text(json.dumps({"code": record}))
+def hashes_of(loss):
+    return UserCodeHashes(TrainConfig(), {"loss": loss})
+
+
+def changes(now, stored):
+    return now.changed_names(stored.checksums, stored.python)
 
 
 @pytest.mark.parametrize("code", CELLS)
-def test_only_an_edit_that_matters_is_refused(cell, code, tmp_path):
-    def code_of(text):
-        return UserCodeHashes(TrainConfig(), {"loss": cell(text).f}, tmp_path)
-
-    store(tmp_path, code_of(code).record)
-    code_of("\n\n" + code.replace("77", "78")).require_same()
-    with pytest.raises(InputError, match="the code of loss"):
-        code_of(code.replace("11", "12")).require_same()
+def test_only_an_edit_that_matters_is_a_change(cell, code):
+    stored = hashes_of(cell(code).f)
+    assert not changes(hashes_of(cell("\n\n" + code.replace("77", "78")).f), stored)
+    assert changes(hashes_of(cell(code.replace("11", "12")).f), stored)
 
 
 @pytest.mark.slow
@@ -140,7 +143,7 @@ def test_new_processes_give_the_same_hashes():
     cells = [*CELLS, "f = torch.compile(lambda x: 11 * x)"]
     script = (
         f"{IMPORTS}from topokit_trainer.runner.record.code_hashes import UserCodeHashes\n"
-        f"for code in {cells}:\n exec(code)\n print(UserCodeHashes(TrainConfig(), dict(loss=f), pathlib.Path()).record)"
+        f"for code in {cells}:\n exec(code)\n print(UserCodeHashes(TrainConfig(), dict(loss=f)).checksums)"
     )
     command = [sys.executable, "-c", script]
     first, second = (
@@ -172,43 +175,106 @@ def test_a_cell_resumes_until_it_is_edited(cell, part):
         ("scipy.sparse.csr_array(x.reshape(2, -1))", 1e-13, 1e-7),
         ("x.astype('float32').astype(float)", 2e-7, 1e-3),
         ("torch.tensor(x).float()", 2e-7, 1e-3),
-        ("torch.tensor(x).bfloat16()", 1e-3, 0.1),
+        ("torch.tensor(x).bfloat16()", 2e-7, 0.02),
         ("torch.nn.Parameter(torch.tensor(x).float())", 2e-7, 1e-3),
         ("[1e9 * np.ones(9), x]", 1e-13, 1e-7),
     ],
 )
-def test_floats_that_another_processor_rounds_differently_only_warn(cell, tmp_path, array, rounding, edit):
+def test_floats_that_another_processor_rounds_differently_are_no_edit(cell, array, rounding, edit):
     def code_of(error):
-        values = (
-            f"x = np.random.default_rng(0).random(70_000) * (1 + {error} * np.random.default_rng(1).random(70_000))"
-        )
-        return UserCodeHashes(TrainConfig(), {"loss": cell(f"{values}\na = {array}\nf = lambda: a").f}, tmp_path)
+        noise = f"1 + {error} * np.random.default_rng(1).random(70_000)"
+        return hashes_of(cell(f"x = np.random.default_rng(0).random(70_000) * ({noise})\na = {array}\nf = lambda: a").f)
 
-    store(tmp_path, code_of(0).record)
-    with pytest.warns(RuntimeWarning, match="no more than rounding would"):
-        code_of(4 * rounding).require_same()
-    with pytest.raises(InputError, match="the code of loss"):
-        code_of(edit).require_same()
+    stored = code_of(0)
+    rounded = code_of(4 * rounding)
+    assert rounded.checksums != stored.checksums
+    assert not changes(rounded, stored)
+    assert changes(code_of(edit), stored)
 
 
-def test_rounding_does_not_hide_another_change_of_the_same_variable(cell, tmp_path):
-    def code_of(value):
-        return UserCodeHashes(TrainConfig(), {"loss": cell(f"a = {value}\nf = lambda: a").f}, tmp_path)
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("[np.arange(9.0), np.ones(9), 'mean']", "[np.arange(9.0), np.ones(9), 'sum']"),
+        ("[np.arange(9.0), np.ones(9)]", "[np.ones(9), np.arange(9.0)]"),
+        *(("np.inf", "0.5"), ("-np.inf", "-0.5"), ("np.nan", "0.25"), ("np.inf", "-np.inf")),
+    ],
+)
+def test_rounding_does_not_hide_another_change(cell, old, new):
+    stored, now = (hashes_of(cell(f"a = {value}\nf = lambda: a").f) for value in (old, new))
+    assert changes(now, stored) == ["loss: a"]
 
-    store(tmp_path, code_of("[np.arange(9.0), np.ones(9), 'mean']").record)
-    for value in ("[np.arange(9.0), np.ones(9), 'sum']", "[np.ones(9), np.arange(9.0), 'mean']"):
-        with pytest.raises(InputError, match="the code of loss"):
-            code_of(value).require_same()
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the stored hashes are of this version's bytecode")
+@pytest.mark.parametrize("release", RELEASED_HASHES)
+def test_released_hashes_of_code_that_uses_topokit_fit_until_it_is_edited(cell, release):
+    for code, record in RELEASED_HASHES[release].items():
+        if "code" not in record:  # it is the entry of a config.json
+            record = identity_of_old_run({"steps": 1, "code": record}, {}, None)
+        stored = TypeAdapter(Checksums).validate_python(record["code"])
+        assert not hashes_of(cell(code).f).changed_names(stored, record["python"]), code
+        edited = hashes_of(cell(code.replace("11", "12")).f)
+        if release in ("0.11.0", "0.12.0"):  # they hashed objects in another way
+            assert edited.uncomparable_parts(record["python"]) == ["loss"]
+        else:
+            assert edited.changed_names(stored, record["python"]), code
 
 
-@pytest.mark.parametrize(("old", "new"), [("inf", "0.5"), ("-inf", "-0.5"), ("nan", "0.25"), ("inf", "-inf")])
-def test_a_finite_value_differs_from_infinity_by_more_than_rounding(cell, tmp_path, old, new):
-    def code_of(value):
-        return UserCodeHashes(TrainConfig(), {"loss": cell(f"limit = float({value!r})\nf = lambda: limit").f}, tmp_path)
+def test_a_part_cannot_be_added_or_left_out():
+    plain, scheduled = (UserCodeHashes(TrainConfig(), parts) for parts in ({"on_step": print}, {"scheduler": print}))
+    assert changes(plain, scheduled) == changes(scheduled, plain) == ["scheduler: "]
 
-    store(tmp_path, code_of(old).record)
-    with pytest.raises(InputError, match="the code of loss"):
-        code_of(new).require_same()
+
+def test_objects_that_cannot_be_hashed_count_by_their_class(cell):
+    cell("class A: pass\npeers = [A() for _ in range(20)]\nfor a in peers: a.peers = set(peers)")
+    cell("a = (k for k in range(9))\nparts['evaluate'] = lambda model: {'mine': next(a) + len(peers)}")
+    train_in(cell)
+    assert "resuming" in train_in(cell, 2)
+
+
+def test_modules_are_hashed_as_files_and_as_loaded_objects(cell, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "hashed_late.py").write_text("b = 1")
+    (tmp_path / "hashed.py").write_text("a = 'mean'\ndef f():\n import hashed_late\n return a")
+    config = TrainConfig(loss="hashed:f")
+    stored = UserCodeHashes(config, {})
+    assert not stored.changed_names(stored.checksums | {"loss: ": Checksum("other bytecode")}, "3.0")
+    cell("import hashed\nhashed.a = 'median'")
+    assert changes(UserCodeHashes(config, {}), stored) == ["loss: a"]
+    (tmp_path / "hashed_late.py").write_text("b = 2")
+    assert changes(UserCodeHashes(config, {}), stored) == ["hashed_late"]
+
+
+@pytest.mark.parametrize(
+    ("code", "name"),
+    [
+        ("began = 11\nparts['evaluate'] = lambda model: {'elapsed': 20 - began}", "began"),
+        ("a = linear()\nnext(a.parameters()).data += 11\nparts['model'] = lambda: deepcopy(a)", "initial weights"),
+        ("args = argparse.Namespace(epochs=11)\nparts['model'] = lambda: args and linear()", "args.epochs"),
+    ],
+)
+def test_a_harmless_change_needs_resume_anyway_once(cell, code, name):
+    cell(code)
+    train_in(cell)
+    cell(code.replace("11", "12"))
+    with pytest.raises(InputError, match=rf"\({name}\) changed .*--resume-anyway"):
+        train_in(cell, 2)
+    cell("named['resume_anyway'] = True")
+    with pytest.warns(RuntimeWarning, match="resuming anyway"):
+        assert "resuming after step 1" in train_in(cell, 2)
+    cell("del named['resume_anyway']")
+    assert "resuming after step 2" in train_in(cell, 3)
+
+
+@pytest.mark.parametrize("steps", ["run.steps", "getattr(run, 'steps')"])
+@pytest.mark.parametrize("anyway", [False, True])
+def test_a_run_is_not_extended_if_its_scheduler_reads_the_steps(cell, steps, anyway):
+    cell(f"parts['scheduler'] = lambda x: torch.optim.lr_scheduler.CosineAnnealingLR(x, {steps})")
+    cell("run = TrainConfig(steps=1)")
+    train_in(cell)
+    cell(f"run = TrainConfig(steps=2)\nnamed['resume_anyway'] = {anyway}")
+    with pytest.raises(InputError, match="its scheduler gives other learning rates for 2"):
+        train_in(cell, 2)
 
 
 def test_a_problem_in_float32_resumes_after_other_rounding(cell):
@@ -217,55 +283,17 @@ def test_a_problem_in_float32_resumes_after_other_rounding(cell):
     cell(code.format(1))
     train_in(cell)
     cell(code.format(1 + 2e-7))
-    with pytest.warns(RuntimeWarning, match="no more than rounding would"):
-        assert "resuming" in train_in(cell, 2)
+    assert "resuming" in train_in(cell, 2)
 
 
-def test_a_folder_with_the_hashes_of_0_8_resumes_until_it_is_edited(cell, tmp_path):
-    code = "f = lambda x: print(x, 11, sep='')"
-    released = {"--python": "{}.{}".format(*sys.version_info)}
-    released["loss: "] = ObjectHashes(cell(code).f, as_released=True).by_name[""].digest
-    store(tmp_path, released)
-    UserCodeHashes(TrainConfig(), {"loss": cell(code).f}, tmp_path).require_same()
-    with pytest.raises(InputError, match="the code of loss"):
-        UserCodeHashes(TrainConfig(), {"loss": cell(code.replace("11", "12")).f}, tmp_path).require_same()
-
-
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the stored hashes are of this version's bytecode")
-@pytest.mark.filterwarnings(r"ignore:cannot check whether loss \(R\)")  # the releases hashed a report's private state
-@pytest.mark.parametrize("release", RELEASED_HASHES)
-def test_released_hashes_of_code_that_uses_topokit_fit_until_it_is_edited(cell, tmp_path, release):
-    for code, record in RELEASED_HASHES[release].items():
-        store(tmp_path, record)
-        UserCodeHashes(TrainConfig(), {"loss": cell(code).f}, tmp_path).require_same()
-        with pytest.raises(InputError, match="the code of loss"):
-            UserCodeHashes(TrainConfig(), {"loss": cell(code.replace("11", "12")).f}, tmp_path).require_same()
-
-
-def test_hashes_of_a_later_scheme_give_a_warning_and_are_not_called_an_edit(cell, tmp_path):
-    hashes = UserCodeHashes(TrainConfig(), {"loss": cell("f = lambda: 1").f}, tmp_path)
-    store(tmp_path, hashes.record | {"--scheme": hashes.record["--scheme"] + 1, "loss: ": "computed otherwise"})
-    with pytest.warns(RuntimeWarning, match="cannot check whether loss changed"):
-        hashes.require_same()
-
-
-@pytest.mark.parametrize("reading", ["a.to_dict(), a.nodes", "str(a)"])
-def test_code_that_reads_a_whole_report_resumes_with_a_warning(cell, tmp_path, reading):
-    script = cell(f"a = topokit.analyze('ring', 4)\nf = lambda: ({reading})")
-    hashes = UserCodeHashes(TrainConfig(), {"loss": script.f}, tmp_path)
-    store(tmp_path, hashes.record)
-    with pytest.warns(RuntimeWarning, match="cannot check whether the Report in loss changed"):
-        hashes.require_same()
-
-
-def test_hashes_do_not_depend_on_how_topokit_is_written(cell, tmp_path, monkeypatch):
+def test_hashes_do_not_depend_on_how_topokit_is_written(cell, monkeypatch):
     script = cell("slem, a = topokit.slem, [topokit.analyze('ring', 4)]\nf = lambda: (slem, Algorithm, a[0].beta)")
-    before = UserCodeHashes(TrainConfig(), {"loss": script.f}, tmp_path).record
+    before = hashes_of(script.f).checksums
     script.slem = script.slem.__wrapped__
     for moved in (script.slem, script.Algorithm, type(script.a[0])):
         monkeypatch.setattr(moved, "__module__", "topokit")
     vars(script.a[0]).update(new_metric=1, _new_cache={})
-    assert UserCodeHashes(TrainConfig(), {"loss": script.f}, tmp_path).record == before
+    assert hashes_of(script.f).checksums == before
 
 
 def test_a_start_time_is_named_and_the_advice_works(cell, tmp_path):
@@ -280,16 +308,6 @@ def test_a_start_time_is_named_and_the_advice_works(cell, tmp_path):
     cell(f"import time\n{in_init}")
     train_in(cell)
     assert "resuming" in train_in(cell, 2)
-
-
-def test_a_part_cannot_be_added_or_left_out(tmp_path):
-    plain, scheduled = (
-        UserCodeHashes(TrainConfig(), parts, tmp_path) for parts in ({"on_step": print}, {"scheduler": print})
-    )
-    for then, now in ((plain, scheduled), (scheduled, plain)):
-        store(tmp_path, then.record)
-        with pytest.raises(InputError, match="the code of scheduler changed"):
-            now.require_same()
 
 
 def test_variables_that_a_run_changes_do_not_count_as_edits(cell):
@@ -325,33 +343,6 @@ def test_a_run_that_saved_nothing_starts_again_after_a_fix(cell):
     assert "step      1" in train_in(cell)
 
 
-def test_unhashable_objects_resume_with_a_warning(cell, tmp_path):
-    cell("a = (k for k in range(9))\nparts['evaluate'] = lambda model: {'mine': next(a)}")
-    train_in(cell)
-    with pytest.warns(RuntimeWarning, match="cannot check whether the generator in evaluate changed"):
-        assert "resuming" in train_in(cell, 2)
-    store(tmp_path / "run", {})  # as in topokit 0.7
-    with pytest.warns(RuntimeWarning, match="cannot check whether model and evaluate changed"):
-        assert "resuming" in train_in(cell, 3)
-
-
-def test_modules_are_hashed_as_files_and_as_loaded_objects(cell, tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(tmp_path)
-    (tmp_path / "hashed_late.py").write_text("b = 1")
-    (tmp_path / "hashed.py").write_text("a = 'mean'\ndef f():\n import hashed_late\n return a")
-    config = TrainConfig(loss="hashed:f")
-    record = UserCodeHashes(config, {}, tmp_path).record
-    store(tmp_path, record | {"--python": "3.0", "loss: ": "other bytecode"})
-    UserCodeHashes(config, {}, tmp_path).require_same()
-    store(tmp_path, record)
-    cell("import hashed\nhashed.a = 'median'")
-    with pytest.raises(InputError, match=r"the code of loss \(a\) changed"):
-        UserCodeHashes(config, {}, tmp_path).require_same()
-    (tmp_path / "hashed_late.py").write_text("b = 2")
-    with pytest.raises(InputError, match="the code of hashed_late changed"):
-        UserCodeHashes(config, {}, tmp_path).require_same()
-
-
 def test_a_sweep_reuses_runs_until_the_code_is_edited(cell):
     code = """
 built = []
@@ -367,60 +358,6 @@ topokit_trainer.sweep("ring", algorithm=["dsgd", make()], seed=[0, 1], **options
     assert [len(cell(code).steps) for _ in range(2)] == [4, 0]
     with pytest.raises(InputError, match="the code of algorithm"):
         cell(code.replace("11", "12"))
-
-
-@pytest.mark.parametrize(
-    "code",
-    [
-        "args = argparse.Namespace(lr=11, epochs=77)\ng = lambda a: a.lr\nf = lambda: g(args)",
-        "f = functools.partial(lambda a: a.lr, argparse.Namespace(lr=11, epochs=[77]))",
-        "args = dict(lr=11, epochs=77)\nf = lambda: args.get('lr')",
-        "@dataclasses.dataclass\nclass A:\n lr: int\n epochs: int\nf = lambda a=A(11, 77): a.lr",
-    ],
-)
-def test_options_that_the_code_never_names_may_change(cell, code, tmp_path):
-    def code_of(text):
-        return UserCodeHashes(TrainConfig(), {"model": cell(text).f}, tmp_path)
-
-    store(tmp_path, code_of(code).record)
-    with pytest.warns(RuntimeWarning, match="epochs.* changed since the run"):
-        code_of(code.replace("77", "78")).require_same()
-    with pytest.raises(InputError, match=r"the code of model \(.*lr"):
-        code_of(code.replace("11", "12")).require_same()
-
-
-@pytest.mark.parametrize(
-    "code",
-    [
-        "began = 11\nparts['evaluate'] = lambda model: {'elapsed': 20 - began}",
-        "base = linear()\nnext(base.parameters()).data += 11\nparts['model'] = lambda: deepcopy(base)",
-    ],
-)
-def test_changes_that_cannot_affect_later_steps_are_refused_only_for_finished_runs(cell, code):
-    cell(code)
-    train_in(cell)
-    cell(code.replace("11", "12"))
-    with pytest.raises(InputError, match="changed since the run"):
-        train_in(cell)
-    with pytest.warns(RuntimeWarning, match=r"(began|initial weights)\) changed"):
-        assert "resuming" in train_in(cell, 2)
-
-
-def test_a_scheduler_may_read_the_steps_of_a_run_that_is_extended(cell):
-    cell("steps = 1\nparts['scheduler'] = lambda x: torch.optim.lr_scheduler.CosineAnnealingLR(x, steps)")
-    train_in(cell)
-    cell("steps = 2")
-    with pytest.raises(InputError, match=r"scheduler \(steps\) changed"):
-        train_in(cell, 3)
-    assert "keeps the learning-rate schedule" in train_in(cell, 2)
-
-
-def test_sets_with_reference_cycles_can_be_hashed(cell, tmp_path):
-    f = cell("class A: pass\nf = [A() for _ in range(20)]\nfor a in f: a.peers = set(f)").f
-    code = UserCodeHashes(TrainConfig(), {"loss": f}, tmp_path)
-    store(tmp_path, code.record)
-    with pytest.warns(RuntimeWarning, match="cannot check whether the set in loss"):
-        code.require_same()
 
 
 @pytest.mark.parametrize(("folder", "expected"), [("/apps/lib/site-packages", True), ("/home/ada/project", False)])

@@ -46,16 +46,11 @@ from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimi
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import parse_consensus_step
-from topokit_trainer.runner.stored_run import rules_of_run
 
 DISPLAY_NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuARM-SGD"}
 DECLARED_BITS_NOTE = (
     "tables and plots count the bits that your compressor declares; ranks send full tensors, which "
     "bytes_on_the_wire counts"
-)
-SEPARATE_GROUPS_NOTE = (
-    "the stored run or sweep compresses each of the optimizer's groups separately; to compress the whole model as one "
-    "vector, pass --overwrite"
 )
 
 
@@ -92,7 +87,6 @@ class CompressedGossip(Configured):
         self.trigger = parse_trigger(config.trigger)
         self.resumed = self.is_synchronized = False
         self.gamma = 0.0
-        self._codec_notes: list[str] = []
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject asymmetric schedules and incompatible settings."""
@@ -126,7 +120,7 @@ class CompressedGossip(Configured):
         config = self.config
         compressor_factory = compressor_for_nodes(self.compressor, nodes, config.compress_by)
         plans = ChannelPlans(schedule, nodes.world)
-        codec = self._make_codec(nodes, compressor_factory, step)
+        codec = self._make_codec(nodes, compressor_factory)
         self.replicas = Replicas(plans, codec, nodes, nodes.stacks.start(), self.trigger.name != "none")
         local_nodes = len(plans.local)
         nodes.keep("hat", self.replicas.own, [slice(row, None, local_nodes) for row in range(local_nodes)])
@@ -142,25 +136,21 @@ class CompressedGossip(Configured):
             "consensus step", [torch.full((local_nodes, 1), self.gamma, dtype=torch.float64)]
         )
 
-    def _make_codec(self, nodes: Nodes, make: CompressorFactory, step: int) -> Codec:
+    def _make_codec(self, nodes: Nodes, make: CompressorFactory) -> Codec:
         config = self.config
         stacks = nodes.stacks
         position = {name: k for k, (name, _) in enumerate(stacks.template.named_parameters())}
         slots = sorted(stacks.slots, key=lambda slot: position[slot.name])
         has_groups = len(set(stacks.group_of)) > 1
         if config.compress_by == "model" and (has_groups or slots != stacks.slots):
-            is_new = step == 0 and not rules_of_run(config.out, config.overwrite).compresses_each_group
-            if nodes.constants.setdefault("joins_groups", is_new):
-                pieces = [Piece(s.stack, s.columns, s.shape, stacks.stacks[s.stack].dtype) for s in slots]
-                return WholeModelCodec(pieces, make, config.seed)
-            if has_groups:
-                self._codec_notes = [SEPARATE_GROUPS_NOTE]
+            pieces = [Piece(s.stack, s.columns, s.shape, stacks.stacks[s.stack].dtype) for s in slots]
+            return WholeModelCodec(pieces, make, config.seed)
         return Codec(split_for_compression(stacks, config.compress_by), make, config.seed)
 
     def notes(self) -> list[str]:
-        """Return notes on what is counted and compressed together, and on the consensus step size."""
+        """Return notes on what is counted, and on the consensus step size."""
         notes = [DECLARED_BITS_NOTE] if name_of_function(self.compressor) else []
-        return notes + self._codec_notes + self._notes_on_step_size()
+        return notes + self._notes_on_step_size()
 
     def _notes_on_step_size(self) -> list[str]:
         """Return a note with the consensus step size, if it was not given as a number."""

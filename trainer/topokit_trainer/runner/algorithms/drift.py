@@ -27,7 +27,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from topokit.convergence.drift import CORRECTION_LEAK, DriftRule, UncorrectableError, drift_rule, legacy_drift_rule
+from topokit.convergence.drift import CORRECTION_LEAK, DriftRule, UncorrectableError, drift_rule
 from topokit.convergence.stability import stabilising_scaling
 from topokit.convergence.steps import preserves_mean
 from topokit.errors import InputError
@@ -53,7 +53,6 @@ from topokit_trainer.runner.algorithms.algorithm import (
 )
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.nodes import Nodes
-from topokit_trainer.runner.stored_run import rules_of_run
 
 MIN_STABLE_EIGENVALUE = -1 / 3 + 1e-11  # even rings have exactly -1/3, which is not stable
 DRIFT_OPTION = "--correct-drift"
@@ -147,8 +146,6 @@ class CorrectedDsgd(Corrected):
         (self._last_rates,) = nodes.keep("last rates", [rates])
         if "drift" in nodes.constants:
             self._rule = DriftRule.from_dict(nodes.constants["drift"])
-        elif step or self._belongs_to_older_sweep():
-            self._rule = legacy_drift_rule(nodes.schedule.rule, scale_weights=self._scales_weights)
         nodes.constants["drift"] = self._rule.to_dict()
         self.gain = self._rule.gain(overlaps=self.config.order == "awc", adaptive=self.is_adaptive)
         self._scale_weights(nodes, self._rule.scaling, "the drift correction")
@@ -156,12 +153,6 @@ class CorrectedDsgd(Corrected):
         if self.is_adaptive:
             self._notes = [*self._notes, ADAM_COST_NOTE]
         nodes.round_messages(self.config.message_dtype)
-
-    def _belongs_to_older_sweep(self) -> bool:
-        """Return whether this run belongs to a sweep's row that began before the rule was saved."""
-        config = self.config
-        # The older rule is only for one round per step.
-        return config.rounds_per_step == 1 and rules_of_run(config.out, config.overwrite).uses_unsaved_drift_rule
 
     def _track_lr_changes(self, nodes: Nodes) -> list[float]:
         rates = nodes.hyperparameter("lr")

@@ -10,10 +10,12 @@ import json
 import math
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 import torch
+from pydantic import TypeAdapter
 from torch import Tensor
 from torch.distributed import Store  # type: ignore[attr-defined]
 
@@ -24,11 +26,10 @@ from topokit_trainer.common.ranks.world import backend_error_reason
 from topokit_trainer.common.saved_state import load_saved_state
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_data
-from topokit_trainer.runner.record.code_hashes import UserCodeHashes, partition_hash, require_same_as_rank_0
 from topokit_trainer.runner.record.criteria import BOOKKEEPING_METRICS
 from topokit_trainer.runner.record.estimates import SampleSizes
 from topokit_trainer.runner.record.evaluation import MEASURED_METRICS, Evaluator, summarize_metrics
+from topokit_trainer.runner.record.identity import IdentityCheck, RankInputs
 from topokit_trainer.runner.record.telemetry import DIVERGED, Metrics, RunFolder, append_line, why_diverged, write_json
 from topokit_trainer.runner.stored_run import StoredRun, read_lines, read_metrics
 
@@ -53,49 +54,48 @@ class Recorder:
         self.epoch = epoch
         self.snapshots = Snapshots(out)
         self.folder = RunFolder(out)
-        self.code: UserCodeHashes | None = None
         self._averaged_step = -1  # the step of the snapshots that `evaluator.average` was last computed from
         self._averaged_ranks: set[int] = set()
 
-    def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str], data: Fingerprint) -> bool:
+    def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str], identity: IdentityCheck) -> bool:
         """Let rank 0 prepare the folder, only once even if ranks restart. Return whether the run is resumed."""
         try:
             if rank == 0 and not store.check(["folder"]):
-                store.set("folder", json.dumps(self._prepare_folder(engine, given, data)))
+                store.set("folder", json.dumps(self._prepare_folder(engine, given, identity)))
             folder_state = json.loads(store.get("folder"))
         except RuntimeError as error:
             raise TopokitError(f"rank 0 did not join the rendezvous: {backend_error_reason(error)}") from error
         if "refused" in folder_state:
             raise InputError(folder_state["refused"])
-        require_same_as_rank_0(rank, self._input_file_hashes(), folder_state)
-        require_same_data(data, folder_state["data"], "rank 0")
+        first = TypeAdapter(RankInputs).validate_python(folder_state["inputs"])
+        self._inputs_of_rank(identity).require_same_as_rank_0(rank, first)
+        if rank > 0 and folder_state["resumed"]:  # each host has its own files of the model
+            identity.require_same_data_and_model()
         if not StoredRun(self.out).has_settings:
             raise InputError(
                 f"rank {rank} does not see what rank 0 wrote in --out {self.out}: all ranks must share this folder"
             )
         return bool(folder_state["resumed"])
 
-    def _prepare_folder(self, engine: str, given: Mapping[str, str], data: Fingerprint) -> dict[str, Any]:
+    def _prepare_folder(self, engine: str, given: Mapping[str, str], identity: IdentityCheck) -> dict[str, Any]:
         config = self.config
         schedule = self.schedule
         try:
-            if self.code is not None:
-                self.code.require_same()
-                self.folder.code = self.code.record
-            resumed = self.snapshots.prepare_folder(
-                config.trajectory() | {"schedule": schedule.content_hash}, config.overwrite, data, schedule
-            )
+            self.snapshots.refuse_other_kinds_of_runs(config.overwrite)
+            identity.require_same_settings_and_code()
+            identity.require_same_data_and_model()
+            resumed = self.snapshots.prepare_folder(identity.identity.settings, config.overwrite)
+            self.folder.identity = identity.content()
             last_kept_step = config.steps if resumed else 0
             if resumed and self.has_diverged:  # try again from the snapshots
                 last_kept_step = self.last_evaluated_step() - 1
             self.folder.open(config, schedule, last_kept_step, engine, given, schedule.nodes)
         except TopokitError as error:
             return {"refused": str(error)}
-        return {"resumed": resumed, "data": data, **self._input_file_hashes()}
+        return {"resumed": resumed, "inputs": asdict(self._inputs_of_rank(identity))}
 
-    def _input_file_hashes(self) -> dict[str, str]:
-        """Return the hashes of the files that must be the same on all ranks."""
-        return {"schedule": self.schedule.content_hash, "partition": partition_hash(self.config)}
+    def _inputs_of_rank(self, identity: IdentityCheck) -> RankInputs:
+        return identity.inputs_of_rank({"schedule": self.schedule.content_hash})
 
     @property
     def finished(self) -> bool:

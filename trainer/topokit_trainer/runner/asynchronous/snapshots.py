@@ -15,62 +15,48 @@ from typing import Any
 import torch
 
 from topokit.errors import InputError
-from topokit.schedule import Schedule
 from topokit.text.files import open_atomic_write
 from topokit_trainer.common.saved_state import RefusedTypeError
-from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
+from topokit_trainer.compat.run_headers import upgrade_snapshots_header
 from topokit_trainer.runner.own_files import remove_states_and_results
-from topokit_trainer.runner.record.checkpoint import read_header, read_node_states_file, require_same_settings
+from topokit_trainer.runner.record.checkpoint import read_header, read_node_states_file
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
-from topokit_trainer.runner.stored_run import StoredRun
+from topokit_trainer.runner.stored_run import SNAPSHOTS_FOLDER, StoredRun
 
-VERSION = 1
+VERSION = 2
 Snapshot = dict[str, Any]
 
 
 class Snapshots:
-    """The snapshots of an asynchronous run, stored in ``out/marks``.
-
-    Attributes
-    ----------
-    planned : int
-        For a resumed run, the number of steps that it was configured with before resuming.
-    """
+    """The snapshots of an asynchronous run, stored in ``out/marks``."""
 
     def __init__(self, out: Path) -> None:
         self.out = out
-        self.folder = out / "marks"
-        self.planned = 0
+        self.folder = out / SNAPSHOTS_FOLDER
+        self._header = self.folder / "run.json"
 
-    def prepare_folder(
-        self,
-        trajectory: dict[str, Any],
-        overwrite: bool,
-        data: Fingerprint | None = None,
-        schedule: Schedule | None = None,
-    ) -> bool:
-        """Prepare the folder for these settings, and return whether the run resumes. Call this on one rank only."""
-        make_folder(self.out)
+    def refuse_other_kinds_of_runs(self, overwrite: bool) -> None:
+        """Raise `InputError` if the folder holds what a run on a real clock can neither resume nor replace."""
         stored = StoredRun(self.out)
         stored.refuse_search()
-        header = self.folder / "run.json"
-        resumed = False
-        if overwrite:
-            remove_states_and_results(self.out)
-        elif header.exists():
-            resumed = True
-            saved = read_header(header, VERSION, ("trajectory",), "use another --out or --overwrite")
-            self.planned = require_same_settings(self.out, saved["trajectory"], trajectory, schedule)
-            require_same_as_saved(data or {}, saved.get("data", {}), self.out)
-            if self.planned < trajectory["steps"]:
-                (self.out / "summary.json").unlink(missing_ok=True)
-        elif stored.has_checkpoint_folder or stored.has_metrics:
+        if not overwrite and not self._header.exists() and (stored.has_checkpoint_folder or stored.has_metrics):
             raise InputError(
                 f"{self.out} holds a run that was not asynchronous, so an asynchronous run cannot resume it; use "
                 "another --out or --overwrite"
             )
+
+    def prepare_folder(self, trajectory: dict[str, Any], overwrite: bool) -> bool:
+        """Prepare the folder for these settings, and return whether the run resumes. Call this on one rank only."""
+        make_folder(self.out)
+        if overwrite:
+            remove_states_and_results(self.out)
+        resumed = self._header.exists()
+        if resumed:
+            saved = read_header(self._header, VERSION, upgrade_snapshots_header, "use another --out or --overwrite")
+            if saved["trajectory"]["steps"] < trajectory["steps"]:
+                (self.out / "summary.json").unlink(missing_ok=True)
         self.folder.mkdir(parents=True, exist_ok=True)
-        write_json(header, {"version": VERSION, "trajectory": trajectory, "data": data or {}})
+        write_json(self._header, {"version": VERSION, "trajectory": trajectory})
         return resumed
 
     def steps(self) -> list[int]:

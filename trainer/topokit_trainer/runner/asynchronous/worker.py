@@ -45,8 +45,7 @@ from topokit_trainer.runner.ranks.folder_lock import locking_folder
 from topokit_trainer.runner.ranks.process_group import describe_device
 from topokit_trainer.runner.ranks.signals import StoppedBySignal, deferring_signals, report_stop
 from topokit_trainer.runner.ranks.stalls import StallLimit
-from topokit_trainer.runner.record.checkpoint import notes_on_more_steps
-from topokit_trainer.runner.record.code_hashes import UserCodeHashes
+from topokit_trainer.runner.record.identity import IdentityCheck
 from topokit_trainer.runner.record.loadable import LoadableStateCheck, warn_of_unloadable_model
 from topokit_trainer.runner.record.seed_draws import notes_on_kept_schedule, schedule_to_resume
 from topokit_trainer.runner.record.telemetry import (
@@ -55,7 +54,7 @@ from topokit_trainer.runner.record.telemetry import (
     advice_after_interruption,
     evaluation_callbacks,
 )
-from topokit_trainer.runner.stored_run import FolderInUseError
+from topokit_trainer.runner.stored_run import FolderInUseError, with_kept_defaults
 
 POLL_SECONDS = 0.2  # seconds between checks on the other ranks while idle
 LOCK_RETRY_SECONDS = 1.0
@@ -119,6 +118,7 @@ class AsyncWorker:
     def __init__(
         self, schedule: Schedule, config: TrainConfig, world: World, given: Overrides, report: Reporter | None
     ) -> None:
+        config = with_kept_defaults(config)
         self.out = check_real_clock(schedule, config, world.size)
         self.observers = evaluation_callbacks(config, given.on_evaluation)
         config, notes = with_default_batch(resolve_auto_algorithm(config, schedule), schedule, given.data)
@@ -132,9 +132,10 @@ class AsyncWorker:
         self.report = report or NoteLogger()
         self.rank = world.rank
         self.total_gradients = config.steps * schedule.nodes
-        self.code = UserCodeHashes(config, vars(given), self.out if world.rank == 0 else None)
+        self._identity = IdentityCheck(config, schedule, vars(given), writes=world.rank == 0)
         algorithm = cast(AsyncGossip, make_algorithm(config))
         assembly = self._assembly = assemble(schedule, config, world, given, algorithm)
+        self._identity.complete(assembly.checksums)
         assembly.notes.extend(filter(None, [*notes, note]))
         if world.order:
             assembly.notes.append(RENUMBERED_RANKS_NOTE)
@@ -158,7 +159,6 @@ class AsyncWorker:
             self.target_averaging_rate = 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
         epoch = assembly.nodes.batches.batches_per_epoch
         self.recorder = Recorder(schedule, config, self.out, self.learner.evaluator, epoch)
-        self.recorder.code = self.code
         self.snapshots = self.recorder.snapshots
         self.counts = [0] * world.size  # the number of gradients of each rank, including lost ranks
         self.step = -1  # the step of this rank's last snapshot
@@ -176,7 +176,7 @@ class AsyncWorker:
         store = self.world.store
         assert store is not None
         assembly = self._assembly
-        resumed = self.recorder.open(store, self.rank, assembly.nodes.engine.name, assembly.given, assembly.fingerprint)
+        resumed = self.recorder.open(store, self.rank, assembly.nodes.engine.name, assembly.given, self._identity)
         if self.recorder.finished:
             if self.rank == 0:
                 self.report(f"the run is already finished, with {config.steps} steps")
@@ -193,7 +193,7 @@ class AsyncWorker:
         with (
             deferring_signals(signal.SIGINT, signal.SIGTERM, stall_limit=self._stall_limit) as self.signals,
             self._lock,
-            self.code.ignoring_own_changes(),
+            self._identity.code.ignoring_own_changes(),
             closing(self._assembly),
             closing(self.peers),
         ):
@@ -220,10 +220,7 @@ class AsyncWorker:
             # A restarted rank's parameters may be stale, so replace them before averaging.
             self._fetch_neighbour_model()
         elif self.rank == 0:
-            notes = list(self._assembly.notes)
-            if resumed:
-                notes.extend(notes_on_more_steps(self.snapshots.planned, config, self._assembly.given))
-            for note in notes:
+            for note in self._assembly.notes:
                 self.report(f"note: {note}")
             for line in describe_device(config, self.world, self.schedule.nodes):
                 self.report(line)

@@ -16,12 +16,9 @@ from topokit_trainer.runner.checks import resolve_auto_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.launch.launcher import check_launch
 from topokit_trainer.runner.local.default_batch import with_default_batch
-from topokit_trainer.runner.local.fingerprint import FROZEN_PART, require_same_as_saved
 from topokit_trainer.runner.local.pace import slowdown_for_rank
-from topokit_trainer.runner.record.code_hashes import UserCodeHashes
-from topokit_trainer.runner.record.frozen_weights import require_same_frozen_weights
-from topokit_trainer.runner.record.telemetry import evaluation_callbacks, folder_to_resume
-from topokit_trainer.runner.stored_run import StoredRun
+from topokit_trainer.runner.record.identity import IdentityCheck
+from topokit_trainer.runner.record.telemetry import evaluation_callbacks
 
 
 def check_run(
@@ -33,21 +30,13 @@ def check_run(
     evaluation_callbacks(config, None)
     if config.algorithm not in ASYNCHRONOUS:
         slowdown_for_rank(config, schedule.nodes, World(size=processes))
-    code = UserCodeHashes(config, parts, config.out)
-    with code.ignoring_own_changes(), warnings.catch_warnings(action="ignore"):  # the run itself will warn
+    identity = IdentityCheck(config, schedule, parts, writes=True)
+    with identity.code.ignoring_own_changes(), warnings.catch_warnings(action="ignore"):  # the run itself will warn
         assembly = assemble(schedule, config, World(), Overrides(**parts), make_algorithm(config), engine="loop")
         assembly.close()
         if name_of_function(config.compressor):
             compressor_for_nodes(config.compressor, assembly.nodes, config.compress_by)
-    out = folder_to_resume(config)
-    if out is None:
-        return
+    identity.complete(assembly.checksums)
+    identity.require_same_data_and_model()
     if AVERAGED_LOCAL_LAYERS_NOTE in assembly.notes:  # a sweep does not start a finished run, which would say so
         warn(AVERAGED_LOCAL_LAYERS_NOTE)
-    stored = StoredRun(out)
-    if stored.is_finished and FROZEN_PART in assembly.fingerprint:  # for the same reason, repeat this for its warnings
-        require_same_frozen_weights(stored, assembly.nodes.stacks.constants(), assembly.fingerprint[FROZEN_PART])
-    saved_data = stored.data_fingerprint()
-    require_same_as_saved(assembly.fingerprint, saved_data, out)
-    if not saved_data and config.data_path:
-        warn(f"cannot check whether {config.data_path} changed since the runs in {out.parent}; if so, pass --overwrite")

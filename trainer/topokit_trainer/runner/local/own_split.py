@@ -15,6 +15,7 @@ from torch.utils.data import Dataset
 
 from topokit.errors import InputError, count, join_with_and, prefixing_errors
 from topokit.matrix import FloatArray, IntArray
+from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
 from topokit.skew.counts import counts_of_csv
@@ -27,7 +28,7 @@ from topokit_trainer.runner.given_partition import GivenPartition, is_given_part
 from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_indices
 from topokit_trainer.runner.local.samples import Samples
 from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.stored_run import rules_of_run
+from topokit_trainer.runner.stored_run import kept_choices
 
 # A heading such as class_3.
 NUMBERED_CLASS_PATTERN = re.compile(r"(?:(?:class|label|digit)[\W_]*)?([0-9]+)(?:\.0)?", re.IGNORECASE)
@@ -58,17 +59,16 @@ def split_by_partition_file(
         name = "partition"
     else:
         name = config.partition
-    rules = rules_of_run(config.out, config.overwrite)
     names = schedule.names
-    if not rules.checks_node_names:
-        names = replace(names, is_given=False)
+    rows = kept_choices(config).partition_rows
+    if rows is not None:
+        found = _select_rows(found, rows)
+        names = NodeNames(schedule.nodes)
     with prefixing_errors(name):
         if isinstance(found, LabelCounts):
             counts = found.of_nodes(schedule.nodes, names)
             shares, notes = _draw_shares_from_counts(counts, data.train, is_held, config, is_built_in)
         else:
-            if rules.keeps_order_of_ids:
-                found = found.with_ids_in_file_order(names)
             shares, note = found.of_nodes(names, size)
             notes = ["read sample indices"]
             if note:
@@ -78,6 +78,16 @@ def split_by_partition_file(
         shares = [position[share[~is_held[share]]] for share in shares]
         notes += _check_and_describe_sizes([len(share) for share in shares], largest, config)
     return SharesAndNotes(shares, [f"{name}: {note}" for note in notes])
+
+
+def _select_rows(split: LabelCounts | SampleLists, rows: list[int]) -> LabelCounts | SampleLists:
+    """Return some rows of a split, without their names."""
+    try:
+        if isinstance(split, SampleLists):
+            return SampleLists([split.lists[row] for row in rows])
+        return LabelCounts(split.counts[rows], notes=split.notes, classes=split.classes)
+    except IndexError:
+        raise InputError("--partition has fewer rows than when the stored run began; restore that file") from None
 
 
 def largest_share_size(digits: Data, schedule: Schedule, config: TrainConfig) -> int:
@@ -90,8 +100,8 @@ def largest_share_size(digits: Data, schedule: Schedule, config: TrainConfig) ->
 
 
 def tests_only_trained_classes(config: TrainConfig) -> bool:
-    """Return whether a split is tested only on its own classes. Runs of topokit 0.10 resume with all classes."""
-    return config.data in IMAGE_DATASETS and rules_of_run(config.out, config.overwrite).tests_own_classes
+    """Return whether a split is tested only on its own classes."""
+    return config.data in IMAGE_DATASETS and not kept_choices(config).tests_all_classes
 
 
 def untested_classes(schedule: Schedule, config: TrainConfig) -> frozenset[int]:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
 from math import floor, log10
 
-from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.problem_specs import PROBLEM_SETTINGS, parse_problem
@@ -14,7 +12,6 @@ from topokit_trainer.runner.problems.linear import Linear
 from topokit_trainer.runner.problems.loading import load_problem, problem_cache_key
 from topokit_trainer.runner.problems.quadratic import Quadratic
 from topokit_trainer.runner.settings import DEFAULT_LR
-from topokit_trainer.runner.stored_run import StoredRun
 
 # Gradient descent is stable up to 2 / L. Gossip that mixes before its step, or that tracks gradients, needs less.
 MAX_LR_TIMES_CURVATURE = 0.5
@@ -41,8 +38,6 @@ def with_default_lr(config: TrainConfig, schedule: Schedule, optimizer: object =
     if DEFAULT_LR * curvature <= MAX_LR_TIMES_CURVATURE:
         return config, []
     rate = _round_down_to_1_2_5(MAX_LR_TIMES_CURVATURE / curvature)
-    if stored_lr(config) == DEFAULT_LR:
-        return config, [f"the run keeps its stored --lr {DEFAULT_LR}; a new run would use {rate:g}"]
     note = f"the default --lr is {rate:g}, because the problem's curvature reaches {curvature:.3g}"
     if config.data_path is not None and curvature > UNSCALED_FEATURES_CURVATURE:
         note += "; at this rate, the weights of small features hardly move, so scale all features to [-1, 1]"
@@ -66,12 +61,3 @@ def _round_down_to_1_2_5(rate: float) -> float:
     exponent = floor(log10(rate))
     candidates = [float(f"{digit}e{exponent}") for digit in (1, 2, 5)]
     return max(candidate for candidate in candidates if candidate <= rate)
-
-
-def stored_lr(config: TrainConfig) -> float | None:
-    """Return the rate of the run that this one continues. Up to topokit 0.8, the default was 0.1 for all problems."""
-    stored = StoredRun.to_resume(config.out, config.overwrite)
-    if stored is not None:
-        with suppress(InputError, ValueError, KeyError):  # the folder is new, or the file is damaged
-            return float(stored.settings()["lr"])
-    return None

@@ -15,8 +15,8 @@ from scipy.special import ndtri
 from torch import Tensor, nn
 
 from topokit.matrix import FloatArray, IntArray
+from topokit_trainer.common.checksums import Checksums, checksum_of
 from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded_global_rngs
-from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.problems.linear import Linear
 from topokit_trainer.runner.problems.problem import ARRAY_SIZE_LIMIT, Index, Problem
@@ -120,17 +120,20 @@ class ProblemGradients:
                 self.notes.append(RANDOM_SOURCE_NOTES[draws])
             self.notes += notes_on_optimum(problem, nodes, self.is_random)
 
-    def fingerprint(self) -> Fingerprint:
-        """Return numbers that change with the problem, so that a run does not resume with another."""
+    def checksums(self) -> Checksums:
+        """Return checksums that change with the problem, so that a run does not resume with another."""
         problem = self.problem
-        values = [problem.dimension, problem.sigma, problem.batch or 0]
+        settings = np.array([problem.dimension, problem.sigma, problem.batch or 0], dtype=np.float64)
         point = np.cos(np.arange(problem.dimension))
-        values.append(0 if problem.optimum is None else float(problem.optimum @ point))
+        sums = [0.0 if problem.optimum is None else float(problem.optimum @ point)]
         if not self.is_random:
-            values += np.nan_to_num(problem.gradients_at(point, len(self._nodes)) @ point).tolist()
+            sums += np.nan_to_num(problem.gradients_at(point, len(self._nodes)) @ point).tolist()
         # The user's function may compute in float32, which processors round differently.
-        precision = 1e-9 if isinstance(problem, Linear) else 1e-5
-        return {"problem": {"values": values, "precision": precision}}
+        tolerance = 1e-9 if isinstance(problem, Linear) else 1e-5
+        return {
+            "its dimension, noise or batch": checksum_of([settings]),
+            "its optimum or gradients": checksum_of([np.array(sums)], tolerance),
+        }
 
     def __call__(self, inputs: Any, targets: Any, step: int) -> Tensor:
         """Store the gradients in the stacks."""

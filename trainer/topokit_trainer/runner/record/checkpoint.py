@@ -8,13 +8,12 @@ folder is renamed to its final name only when all files are on disk, so every ch
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import uuid
 import zipfile
-from collections.abc import Collection
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
 from pickle import UnpicklingError
@@ -25,23 +24,18 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from torch import Tensor, nn
 
 from topokit.errors import InputError
-from topokit.schedule import Schedule
-from topokit.schedule.difference import UNKNOWN_DIFFERENCE, describe_difference
-from topokit.text.commands import command_line
 from topokit.text.files import open_atomic_write, parse_json, read_bytes
 from topokit_trainer.common.averaging.engine import TrafficCounts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.saved_state import RefusedTypeError, load_saved_state
-from topokit_trainer.compat.stored_runs import upgrade_progress
-from topokit_trainer.runner.config import TrainConfig, drop_unused_slowmo_defaults
-from topokit_trainer.runner.local.fingerprint import Fingerprint
+from topokit_trainer.compat.run_headers import upgrade_checkpoint_header
 from topokit_trainer.runner.nodes import Losses, Nodes
 from topokit_trainer.runner.own_files import UNFINISHED_CHECKPOINT_PATTERN, remove_entries
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
-from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, RUN_FILE, SCHEDULE_FILE, StoredRun
+from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, StoredRun
 
-VERSION = 3
+VERSION = 4
 CRC_CHUNK_BYTES = 2**20
 MODEL_FILE = "model.safetensors" if find_spec("safetensors") else "model.pt"
 
@@ -53,7 +47,6 @@ class RunProgress:
     step: int = 0
     seconds: float = 0.0  # the training time, summed over restarts, without evaluations and checkpoints
     engine: str = ""  # the name of the gradient engine
-    data: Fingerprint = field(default_factory=dict)  # empty in the checkpoints of topokit 0.6 and before
     constants: dict[str, Any] = field(default_factory=dict)  # see `Nodes`
     outcomes: dict[str, int | None] = field(default_factory=dict)  # see `Evaluator`
     longest_seconds: float = 0.0  # of a step or an evaluation; see `StallLimit`
@@ -85,20 +78,17 @@ class RunCheckpoints:
     Parameters
     ----------
     trajectory : dict
-        The settings and the schedule's hash. A run only resumes from checkpoints with matching values.
+        The settings and the schedule's hash.
     keep : int
         The number of recent checkpoints to keep.
-    schedule : Schedule
-        The schedule with that hash, which an error names.
     """
 
-    def __init__(self, out: Path, world: World, trajectory: dict[str, Any], keep: int, schedule: Schedule) -> None:
+    def __init__(self, out: Path, world: World, trajectory: dict[str, Any], keep: int) -> None:
         self.folder = out / CHECKPOINTS_FOLDER
         self._stored = StoredRun(out)
         self.world = world
         self.trajectory = trajectory
         self.keep = keep
-        self._schedule = schedule
         self.planned = trajectory["steps"]  # `progress` replaces this with the saved run's configured steps
 
     def open(self) -> None:
@@ -169,11 +159,12 @@ class RunCheckpoints:
         advice = "there is no older checkpoint, so pass --overwrite to start again"
         if len(checkpoints) > 1:
             advice = f"remove {path} to resume from an older one, {checkpoints[-2].name}"
-        header = read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
+        upgrade = partial(upgrade_checkpoint_header, read_schedule=self._stored.mixing_schedule)
+        header = read_header(path / "run.json", VERSION, upgrade, advice)
         _require_valid_header(header, path, advice)
         self._newest = _FoundCheckpoint(path, header, advice)
-        self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory, self._schedule)
-        return RunProgress(**upgrade_progress(header["progress"]))
+        self.planned = header["trajectory"]["steps"]
+        return RunProgress(**header["progress"])
 
     def load(self, nodes: Nodes) -> list[int]:
         """Load the checkpoint that `progress` found, and return the nodes that had been lost before it was saved.
@@ -207,14 +198,14 @@ class RunCheckpoints:
         return revived
 
 
-def read_header(path: Path, version: int, needed: Collection[str], advice: str) -> dict[str, Any]:
-    """Read a run's JSON header. Raise `InputError` if it is damaged or has another version."""
+def read_header(
+    path: Path, version: int, upgrade: Callable[[dict[str, Any]], dict[str, Any]], advice: str
+) -> dict[str, Any]:
+    """Read a run's JSON header, and `upgrade` it. Raise `InputError` if it is damaged or has another version."""
     try:
-        header = dict(parse_json(read_bytes(path)))
+        header = upgrade(dict(parse_json(read_bytes(path))))
         if header["version"] == version:
-            if missing := set(needed) - set(header):
-                raise KeyError(*missing)
-            if not isinstance(header["trajectory"]["steps"], int) or not isinstance(header.get("data", {}), dict):
+            if not isinstance(header["trajectory"]["steps"], int):
                 raise TypeError
             return header
     except (ValueError, TypeError, KeyError) as error:
@@ -225,9 +216,6 @@ def read_header(path: Path, version: int, needed: Collection[str], advice: str) 
 def _require_valid_header(header: dict[str, Any], checkpoint: Path, advice: str) -> None:
     """Raise `InputError` if a checkpoint's header has an unknown entry, a wrong type, or another step's number."""
     damaged = f"{checkpoint / 'run.json'} is damaged"
-    if isinstance(header["progress"], dict):
-        progress = {name: value for name, value in header["progress"].items() if name != "unscaled"}
-        header = header | {"progress": progress}
     try:
         step = _Header.model_validate_json(json.dumps(header)).progress.step
     except ValidationError as error:
@@ -258,79 +246,6 @@ def read_node_states_file(file: Path, advice: str, *, mmap: bool = False) -> dic
     except (OSError, RuntimeError, EOFError, ValueError, KeyError, UnpicklingError, zipfile.BadZipFile) as error:
         reason = (str(error) or type(error).__name__).splitlines()[0]
         raise InputError(f"{file} cannot be read ({reason}); {advice}") from error
-
-
-def require_same_settings(
-    out: Path, stored: dict[str, Any], current: dict[str, Any], schedule: Schedule | None = None
-) -> int:
-    """Check that a run resumes with its original settings, and return its original number of steps.
-
-    Only the number of steps may grow. Settings missing from the stored ones count as defaults. `schedule` is the
-    current one, which the error compares with the stored one.
-    """
-    stored = TrainConfig().trajectory() | drop_unused_slowmo_defaults(stored)
-    if stored.get("schedule") != current.get("schedule"):
-        stored_schedule = StoredRun(out).schedule()
-        # The run may have stored a hash in the format of topokit 0.1.0.
-        if stored_schedule is not None and stored_schedule.has_hash(stored["schedule"]):
-            stored["schedule"] = stored_schedule.content_hash
-    for name, value in current.items():
-        is_extension = name == "steps" and stored["steps"] < value
-        if _strip_lambda_counter(stored.get(name)) != _strip_lambda_counter(value) and not is_extension:
-            difference = f"{stored.get(name)!r}, not {value!r}"
-            advice = ""
-            if name == "schedule":
-                difference = _describe_other_schedule(out, stored.get(name), schedule) or difference
-                advice = _advice_on_stored_schedule(out, stored, current["steps"])
-            raise InputError(
-                f"{out} holds a run with {name.replace('_', '-')} {difference}; "
-                f"pass its original settings, a different --out, or --overwrite{advice}"
-            )
-    return int(stored["steps"])
-
-
-def _describe_other_schedule(out: Path, stored_hash: str | None, current: Schedule | None) -> str | None:
-    """Name the stored schedule and the current one, and say how they differ."""
-    if current is None:
-        return None
-    stored = StoredRun(out).intact_schedule()
-    if stored is None or not stored.has_hash(stored_hash):
-        return f"other than this {current.name}: {UNKNOWN_DIFFERENCE}"
-    return f"{stored.name}, not this {current.name}: {describe_difference(stored, current)}"
-
-
-def _advice_on_stored_schedule(out: Path, stored: dict[str, Any], steps: int) -> str:
-    """Return the sentence that says how a run continues with its stored schedule, if its folder still has that."""
-    run = StoredRun(out)
-    schedule = run.intact_schedule()
-    if schedule is None or not schedule.has_hash(stored["schedule"]):
-        return ""
-    settings = run.settings_or_empty()
-    if settings.get("given") or not (out / RUN_FILE).exists():  # no command can pass a script's objects
-        return (
-            f". To continue with the stored schedule, pass {str(out / SCHEDULE_FILE)!r} as the schedule, without "
-            "options for its weights or failures"
-        )
-    command = command_line("train", out / RUN_FILE, steps=steps)
-    return f". To continue with the stored schedule, run `{command}`"
-
-
-def _strip_lambda_counter(setting: Any) -> Any:
-    """Drop the number from ``module:<lambda>#2``, which grows when a cell runs again.
-
-    `UserCodeHashes` compares the code.
-    """
-    if not isinstance(setting, str):
-        return setting
-    return re.sub(r"^([\w.]+:[\w<>]+)#\d+", r"\1", setting)
-
-
-def notes_on_more_steps(planned: int, config: TrainConfig, given: Collection[str]) -> list[str]:
-    """Return a note if a run is extended beyond the steps that its learning-rate schedule was made for."""
-    has_constant_rate = config.lr_schedule == "constant" and "scheduler" not in given
-    if planned == config.steps or has_constant_rate:
-        return []
-    return [f"the run was started with {planned} steps, and keeps the learning-rate schedule made for that length"]
 
 
 def _load_counters(nodes: Nodes, contents: list[dict[str, Any]]) -> None:

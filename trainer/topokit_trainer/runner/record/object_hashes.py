@@ -4,6 +4,8 @@ Source text would not do: a notebook has none for classes, and a closure's value
 either, because they hold file names and line numbers, which change whenever a cell runs again.
 
 Topokit's own functions and objects count by their public names and values, so that a new version changes no hash.
+An object that cannot be pickled, such as a generator, counts only by its class. Run folders store the hashes, so the
+way they are computed must not change.
 
 Bytecode differs between versions of Python. `make hashes` tests this file on each of them, without its imports.
 """
@@ -21,7 +23,7 @@ import sysconfig
 from argparse import Namespace
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import cache, cached_property, partial
@@ -41,19 +43,6 @@ LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.g
 PRIMITIVE_TYPES = {type(None), bool, int, float, complex, str, bytes}
 CACHED_FUNCTION_TYPE = type(cache(len))
 MAX_SEARCHED_ITEMS = 100  # a longer container holds samples, and is not searched for code
-# Code with one of these names or operations can read options without naming them.
-DYNAMIC_ACCESS_NAMES = {
-    "vars",
-    "getattr",
-    "__dict__",
-    "asdict",
-    "astuple",
-    "dict",
-    "items",
-    "values",
-    "DICT_MERGE",
-    "DICT_UPDATE",
-}
 INITIAL_WEIGHTS_KEY = "initial weights"  # the name of the hash of all trainable parameters
 # Python adds these operations for the sake of line numbers, or of long jumps.
 IGNORED_OPCODES = {"NOP", "NOT_TAKEN", "EXTENDED_ARG"}
@@ -103,12 +92,7 @@ class ObjectHashes:
     Parameters
     ----------
     is_data : bool
-        Whether only code and numbers count. Data may move to another folder, and has a fingerprint of its own.
-    as_released : bool
-        Whether to hash code as topokit 0.8 did, to compare it with the folders of that version.
-    stored_names : collection of str, optional
-        The names of the hashes in a folder of topokit 0.12 or earlier. If given, topokit's objects are hashed as they
-        were then, with their private names.
+        Whether only code and numbers count. Data may move to another folder, and has checksums of its own.
 
     Attributes
     ----------
@@ -118,33 +102,18 @@ class ObjectHashes:
         By the same names: the hash of a variable without the values of its floats, and those floats and their arrays.
     imported : set of str
         The modules that functions import when they are called.
-    unreadable : set of str
-        The classes of the objects that hide their content.
-    with_private_names : dict
-        With `stored_names`: the variables whose hashes may differ only because topokit has changed, by name.
+    reads_config : bool
+        Whether the object reaches a whole `TrainConfig`, whose hash leaves out the number of steps.
     """
 
-    def __init__(
-        self,
-        root: object,
-        *,
-        is_data: bool = False,
-        as_released: bool = False,
-        stored_names: Collection[str] | None = None,
-    ) -> None:
+    def __init__(self, root: object, *, is_data: bool = False) -> None:
         self.by_name: dict[str, ObjectHash] = {}
         self.floats: dict[str, tuple[str, list[Any]]] = {}
         self.imported: set[str] = set()
-        self.unreadable: set[str] = set()
-        self.with_private_names: dict[str, Any] = {}
-        self._as_released = as_released
-        self._stored_names = stored_names
-        self._reports: list[tuple[str, Any]] = []  # with the names of the variables that hold them
+        self.reads_config = False
         self._values_by_name: dict[str, Any] = {}
         self._queued_names: deque[str] = deque()
-        self._words_in_code: set[str] = set()  # the operations, names and strings in the code
-        self._strings: set[str] = set()  # those in variables too, which may name a metric, as in getattr(report, key)
-        self._options: list[dict[str, str]] = []  # for each group of options, the names of their hashes by their keys
+        self._option_groups = 0
         self._weights: list[tuple[str, list[Any]]] = []  # the hash and the floats of each parameter
         self._queue_for_hashing("", root)
         while self._queued_names:
@@ -159,19 +128,10 @@ class ObjectHashes:
             self.by_name[name] = ObjectHash(digest, identity)
             if floats and not (is_code or code_only):  # a constant in code is exact
                 self.floats[name] = outline, floats
-            if not self._queued_names:  # all code has been read
-                self._queue_named_metrics()
         if self._weights:
             digests = sorted(digest for digest, _ in self._weights)
             self.by_name[INITIAL_WEIGHTS_KEY] = ObjectHash(self._hash_unnamed(digests), id(root))
             self.floats[INITIAL_WEIGHTS_KEY] = "", [each for _, floats in self._weights for each in floats]
-
-    def unnamed_options(self) -> set[str]:
-        """Return the options that the code is given, as in ``Net(args)``, but never names, although it names others."""
-        if self._words_in_code & DYNAMIC_ACCESS_NAMES:
-            return set()
-        groups = [group for group in self._options if self._words_in_code & group.keys()]
-        return {name for group in groups for key, name in group.items() if key not in self._words_in_code}
 
     def _queue_for_hashing(self, name: str, value: object) -> str:
         """Give a value a hash of its own, and return its name, which is numbered if another value has it."""
@@ -184,20 +144,6 @@ class ObjectHashes:
             self._values_by_name[unique_name] = value
             self._queued_names.append(unique_name)
         return unique_name
-
-    def _queue_named_metrics(self) -> None:
-        """Give a hash to each metric of a report that the code names. Versions add and correct the others."""
-        while self._reports:
-            name, report = self._reports.pop()
-            members = {word for word in dir(report) if not word.startswith("_")}
-            named = members & (self._words_in_code | self._strings)
-            metrics = {word for word in named if _is_public_value(report, word)}
-            methods = (named - metrics) & self._words_in_code
-            if methods or not metrics:  # as in report.to_dict() or str(report), which may read any metric
-                self.unreadable.add(type(report).__name__)
-            for word in sorted(metrics):
-                with suppress(Exception):  # a metric may not apply to this report
-                    self._queue_for_hashing(f"{name}.{word}", getattr(report, word))
 
     def _hash_unnamed(self, root: Any) -> str:
         """Hash an object that has no name, such as a member of a set."""
@@ -222,8 +168,6 @@ class ObjectHashes:
                 text = f"{value!a},".encode()
                 digest.update(text)
                 outline.update(text)
-                if type(value) is str:
-                    self._strings.add(value)
             elif _is_user_code(value):
                 stack.append(self._queue_for_hashing(value.__qualname__, value))
             elif id(value) in seen:
@@ -236,45 +180,18 @@ class ObjectHashes:
                     parts = _parts_that_may_hold_code(value)
                 else:
                     parts = self._object_parts(value, name)
-                stack += [*parts, len(parts), self._type_name(value)]
+                stack += [*parts, len(parts), _type_name(value)]
         return _HashAndFloats(digest.hexdigest()[:16], outline.hexdigest()[:16], floats)
-
-    def _type_name(self, value: object) -> str:
-        if self._stored_names is None and _is_from_topokit(value):
-            return "topokit"  # a function may get a cache, and a class a metaclass
-        return type(value).__name__
-
-    def _topokit_parts(self, value: Any, name: str | None) -> list[Any]:
-        """Return the public parts of one of topokit's objects. The list is empty if it is hashed like any other."""
-        is_identified_by_content = isinstance(value, Schedule) and not is_hashed_by_request(value)
-        if not _is_from_topokit(value) or isinstance(value, TrainConfig) or is_identified_by_content:
-            return []
-        if self._stored_names is not None:
-            if name is not None and not _is_user_code(self._values_by_name[name]):
-                self.with_private_names[name] = self._values_by_name[name]
-            return []
-        if name is not None and _is_report(value):
-            self._reports.append((name, value))
-        return _public_parts(value)
 
     def _definition_parts(self, value: type | FunctionType) -> list[Any]:
         """Return what defines a class or function of the user."""
         if isinstance(value, type):
-            members = [
-                (name, x)
-                for name, x in _user_defined_members(value)
-                if self._as_released or name not in ANNOTATION_FUNCTIONS
-            ]
+            members = [(name, x) for name, x in _user_defined_members(value) if name not in ANNOTATION_FUNCTIONS]
             return [
                 *value.__bases__,
                 *(self._queue_for_hashing(f"{value.__qualname__}.{name}", x) for name, x in members),
             ]
-        if self._as_released:
-            instructions = list(_released_instructions(value.__code__))
-        else:
-            instructions = list(_canonical_instructions(value.__code__))
-        if "__create_fn__" not in value.__code__.co_qualname:  # the generated methods of a dataclass name every field
-            self._words_in_code.update(word for each in instructions for word in each if isinstance(word, str))
+        instructions = list(_canonical_instructions(value.__code__))
         read = self._queue_variables_read(value, instructions)
         defaults = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *vars(value).values()]
         return [
@@ -292,7 +209,7 @@ class ObjectHashes:
             is_enclosed = operation.startswith("LOAD") and operation.endswith("DEREF")
             scope = function.__globals__ if is_global else cells
             if (is_global or is_enclosed) and name in scope:
-                path, value = _follow_attribute_access(name, scope[name], instructions[place + 1 :], self._stored_names)
+                path, value = _follow_attribute_access(name, scope[name], instructions[place + 1 :])
                 read.append(self._queue_for_hashing(path, value))
             elif operation == "IMPORT_NAME":
                 self.imported.add(name)
@@ -300,14 +217,14 @@ class ObjectHashes:
 
     def _queue_options(self, options: dict[str, Any], name_of: Callable[[str], str]) -> list[Any]:
         """Give each simple option a hash of its own."""
-        if len(self._options) > MAX_SEARCHED_ITEMS:  # so many namespaces are samples
+        if self._option_groups > MAX_SEARCHED_ITEMS:  # so many namespaces are samples
             return [tuple(options), tuple(options.values())]
         names = {
             key: self._queue_for_hashing(name_of(key), value)
             for key, value in options.items()
             if _is_plain_value(value)
         }
-        self._options.append(names)
+        self._option_groups += 1
         return [tuple(options), tuple((options | names).values())]
 
     def _object_parts(self, value: Any, name: str | None) -> list[Any]:
@@ -333,18 +250,34 @@ class ObjectHashes:
         if isinstance(value, set | frozenset):  # their order differs between processes
             if name is not None or all(map(_is_plain_value, value)):
                 return sorted(map(self._hash_unnamed, value))
-            self.unreadable.add("set")  # within another set, it may lead back to that one
-            return [len(value)]
+            return [len(value)]  # within another set, it may lead back to that one
+        if isinstance(value, TrainConfig):
+            self.reads_config = True
+        if name is not None and _is_from_topokit(value) and _is_report(value):
+            self._queue_for_hashing(f"{name}.to_dict()".lstrip("."), value.to_dict())
         try:
             return (
-                self._topokit_parts(value, name)
+                _parts_of_topokit_object(value)
                 or _parts_of_library_code(value)
                 or _parts_of_array_or_config(value)
                 or _parts_from_pickling(value)
             )
         except Exception:  # an object may refuse to be pickled with any error
-            self.unreadable.add(type(value).__name__)
             return [type(value)]
+
+
+def _type_name(value: object) -> str:
+    if _is_from_topokit(value):
+        return "topokit"  # a function may get a cache, and a class a metaclass
+    return type(value).__name__
+
+
+def _parts_of_topokit_object(value: Any) -> list[Any]:
+    """Return the public parts of one of topokit's objects. The list is empty if it is hashed like any other."""
+    is_identified_by_content = isinstance(value, Schedule) and not is_hashed_by_request(value)
+    if not _is_from_topokit(value) or isinstance(value, TrainConfig) or is_identified_by_content:
+        return []
+    return _public_parts(value)
 
 
 def is_library(namespace: Mapping[str, Any]) -> bool:
@@ -482,21 +415,7 @@ def _split_fused_instruction(instruction: dis.Instruction, code: CodeType) -> li
     return [BytecodeOp(offset, operation, instruction.argval, instruction.opcode in dis.hasjrel)]
 
 
-def _released_instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
-    """Yield what topokit 0.8 hashed in place of `_canonical_instructions`. Folders store it, so it must not change."""
-    yield "header", (code.co_varnames, code.co_argcount, code.co_exceptiontable)
-    for instruction, following in pairwise([*dis.get_instructions(code), None]):
-        assert instruction is not None
-        if isinstance(instruction.argval, CodeType):
-            yield from _released_instructions(instruction.argval)
-        elif following is None or following.argrepr != "__firstlineno__":
-            operation = "BINARY_SUBSCR" if instruction.argrepr == "[]" else instruction.opname
-            yield operation, instruction.argval
-
-
-def _follow_attribute_access(
-    name: str, value: Any, following: list[tuple[str, Any]], stored_names: Collection[str] | None
-) -> tuple[str, Any]:
+def _follow_attribute_access(name: str, value: Any, following: list[tuple[str, Any]]) -> tuple[str, Any]:
     """Follow ``args.lr`` or ``args["lr"]`` to the one value that is read, so that ``args.steps`` may change."""
     for (operation, key), (next_operation, _) in pairwise(following):
         attributes = {} if isinstance(value, type) else getattr(value, "__dict__", {})
@@ -505,12 +424,7 @@ def _follow_attribute_access(
         is_subscript = operation == "LOAD_CONST" and next_operation == "BINARY_SUBSCR"
         is_attribute = operation in ("LOAD_ATTR", "LOAD_METHOD")
         if is_attribute and _is_from_topokit(type(value)):
-            # Up to topokit 0.12, this depended on whether the attribute was a field or a property at the time.
-            if stored_names is None:
-                is_followed = _is_public_value(value, key)
-            else:
-                is_followed = any(re.match(rf"{re.escape(name)}\.{key}\b", each) for each in stored_names)
-            if not is_followed:
+            if not _is_public_value(value, key):
                 break
             try:
                 name, value = f"{name}.{key}", getattr(value, key)
@@ -563,7 +477,7 @@ def _public_parts(value: Any) -> list[Any]:
     if isinstance(value, Schedule):
         return [hash_of_inputs(value)]
     if _is_report(value):
-        return [type(value), value.name]
+        return [type(value), value.name]  # its metrics have a hash of their own
     if is_dataclass(type(value)):  # a new field has a default
         values = {field.name: getattr(value, field.name) for field in fields(value)}
         for field in fields(value):
@@ -628,7 +542,7 @@ def _parts_of_array_or_config(value: Any) -> list[Any]:
         return [value.content_hash]
     if isinstance(value, TrainConfig):
         settings = value.trajectory() | {"steps": None}
-        if value.node_weights == "equal":  # the hashes that topokit 0.12 stored lack this setting
+        if value.node_weights == "equal":  # the default is not part of the hash
             del settings["node_weights"]
         return [settings]
     if isinstance(value, torch.device):  # a run may resume on another device

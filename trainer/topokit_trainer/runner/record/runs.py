@@ -34,7 +34,8 @@ from topokit.text.tables import (
     to_html,
     to_latex,
 )
-from topokit_trainer.runner.config import TrainConfig, config_from_arguments, drop_unused_slowmo_defaults
+from topokit_trainer.compat.stored_runs import todays_settings
+from topokit_trainer.runner.config import TrainConfig, config_from_arguments
 from topokit_trainer.runner.record.criteria import (
     DIVERGENCE_FACTOR,
     PREDICTED_SECONDS,
@@ -214,7 +215,7 @@ def read_record(folder: Path, name: str | None = None) -> Record:
     row = stored.method()
     return Record(
         name=name or str(folder),
-        config=config_from_arguments(drop_unused_slowmo_defaults(settings)),
+        config=config_from_arguments(todays_settings(settings)),
         schedule=stored.schedule(),
         rows=rows,
         finished=stored.is_finished,

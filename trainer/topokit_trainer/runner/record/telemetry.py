@@ -11,18 +11,16 @@ from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.text.files import write_bytes, write_text
+from topokit.text.files import write_text
 from topokit.text.tables import to_csv
-from topokit_trainer.compat.stored_runs import RULES_FILE, Rules, version_entries
+from topokit.version import __version__
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_file import write_run_settings
 from topokit_trainer.runner.given_network import save_links
 from topokit_trainer.runner.given_partition import save_partition
-from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.stored_run import (
-    CODE_KEY,
     DESIGNED_FILE,
-    FINGERPRINT_KEY,
+    IDENTITY_FILE,
     METHOD_FILE,
     METRICS_FILE,
     RUN_FILE,
@@ -31,7 +29,6 @@ from topokit_trainer.runner.stored_run import (
     SUMMARY_FILE,
     StoredRun,
     read_metrics,
-    rules_of_run,
 )
 
 if TYPE_CHECKING:
@@ -144,8 +141,7 @@ class RunFolder:
     def __init__(self, path: Path | None) -> None:
         self.path = path
         self.rows: list[Metrics] = []
-        self.code: dict[str, Any] = {}  # see `UserCodeHashes`
-        self.data: Mapping[str, Any] = {}  # see `fingerprint`
+        self.identity: Mapping[str, Any] = {}  # see `IdentityCheck.content`
         self._columns: list[str] = []  # of metrics.csv
 
     def open(
@@ -155,19 +151,12 @@ class RunFolder:
         if self.path is None:
             return
         make_folder(self.path)
-        rules = rules_of_run(self.path, config.overwrite)  # first, because the old settings may be what shows them
-        recorded_rules: Rules | None = rules
-        if not config.overwrite and StoredRun(self.path).has_lost_rules:
-            recorded_rules = None  # the next resume infers them from the new settings and the checkpoints
-        if config.partition not in PARTITIONS:  # even a guess, because the split must stay the same from now on
-            write_bytes(self.path / RULES_FILE, rules.release.encode())
         config = config.canonical()
-        settings = config.to_dict() | version_entries(recorded_rules) | {"engine": engine, CODE_KEY: self.code}
+        settings = config.to_dict() | {"topokit_version": __version__, "engine": engine}
         if given:
             settings["given"] = dict(given)
-        if not config.checkpoint_every:
-            settings[FINGERPRINT_KEY] = self.data
         write_json(self.path / SETTINGS_FILE, settings)
+        write_text(self.path / IDENTITY_FILE, json.dumps(self.identity) + "\n")
         schedule.save(self.path / SCHEDULE_FILE)
         save_partition(config.partition, self.path)
         save_links(config.links, self.path)

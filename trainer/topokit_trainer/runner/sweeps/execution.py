@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from math import ceil
-from pathlib import Path
 from statistics import fmean
 from time import monotonic
 from typing import TYPE_CHECKING, Any
@@ -84,6 +83,7 @@ def _find_startup_errors(
     Return the errors that stop the sweep, and those of the methods to leave out.
     """
     from topokit.convergence.drift import UncorrectableError
+    from topokit_trainer.runner.record.identity import IdentityCheck
     from topokit_trainer.runner.record.telemetry import folder_to_resume
 
     faults: ErrorsByMethod = {}
@@ -96,10 +96,11 @@ def _find_startup_errors(
             # Learning rates and seeds do not decide whether a new run can start. A stored run also needs its data.
             folder = folder_to_resume(run.config)
             if folder:
-                _check_resumable(run, folder)
+                identity = IdentityCheck(resolved_config(run), run.schedule, run.parts, writes=True)
+                identity.require_same_settings_and_code()
             data_may_change = run.config.data != "digits" or run.config.problem or run.parts or _has_partition_file(run)
-            may_have_frozen_weights = ":" in run.config.model
-            if (folder and (data_may_change or may_have_frozen_weights)) or run.method not in checked:
+            model_may_change = ":" in run.config.model
+            if (folder and (data_may_change or model_may_change)) or run.method not in checked:
                 checked.add(run.method)
                 check(run)
         except UncorrectableError as error:  # users cannot foresee this, so the other methods run
@@ -133,8 +134,8 @@ def _warn_if_test_classes_differ(runs: Sequence[SweepRun], note: NoteCallback) -
             names = join_with_and([run.name for run in by_classes.values()])
             note(
                 f"warning: {names} are tested on different classes of {data}, so their losses and accuracies cannot "
-                "be compared. A run is tested on the classes that its nodes have, or on all if topokit 0.10 began it; "
-                "use splits with the same classes, and --overwrite for such older runs"
+                "be compared. A run is tested on the classes that its nodes have, and a stored run keeps its test set; "
+                "use splits with the same classes, or pass --overwrite"
             )
 
 
@@ -157,24 +158,6 @@ def record_of_run(run: SweepRun, rows: Evaluations) -> Record:
 
     row: dict[str, Any] = {"method": run.method, "search": run.search, "label": run.label, "criterion": run.criterion}
     return Record(run.name, resolved_config(run), run.schedule, rows, **row)
-
-
-def _stored_and_current_settings(run: SweepRun, stored: Record) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the settings and the schedule's hash of the `stored` run, and those with which `run` would continue it."""
-    then = stored.config.trajectory() | {"schedule": stored.topology}
-    now = resolved_config(run).trajectory()
-    now["schedule"] = run.schedule.content_hash
-    return then, now
-
-
-def _check_resumable(run: SweepRun, folder: Path) -> None:
-    """Raise an error if the run's folder holds a run with different code or settings."""
-    from topokit_trainer.runner.record.checkpoint import require_same_settings
-    from topokit_trainer.runner.record.code_hashes import UserCodeHashes
-    from topokit_trainer.runner.record.runs import read_record
-
-    UserCodeHashes(run.config, run.parts, folder).require_same()
-    require_same_settings(folder, *_stored_and_current_settings(run, read_record(folder)), run.schedule)
 
 
 def train_unfinished_runs(
@@ -252,6 +235,8 @@ def _stored_metrics_if_finished(run: SweepRun) -> Evaluations | None:
     stored = StoredRun.to_resume(run.config.out, run.config.overwrite)
     if stored is None or run.parts or not stored.is_finished:
         return None
+    if run.config.resume_anyway and stored.checkpoints():  # starting it records its new identity
+        return None
     record = read_record(stored.folder)
-    then, now = _stored_and_current_settings(run, record)
-    return record.rows if then == now else None
+    has_same_settings = record.config.trajectory() == resolved_config(run).trajectory()
+    return record.rows if has_same_settings and record.topology == run.schedule.content_hash else None

@@ -19,7 +19,7 @@ from topokit_trainer.runner.config_file import override_settings, passed_objects
 from topokit_trainer.runner.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.schedules import ScheduleCache, with_label_counts
-from topokit_trainer.runner.settings import DEFAULT_LR, option_flag
+from topokit_trainer.runner.settings import option_flag
 from topokit_trainer.runner.sweeps.row_names import has_own_label, row_label, row_name
 
 if TYPE_CHECKING:
@@ -49,22 +49,15 @@ class SweepRun:
     label: str = ""  # the method in words, for tables and legends
     parts: Mapping[str, Any] = field(default_factory=dict)  # a script's own objects, as keyword arguments of `train`
     criterion: Criterion | None = None  # what chooses the learning rate, if a script has set it
-    released_draw: Callable[[int], Schedule] | None = None  # see `ScheduleCache.released_draw`
     has_own_loss_rates: bool = False  # whether its links fail at measured rates that other rows do not share
-    shares_rounds_per_step: bool = False  # whether it takes the one value that was passed for all rows
-
-    def with_kept_schedule(self, kept: Schedule) -> SweepRun:
-        """Return the run with a stored result of its design."""
-        from topokit_trainer.runner.record.seed_draws import config_for_kept_schedule
-
-        return replace(self, schedule=kept, config=config_for_kept_schedule(kept, self.schedule, self.config))
 
     def with_schedule_of_seed(self) -> SweepRun:
-        """Return the run with the schedule of its seed. Its folder must be settled, since it may hold a schedule."""
-        from topokit_trainer.runner.record.seed_draws import draw_to_resume, schedule_of_seed
+        """Return the run with the schedule of its seed, and with the defaults of a run that its folder holds."""
+        from topokit_trainer.runner.record.seed_draws import schedule_of_seed
+        from topokit_trainer.runner.stored_run import with_kept_defaults
 
-        draw = draw_to_resume(self.draw, self.released_draw, self.config)
-        return replace(self, schedule=schedule_of_seed(draw, self.config))
+        schedule = schedule_of_seed(self.draw, self.config.seed)
+        return replace(self, schedule=schedule, config=with_kept_defaults(self.config))
 
 
 @dataclass(frozen=True)
@@ -89,10 +82,6 @@ class MethodSweep:
     def varies(self, name: str) -> bool:
         """Return whether an option has several values."""
         return len(self.values.get(name, ())) > 1
-
-    def shares(self, name: str) -> bool:
-        """Return whether an option has one value, which does not come from this method's own table."""
-        return name not in self.own and not self.varies(name)
 
     def distinguishing_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that name a row: the swept ones, and without a label the schedule and the algorithm."""
@@ -170,7 +159,6 @@ def expand_to_runs(
         run = _make_named_run(method, options, config, schedules, shows_weights, unswept)
         has_own_loss_rates = not share_loss_rates and bool(schedules.measured_loss_rates(options))
         run = replace(run, parts=own, criterion=criterion, has_own_loss_rates=has_own_loss_rates)
-        run = replace(run, shares_rounds_per_step="rounds_per_step" in options and method.shares("rounds_per_step"))
         is_labelled = method.label or has_own_label(options["schedule"])
         # No option shows that the failures differ. Beside the user's own labels, a note of the table says so.
         if has_own_loss_rates and not is_labelled:
@@ -260,8 +248,7 @@ def _make_named_run(
     if config.acid and not is_labelled:
         shown["acid"] = True  # only in the label, because stored runs are found by their names
     label = row_label(method.label, shown)
-    released = schedules.released_draw(options)
-    return SweepRun(name, row, str(options["schedule"]), draw(0), config, draw, label=label, released_draw=released)
+    return SweepRun(name, row, str(options["schedule"]), draw(0), config, draw, label=label)
 
 
 def _refuse_name_clash(earlier: SweepRun, run: SweepRun) -> None:
@@ -313,7 +300,6 @@ def _expand_active_node_searches(runs: Sequence[SweepRun], note: NoteCallback) -
                 config=config,
                 search=search.together.content_hash,
                 draw=partial(draw, run, part),
-                released_draw=None,
             )
             expanded.append(part_run)
     for text in notes:
@@ -427,42 +413,11 @@ def place_in_sweep_folders(runs: Sequence[SweepRun], note: NoteCallback) -> list
     stored.refuse_search()
     if stored.has_metrics:
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
-    runs = _adopt_names_of_longer_means(runs, folder)
     placed = [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
     for run in runs:
         refuse_foreign_files(folder / run.name)
     placed = [run.with_schedule_of_seed() for run in placed]
-    continued = _continue_stored_schedules(placed, note)
-    return _adopt_stored_learning_rates(_adopt_rounds_of_longer_means(placed, continued, note))
-
-
-def _adopt_names_of_longer_means(runs: Sequence[SweepRun], folder: Path) -> list[SweepRun]:
-    """Find the stored runs that are named after an exact mean, if the same design now gives a shorter one."""
-    from topokit.schedule.recipe import without_failures
-    from topokit.schedule.shortened import replaces
-    from topokit_trainer.runner.record.seed_draws import stored_result_of_design, stored_schedules_of_row
-    from topokit_trainer.runner.stored_run import StoredRun
-
-    if not any(run.schedule.origin.replaces for run in runs):
-        return list(runs)
-    stored = dict.fromkeys(filter(None, (run.intact_schedule() for run in StoredRun(folder).runs_in_subfolders())))
-    sources = {run.source for run in runs}
-
-    def rename(run: SweepRun) -> SweepRun:
-        longer = next((each for each in stored if replaces(run.schedule, each)), None)
-        if longer is None or run.config.overwrite or (folder / run.name).exists():
-            return run
-        new = without_failures(run.schedule).name
-        old = without_failures(longer).name
-        if old in sources:  # the sweep compares the two
-            return run
-        names = {key: getattr(run, key).replace(new, old) for key in ("name", "method", "label")}
-        row = stored_schedules_of_row(StoredRun(folder / names["name"]))
-        if stored_result_of_design(run.schedule, row) is run.schedule:  # a new row, or another request
-            return run
-        return replace(run, **names)
-
-    return list(map(rename, runs))
+    return _continue_stored_schedules(placed, note)
 
 
 def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list[SweepRun]:
@@ -476,7 +431,7 @@ def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list
     from topokit_trainer.runner.stored_run import RATE_AND_SEED_SUFFIX, StoredRun
 
     rows = {run: RATE_AND_SEED_SUFFIX.sub("", run.name) for run in runs}
-    stored_by_row: dict[str, dict[Schedule, StoredRun]] = {}
+    stored_by_row: dict[str, list[Schedule]] = {}
     results: dict[SweepRun, Schedule] = {}  # they may have the draws of another seed
     for run, row in rows.items():
         folder = StoredRun.to_resume(run.config.out, run.config.overwrite)
@@ -488,7 +443,7 @@ def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list
         if folder.has_settings:
             results[run] = seed_draws.schedule_to_resume(run.schedule, run.config)
         elif stored_by_row[row]:
-            results[run] = seed_draws.schedule_of_row(run.schedule, stored_by_row[row], run.config)
+            results[run] = seed_draws.stored_result_of_design(run.schedule, stored_by_row[row])
 
     def result_for_new_row(asked: Schedule) -> Schedule:
         for other, kept in results.items():
@@ -510,59 +465,6 @@ def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list
     for text in notes:
         note(f"note: {text}")
     for run, row in rows.items():
-        # Stored seeds with and without the graph's loss rates stay apart.
-        if row in first_draws and len({each.kind for each in stored_by_row[row]}) <= 1:
+        if row in first_draws:
             schedules[run] = seed_draws.as_draw_of(first_draws[row], schedules[run])
-    return [run.with_kept_schedule(schedules[run]) for run in runs]
-
-
-def _adopt_rounds_of_longer_means(asked: list[SweepRun], runs: list[SweepRun], note: NoteCallback) -> list[SweepRun]:
-    """If a stored exact mean keeps more rounds per step than were `asked` for, give its rivals as many."""
-    kept_rounds = {
-        before.config.rounds_per_step: run.config.rounds_per_step
-        for before, run in zip(asked, runs, strict=True)
-        if before.config.rounds_per_step != run.config.rounds_per_step
-    }
-    adopted = []
-    rows_by_rounds: dict[int, dict[str, None]] = {}
-    for before, run in zip(asked, runs, strict=True):
-        longer = kept_rounds.get(before.config.rounds_per_step)
-        if longer is not None and _follows_longer_mean(run, longer):
-            run = replace(run, config=replace(run.config, rounds_per_step=longer))
-        if longer is not None:
-            rows_by_rounds.setdefault(run.config.rounds_per_step, {})[run.method] = None
-        adopted.append(run)
-    if rows_by_rounds:
-        parts = [f"{rounds} for {join_with_and(list(rows))}" for rounds, rows in rows_by_rounds.items()]
-        note(f"note: the stored exact mean is longer than today's, so the rounds per step are {', but '.join(parts)}")
-    return adopted
-
-
-def _follows_longer_mean(run: SweepRun, longer: int) -> bool:
-    """Return whether a run's row was stored with so many rounds per step, or is new and has no value of its own."""
-    from topokit_trainer.runner.stored_run import StoredRun
-
-    folder = StoredRun.to_resume(run.config.out, run.config.overwrite)
-    if folder is not None:
-        for stored in (folder, *folder.runs_of_same_row()):
-            if stored.has_settings:
-                return stored.settings_or_empty().get("rounds_per_step") == longer
-    return run.shares_rounds_per_step
-
-
-def _adopt_stored_learning_rates(runs: list[SweepRun]) -> list[SweepRun]:
-    """Give new seeds of a problem the default rate that their stored seeds keep, so that all share one table row."""
-    if not any(run.config.problem for run in runs):
-        return runs  # without loading PyTorch
-    from topokit_trainer.runner.problems.default_rate import stored_lr
-
-    stored = {run: stored_lr(run.config) for run in runs if run.config.problem and run.config.lr is DEFAULT_LR}
-    rate_by_method = {run.method: rate for run, rate in stored.items() if rate == DEFAULT_LR}
-    new_seeds = {run for run, rate in stored.items() if rate is None and run.method in rate_by_method}
-    updated = []
-    for run in runs:
-        if run in new_seeds:
-            updated.append(replace(run, config=replace(run.config, lr=rate_by_method[run.method])))
-        else:
-            updated.append(run)
-    return updated
+    return [replace(run, schedule=schedules[run]) for run in runs]

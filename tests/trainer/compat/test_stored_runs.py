@@ -1,0 +1,71 @@
+"""Runs of earlier releases keep their defaults, their nodes' data and their test set."""
+
+import json
+import shutil
+from functools import partial
+
+import numpy as np
+import pytest
+from torch.utils.data import TensorDataset
+
+from topokit import design
+from topokit.errors import InputError
+from topokit_cli.main import main
+from topokit_trainer import TrainConfig, Trainer, sweep, train
+from topokit_trainer.runner.local.data import digits, labels_of
+from topokit_trainer.runner.local.own_split import split_by_partition_file
+
+from support.released import runs
+from support.released.older import as_older_release
+
+pytestmark = pytest.mark.integration
+
+
+def test_a_run_keeps_the_default_rate_that_it_began_with(tmp_path):
+    run = partial(train, "ring", nodes=4, problem="quadratic:smoothness=15", out=tmp_path)
+    run(steps=2, lr=0.1)
+    with pytest.raises(InputError, match=r"holds a run with lr 0\.1, not 0\.02"):  # today, 0.1 was a choice
+        run(steps=4)
+    as_older_release(tmp_path)
+    assert [run(steps=steps).final["lr"] for steps in (4, 6)] == [0.1, 0.1]
+    assert main(["train", str(tmp_path / "run.toml"), "--steps", "7"]) == 0
+    assert run(steps=8).final["lr"] == 0.1
+    assert run(steps=2, overwrite=True).final["lr"] == 0.02
+
+
+def test_a_sweep_of_adam_keeps_its_rate_and_its_results(tmp_path):
+    run = partial(sweep, "ring", nodes=2, problem="quadratic", optimizer="adam", seed=[0, 1], steps=2, out=tmp_path)
+    stored = run(lr=0.1)
+    as_older_release(tmp_path)
+    assert [(each.config.lr, each.rows) for each in run().records] == [(0.1, each.rows) for each in stored.records]
+
+
+@pytest.mark.filterwarnings("ignore:.*matched by position")
+@pytest.mark.parametrize(("rules", "firsts", "classes"), [("0.10", [0, 1, 2], 10), ("0.14", [2, 1, 0], 3)])
+def test_the_nodes_keep_their_samples_and_their_test_set(tmp_path, rules, firsts, classes):
+    labels = labels_of(digits().train)
+    split = {name: np.flatnonzero(labels == label).tolist() for label, name in enumerate(["101", "17", "9"])}
+    (tmp_path / "split.json").write_text(json.dumps(split))
+    ring = design("ring", 3)
+    configure = partial(TrainConfig, partition=tmp_path / "split.json", out=tmp_path / "run", gradients="loop")
+    Trainer(ring, configure(steps=1)).run()
+    as_older_release(tmp_path, rules)
+    for steps in (2, 3):  # the second start reads what the first has converted
+        trainer = Trainer(ring, configure(steps=steps))
+        shares, _ = split_by_partition_file(digits(), ring, trainer.config)
+        assert [labels[share[0]] for share in shares] == firsts
+        assert len(np.unique(labels_of(trainer.evaluator.dataset))) == classes
+        trainer.run()
+
+
+def test_a_run_of_0_16_still_refuses_other_data_and_code(tmp_path, monkeypatch):
+    out = shutil.copytree(runs.unpack("368d2d37", tmp_path / "all") / "runs" / "dsgd", tmp_path / "run")
+    with monkeypatch.context() as patch:
+        patch.setattr("torch.utils.data.TensorDataset", lambda x, y: TensorDataset(x, y.roll(1)))
+        with pytest.raises(InputError, match=r"the training data differs .* in its targets"):
+            runs.run_trainer("dsgd", out)
+    with pytest.raises(InputError, match="the code of evaluate changed"):
+        runs.run_trainer("dsgd", out, evaluate=lambda model: {})
+    assert not (out / "identity.json").exists()
+    runs.run_trainer("dsgd", out)
+    assert json.loads((out / "identity.json").read_text())["model"]

@@ -1,0 +1,48 @@
+"""A folder continues only its own run, and the refusal of another says how."""
+
+import json
+import shlex
+
+import pytest
+
+from topokit.errors import InputError
+from topokit_cli.main import main
+from topokit_trainer import compare_runs, train
+
+pytestmark = pytest.mark.integration
+
+TASK = {"nodes": 2, "problem": "quadratic:dimension=2", "lr": 0.02, "steps": 4}
+
+
+@pytest.mark.parametrize("name", ["cosine", "step"])
+def test_more_steps_are_refused_if_the_rates_depend_on_them(tmp_path, name):
+    options = TASK | {"lr_schedule": name, "out": tmp_path}
+    finished = train("ring", **options).metrics
+    with pytest.raises(InputError, match=f"--lr-schedule {name} gives other learning rates for 8; pass --steps 4"):
+        train("ring", **options | {"steps": 8, "resume_anyway": True})
+    assert train("ring", **options).metrics == finished
+
+
+@pytest.mark.parametrize("change", [{"lr": 0.01}, {"steps": 2}, {"momentum": 0.5, "resume_anyway": True}])
+def test_other_settings_are_refused_with_the_command_that_continues_the_run(tmp_path, change):
+    train("ring", out=tmp_path, **TASK)
+    with pytest.raises(InputError, match=f"holds a run with {next(iter(change))}") as refusal:
+        train("ring", out=tmp_path, **TASK | change)
+    command = shlex.split(str(refusal.value).split("`")[1])
+    assert command == ["topokit", "train", str(tmp_path / "run.toml")]
+    assert main([*command[1:], "--steps", "6", "--resume-anyway"]) == 0
+    (run,) = compare_runs(tmp_path).records
+    assert (run.config.lr, run.rows[-1]["step"]) == (0.02, 6)
+    assert "resume-anyway" not in (tmp_path / "run.toml").read_text()
+
+
+@pytest.mark.parametrize("damage", ["{", json.dumps({"version": 1, "settings": 3, "kept": {}})])
+def test_a_damaged_identity_is_named_and_can_be_removed(tmp_path, damage):
+    train("ring", out=tmp_path, **TASK)
+    (tmp_path / "identity.json").write_text(damage)
+    with pytest.raises(InputError, match=r"identity\.json is damaged; remove it"):
+        train("ring", out=tmp_path, **TASK)
+    (tmp_path / "identity.json").unlink()
+    with pytest.raises(InputError, match="holds a run with lr"):
+        train("ring", out=tmp_path, **TASK | {"lr": 0.01})
+    assert train("ring", out=tmp_path, **TASK | {"steps": 6}).final["step"] == 6

@@ -1,0 +1,197 @@
+"""Checksums that tell a change of values from the rounding of another processor.
+
+Processors round ``A.T @ A`` or a seeded initialization differently, so an unchanged script may compute other bits on
+another host. A checksum therefore has a few sums of the floats beside their hash. Run folders store both, so the way
+they are computed must not change.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from topokit.matrix import FloatArray
+
+HASH_DIGITS = 16
+MAX_SUMS = 16  # a change would have to cancel in all of them to go unnoticed
+MIN_PIECE_SIZE = 256
+MAX_PIECE_SIZE = 1 << 16  # values that are converted to float64 at a time
+# Relative errors that count as rounding.
+FLOAT32_TOLERANCE = 1e-4  # this allows for a QR decomposition
+FLOAT64_TOLERANCE = 1e-9
+FLOAT64_SCALAR_TOLERANCE = 1e-13  # two times of day must differ
+# These replace values that are not finite. They fit into float32, and are unlikely as settings.
+NAN_SUBSTITUTE = 1_303 / 4_096
+INFINITY_SUBSTITUTE = 2_749 / 4_096
+MAX_MAGNITUDE = 1e150  # so that the squares are finite
+
+
+class FloatSum(NamedTuple):
+    """Weighted sums over pieces of arrays: of their directions, their log norms, and their squared tolerances."""
+
+    direction: float
+    size: float
+    squared_tolerance: float
+
+
+class Checksum(NamedTuple):
+    """The `digest` of all bits of some values, the `outline` of all but their floats, and the `sums` of those."""
+
+    digest: str
+    outline: str = ""
+    sums: Sequence[FloatSum] = ()
+
+    def matches(self, other: Checksum) -> bool:
+        """Return whether the values are equal up to rounding."""
+        if self.digest == other.digest:
+            return True
+        if not self.sums or self.outline != other.outline or len(self.sums) != len(other.sums):
+            return False
+        for own, theirs in zip(self.sums, other.sums, strict=True):
+            squared_distance = (own.direction - theirs.direction) ** 2 + (own.size - theirs.size) ** 2
+            if squared_distance > max(own.squared_tolerance, theirs.squared_tolerance):
+                return False
+        return True
+
+
+Checksums = dict[str, Checksum]  # by the names of the values
+
+
+def differing_names(own: Mapping[str, Checksum], other: Mapping[str, Checksum]) -> list[str]:
+    """Return the names that both sides have, and whose values differ by more than rounding.
+
+    Examples
+    --------
+    >>> x = np.linspace(0, 1, 7)
+    >>> before = {"rounded": checksum_of([x]), "edited": checksum_of([x])}
+    >>> differing_names({"rounded": checksum_of([x + 0.3 - 0.3]), "edited": checksum_of([x + 1e-6])}, before)
+    ['edited']
+    """
+    return [name for name in own if name in other and not own[name].matches(other[name])]
+
+
+def checksum_of(arrays: Iterable[Any], tolerance: float = 0.0) -> Checksum:
+    """Return the checksum of dense tensors and NumPy arrays.
+
+    A `tolerance` allows a larger relative error than rounding does, and applies to integers too.
+    """
+    digest = hashlib.sha256()
+    outline = hashlib.sha256()
+    sums = _FloatSums(tolerance)
+    for array in arrays:
+        outline.update(repr(tuple(array.shape)).encode())
+        for piece in _pieces(array):
+            bits = _bytes_of(piece)
+            digest.update(bits)
+            if tolerance or _is_float(piece):
+                sums.add(piece)
+            else:
+                outline.update(bits)
+    return Checksum(digest.hexdigest()[:HASH_DIGITS], outline.hexdigest()[:HASH_DIGITS], sums.result)
+
+
+def float_sums(arrays: Iterable[Any]) -> list[FloatSum]:
+    """Return the `Checksum.sums` of floats, and of tensors, arrays and lists of them."""
+    sums = _FloatSums()
+    for array in arrays:
+        for piece in _pieces(array):
+            sums.add(piece)
+    return sums.result
+
+
+class _FloatSums:
+    """Adds pieces to the sums in turn. Each is divided by its norm, so that large values do not hide small ones."""
+
+    def __init__(self, min_tolerance: float = 0.0) -> None:
+        self._min_tolerance = min_tolerance
+        self._sums = np.zeros((MAX_SUMS, len(FloatSum._fields)))
+        self._count = 0
+
+    @property
+    def result(self) -> list[FloatSum]:
+        return [FloatSum(*row) for row in self._sums[: self._count].tolist()]
+
+    @np.errstate(all="ignore")
+    def add(self, piece: Any) -> None:
+        if isinstance(piece, Tensor):
+            values = piece.double().numpy()
+        else:
+            values = piece.astype(np.float64)
+        norm = math.sqrt(values @ values)
+        if not math.isfinite(norm):
+            values = np.nan_to_num(values, nan=NAN_SUBSTITUTE, posinf=INFINITY_SUBSTITUTE, neginf=-INFINITY_SUBSTITUTE)
+            values = values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE)
+            norm = math.sqrt(values @ values)
+        direction = 0.0
+        size = 0.0
+        if norm:
+            direction = values @ _weights()[: len(values)] / norm
+            size = math.log(norm)
+        tolerance = self._min_tolerance
+        if _is_float(piece):
+            tolerance = max(tolerance, _rounding_tolerance(piece, values))
+        factor = _weights()[self._count % MAX_PIECE_SIZE]  # so that the order of the pieces counts
+        self._sums[self._count % MAX_SUMS] += factor * direction, factor * size, (factor * tolerance) ** 2
+        self._count += 1
+
+
+def _rounding_tolerance(piece: Any, values: FloatArray) -> float:
+    """Return the relative error that another processor may cause in a piece, which `values` holds in float64."""
+    finfo: Any = torch.finfo if isinstance(piece, Tensor) else np.finfo
+    precision = finfo(piece.dtype)
+    if precision.bits < 32:  # they were computed in float32, so only a few have another last bit
+        return float(precision.eps) * (0.25 + 2 / math.sqrt(len(values)))
+    if precision.bits == 32 or np.array_equal(values.astype(np.float32), values):
+        return FLOAT32_TOLERANCE
+    return FLOAT64_TOLERANCE if len(values) > 1 else FLOAT64_SCALAR_TOLERANCE
+
+
+def _pieces(array: Any) -> Iterator[Any]:
+    """Yield an array's values in flat, real and contiguous pieces on the CPU."""
+    flat: Any
+    if isinstance(array, Tensor):
+        flat = array.detach().reshape(-1)
+        if flat.is_complex():
+            flat = torch.view_as_real(flat.resolve_conj()).reshape(-1)
+    else:
+        flat = np.ravel(array)
+        if np.iscomplexobj(flat):
+            flat = flat.view(flat.real.dtype)
+    size = min(max(math.ceil(len(flat) / MAX_SUMS), MIN_PIECE_SIZE), MAX_PIECE_SIZE)
+    for start in range(0, len(flat), size):
+        piece = flat[start : start + size]
+        if isinstance(piece, Tensor):
+            piece = torch.empty(piece.shape, dtype=piece.dtype, device="cpu").copy_(piece)
+        yield piece
+
+
+def _bytes_of(piece: Any) -> bytes:
+    if isinstance(piece, Tensor):
+        return piece.view(torch.uint8).numpy().tobytes()
+    return bytes(piece.tobytes())
+
+
+def _is_float(piece: Any) -> bool:
+    if isinstance(piece, Tensor):
+        return piece.is_floating_point()
+    return bool(piece.dtype.kind == "f")
+
+
+@cache
+def _weights() -> FloatArray:
+    """Return irregular numbers with both signs and sizes from 0.5 to 1, which are equal on all processors."""
+    numbers = np.arange(1, MAX_PIECE_SIZE + 1, dtype=np.int64) ** 3 * 7919 % 1_000_003
+    return np.where(numbers % 2, 1, -1) * (1 + numbers / 1_000_003) / 2
+
+
+def checksum_of_readings(sums: Sequence[float], epsilon: float) -> Checksum:
+    """Return the checksum of one sum for each of some samples, whose coarsest dtype has the precision `epsilon`."""
+    # Versions of a library decode and resize images a little differently.
+    return checksum_of([np.array(sums, dtype=np.float64)], tolerance=max(1e-3, 2 * epsilon))

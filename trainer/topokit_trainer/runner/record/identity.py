@@ -1,0 +1,259 @@
+"""Decide whether a folder holds the same run: one with the same settings, code, data and initial model.
+
+Both training loops and the checks before a sweep use `IdentityCheck`. It compares the settings and the code first,
+because loading the data and the model takes long.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+
+from topokit.errors import InputError, join_with_and
+from topokit.schedule import Schedule
+from topokit.schedule.difference import UNKNOWN_DIFFERENCE, describe_difference
+from topokit.text.commands import command_line
+from topokit_trainer.common.checksums import Checksums, differing_names
+from topokit_trainer.common.messages import warn
+from topokit_trainer.compat.run_identities import identity_of_old_run
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.record.code_hashes import PARTITION_KEY, UserCodeHashes, partition_hash
+from topokit_trainer.runner.stored_run import IDENTITY_FILE, RUN_FILE, SCHEDULE_FILE, StoredRun, kept_choices
+
+VERSION = 1
+MAX_LISTED_NAMES = 4
+SAME_DATA_ADVICE = "use the same files, give random splits a fixed seed, and sort sets and lists of files"
+SAME_MODEL_ADVICE = "load the same pretrained weights, and seed those that are random"
+OTHER_RUN_ADVICE = "pass another --out or --overwrite, or --resume-anyway if the difference does not affect the results"
+
+
+@dataclass
+class RunIdentity:
+    """What determines the results of a run, as ``identity.json`` stores it.
+
+    Attributes
+    ----------
+    settings
+        `TrainConfig.trajectory`, and the hash of the schedule.
+    code, python
+        See `UserCodeHashes`. Without the version of Python, only files were hashed.
+    data
+        The checksums of the training data and the test data, or of the problem.
+    model
+        Those of the user's initial model. A built-in model follows from the settings.
+    """
+
+    settings: dict[str, Any]
+    code: Checksums = field(default_factory=dict)
+    python: str | None = None
+    data: dict[str, Checksums] = field(default_factory=dict)
+    model: Checksums = field(default_factory=dict)
+
+
+@dataclass
+class DataAndModel:
+    """The parts of a `RunIdentity` that need the nodes to be built. `unused_buffers` is the function of that name."""
+
+    data: dict[str, Checksums] = field(default_factory=dict)
+    model: Checksums = field(default_factory=dict)
+    unused_buffers: Callable[[Collection[str]], set[str]] = lambda names: set()
+
+
+@dataclass
+class RankInputs:
+    """What a rank has read from its own files. All ranks must have the same."""
+
+    values: dict[str, Any]
+    data: dict[str, Checksums]
+
+    def require_same_as_rank_0(self, rank: int, first: RankInputs) -> None:
+        """Raise `InputError` if these inputs of `rank` differ from rank 0's."""
+        for what, value in self.values.items():
+            if value != first.values[what]:
+                raise InputError(
+                    f"rank {rank} has {what} {value}, rank 0 has {first.values[what]}; pass the same files to all "
+                    "ranks, and use a shared folder"
+                )
+        if difference := _describe_other_data(self.data, first.data, "rank 0"):
+            raise InputError(f"rank {rank}: {difference}; {SAME_DATA_ADVICE}")
+
+
+class IdentityCheck:
+    """Collects the identity of a run, and compares it with that of the run in ``--out``.
+
+    `parts` are the objects that a script has passed. Only the rank that writes to the folder hashes them.
+    """
+
+    def __init__(self, config: TrainConfig, schedule: Schedule, parts: Mapping[str, Any], *, writes: bool) -> None:
+        self._config = config
+        self._schedule = schedule
+        self._hashes_code = writes and config.out is not None
+        self._has_own_data = callable(parts.get("data")) or ":" in config.data or config.data_path is not None
+        self.code = UserCodeHashes(config, parts, hashes_objects=self._hashes_code)
+        settings = config.trajectory() | {"schedule": schedule.content_hash}
+        self.identity = RunIdentity(settings, self.code.checksums, self.code.python)
+        self._folder = config.out or Path()
+        self._stored = _stored_identity(config)
+        self._built = DataAndModel()
+        self._kept = kept_choices(config)
+
+    def content(self) -> dict[str, Any]:
+        """Return what the run's folder stores."""
+        return {"version": VERSION, **asdict(self.identity), "kept": asdict(self._kept)}
+
+    def inputs_of_rank(self, values: Mapping[str, Any]) -> RankInputs:
+        """Return what this rank compares with rank 0, including some further `values`."""
+        return RankInputs({**values, "partition": partition_hash(self._config)}, self.identity.data)
+
+    def require_same_settings_and_code(self) -> None:
+        """Raise `InputError` if the folder holds a run with other settings or code. Only the steps may grow."""
+        if self._stored is None:
+            return
+        # A run that began before a setting was added has behaved as with its default.
+        stored_settings = TrainConfig().trajectory() | self._stored.settings
+        for name, value in self.identity.settings.items():
+            stored_value = stored_settings.get(name)
+            is_extension = name == "steps" and stored_settings["steps"] < value
+            if _without_lambda_counter(stored_value) != _without_lambda_counter(value) and not is_extension:
+                raise self._other_setting_error(name, stored_settings)
+        changed = []
+        if self._hashes_code:
+            changed = self.code.changed_names(self._stored.code, self._stored.python)
+        self._require_same_learning_rates(stored_settings["steps"], changed)
+        if PARTITION_KEY in changed:
+            changed.remove(PARTITION_KEY)
+            difference = f"--partition {self._config.partition} differs from the file that the run in {self._folder}"
+            self._refuse(f"{difference} began with", "restore that file")
+        if changed:
+            self._refuse(*self.code.describe_change(changed, self._folder, self._stored.python))
+        if self._hashes_code:
+            self._warn_of_missing_records(self._stored)
+
+    def complete(self, built: DataAndModel) -> None:
+        """Add the data and the model to the identity."""
+        self.identity.data = built.data
+        self.identity.model = built.model
+        self._built = built
+
+    def require_same_data_and_model(self) -> None:
+        """Raise `InputError` if the folder holds a run with other data or another model. Call `complete` first."""
+        built = self._built
+        if self._stored is None:
+            return
+        whose = f"the run in {self._folder}"
+        if difference := _describe_other_data(built.data, self._stored.data, whose):
+            self._refuse(difference, SAME_DATA_ADVICE)
+        differing = differing_names(built.model, self._stored.model)
+        unused = built.unused_buffers(differing)
+        differing = [name for name in differing if name not in unused]
+        if differing:
+            names = join_with_and(differing, MAX_LISTED_NAMES)
+            self._refuse(f"the initial model differs from that of {whose}, in {names}", SAME_MODEL_ADVICE)
+
+    def _refuse(self, difference: str, remedy: str) -> None:
+        if not self._config.resume_anyway:
+            raise InputError(f"{difference}; {remedy}. Otherwise, {OTHER_RUN_ADVICE}")
+        if self._hashes_code:  # on one rank
+            warn(f"{difference}; resuming anyway")
+
+    def _require_same_learning_rates(self, stored_steps: int, changed_code: list[str]) -> None:
+        """Refuse more steps if the rates depend on their number. The stored steps were then taken at other rates."""
+        if stored_steps == self._config.steps:
+            return
+        if any(name.startswith("scheduler: ") for name in changed_code):
+            cause = "its scheduler"
+        elif self._has_decaying_rate:
+            cause = f"--lr-schedule {self._config.lr_schedule}"
+        else:
+            return
+        raise InputError(
+            f"{self._folder} holds a run of {stored_steps} steps, and {cause} gives other learning rates for "
+            f"{self._config.steps}; pass --steps {stored_steps}, or train the longer run from its start, with another "
+            "--out or --overwrite"
+        )
+
+    @property
+    def _has_decaying_rate(self) -> bool:
+        """Whether a built-in schedule of the learning rate applies. A script's scheduler replaces it."""
+        return self._config.lr_schedule != "constant" and "scheduler" not in self.code.passed_parts
+
+    def _warn_of_missing_records(self, stored: RunIdentity) -> None:
+        unknown = self.code.uncomparable_parts(stored.python)
+        if self._has_own_data and not stored.data:
+            unknown.append("the data")
+        if unknown:
+            warn(
+                f"cannot check whether {join_with_and(unknown)} changed since the run in {self._folder}, which has no "
+                "record of that; if so, pass --overwrite"
+            )
+
+    def _other_setting_error(self, name: str, stored_settings: Mapping[str, Any]) -> InputError:
+        """Return the error for a setting that differs. It says how the stored run continues."""
+        run = StoredRun(self._folder)
+        schedule = run.intact_schedule()
+        if schedule is not None and schedule.content_hash != stored_settings.get("schedule"):
+            schedule = None  # the file was replaced
+        if name != "schedule":
+            difference = f"{stored_settings.get(name)!r}, not {self.identity.settings[name]!r}"
+        elif schedule is None:
+            difference = f"other than this {self._schedule.name}: {UNKNOWN_DIFFERENCE}"
+        else:
+            difference = f"{schedule.name}, not this {self._schedule.name}: "
+            difference += describe_difference(schedule, self._schedule)
+        message = (
+            f"{self._folder} holds a run with {name.replace('_', '-')} {difference}; pass its original settings, a "
+            "different --out, or --overwrite"
+        )
+        # No command can pass a script's objects.
+        has_command = (self._folder / RUN_FILE).exists() and not run.settings_or_empty("given")
+        if schedule is not None and has_command:
+            options = {}
+            if self._config.steps > stored_settings["steps"] and stored_settings["lr_schedule"] == "constant":
+                options["steps"] = self._config.steps
+            command = command_line("train", self._folder / RUN_FILE, **options)
+            message += f". To continue with the stored schedule and settings, run `{command}`"
+        elif schedule is not None and name == "schedule":
+            message += (
+                f". To continue with the stored schedule, pass {str(self._folder / SCHEDULE_FILE)!r} as the schedule, "
+                "without options for its weights or failures"
+            )
+        return InputError(message)
+
+
+def _stored_identity(config: TrainConfig) -> RunIdentity | None:
+    """Return the identity of the run that `config` continues, or None if it has saved nothing to continue from."""
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    if stored is None or not (stored.has_progress or stored.has_snapshots):
+        return None
+    content = stored.identity()
+    if not content:
+        content = identity_of_old_run(stored.salvaged_settings(), stored.newest_header(), stored.intact_schedule())
+        if not content:  # its checkpoint is damaged, which loading it reports
+            return None
+    elif content.get("version") != VERSION:
+        file = stored.folder / IDENTITY_FILE
+        raise InputError(f"{file} has version {content.get('version')}, this topokit reads version {VERSION}")
+    try:
+        return TypeAdapter(RunIdentity).validate_python(content)
+    except ValidationError as error:
+        raise stored.damaged_identity_error() from error
+
+
+def _describe_other_data(own: Mapping[str, Checksums], other: Mapping[str, Checksums], whose: str) -> str | None:
+    """Say where the data differs from `other`, which belongs to `whose`."""
+    for part, checksums in own.items():
+        if differing := differing_names(checksums, other.get(part, {})):
+            return f"the {part} differs from that of {whose}, in {join_with_and(differing, MAX_LISTED_NAMES)}"
+    return None
+
+
+def _without_lambda_counter(setting: Any) -> Any:
+    """Drop the number from ``module:<lambda>#2``, which grows when a cell runs again. Its code is compared."""
+    if not isinstance(setting, str):
+        return setting
+    return re.sub(r"^([\w.]+:[\w<>]+)#\d+", r"\1", setting)
