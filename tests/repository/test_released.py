@@ -11,6 +11,7 @@ import torch
 
 from topokit import Schedule, __version__, analyze, design
 from topokit.network import Network
+from topokit.schedule.compat import is_hash_of
 from topokit_trainer import TrainConfig, train
 
 from support.gossip.workers import upgraded
@@ -25,7 +26,7 @@ FILES = json.loads((RELEASED / "rounds.json").read_text())
 @pytest.mark.parametrize("name", FILES)
 def test_schedule_files(name, tmp_path):
     before, schedule = FILES[name], Schedule.load(RELEASED / "schedules" / name)
-    assert schedule.has_hash(before["hash"])
+    assert is_hash_of(schedule, before["hash"])
     assert (schedule.nodes, schedule.kind) == (before["nodes"], before["kind"])
     for t, edges in before["rounds"].items():
         matrix = schedule.round(int(t))
@@ -33,7 +34,7 @@ def test_schedule_files(name, tmp_path):
         assert (matrix.target.tolist(), matrix.source.tolist()) == (list(target), list(source))
         np.testing.assert_allclose(matrix.weight, weight, rtol=1e-15)
     schedule.save(tmp_path / name)
-    assert Schedule.load(tmp_path / name).has_hash(before["hash"])
+    assert is_hash_of(Schedule.load(tmp_path / name), before["hash"])
 
 
 def test_a_certificate_is_checked_again():
@@ -84,7 +85,7 @@ def test_an_archive_written_with_an_old_numpy(tmp_path):
         for name, array in {**archive, "allow_pickle": np.array(False)}.items():
             with old.open(f"{name}.npy", "w") as file:
                 np.save(file, array)
-    assert Schedule.load(tmp_path / "old.npz").has_hash(FILES["binary.npz"]["hash"])
+    assert is_hash_of(Schedule.load(tmp_path / "old.npz"), FILES["binary.npz"]["hash"])
 
 
 def test_the_version_is_the_same_everywhere():

@@ -15,6 +15,7 @@ import torch
 
 from topokit import Schedule
 from topokit.network import Network
+from topokit.schedule.compat import is_hash_of
 from topokit_cli.main import main
 from topokit_trainer.common.outer.isotropy import SINGULAR_VALUE_FLOOR
 from topokit_trainer.elastic.connections.invitation import Invitation
@@ -85,7 +86,7 @@ def test_schedule_files(stored, release, tmp_path):
     for file in cases_of(release, SCHEDULES):
         Schedule.load(folder / file).save(tmp_path / file)
         for schedule in (Schedule.load(folder / file), Schedule.load(tmp_path / file)):
-            assert schedule.has_hash(expected[file]["hash"]), file
+            assert is_hash_of(schedule, expected[file]["hash"]), file
             np.testing.assert_allclose(runs.first_rounds(schedule), expected[file]["rounds"], rtol=1e-14, err_msg=file)
             assert runs.trees_of(schedule) == expected[file].get("trees", []), file
 

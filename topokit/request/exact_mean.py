@@ -47,7 +47,6 @@ from topokit.request.model import Request, Task
 from topokit.request.ranking import Candidate, Recommendation, candidate_from_schedule, why_outside_limits
 from topokit.request.settings import training_keywords
 from topokit.schedule import Schedule
-from topokit.schedule.shortened import as_replacement_of
 from topokit.schedule.steps import with_period_as_step
 from topokit.system.sizes import EXACT_MEAN_SIZE_LIMIT
 from topokit.topologies.base_k import base_graph
@@ -243,15 +242,11 @@ def exact_candidates_on_links(judge: ExactMeanJudge, *, is_factor: bool = False)
         return basic
     if best.symmetric and not is_factor:  # scripts may rely on that, for rounded messages or for single rounds
         judge = judge.with_symmetry()
-    shorter = list(_shorter_candidates(judge, best.rounds - 1))
-    return basic + [candidate.edited(partial(as_replacement_of, best.schedule)) for candidate in shorter]
+    return [*basic, *_shorter_candidates(judge, best.rounds - 1)]
 
 
 def _basic_candidates(judge: ExactMeanJudge) -> Iterator[Candidate]:
-    """Yield the rounds along a tree, which every connected graph has, and those of an even ring or a hypercube.
-
-    Stored runs are recognized by the hashes of these rounds; see `topokit.schedule.shortened`.
-    """
+    """Yield the rounds along a tree, which every connected graph has, and those of an even ring or a hypercube."""
     request = judge.request
     graph = judge.graph
     if not graph.is_directed() and is_even_ring(graph):

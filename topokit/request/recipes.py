@@ -38,7 +38,7 @@ def with_recipes_of_candidates(ranking: Recommendation, request: Request) -> Rec
             candidates.append(candidate)
             continue
         recorded = candidate
-        if not _names_users_topology(request):  # otherwise, stored runs know only the candidate's own recipe
+        if not _names_users_topology(request):  # otherwise, the candidate keeps its own recipe too
             recorded = candidate.edited(partial(_with_recipe_if_computed, hashes, is_fitted))
         # The ranking chose its winner, and searches chose the rounds on a named graph.
         if candidate is ranking.best or not request.form.is_free:
@@ -55,7 +55,7 @@ def with_recipe_of_answer(schedule: Schedule, request: Request) -> Schedule:
     is_chosen = request.active == "auto" or request.learn or request.add_edges or request.renumbers
     if is_chosen and _has_unread_code(request):
         return schedule  # the user may edit that code
-    if is_chosen and _names_users_topology(request):  # stored runs know only the recipe that the search recorded
+    if is_chosen and _names_users_topology(request):  # it keeps the recipe that the search recorded too
         return with_further_requests(schedule, _hash_of_request(request))
     if is_chosen:
         return with_recipe(schedule, _hash_of_request(request))

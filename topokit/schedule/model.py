@@ -486,10 +486,6 @@ class Schedule(PickledWithoutCaches):
             lambda encode: {"kind": self.kind, "nodes": self.nodes, **self.rule.content(encode)}
         )
 
-    def has_hash(self, stored: str | None) -> bool:
-        """Return whether a stored hash matches this schedule."""
-        return is_hash_of(self, stored)
-
 
 def _choose_period_storage(rule: Kind, provenance: Mapping[str, Any]) -> Kind:
     """Store a period as a `Trace` if that is faster, and otherwise as separate matrices."""

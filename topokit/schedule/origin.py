@@ -61,8 +61,6 @@ class Origin:
         do badly at these rates.
     designed_for, first_draws
         A key of the data that a run designed it for, and the hash of seed 0's draw for the hash of another draw.
-    replaces
-        For the hash of a shortened exact mean, that of the longer one; see `topokit.schedule.shortened`.
     recipe, packing
         The entries on the request to a solver or a search, and on packed trees.
     version, weights_seed, ignored_columns
@@ -95,7 +93,6 @@ class Origin:
     warning: str | None
     designed_for: str | None
     first_draws: Mapping[str, str]
-    replaces: Mapping[str, str]
     recipe: Mapping[str, Any]
     packing: Mapping[str, Any]
     version: str | None
@@ -126,7 +123,6 @@ class Origin:
             all_pairs_linked=provenance.get("all_pairs_linked") is True,
             round_seconds=_get_if_type(provenance.get("trace"), "round_seconds", int | float),
             first_draws=_get_if_type(provenance, "draw_of_seed_0", Mapping) or {},
-            replaces=_get_if_type(provenance, "replaces", Mapping) or {},
             recipe=_get_if_type(provenance, RECIPE_KEY, Mapping) or {},
             packing=_get_if_type(provenance, "packing", Mapping) or {},
             version=_get_if_type(provenance, "topokit", str),

@@ -11,10 +11,9 @@ import numpy as np
 
 from topokit.errors import InputError, count, prefixing_errors, warn_user
 from topokit.matrix import FloatArray, IntArray
-from topokit.node_names import NodeNames, canonical_name
+from topokit.node_names import NodeNames
 from topokit.skew.counts import MIN_INDEX_LIST_LENGTH, LabelCounts, read_label_counts
 from topokit.text.cells import read_table
-from topokit.text.columns import is_index_sequence
 from topokit.text.files import decode_text, read_bytes, read_json, read_number
 
 # The first bytes of these files.
@@ -31,14 +30,6 @@ class SampleLists:
 
     lists: Sequence[FloatArray]
     names: Sequence[str] | None = None
-
-    def with_ids_in_file_order(self, names: NodeNames) -> SampleLists:
-        """Return lists that match as in topokit 0.10, in which ids such as 101, 17 and 9 kept the file's order."""
-        ids = list(map(canonical_name, self.names or ()))
-        numeric_order = sorted(ids, key=lambda name: (len(name), name))
-        if is_index_sequence(numeric_order) or not names.match(ids, "sample indices").note:
-            return self
-        return SampleLists(self.lists, [f"id {name}" for name in ids])
 
     def of_nodes(self, names: NodeNames, samples: int) -> tuple[list[IntArray], str]:
         """Check that the lists split a dataset of `samples` samples.

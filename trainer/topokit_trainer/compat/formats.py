@@ -30,6 +30,7 @@ from topokit.convergence.drift import drift_rule
 from topokit.errors import InputError, count
 from topokit.network.strategies import LOCAL
 from topokit.schedule import Schedule
+from topokit.schedule.compat import is_hash_of
 from topokit.schedule.recipe import recipe_of, with_recipe
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.messages import warn
@@ -94,13 +95,13 @@ def with_node_and_process(state: dict[str, Any], world: World) -> dict[str, Any]
 
 def _schedule_entries(state: dict[str, Any], own: Schedule) -> dict[str, Any]:
     """Return the entries with which a mixer on `own` continues a state that has only a hash and a name."""
-    if own.has_hash(state["schedule"]):
+    if is_hash_of(own, state["schedule"]):
         return {"schedule": own.content_hash}
     if state["schedule file"] or not state.get("began before 0.14", True) or state["name"] != own.name:
         return {}
     released = as_designed_by_old_release(own)
     recipe = recipe_of(own)
-    if recipe is not None and released.has_hash(state["schedule"]):
+    if recipe is not None and is_hash_of(released, state["schedule"]):
         return {"schedule file": with_recipe(released, *recipe.inputs).dumps()}
     warn(
         f"an older release saved the state with other weights or links, {state['name']}, and it holds only their "

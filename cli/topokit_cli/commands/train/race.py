@@ -179,7 +179,7 @@ def _hash_runs(runs: Sequence[SweepRun], settings_in_names: set[str]) -> str:
         settings = {name: value for name, value in run.config.trajectory().items() if name in names}
         settings |= dict.fromkeys(names & {"average_only", "split_eval"}, True)  # these change the last evaluation
         row = run.method
-        if run.has_own_loss_rates:  # stored races have this in their hash
+        if run.has_own_loss_rates:
             row += OWN_LOSS_RATES_SUFFIX
         rows.add(json.dumps([row, run.schedule.content_hash, settings], sort_keys=True))
     return hashlib.sha256("".join(sorted(rows)).encode()).hexdigest()[:8]

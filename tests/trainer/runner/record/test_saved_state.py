@@ -16,6 +16,7 @@ from topokit_trainer import Trainer
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.saved_state import RefusedTypeError, load_saved_state, why_not_loadable
 from topokit_trainer.runner.asynchronous.snapshots import Snapshots
+from topokit_trainer.runner.record.loadable import require_loadable_model
 
 from support.cases.problems import blobs, linear, settings
 from support.runner.breaking import break_off, without_time
@@ -141,6 +142,18 @@ def test_other_state_gets_one_early_warning(parts, steps_before_warning, tmp_pat
         trainer_for(tmp_path, parts)
     with torch.serialization.safe_globals([Fraction]):
         assert trainer_for(tmp_path, parts).run().final["step"] == 4
+
+
+class LinearWithFraction(torch.nn.Linear):
+    def get_extra_state(self):
+        return Fraction(1, 2)
+
+
+def test_a_real_clock_refuses_a_model_that_it_could_not_return():
+    with pytest.raises(InputError, match=r"state dict holds a fractions\.Fraction"):
+        require_loadable_model(LinearWithFraction(2, 2))
+    with torch.serialization.safe_globals([Fraction]):
+        require_loadable_model(LinearWithFraction(2, 2))
 
 
 def devices_of_state(trainer):

@@ -46,7 +46,7 @@ from topokit_trainer.runner.ranks.process_group import describe_device
 from topokit_trainer.runner.ranks.signals import StoppedBySignal, deferring_signals, report_stop
 from topokit_trainer.runner.ranks.stalls import StallLimit
 from topokit_trainer.runner.record.identity import IdentityCheck
-from topokit_trainer.runner.record.loadable import LoadableStateCheck, warn_of_unloadable_model
+from topokit_trainer.runner.record.loadable import LoadableStateCheck, require_loadable_model
 from topokit_trainer.runner.record.seed_draws import notes_on_kept_schedule, schedule_to_resume
 from topokit_trainer.runner.record.telemetry import (
     Reporter,
@@ -143,7 +143,7 @@ class AsyncWorker:
         perturb_initial_parameters(assembly.nodes, config)
         if world.process == 0:
             LoadableStateCheck(assembly.nodes, given.optimizer, given.scheduler).before_first_step()
-            warn_of_unloadable_model(assembly.evaluator.average)
+        require_loadable_model(assembly.evaluator.average)
         rule = algorithm.clocks.kind
         self.is_ad_psgd = algorithm.partners
         rates = neighbour_rates(rule, self.rank)

@@ -1,4 +1,4 @@
-"""Warn before the first step if a run would save state that it could not load again."""
+"""Check before the first step that a run can load the state that it will save."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from topokit.errors import InputError
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.saved_state import TYPES_ADVICE, why_not_loadable
 from topokit_trainer.common.seeding import seeded_global_rngs
@@ -73,8 +74,8 @@ class LoadableStateCheck:
         return state
 
 
-def warn_of_unloadable_model(model: torch.nn.Module) -> None:
+def require_loadable_model(model: torch.nn.Module) -> None:
     """Check the model's extra state, for a run that reads its result from ``averaged-model.pt``."""
     obstacle = why_not_loadable(model.state_dict())
     if obstacle is not None:
-        warn(f"this run will not be able to return its model, whose state dict {obstacle}; {TYPES_ADVICE}")
+        raise InputError(f"a run on a real clock cannot return a model whose state dict {obstacle}; {TYPES_ADVICE}")
