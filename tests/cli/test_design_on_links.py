@@ -78,11 +78,9 @@ def test_pairs_leave_out_the_links_that_go_one_way():
 
 
 @pytest.mark.integration
-def test_the_values_on_a_graph_get_one_warning():
+def test_the_values_on_a_graph_need_no_warning():
     graph = nx.Graph([("a", "b", {"weight": 3}), ("b", "c", {"weight": 5})])
-    with pytest.warns(UserWarning, match="recommend ignores the graph's edge weights") as warned:
-        assert recommend(graph, max_degree=1).best.schedule.labels == ("a", "b", "c")
-    assert len(warned) == 1
+    assert recommend(graph, max_degree=1).best.schedule.labels == ("a", "b", "c")
 
 
 @pytest.mark.integration

@@ -26,7 +26,6 @@ from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures
 from topokit.convergence.steps import preserves_mean_only_over_several_rounds
 from topokit.errors import InputError, ScheduleError, prefixing_errors, warn_user
-from topokit.graphs.edge_weights import warn_of_edge_weights
 from topokit.graphs.links import Links
 from topokit.graphs.own_nodes import pairs_of_own_nodes
 from topokit.inputs import Inputs, Keywords
@@ -473,9 +472,7 @@ def steady_distance(
 def _design_for_single_metric(
     what: ScheduleLike, nodes: int | None, weights: WeightsLike | None, inputs: Inputs
 ) -> tuple[Schedule, LabelCounts | None]:
-    """Return the schedule and the counts. Warn if a matrix was read as links, because a number shows no notes."""
+    """Return the schedule and the counts."""
     source = _read_source(what, inputs, weights)
     schedule, facts = source.design(nodes, None, weights)
-    if facts.links is not None and facts.links.may_be_weights and weights is None:
-        warn_of_edge_weights(f"{schedule.notes[0]}; {topokit.schedule.given.GIVEN_WEIGHTS_HINT}")
     return facts.schedules_with_failures(schedule)[0], facts.label_counts

@@ -522,30 +522,21 @@ def _rescale_transients(
 ) -> list[Compared]:
     """Return the rows with transient iterations computed for `sigma` and `zeta`.
 
-    If some rows' values are not comparable with the rest, a note is appended to `left_out`.
+    Values that are not comparable with the rest are shown only on request, and then with a note in `left_out`.
     """
     is_requested = any(map(is_transient_column, chosen))
     if chosen and not is_requested:
         return rows
     incomparable_names = names_with_incomparable_transients((row.name, row.report) for row in rows)
-    if incomparable_names:
-        left_out.append(note_on_incomparable_transients(rows, asked=is_requested))
+    if incomparable_names and is_requested:
+        left_out.append(
+            f"the transient iterations of {', '.join(incomparable_names)} come from a looser bound that spans several "
+            "rounds: only their growth with n is comparable with the other rows"
+        )
     return [
         _rescale_row_transient(row, sigma, zeta, shown=is_requested or row.name not in incomparable_names)
         for row in rows
     ]
-
-
-def note_on_incomparable_transients(rows: Sequence[Compared], *, asked: bool) -> str:
-    """Say which rows have transient iterations that are not comparable, and are shown only if `asked` for."""
-    names = ", ".join(names_with_incomparable_transients((row.name, row.report) for row in rows))
-    note = (
-        f"the transient iterations of {names} come from a looser bound that spans several rounds: only their growth "
-        "with n is comparable with the other rows"
-    )
-    if not asked:
-        note += "; left out of the table unless --columns names them"
-    return note
 
 
 def _rescale_row_transient(row: Compared, sigma: float, zeta: float, *, shown: bool) -> Compared:

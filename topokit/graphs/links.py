@@ -47,8 +47,6 @@ class Links:
         rounds have a length, ``trace`` has their ``round_seconds``, and the ``start`` of the first one in seconds,
         which count from 1970 if the file is ``dated``. ``loss_rates`` is "read" if the links have any. For ``removed``
         and ``listing``, see `NodeNames`.
-    may_be_weights
-        Whether they were read from matrices of ones that could also be mixing matrices.
     round_attributes
         The user's attributes in each round, if there are any.
     had_self_loops
@@ -63,7 +61,6 @@ class Links:
     notes: Sequence[str] = ()
     name: str = "graph"
     provenance: Mapping[str, Any] = field(default_factory=dict)
-    may_be_weights: bool = False
     round_attributes: RoundAttributes | None = None
     had_self_loops: bool = False
     notes_for_built_in_rules: Sequence[str] = ()

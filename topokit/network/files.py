@@ -98,7 +98,7 @@ def parse_network(
     host_of = _host_name_by_node(hosts, nodes)
     for k, (line, link) in enumerate(lines):
         with prefixing_errors(f"line {line}"):
-            source, target = (_resolve_link_end(end, len(host_of), names, notes) for end in (link.source, link.target))
+            source, target = (_resolve_link_end(end, len(host_of), names) for end in (link.source, link.target))
         lines[k] = line, replace(link, source=source, target=target)
     _require_all_nodes(host_of)
     notes += _notes_on_overridden_links(lines, host_of)[:1]
@@ -231,7 +231,7 @@ def _parse_node_ranges(text: str) -> tuple[int, ...]:
     return tuple(node for nodes in ranges for node in nodes)
 
 
-def _resolve_link_end(end: LinkEnd, nodes: int, hosts: Collection[str], notes: list[str]) -> LinkEnd:
+def _resolve_link_end(end: LinkEnd, nodes: int, hosts: Collection[str]) -> LinkEnd:
     """Check that a link's source or target exists, and return it with the spelling used in the table of hosts."""
     if isinstance(end, int) and end >= nodes:
         raise InputError(f"there is no node {end}; nodes are numbered 0 to {nodes - 1}")
@@ -245,7 +245,6 @@ def _resolve_link_end(end: LinkEnd, nodes: int, hosts: Collection[str], notes: l
     matches = [name for name in hosts if name.casefold() == end.casefold()]
     if len(matches) != 1:
         raise InputError(f"there is no host {end} in the table of hosts; expected a host, the number of a node or '*'")
-    notes.append(f"{end} was read as the host {matches[0]}")
     return matches[0]
 
 

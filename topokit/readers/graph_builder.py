@@ -16,7 +16,7 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import GraphError, count, join_with_and, warn_user
+from topokit.errors import GraphError, count, join_with_and
 from topokit.graphs.attributes import OWN_ATTRIBUTES, RoundAttributes, keep_edge_attributes
 from topokit.graphs.links import (
     ADJACENCY_DIRECTION_NOTE,
@@ -172,15 +172,13 @@ class GraphBuilder:
         ]
         self._drop_unweighted_self_loops()
         losses: dict[tuple[Hashable, Hashable], float] = {}
-        dropped_pairs_note = ""
         was_directed = self.directed
         if self.rate_cells:
-            losses, dropped_pairs_note = self._keep_working_links()
+            losses = self._keep_working_links()
         # Two directions with weights of their own are no parallel edges, so their rates must not merge them.
         graph = self._build_graph(names, needs_one_weight=self.options.returns_weights or self.directed != was_directed)
         nx.set_edge_attributes(graph, losses, "loss")
         keep_edge_attributes(graph, ((names[u], names[v], data) for u, v, data in self.edge_attributes))
-        warn_user(dropped_pairs_note)
         self._note_similar_names(names.values())
         self._require_all_reverse_rows(graph)
         self._note_missing_weights()
@@ -206,9 +204,9 @@ class GraphBuilder:
             advice = f"to predict times from these values, {LINKS_TABLE_ADVICE}"
             if is_links_file:
                 advice = "pass latencies and bandwidths with --links"
-            self._note_for_built_in_rules(
-                f"the {join_with_and(sorted(measurements))} of its edges was ignored; {advice}"
-            )
+            names = join_with_and(sorted(measurements))
+            verb = "was" if len(measurements) == 1 else "were"
+            self._note_for_built_in_rules(f"the {names} of its edges {verb} ignored; {advice}")
         unread = self.unread_attributes - measurements - ID_ATTRIBUTES
         if has_losses:
             unread -= set(filter(rate_column_for_name, self.unread_attributes))
@@ -243,8 +241,8 @@ class GraphBuilder:
             notes_for_built_in_rules=self.notes_for_built_in_rules,
         )
 
-    def _keep_working_links(self) -> tuple[dict[tuple[Hashable, Hashable], float], str]:
-        """Keep one edge for each measured link that works, and return the result of `compute_link_losses`."""
+    def _keep_working_links(self) -> dict[tuple[Hashable, Hashable], float]:
+        """Keep one edge for each measured link that works, and return the loss rates."""
         rows = read_delivery_rates(self.rate_cells, self.notes, may_repeat=IGNORED_ROLE in self.given_roles)
         if not (self.given_roles or self.options.directed):
             require_enough_reverse_rows(rows)
@@ -270,7 +268,7 @@ class GraphBuilder:
         self.edges = list(working_edges.values())
         if not self.edges:
             raise GraphError(f"no link works: {note}")
-        return losses, note
+        return losses
 
     def _drop_unweighted_self_loops(self) -> None:
         """Drop the self-loops without a weight, such as the ones on the diagonal of an adjacency matrix."""

@@ -8,7 +8,6 @@ from typing import Any, Unpack
 import networkx as nx
 
 from topokit.errors import InputError
-from topokit.graphs.edge_weights import warn_if_weighted
 from topokit.graphs.own_nodes import pairs_of_ids, pairs_of_own_nodes
 from topokit.inputs import Inputs, Keywords, check_input_keywords
 from topokit.names import ScheduleLike
@@ -135,8 +134,6 @@ def add_edges(
         if isinstance(graph, nx.Graph) and links is not None:  # a node may equal the label of another
             allowed = pairs_of_ids(as_graph_or_pairs(allowed, graph), graph, links)
         request = with_allowed_pairs(request, allowed)
-    if weights is None and request.links is not None:
-        warn_if_weighted(request.links.graph, "add_edges")
     result = answer(request)
     assert result.added is not None
     if result.interrupted:

@@ -14,7 +14,7 @@ from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_fail
 from topokit.designer import design, was_interrupted
 from topokit.errors import InputError, prefixing_errors
 from topokit.facts import add_failures
-from topokit.graphs.edge_weights import is_weighted, warn_if_weighted
+from topokit.graphs.edge_weights import is_weighted
 from topokit.inputs import Reading, check_input_keywords
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned import LearnedGraph
@@ -234,7 +234,6 @@ def recommend(
         request = replace(request, goal="agreement")  # without a goal, links that fit the limits would not be ranked
     links = request.links
     if links is not None and not links.rounds and is_weighted(links.graph):
-        warn_if_weighted(links.graph, "recommend")
         request = replace(request, links=replace(links, graph=without_edge_values(links.as_one_graph(), links.name)))
     check_request(request)
     ranking = rank_candidates(request)

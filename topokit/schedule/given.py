@@ -289,10 +289,9 @@ def _read_matrices(
         if is_file and len(rounds) > 1:
             notes.append(f"the matrices were read as a period of {count(len(rounds), 'round')}")
         return _schedule_of_weights(rounds, name, matrices.names, notes, reading)
-    may_be_weights = detect_mixing(rounds) is not None
-    if may_be_weights:
+    if detect_mixing(rounds) is not None:
         matrices = matrices._replace(notes=[*matrices.notes, GIVEN_WEIGHTS_HINT])
-    return replace(_links_of_matrices(matrices, rounds, reading, is_file), may_be_weights=may_be_weights)
+    return _links_of_matrices(matrices, rounds, reading, is_file)
 
 
 def _links_of_matrices(

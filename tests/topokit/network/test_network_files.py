@@ -108,7 +108,6 @@ def test_links_files_accept_the_same_dialects_as_graph_files():
     assert Network.loads(text).notes == (
         "line 1 was skipped as a title",
         "line 6 was skipped as a title",
-        "A was read as the host a",
     )
     alone = Network.loads(HOSTS[HOSTS.index("from") :])
     assert [(host.name, host.nodes) for host in alone.hosts] == [("a", (0,)), ("b", (1,))]

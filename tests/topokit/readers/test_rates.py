@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import topokit
-from topokit.errors import InputError, InputWarning
+from topokit.errors import InputError
 from topokit.network.losses import read_losses
 from topokit.request import Request
 from topokit.schedule.given import read_input
@@ -44,10 +44,8 @@ def table(tmp_path, header, rows, cell=str):
 )
 def test_delivery_rates_multiply_and_zero_delivery_removes_the_link(tmp_path, header, cell):
     path = table(tmp_path, header, HEARD, cell)
-    with pytest.warns(InputWarning, match=LEFT_OUT):
-        assert losses_of(path) == LOSSES
-    with pytest.warns(InputWarning):
-        schedule, failing = topokit.as_schedule(path), topokit.with_failures(path)
+    assert losses_of(path) == LOSSES
+    schedule, failing = topokit.as_schedule(path), topokit.with_failures(path)
     assert [note for note in schedule.notes if "left out" in note or "one-way" in note] == [LEFT_OUT]
     assert topokit.with_failures(schedule, link_failures=path) == failing
     assert failing.rule.link_failures.content()["loss"] == list(LOSSES.values())
@@ -81,8 +79,7 @@ def test_one_row_for_a_link_may_have_one_rate_or_two(tmp_path):
 
 
 def test_one_way_links_remain_if_they_are_asked_for(tmp_path):
-    with pytest.warns(InputWarning, match="left out"):
-        links = read_input(table(tmp_path, "src,dst,pdr", HEARD), directed=True)
+    links = read_input(table(tmp_path, "src,dst,pdr", HEARD), directed=True)
     assert {(u, v) for u, v, _ in links.losses} == {(ord(u) - 97, ord(v) - 97) for u, v, p in HEARD if p}
     assert read_input(nx.DiGraph((k, (k + 1) % 3, {"loss": 0.1}) for k in range(3))).directed
 
@@ -169,8 +166,7 @@ def test_a_rate_column_is_preferred_to_one_with_another_unit(tmp_path, headings)
 
 def test_a_column_of_floats_names_the_same_nodes(tmp_path):
     rows = [(ord(u) - 97, ord(v) - 97.0, p) for u, v, p in [*HEARD, ("a", "a", 1)]]
-    with pytest.warns(InputWarning, match="left out 1 pair with no delivery and 2 pairs"):
-        assert losses_of(table(tmp_path, "src,dst,pdr", rows)) == {"01": 0.55, "12": 0.2, "23": 0.75}
+    assert losses_of(table(tmp_path, "src,dst,pdr", rows)) == {"01": 0.55, "12": 0.2, "23": 0.75}
 
 
 @pytest.mark.parametrize("as_graph", [False, True])
@@ -192,8 +188,7 @@ def test_a_repeated_survey_names_the_option_and_then_takes_the_mean(tmp_path, he
     path = table(tmp_path, f"src,dst,{heading},pdr", rows)
     with pytest.raises(InputError, match="--header source,target,-,delivery "):
         read_input(path)
-    with pytest.warns(InputWarning, match=LEFT_OUT):
-        assert losses_of(path, header="source,target,-,delivery") == LOSSES
+    assert losses_of(path, header="source,target,-,delivery") == LOSSES
     assert ("a", "b", 0.55) in read_losses(path, "source,target,-,delivery").rows
     with pytest.raises(InputError, match="another rate"):
         read_losses(path)
@@ -238,12 +233,10 @@ def test_a_matrix_of_losses_may_be_a_file(tmp_path, name):
 @pytest.mark.integration
 def test_recommend_takes_the_links_of_a_weighted_array(short_searches):
     matrix = np.roll(np.diag(np.linspace(0.6, 0.95, 6)), 1, axis=1)
-    with pytest.warns(topokit.errors.EdgeWeightsWarning):
-        found = topokit.recommend(matrix + matrix.T, goal="training", max_degree=1)
+    found = topokit.recommend(matrix + matrix.T, goal="training", max_degree=1)
     assert found.best.schedule == topokit.recommend(matrix + matrix.T > 0, goal="training", max_degree=1).best.schedule
 
 
-@pytest.mark.filterwarnings("ignore::topokit.errors.InputWarning")
 @settings(max_examples=40)
 @given(st.lists(st.sampled_from([0, 0.25, 0.5, 1]), min_size=25, max_size=25), st.booleans(), st.randoms())
 def test_the_losses_are_those_of_the_matrix_times_its_transpose(cells, lists_zeros, random):
@@ -272,8 +265,7 @@ def test_a_loss_that_repeats_in_both_directions_is_the_links_rate_in_every_argum
 def test_no_design_on_a_graph_uses_a_dead_link():
     graph = nx.Graph((u, v, {"delivery": float(u + v > 1)}) for u, v in nx.complete_graph(4).edges)
     for design in (topokit.design_graph, *(partial(topokit.design, name, 4) for name in ("matcha", "pairwise"))):
-        with pytest.warns(InputWarning, match="left out 1 pair"):
-            schedule = design(graph=graph)
+        schedule = design(graph=graph)
         assert not any(W.to_dense()[0, 1] for W in schedule.rule.connections())
 
 

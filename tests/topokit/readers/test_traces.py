@@ -156,12 +156,11 @@ def test_unusual_weights_are_not_read_as_the_names_of_nodes(read):
         read("75%,25%\n25%,75%")
 
 
-def test_a_binary_matrix_is_reweighted_only_with_a_warning():
+def test_a_binary_matrix_is_a_graph_unless_its_weights_are_given():
     assert not topokit.prove_exact_averaging(np.ones((4, 4)))
     swap = [[0, 1], [1, 0]]
     assert topokit.spectral_gap(swap, weights="given") == 0
-    with pytest.warns(UserWarning, match="weights='given'"):
-        assert topokit.spectral_gap(swap) == 1
+    assert topokit.spectral_gap(swap) == 1
 
 
 def test_errors_about_one_way_links(read):

@@ -8,7 +8,6 @@ import pytest
 
 import topokit
 from topokit import GraphError, InputError, add_edges
-from topokit.errors import EdgeWeightsWarning
 from topokit.learned.placement.renumbering import renumbered
 from topokit.network import Network
 
@@ -162,11 +161,10 @@ def test_without_allowed_pairs_no_link_is_added():
     assert "no pair of nodes can be linked" in result.why_fewer
 
 
-def test_ignored_values_on_the_edges_get_a_warning():
+def test_the_values_on_the_edges_are_ignored():
     graph = nx.path_graph(4)
     nx.set_edge_attributes(graph, 2.5, "weight")
-    with pytest.warns(EdgeWeightsWarning, match="add_edges ignores"):
-        assert add_edges(graph, 1).added == [(0, 3)]
+    assert add_edges(graph, 1).added == [(0, 3)]
 
 
 TRIANGLES = nx.disjoint_union_all([nx.cycle_graph(3)] * 3)
@@ -239,14 +237,6 @@ def test_a_disconnected_graph_of_a_function_gets_connected():
 
 def weighted_path(nodes):
     return nx.Graph((k, k + 1, {"weight": k + 2}) for k in range(nodes - 1))
-
-
-def test_the_weights_on_the_graph_of_a_function_get_the_warning_of_other_graphs():
-    with pytest.warns(EdgeWeightsWarning) as caught:
-        add_edges(weighted_path, 1, nodes=4)
-    assert [str(each.message) for each in caught] == [
-        "add_edges ignores the graph's edge weights, and uses only its edges"
-    ]
 
 
 def test_a_users_rule_gets_the_attributes_of_a_functions_graph():

@@ -217,7 +217,6 @@ def _print_comparison(
     table: Comparison, form: TableFormat, *, is_sweep: bool, has_failures: bool, eigenvalues: bool
 ) -> None:
     """Print the table and its notes."""
-    from topokit.analysis.comparison import note_on_incomparable_transients
     from topokit.analysis.table import EIGENVALUES_COLUMN
     from topokit_cli.commands.compare.failure_tables import FailuresResult
 
@@ -231,12 +230,8 @@ def _print_comparison(
         form.show(FailuresResult(shown, is_sweep=True))
     else:
         form.show(ComparisonResult(shown, is_sweep or has_failures))
-    brief = form.is_brief and not table.selected
     for note in table.left_out:
-        if not (
-            brief and note == note_on_incomparable_transients(table.compared, asked=False)
-        ):  # the short table has no such column
-            out.note(note)
+        out.note(note)
 
 
 def _read_items(names: list[str], graph: str | None, sizes: list[int], inputs: Inputs) -> list[Any]:
