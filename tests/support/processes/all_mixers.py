@@ -25,9 +25,10 @@ LINGER_SECONDS = 0.3  # so that the test sees the sockets
 
 def gossip():
     init_process_group()
+    mixers = []  # they keep their sockets open
     for schedule, settings in SETTINGS.items():
-        with GossipMixer(nn.Linear(2, 2), schedule, **settings):
-            time.sleep(LINGER_SECONDS)
+        mixers.append(GossipMixer(nn.Linear(2, 2), schedule, **settings))
+        time.sleep(LINGER_SECONDS)
     model = nn.parallel.DistributedDataParallel(nn.Linear(2, 2))
     register_hook(model, "tree-packing")
     model(torch.ones(2)).sum().backward()
@@ -54,7 +55,7 @@ def rank(number, launcher):
         os.environ.update(TORCHFT_LIGHTHOUSE="127.0.0.1:29510", TOPOKIT_SITE="a")
         site()
     elif launcher == "measure":
-        sys.exit(main(["measure", "--size", "1kB", "--repeats", "1"]))
+        sys.exit(main(["measure", "--size", "10kB", "--repeats", "1"]))
     else:
         gossip()
 

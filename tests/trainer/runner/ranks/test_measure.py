@@ -191,7 +191,7 @@ def test_a_frozen_base_is_measured_apart_and_the_planner_accepts_the_results(cap
         options_to_argv(_report_step_cost(cost) | {"train_options": _format_train_options(settings | {"steps": 5})})
     )
     assert "--model-size 4.04kB --frozen-size 26kB" in " ".join(words)
-    assert main(["design", "--nodes", "2", *words]) == 0
+    assert main(["plan", "--nodes", "2", *words]) == 0
     assert f"--model {__name__}:with_frozen_base --batch-size 16 --lr 0.01\n" in capsys.readouterr().out
 
 

@@ -65,7 +65,7 @@ class MeasureSettings:
     timeout: float = 60.0
 
     def __post_init__(self) -> None:
-        if self.size is not None and self.size < 1024:
+        if self.size is not None and self.size < 1000:
             raise InputError(f"--size is {self.size:g} bytes; expected at least 1kB, so that a rate can be measured")
         if self.repeats < 1:
             raise InputError(f"--repeats is {self.repeats}; expected at least 1")
