@@ -296,17 +296,21 @@ def iso(G: np.ndarray, halfway: bool = False) -> np.ndarray:
     return (ones * S).mean(axis=1)[:, None, None] * polar
 
 
-def auto_direction(G: np.ndarray, V: np.ndarray) -> np.ndarray:
-    """The halfway form with enlarged small columns and rows, in so far as these are orthogonal to the momentum V."""
+def auto_direction(G: np.ndarray, V: np.ndarray, W: np.ndarray) -> np.ndarray:
+    """The halfway form with enlarged small columns and rows, in so far as these are orthogonal to the momentum V.
+
+    It fades out in the small rows and columns of the weights W.
+    """
     if G.shape[1] > G.shape[2]:
-        return auto_direction(G.swapaxes(1, 2), V.swapaxes(1, 2)).swapaxes(1, 2)
+        return auto_direction(G.swapaxes(1, 2), V.swapaxes(1, 2), W.swapaxes(1, 2)).swapaxes(1, 2)
 
     def norm(X, axis):
         return np.linalg.norm(X, axis=axis, keepdims=True).clip(1e-100)
 
     def weight(axis):
         cosines = (G / norm(G, axis) * V / norm(V, axis)).sum(axis, keepdims=True)
-        return 1 - cosines ** np.where(cosines < 0, 2, 4)
+        fading = capped(norm(W, axis)) / (norm(W, axis).mean((1, 2), keepdims=True) / 3)
+        return (1 - cosines ** np.where(cosines < 0, 2, 4)) * fading**2
 
     def capped(norms):
         return np.minimum(norms, norms.mean((1, 2), keepdims=True) / 3)
@@ -321,7 +325,9 @@ def unit(G: np.ndarray) -> np.ndarray:
     return G / np.linalg.norm(G, axis=(1, 2), keepdims=True)
 
 
-def isotropic_gradients(run: ByHand, g: np.ndarray, error: np.ndarray, v: np.ndarray, slots: Sequence) -> np.ndarray:
+def isotropic_gradients(
+    run: ByHand, g: np.ndarray, error: np.ndarray, v: np.ndarray, slow: np.ndarray, slots: Sequence
+):
     """Of some tensors: each node's own, or of the mean, which compressed rounds give with error feedback."""
     for slot in slots:
         x, e, compressor = g[:, slot.columns], error[:, slot.columns], run.config.outer_compressor
@@ -333,8 +339,8 @@ def isotropic_gradients(run: ByHand, g: np.ndarray, error: np.ndarray, v: np.nda
         elif run.config.algorithm != "isotropic":
             x[:] = x.mean(axis=0)
         if len(slot.shape) == 2:
-            G, V = (each[:, slot.columns].reshape(-1, *slot.shape) for each in (g, v))
-            x[:] = (auto_direction(G, V) if run.config.algorithm == "outer-auto" else iso(G)).reshape(x.shape)
+            G, V, W = (each[:, slot.columns].reshape(-1, *slot.shape) for each in (g, v, slow))
+            x[:] = (auto_direction(G, V, W) if run.config.algorithm == "outer-auto" else iso(G)).reshape(x.shape)
     return g
 
 
@@ -378,7 +384,7 @@ def outer_steps(run: ByHand) -> np.ndarray:
             if packed:
                 all_reduce_(config.outer_compressor, g[:, part], error[:, part])
             if "iso" in method:
-                g = isotropic_gradients(run, g, error, outer.v, slots)
+                g = isotropic_gradients(run, g, error, outer.v, outer.phi, slots)
             if config.algorithm == "outer-auto":
                 outer.momentum = (1 - len(X) ** -0.5) * turn / (turn + 2) * min(config.local_steps / 15, 1)
             under_way = step, part, X[:, part].copy()

@@ -26,8 +26,7 @@ def test_a_gpu_is_within_a_third_of_a_percent_of_the_exact_step_even_with_tf32()
     try:
         for name, values in SPECTRA.items():
             G = with_spectrum(values)
-            for halfway in (False, True):
-                assert error_of(isotropic(G.cuda(), halfway=halfway), iso(G.double().numpy(), halfway)) < 0.003, name
+            assert error_of(isotropic(G.cuda()), iso(G.double().numpy())) < 0.003, name
     finally:
         torch.set_float32_matmul_precision(before)
 
@@ -35,8 +34,9 @@ def test_a_gpu_is_within_a_third_of_a_percent_of_the_exact_step_even_with_tf32()
 def test_the_direction_of_auto_is_exact_in_small_columns_too():
     scales = torch.logspace(-5, 0, 20)
     G, V = normal(2, 3, 6, 20) * scales
-    found = scaled_halfway_(G.float().cuda(), V.float().cuda()).cpu()
-    assert error_of(found / scales, auto_direction(G.numpy(), V.numpy()) / scales.numpy()) < 0.003
+    W = V / scales.sqrt()
+    found = scaled_halfway_(G.float().cuda(), V.float().cuda(), W.float().cuda()).cpu()
+    assert error_of(found / scales, auto_direction(G.numpy(), V.numpy(), W.numpy()) / scales.numpy()) < 0.003
 
 
 def test_each_matrix_of_a_batch_returns_to_its_place():

@@ -56,12 +56,18 @@ def test_newton_schulz_raises_every_singular_value_as_defined():
     torch.testing.assert_close(found, (values / SINGULAR_VALUE_FLOOR).clamp(max=1), rtol=0.003, atol=0)
 
 
+def first_round(G):
+    """Return an outer gradient, a momentum of zero, and weights without small rows or columns."""
+    return G, 0 * G, 0 * G + 1
+
+
 @pytest.mark.parametrize("halfway", [False, True])
 @pytest.mark.parametrize("spectrum", SPECTRA)
 def test_a_cpu_is_within_one_percent_of_the_exact_step(spectrum, halfway):
     G = with_spectrum(SPECTRA[spectrum])
-    expected = iso(G.double().numpy(), halfway)
-    assert np.linalg.norm(isotropic(G, halfway=halfway).numpy() - expected) < 0.01 * np.linalg.norm(expected)
+    expected = auto_direction(*first_round(G.double().numpy())) if halfway else iso(G.double().numpy())
+    found = isotropy.scaled_halfway_(*first_round(G.clone())) if halfway else isotropic(G)
+    assert np.linalg.norm(found.numpy() - expected) < 0.01 * np.linalg.norm(expected)
 
 
 BACKENDS = (
@@ -151,11 +157,11 @@ def test_zero_and_nan_matrices_do_not_affect_the_rest_of_the_batch():
 @pytest.mark.parametrize("rank", [0, 1, 4])
 def test_halfway_keeps_the_norm_and_the_rank(rank):
     G = normal(9, 4)[:, :rank] @ normal(4, 4)[:rank]
-    found = isotropic(G[None], halfway=True)[0]
+    found = isotropy.scaled_halfway_(*first_round(G[None].mT.clone()))[0].T
     assert float(found.norm()) == pytest.approx(float(G.norm()))
     assert np.linalg.matrix_rank(found, tol=1e-8) == rank
     if rank:
-        np.testing.assert_allclose(found, iso(G[None].numpy(), halfway=True)[0], atol=1e-8)
+        np.testing.assert_allclose(found, auto_direction(*first_round(G[None].numpy()))[0], atol=1e-8)
 
 
 @pytest.mark.parametrize("alignment", [0, -0.5, 2])
@@ -163,9 +169,11 @@ def test_the_direction_of_auto_follows_its_equations(alignment):
     G, other = normal(2, 3, 17, 20) * torch.logspace(-4, 0, 20) * torch.logspace(0, 2, 17)[:, None]
     G[0, 2] = G[1, :, 5] = G[2, 3, 4] = 0
     V = alignment * (G + other)
+    W = other * torch.logspace(0, -2, 20) * torch.logspace(-2, 0, 17)[:, None]
+    W[2] = 0
     for stored in (G.clone(), G.mT.contiguous().mT):
-        found = isotropy.scaled_halfway_(stored, V)
-        np.testing.assert_allclose(found, auto_direction(G.numpy(), V.numpy()), rtol=1e-7)
+        found = isotropy.scaled_halfway_(stored, V, W)
+        np.testing.assert_allclose(found, auto_direction(G.numpy(), V.numpy(), W.numpy()), rtol=1e-7)
 
 
 @pytest.mark.parametrize("scale", [0, 1e-40, 1e-25, 1e-20, 1e-10, 1e10])
@@ -173,14 +181,21 @@ def test_auto_keeps_the_size_of_a_small_column_and_of_a_matrix(scale):
     G = normal(2, 6, 12).float()
     G[0, :, 3] *= min(scale, 1)
     G[1] *= scale
-    found = isotropy.scaled_halfway_(G.clone(), 0 * G)
+    found = isotropy.scaled_halfway_(G.clone(), 0 * G, 0 * G)
     torch.testing.assert_close(found.double().norm(dim=1), G.double().norm(dim=1), rtol=0.4, atol=1e-18 * bool(scale))
+
+
+def test_auto_does_not_turn_the_outer_gradient_of_an_input_whose_weights_are_small():
+    G, W = normal(2, 1, 6, 12)
+    W[..., 3] /= 1000
+    change = (isotropy.scaled_halfway_(G.clone(), 0 * G, W) - G)[0].norm(dim=0)
+    assert change[3] < 1e-4 * change.median()
 
 
 def test_beside_a_huge_column_the_others_keep_their_order_of_magnitude():
     G = normal(1, 6, 12).float()
     G[0, :, 3] *= 1e10
-    growth = isotropy.scaled_halfway_(G.clone(), 0 * G).norm(dim=1) / G.norm(dim=1)
+    growth = isotropy.scaled_halfway_(G.clone(), 0 * G, 0 * G).norm(dim=1) / G.norm(dim=1)
     assert 0.9 < growth.min() <= growth.max() < 10
 
 
@@ -189,13 +204,13 @@ def test_a_rounding_error_in_the_momentum_of_auto_dies_out():
     first, *gradients = normal(100, 8, 16)
     V = torch.stack([first, first + 1e-6])
     for G in gradients:
-        V = 0.8 * V + isotropy.scaled_halfway_((G - 0.7 * V[0]).repeat(2, 1, 1), V)
+        V = 0.8 * V + isotropy.scaled_halfway_((G - 0.7 * V[0]).repeat(2, 1, 1), V, 0 * V)
     assert (V[0] - V[1]).abs().max() < 1e-9
 
 
 def test_halfway_does_not_move_masked_weights():
     G = normal(1, 6, 6).tril()
-    found = isotropic(G, halfway=True)
+    found = isotropy.scaled_halfway_(*first_round(G.clone()))
     assert torch.equal(found == 0, G == 0)
     assert torch.linalg.cond(found) < torch.linalg.cond(G)
 

@@ -79,7 +79,7 @@ def by_equations(method, number, slow_weights, quorums):
         if method.endswith("isoloco"):
             mean = isotropic(mean)
         elif method == "auto" and len(sites) > 1 and mean.ndim == 2:
-            mean = auto_direction(mean[None], kept[None])[0]
+            mean = auto_direction(mean[None], kept[None], slow_weights[None])[0]
         if method == "gasloc":
             sent = slow_weights - step.lr * mean
             slow_weights = sent + step.momentum * (sent - kept)

@@ -1,7 +1,7 @@
 """Isotropic outer gradients: each matrix G = U S Vᵀ becomes mean(S) U Vᵀ; vectors and embeddings stay.
 
 That shortens a matrix by a factor that depends on the task, so the outer learning rate must be tuned. It also nearly
-erases the few large directions in which a fine-tuning makes its progress. The `halfway` form avoids both: it replaces S
+erases the few large directions in which a fine-tuning makes its progress. The halfway form avoids both: it replaces S
 by S + rms(S), and scales the result back to the Frobenius norm of G. It also leaves the zeros of G unchanged, so that
 pruned or masked weights do not move. `scaled_halfway_`, the step of ``auto``, adapts this form to unscaled data.
 
@@ -43,7 +43,7 @@ MAX_SINGULAR_VALUE = 1.01  # they accept singular values up to this, because rou
 
 
 def make_isotropic_(
-    gradients: list[Tensor], layout: Layout, momenta: Sequence[Tensor] = (), *, halfway: bool = False
+    gradients: list[Tensor], layout: Layout, momenta: Sequence[Tensor] = (), weights: Sequence[Tensor] = ()
 ) -> None:
     """Equalize the singular values of every matrix in `gradients`, in place and separately for each node.
 
@@ -51,8 +51,9 @@ def make_isotropic_(
 
     Parameters
     ----------
-    momenta : sequence of Tensor
-        The outer momentum, in the shapes of `gradients`. With it, the step is `scaled_halfway_`, and not `isotropic`.
+    momenta, weights : sequence of Tensor
+        The outer momentum and the slow weights, in the shapes of `gradients`. With them, the step is `scaled_halfway_`,
+        and not `isotropic`.
     """
 
     def batching_key(entry: ParameterEntry) -> Hashable:
@@ -64,13 +65,17 @@ def make_isotropic_(
         stack = gradients[group[0].stack]
         for entries in batches_of(group, group[0].parameter.numel(), stack):
             forms = list(group_by(entries, matrix_batch_key))
-            step = partial(isotropic, halfway=halfway)
+            step: Callable[[Tensor], Tensor] = isotropic
             if momenta:
-                V = cat_or_single(
-                    [_transpose_if_tall(MatrixBatch(momenta[group[0].stack], alike).matrices) for alike in forms]
-                )
-                step = partial(scaled_halfway_, V=V)
+                V = _wide_matrices(momenta[group[0].stack], forms)
+                W = _wide_matrices(weights[group[0].stack], forms)
+                step = partial(scaled_halfway_, V=V, W=W)
             _apply_to_batches_([MatrixBatch(stack, alike) for alike in forms], step)
+
+
+def _wide_matrices(stack: Tensor, forms: Sequence[Sequence[ParameterEntry]]) -> Tensor:
+    """Return the matrices of some parameters as one batch, in the order and shape of `_apply_to_batches_`."""
+    return cat_or_single([_transpose_if_tall(MatrixBatch(stack, alike).matrices) for alike in forms])
 
 
 def _apply_to_batches_(batches: Sequence[MatrixBatch], function: Callable[[Tensor], Tensor]) -> None:
@@ -89,8 +94,10 @@ def _transpose_if_tall(G: Tensor) -> Tensor:
     return G
 
 
-def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
-    """Return the directions of ``auto`` for wide outer gradients G, which may be overwritten, and their momentum V.
+def scaled_halfway_(G: Tensor, V: Tensor, W: Tensor) -> Tensor:
+    """Return the directions of ``auto`` for wide outer gradients G, their momentum V and their slow weights W.
+
+    G may be overwritten.
 
     Isotropy alone would move the weights of a large input as far as those of a small one. So the halfway form is taken
     after enlarging the small columns and then the small rows (see `SMALL_NORM_FRACTION`), and these are shrunk again
@@ -102,15 +109,21 @@ def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
     therefore multiplied by a weight for its row and one for its column: 1 - cos² against the momentum, and 1 - cos⁴
     along it, because a slight alignment is usual where isotropy helps.
 
+    The weights of a large input must stay small. Adam moves them as far as any others, so their outer gradient does not
+    show this, and turning it adds noise where the loss is most sensitive. So the change also shrinks in the small rows
+    and columns of W, with the square of their norm.
+
     Examples
     --------
     >>> G = torch.tensor([[[2.0, 0.01], [1.0, 0.02]]])
-    >>> scaled_halfway_(G.clone(), 0 * G)[0, 0], scaled_halfway_(G.clone(), -G)[0, 0]
+    >>> W = torch.ones_like(G)
+    >>> scaled_halfway_(G.clone(), 0 * G, W)[0, 0], scaled_halfway_(G.clone(), -G, W)[0, 0]
     (tensor([ 2.0474, -0.0128]), tensor([2.0000, 0.0100]))
     """
     if G.is_cpu and G.shape[1] <= MAX_THIN_MATRIX_ROWS:
         G = G.contiguous()
         V = V.contiguous()
+        W = W.contiguous()
     with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), full_precision():
         norms = _row_and_column_dots(G, G).sqrt_()
         cosines = (
@@ -118,10 +131,18 @@ def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
         )
         weights = (1 - torch.where(cosines < 0, cosines, cosines.square()).square_()).clamp_(min=0)
         row_weights, column_weights = weights.split_with_sizes(G.shape[1:], dim=2)
+        row_weights.mul_(_smallness_factors(torch.linalg.vector_norm(W, dim=2).unsqueeze(1)))
+        column_weights.mul_(_smallness_factors(torch.linalg.vector_norm(W, dim=1).unsqueeze(1)))
         columns = norms[..., G.shape[1] :]
         P = _scaled_polar_factor(G, _divisors_from_norms(columns))
         change = _scale_to_norm_(P.add_(G), torch.linalg.matrix_norm(columns, keepdim=True)).sub_(G)
         return G.addcmul_(change.mul_(row_weights.mT), column_weights)
+
+
+def _smallness_factors(norms: Tensor) -> Tensor:
+    """Return 1 for most rows or columns, and for a small one its squared norm relative to the limit of small norms."""
+    limit = norms.mean((1, 2), keepdim=True).mul_(SMALL_NORM_FRACTION)
+    return norms.div_(limit).nan_to_num_(1.0).clamp_(max=1).square_()  # in a matrix of zeros, none is small
 
 
 def _row_and_column_dots(A: Tensor, B: Tensor) -> Tensor:
@@ -148,25 +169,20 @@ def _scaled_polar_factor(G: Tensor, columns: Tensor) -> Tensor:
     return P.mul_(rows / torch.linalg.matrix_norm(P, keepdim=True).clamp_(min=MIN_NORM)).mul_(columns)
 
 
-def isotropic(G: Tensor, *, halfway: bool = False) -> Tensor:
+def isotropic(G: Tensor) -> Tensor:
     """Return mean(S) U Vᵀ for each matrix in a batch, where U S Vᵀ is the matrix's singular value decomposition.
-
-    With `halfway`, return the matrix that has the norm of G, and points halfway between G and U Vᵀ.
 
     Examples
     --------
     >>> G = torch.tensor([[[7.0, 0.0], [0.0, 1.0]]])
-    >>> isotropic(G)[0].diag(), isotropic(G, halfway=True)[0].diag()
-    (tensor([4., 4.]), tensor([6.3246, 3.1623]))
+    >>> isotropic(G)[0].diag()
+    tensor([4., 4.])
     """
     if G.shape[1] > G.shape[2]:
-        return isotropic(G.mT, halfway=halfway).mT
+        return isotropic(G.mT).mT
     with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), full_precision():
         norm = torch.linalg.matrix_norm(G, keepdim=True)
         P = _polar_factor(G, norm)
-    if halfway:
-        P.masked_fill_(G == 0, 0.0)
-        return _scale_to_norm_(_scale_to_norm_(P, norm).add_(G), norm)
     return P.mul_((P * G).sum((1, 2), keepdim=True) / G.shape[1])  # <U Vᵀ, G> is the sum of S
 
 

@@ -350,7 +350,7 @@ class OuterSteps:
         if self.averaging.exact or isotropic:
             message.values = [phi - theta for phi, theta in zip(slow, fast, strict=True)]
             if isotropic:
-                self._make_isotropic(block, message, kept)
+                self._make_isotropic(block, message, slow, kept)
             if self.averaging.exact:
                 return
             steps = list(map(self._optimizer.descend, slow, message.values, kept))
@@ -365,9 +365,13 @@ class OuterSteps:
         if self._optimizer.needs_sent:
             message.sent = [x.clone() for x in message.values]
 
-    def _make_isotropic(self, block: BlockSelector, message: BlockTensors, kept: Sequence[Tensor]) -> None:
-        halfway = self.step.kind.halfway
-        make_isotropic_(message.values, block.shape.layout, kept if halfway else (), halfway=halfway)
+    def _make_isotropic(
+        self, block: BlockSelector, message: BlockTensors, slow: Sequence[Tensor], kept: Sequence[Tensor]
+    ) -> None:
+        if self.step.kind.halfway:
+            make_isotropic_(message.values, block.shape.layout, kept, slow)
+        else:
+            make_isotropic_(message.values, block.shape.layout)
 
     def _apply_averaged_values(self, block: BlockSelector, message: BlockTensors, stacks: Sequence[Tensor]) -> None:
         """Update slow weights, state and parameters with the averaged values, and free those."""
@@ -375,7 +379,7 @@ class OuterSteps:
         if self.averaging.exact:
             self._zero_frozen_gradients(block, message.values)
             if self.step.makes_mean_isotropic(self._nodes):
-                self._make_isotropic(block, message, kept)
+                self._make_isotropic(block, message, slow, kept)
             steps = map(self._optimizer.descend, slow, message.values, kept)
         else:
             sent = message.sent or message.values

@@ -68,8 +68,7 @@ class OuterStep:
     On a CPU, isotropy costs time that grows with the width of the model and not with the batch, so small batches need
     more local steps to amortize it.
 
-    Standardize your inputs. Otherwise ``auto`` with ``int:4`` can be delayed by hundreds of steps on many nodes, and
-    the other isotropic methods ignore the inputs' scales altogether.
+    ``auto`` adapts to inputs of different scales. For the other isotropic methods, standardize your inputs.
 
     For the averaged model, if the rounds compute an exact mean, the nodes share the slow weights, and send only their
     compressed differences from them. With ``int:4``, this costs the bytes of about two rounds. To send whole models
