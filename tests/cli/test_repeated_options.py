@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 import typer.main
-from topokit_cli.commands.train.repeated import resolve_repeated_options
 
 import topokit
+from topokit_cli.commands.train.command import _note_repeated_options
 from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.main import app
 from topokit_cli.options.help import REPEATED_OPTIONS_KEY
@@ -78,7 +78,8 @@ def test_each_setting_of_train_takes_its_last_value_and_the_note_has_the_sweep(c
         words += [word for value in expected[option.name] for word in (option.opts[0], str(value))]
     context = COMMANDS["train"].make_context("train", words, resilient_parsing=True)
     monkeypatch.setattr("topokit_cli.printing.output.out.quiet", False)
-    given = resolve_repeated_options(context.params, context.meta[REPEATED_OPTIONS_KEY], None, None)
+    given = context.params
+    _note_repeated_options(given, context.meta[REPEATED_OPTIONS_KEY])
     assert {name: given[name] for name in expected} == {name: str(values[-1]) for name, values in expected.items()}
     advised = [line.partition("for a sweep, pass ")[2] for line in capsys.readouterr().err.splitlines()]
     texts = parsed("train", shlex.split(" ".join(advised)))

@@ -13,7 +13,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.building.find_weighting import find_weighting, record_weighting
-from topokit.building.own_graphs import graphs_of_rounds, has_attributes, warn_of_changes, warn_of_self_loops
+from topokit.building.own_graphs import graphs_of_rounds, warn_of_changes, warn_of_self_loops
 from topokit.building.recipes import with_recipe_of_weights
 from topokit.errors import GraphError, InputError, by_name, count, prefixing_errors, warn_user
 from topokit.graphs.adjacency import GraphLike
@@ -262,7 +262,6 @@ def apply_weights(
         if rule.is_own:
             require_connected(graph)  # the registered rules check this themselves
             warn_of_changes(rule.name, as_networkx(graph))
-            provenance["weights_got_attributes"] = has_attributes(as_networkx(graph))
         if rule.optimise is None:
             matrix = rule.build(graph)
         else:

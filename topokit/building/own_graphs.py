@@ -29,14 +29,6 @@ def graph_for_function(graph: Graph) -> Graph:
     return copy
 
 
-def has_attributes(graph: Graph) -> bool:
-    """Return whether a function gets more than the links with their weights, and the names."""
-    names = set(graph_attributes(graph)) - {"name"}
-    for *_, data in (*graph.nodes(data=True), *graph.edges(data=True)):
-        names.update(all_attributes(data))
-    return not names <= {"label", "weight"}
-
-
 def graphs_of_rounds(links: Links) -> Iterator[Graph]:
     """Yield the graph of each round, which has all nodes, and may be disconnected."""
     assert isinstance(links.graph, nx.Graph)
