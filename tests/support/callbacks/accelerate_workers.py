@@ -133,9 +133,10 @@ def mistakes(folder):
         accelerator.save_state(folder)
         accelerator.wait_for_everyone()
         accelerator.load_state(folder)
+        of_state = error_of(mixer.mix)
     loader = accelerator.prepare(torch.utils.data.DataLoader(range(8), 2))
     split = GossipMixer(nn.Linear(4, 2), "tree-packing", split_batch=True)
-    return [str(each.message) for each in caught], error_of(next, split.loader(loader, steps=1))
+    return [str(each.message) for each in caught], of_state, error_of(next, split.loader(loader, steps=1))
 
 
 def on_separate_hosts(folder, *words):

@@ -5,7 +5,6 @@ import os
 import signal
 import sys
 import time
-import warnings
 from collections import Counter
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -40,7 +39,7 @@ WIDTH = 48  # parameters are padded to multiples of 64 bytes
 
 def through_sockets(calls, blocked=()):
     """Make the calls in one process group, in which some pairs may be `blocked`."""
-    warnings.filterwarnings("ignore", ".* is not the one that was saved")  # `Loop` sets the weights in each round
+    os.environ["TOPOKIT_CHECKS"] = "0"  # `Loop` sets the weights in each round
     with pretended_firewall(blocked) if blocked else on_own_host(), as_if_distant():
         init_process_group("gloo", timeout=TIMEOUT)
         return in_turn(calls)

@@ -21,7 +21,7 @@ from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.gossip import GossipMixer, gossip
 
 from support.gossip.workers import rank
-from support.processes.ranks import caught
+from support.processes.ranks import caught, error_of
 
 PARTS = ("model", "optimizer", "mixer")
 MODES = {
@@ -64,6 +64,9 @@ class Loop:
                 self.mixer.consensus_distance()  # the ranks meet
         return self
 
+    def finish(self):
+        self.train(2).mixer.average_state_dict()
+
     def states(self):
         file = io.BytesIO()
         torch.save({name: getattr(self, name).state_dict() for name in PARTS}, file)
@@ -80,7 +83,7 @@ def _of_first_rank(value):
 
 
 def blamed_parts(mode, scripts):
-    """Resume by each script, a list of actions, and return the parts of which this rank has warned."""
+    """Resume by each script, a list of actions, and return the part for which this rank has stopped."""
     first = Loop(mode)
     earlier = first.train(2).states()
     saved = first.train(5).states()
@@ -109,7 +112,9 @@ def after_rounding_on_one_rank(mode):
 
 
 def _blamed(*call):
-    return [re.sub(r"the (\w+) of rank \d is not the one.*", r"\1", text) for text in caught(*call)[1]]
+    """Return the part for which a call stops, and any warnings."""
+    error, told = caught(error_of, *call)
+    return [re.sub(r"the (\w+) of rank \d is not the one.*", r"\1", text) for text in filter(None, [error, *told])]
 
 
 def _resume(loop, script, sources):
@@ -129,7 +134,7 @@ def _resume(loop, script, sources):
                 tensor.copy_(sources[source]["model"][name])
         else:
             getattr(loop, part).load_state_dict(sources[source][part])
-    loop.train(2)
+    loop.finish()
 
 
 def with_shared_keys(folder):
@@ -139,7 +144,7 @@ def with_shared_keys(folder):
     dcp.save(parts_of(Loop("plain").train(5)), checkpoint_id=folder)
     loop = Loop("plain").train(1)
     dcp.load(parts_of(loop), checkpoint_id=folder)
-    return _blamed(loop.train, 2)
+    return _blamed(loop.finish)
 
 
 def as_in_the_manual(mode, folder):

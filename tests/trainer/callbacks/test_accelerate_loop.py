@@ -73,9 +73,10 @@ def test_fixed_ranks_resume_exactly_from_their_own_states(fixed_ranks, folder):
 
 
 def test_the_obvious_ways_get_advice(fixed_ranks):
-    ((of_ddp,), refusal), ((of_state,), _) = (said for _, said in fixed_ranks)
+    ((of_ddp,), of_state, refusal), (warnings, same_error, _) = (said for _, said in fixed_ranks)
     assert "accelerator.prepare_model(model, evaluation_mode=True)" in of_ddp
     assert "rank 1 has loaded the mixer's state of rank 0" in of_state
+    assert (warnings, same_error) == ([], of_state)
     assert "leave the DataLoader out of accelerator.prepare()" in refusal
 
 

@@ -1,11 +1,14 @@
-"""The total of `GossipMixer.steps` counts from the start of the run, and a loop that overlooks this gets a warning."""
+"""The total of `GossipMixer.steps` counts from the start of the run, and a loop that overlooks this gets an error."""
 
 import pytest
+import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
+from topokit.errors import InputError
 from topokit_trainer.gossip import GossipMixer
 
-pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("error:this loop")]
+pytestmark = pytest.mark.integration
 
 
 def epoch(mixer, total):
@@ -17,15 +20,22 @@ def epoch(mixer, total):
 
 
 @pytest.mark.parametrize("total", [1, 2])
-def test_a_total_that_has_not_grown_warns_at_the_loop(total):
+def test_a_total_that_has_not_grown_is_refused(total):
     mixer = GossipMixer(nn.Linear(2, 1), "pairwise")
     assert epoch(mixer, 2) == [0, 1]
-    with pytest.warns(RuntimeWarning, match="trains nothing.*growing total") as caught:
-        assert epoch(mixer, total) == []
-    assert [warning.filename for warning in caught] == [__file__]
+    with pytest.raises(InputError, match=r"would train nothing.*growing total"):
+        epoch(mixer, total)
 
 
-def test_resumed_runs_and_rollbacks_do_not_warn():
+def test_a_loader_whose_steps_have_not_grown_is_refused():
+    mixer = GossipMixer(nn.Linear(2, 1), "tree-packing", split_batch=True)
+    loader = DataLoader(torch.ones(8, 2), batch_size=2)
+    assert [mixer.mix() for _ in mixer.loader(loader, steps=2)]
+    with pytest.raises(InputError, match="would train nothing"):
+        next(mixer.loader(loader, steps=2))
+
+
+def test_resumed_runs_and_rollbacks_are_accepted():
     mixer = GossipMixer(nn.Linear(2, 1), "pairwise")
     epoch(mixer, 2)
     state = mixer.state_dict()

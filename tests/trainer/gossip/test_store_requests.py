@@ -46,7 +46,8 @@ def create_ranks(monkeypatch):
         monkeypatch.setattr(module, "PrefixStore", lambda *_: store)
         monkeypatch.setattr(module, "torch_private", mock.Mock())
         monkeypatch.setattr(module, "timeout_of", lambda _: 60)
-        monkeypatch.setattr(module, "reset_mailbox_and_gather", lambda _, steps: [steps])
+        monkeypatch.setattr(module, "reset_mailbox_and_gather", lambda _, start: [start])
+        monkeypatch.setattr(Coordinator, "_start_watchdog", lambda _: None)
         monkeypatch.setattr(World, "gather", lambda _, own: [own, own])
         return store, [Coordinator(World(rank=rank, size=size, device=torch.device("cpu"))) for rank in range(size)]
 

@@ -1,4 +1,4 @@
-"""The mixer warns of parts that were not saved together, and of nothing else. Copies of the model stay plain."""
+"""All ranks stop for parts that were not saved together, and for nothing else. Copies of the model stay plain."""
 
 from itertools import permutations
 
@@ -12,11 +12,11 @@ from support.processes.ranks import run_ranks
 pytestmark = [pytest.mark.dist, pytest.mark.integration, pytest.mark.timeout(400)]
 
 SILENT = [[], [], []]
-# The parts of which each rank warns
+# The part for which each rank stops
 IN_ALL_MODES = {
     "own mixer, dummy step, own tensors, own optimizer": SILENT,
     "averaged model, own optimizer, own mixer": SILENT,
-    "own model, first optimizer, own mixer": [[], ["optimizer"], ["optimizer"]],
+    "own model, first optimizer, own mixer": [["optimizer"]] * 3,
     "own mixer, earlier model, own optimizer": [["model"]] * 3,
 }
 SCRIPTS = IN_ALL_MODES | {", ".join(f"own {part}" for part in order): SILENT for order in permutations(PARTS)}
@@ -29,7 +29,7 @@ SCRIPTS |= {
     "inside mixer, own model, own optimizer": SILENT,
     "own mixer, own model": SILENT,
     "own mixer, own optimizer": [["model"]] * 3,
-    "own mixer, first model, own optimizer": [[], ["model"], ["model"]],
+    "own mixer, first model, own optimizer": [["model"]] * 3,
     "own mixer, own model, earlier optimizer": [["optimizer"]] * 3,
 }
 STARTS = ["plain", "overlapped drift", "outer", "outer gossip", "pairwise"]
@@ -61,14 +61,14 @@ def test_only_parts_that_were_not_saved_with_the_mixer_are_reported(mode):
     everyone = run_ranks(resuming.blamed_parts, 3, mode, scripts)
     for script in scripts:
         blamed = [own[script] for own in everyone]
-        if mode == "teleportation" and "earlier model" in script:  # the inactive rank's model does not matter
-            assert sorted(blamed) == [[], ["model"], ["model"]]
+        if mode == "pairwise" and "first optimizer" in script:  # rank 0 only finds that the others have ended
+            assert blamed[1:] == [["optimizer"]] * 2
         else:
             assert blamed == SCRIPTS[script], script
 
 
 def test_shared_keys_are_reported(found):
-    assert {part for blamed in found["shared keys"] for part in blamed} == {"model", "optimizer"}
+    assert list(found["shared keys"]) in ([["model"]] * 3, [["optimizer"]] * 3)
 
 
 @pytest.mark.parametrize("mode", STARTS[:3])

@@ -9,16 +9,19 @@ from torch.optim import SGD, Adam, SparseAdam
 from support.gossip.untrained_state import noting_warnings
 from support.gossip.workers import run_all
 from support.mixer.unusual_steps import AUTO, DualAdagrad, OwnAdam, clamped, embedding, regression
+from support.processes.ranks import error_of
 
 pytestmark = [pytest.mark.dist, pytest.mark.integration]
 
 LIKE_MADGRAD = partial(DualAdagrad, key="x0", momentum=0.9)
 AVERAGE = {"schedule": "tree-packing", "outer": "average", "every": 5}
-# name: a part of the only warning, and the call
-CASES = {
+# name: a part of the error or of the only warning, and the call
+REFUSED = {
     "dual averaging": ("has undone a round", regression, DualAdagrad, {}, 130),
     "with momentum": ("DualAdagrad computes", regression, LIKE_MADGRAD, {}, 20),
     "with outer steps": ("DualAdagrad computes", regression, LIKE_MADGRAD, AVERAGE, 20),
+}
+CASES = {
     "sound": (None, regression, OwnAdam, {}, 130),
     "sound in bfloat16": (None, regression, OwnAdam, AUTO | {"every": 2}, 70, torch.bfloat16),
     "lower bound": ("weight at 0.001", clamped, 1, False),
@@ -36,7 +39,13 @@ CASES = {
 
 @pytest.fixture(scope="module")
 def found():
-    return run_all(2, {name: (noting_warnings, *call) for name, (_, *call) in CASES.items()})
+    calls = {name: (noting_warnings, *call) for name, (_, *call) in CASES.items()}
+    return run_all(2, calls | {name: (error_of, *call) for name, (_, *call) in REFUSED.items()})
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_an_optimizer_that_undoes_the_rounds_stops_both_ranks(found, name):
+    assert [REFUSED[name][0] in error for error in found[name]] == [True, True]
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -52,7 +61,7 @@ def test_weights_that_are_clamped_again_reach_the_optimum(found):
 
 
 def test_rare_rows_fall_behind_ddp_only_with_a_sparse_adaptive_optimizer(found):
-    moved = {name: ranks[0][0] for name, ranks in found.items()}
+    moved = {name: found[name][0][0] for name in CASES}
     assert moved["rare rows"] == pytest.approx(moved["rare rows with DDP"] / 2, rel=0.02)
     assert moved["dense Adam"] > moved["rare rows with DDP"]
     assert moved["SGD"] == pytest.approx(moved["SGD with DDP"], rel=1e-5)

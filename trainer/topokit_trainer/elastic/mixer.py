@@ -282,7 +282,7 @@ class ElasticMixer(Mixer[SiteGroup]):
 
     def _begin_loop(self, steps: int) -> None:
         self._require_ready()
-        self._warn_of_repeated_end(self.step, steps)
+        self._refuse_repeated_end(self.step, steps)
         self._state.last_step = steps
 
     def loader(

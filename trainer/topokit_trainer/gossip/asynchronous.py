@@ -142,6 +142,8 @@ class AsynchronousGroup(FixedGroup):
 
     def count_step(self) -> bool:
         """Count an optimizer step. A round follows every step."""
+        if self.coordinator.objection:
+            raise InputError(self.coordinator.objection)
         if self._replica.trained_since_start():
             raise InputError(
                 "a layer was unfrozen, which all ranks would have to do at the same moment, and in asynchronous gossip "

@@ -37,6 +37,7 @@ from topokit_trainer.common.ranks.world import KILLED_REASON, PeerLostError, Wor
 from topokit_trainer.common.timing import DeviceTimer
 from topokit_trainer.common.transport.delivery import wait_until_delivered
 from topokit_trainer.common.transport.mailbox import mailbox_of, reset_mailbox_and_gather
+from topokit_trainer.gossip.common_stop import CommonStop
 from topokit_trainer.gossip.rank_texts import RankTexts
 from topokit_trainer.gossip.ranks import DEFAULT_TIMEOUTS, timeout_of
 
@@ -118,12 +119,15 @@ class Coordinator:
         Finds the ranks that are lost.
     overlapped : int
         During `join`, the number of the last round that any rank has begun with `announce_overlapped_round`.
+    objection : str
+        Why this rank cannot continue from the state that it has loaded. All ranks raise it in `require_same_step`.
     """
 
     def __init__(self, world: World) -> None:
         self.liveness = Liveness(world.rank, timeout_of(world))
         self.world = replace(world, liveness=self.liveness)
         self.overlapped = 0
+        self.objection = ""
         # The store may hold keys of other mixers, and of an earlier attempt, so rank 0 chooses a unique prefix.
         names, addresses = zip(*world.gather((uuid4().hex, self.liveness.address)), strict=True)
         self._store = PrefixStore(f"topokit gossip {names[0]}", torch_private.default_store())
@@ -147,6 +151,8 @@ class Coordinator:
         self._waits: deque[_RoundWait] = deque()
         self._round = 0
         self._abort_error: PeerLostError | None = None
+        self._stops: dict[str, CommonStop] = {}
+        self._error_stop = self.common_stop("error 0")
         self._closed = Event()
         self._watchdog: Thread | None = None
 
@@ -155,9 +161,7 @@ class Coordinator:
     @contextmanager
     def waiting(self, round_number: int) -> Iterator[None]:
         """Wrap a wait for peers in round `round_number` (from 1). Time the wait, and name the lost rank on failure."""
-        if self._watchdog is None:
-            self._watchdog = Thread(target=self._run_watchdog, name="topokit gossip: watchdog", daemon=True)
-            self._watchdog.start()
+        self._start_watchdog()
         self._round = round_number
         try:
             if self._abort_error is not None:
@@ -211,6 +215,11 @@ class Coordinator:
             seconds += self._waits.popleft().span.seconds
         return seconds
 
+    def _start_watchdog(self) -> None:
+        if self._watchdog is None:
+            self._watchdog = Thread(target=self._run_watchdog, name="topokit gossip: watchdog", daemon=True)
+            self._watchdog.start()
+
     def _run_watchdog(self) -> None:
         if self.world.device.type == "cuda":  # a new thread starts on GPU 0, and this one queries events
             torch.cuda.set_device(self.world.device)
@@ -229,6 +238,8 @@ class Coordinator:
                 self._publish_counters()
             if self._describes_steps and self._store.add("asking", 0):
                 self._publish_counters()
+            for stop in tuple(self._stops.values()):
+                stop.answer()
         with suppress(dist.DistError, RuntimeError):
             open_waits = [wait for wait in tuple(self._waits) if not wait.span.is_finished]
             if not open_waits:
@@ -276,6 +287,22 @@ class Coordinator:
         if mailbox is not None and mailbox.sent:
             wait_until_delivered()
 
+    # Stopping all ranks
+
+    def common_stop(self, name: str) -> CommonStop:
+        """Return a stop whose requests the watchdog answers. All ranks must call this before the first step."""
+        self._stops[name] = CommonStop(self._store, self.world, f"stop for {name}")
+        return self._stops[name]
+
+    def fail_on_all_ranks(self, message: str) -> None:
+        """Make all ranks raise `InputError`, in their next meeting or in the first step that none has begun."""
+        self._error_stop.request(message)
+
+    def _require_no_error(self) -> None:
+        """In a meeting, raise the error of `fail_on_all_ranks` once no rank needs this one for a further step."""
+        if self._error_stop.is_reached(self._counters.steps):
+            raise InputError(self._error_stop.reason)
+
     # Leaving a loop
 
     def announce_step(self, steps: int) -> None:
@@ -296,6 +323,8 @@ class Coordinator:
             self._announce_counters()
             self._reloads += 1
             self._is_reloading = True
+            del self._stops[f"error {self._reloads - 1}"]  # a script may catch the error, and load a better state
+            self._error_stop = self.common_stop(f"error {self._reloads}")
         self._counters = self._counters._replace(steps=steps, overlapped=0)
         self._has_compared_steps = False
         self._announce_counters()
@@ -320,6 +349,7 @@ class Coordinator:
         """
         with self.naming_lost_rank(), collective(MEETING_DESCRIPTION):
             arrivals = self._wait_for_all_arrivals(what, rounds, take_step, measure)
+        self._require_no_error()
         _check_arrivals(arrivals)
         return any(each.what == WAIT_TO_AVERAGE for each in arrivals)
 
@@ -352,8 +382,10 @@ class Coordinator:
         steps_at_exit = self._counters.steps
         first_round = rounds
         pause = MIN_POLL_SECONDS
+        self._require_no_error()  # before the arrival, so that no rank leaves the meeting without knowing of an error
         self._write_own_value(name, Arrival(self._counters, what, steps_at_exit))
         while True:
+            self._require_no_error()
             is_refused = self._store.check([f"refused {self._joins}"])  # if so, the counters below are final
             counters, arrivals = self._read_progress(name)
             if len({each.counters.progress for each in arrivals}) == 1:
@@ -419,14 +451,18 @@ class Coordinator:
         return StepCounters(*counters).steps >= self._counters.steps
 
     def require_same_step(self) -> None:
-        """Raise `InputError` unless all ranks start from the same step. This checks once per start or resume."""
+        """Raise `InputError` if ranks start from different steps, or one objects. This checks once per resume."""
         if self._has_compared_steps:
             return
         with self.naming_lost_rank():
             if self._is_reloading:
                 self._require_all_reloaded()
             self._has_compared_steps = True
-            steps = reset_mailbox_and_gather(self.world, self._counters.steps)
+            self._start_watchdog()
+            starts = reset_mailbox_and_gather(self.world, (self._counters.steps, self.objection))
+        steps, objections = zip(*starts, strict=True)
+        if any(objections):
+            raise InputError(next(filter(None, objections)))
         if len(set(steps)) > 1:
             raise InputError(
                 f"ranks resume from the states of different steps ({_format_ranks_by_steps(steps)}); on every rank, "
@@ -547,6 +583,8 @@ class Coordinator:
 
     def _update_counters(self, own: StepCounters) -> None:
         self.require_same_step()
+        if not self._error_stop.begin_step(own.steps):
+            raise InputError(self._error_stop.reason)
         note_progress()
         self._counters = own
         if self._is_shadowed:

@@ -163,7 +163,8 @@ class FixedGroup(Group):
         own_node = node_name(schedule, world.rank)
         return (
             f"rank {world.process} plays node {own_node}, but has loaded the state of node {saved_node}; save and load "
-            f"the files by mixer.node instead of the rank, or set {NODE_ENV_VARIABLE}={saved_node} on this rank"
+            f"the files by mixer.node instead of the rank, or set {NODE_ENV_VARIABLE}={saved_node} on this rank. With "
+            "torch.distributed.checkpoint, the likely cause is a shared key; put the rank into the keys"
         )
 
     def _load_tensors(self, state: dict[str, Any]) -> None:

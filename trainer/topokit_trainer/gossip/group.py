@@ -500,6 +500,10 @@ class GossipGroup(FixedGroup):
 
     # Collective operations
 
+    def fail(self, message: str) -> None:
+        """Make all ranks raise `InputError` after the same step."""
+        self.coordinator.fail_on_all_ranks(message)
+
     @property
     def _active_count(self) -> int:
         """The number of ranks that are `active` at a time."""

@@ -78,4 +78,5 @@ def start_script_checks(
     replica.training.begin(checked_optimizers)
     # With an exact outer mean or a compressor, `SlowState` compares the loaded weights.
     is_compared = replica.settings.compressor or (replica.outer and replica.outer.averaging.exact)
-    return Checkpoints(replica, group.coordinator, checked_optimizers, compares_start=broadcast and not is_compared)
+    compares_start = broadcast and not is_compared
+    return Checkpoints(replica, group.coordinator, group.fail, checked_optimizers, compares_start=compares_start)

@@ -20,17 +20,17 @@ from torch.utils.data import DataLoader
 from topokit.errors import InputError
 from topokit.names import ScheduleLike, is_name
 from topokit_trainer.common.assignment import node_name, node_of_single_rank
-from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.gossip.asynchronous import AsynchronousGroup
 from topokit_trainer.gossip.fixed_group import FixedGroup
+from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.handover import optimizers_of
 from topokit_trainer.gossip.initial_sync import verify_and_assign_nodes
 from topokit_trainer.gossip.methods import create_group, start_script_checks
 from topokit_trainer.gossip.ranks import gossip_world, join_launcher, reroute_trees_around_firewalls
 from topokit_trainer.gossip.split import LEFT_OUT, RankShare
-from topokit_trainer.gossip.state_format import OTHER_RANK_WARNING, StateFormat
+from topokit_trainer.gossip.state_format import OTHER_RANK_ERROR, StateFormat
 from topokit_trainer.mixer.checks.long_waits import report_long_waits
 from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.core import Mixer, Round
@@ -315,7 +315,7 @@ class GossipMixer(Mixer[FixedGroup]):
         >>> len(x), mixer.shares
         (8, [1.0])
         """
-        self._warn_of_repeated_end(self._group.steps, steps)
+        self._refuse_repeated_end(self._group.steps, steps)
         share = self._require_batch_share()
         share.last_step = steps
         with closing(self._split_batches(loader, steps, accumulation, by_step=by_step)) as items:
@@ -465,7 +465,11 @@ class GossipMixer(Mixer[FixedGroup]):
         ----------
         total : int
             The calls of `mix` on all ranks, counted from the start of the run. Call `mix` once in each iteration.
-            A loop that is empty because its total has not grown gives a warning.
+
+        Raises
+        ------
+        InputError
+            If the loop would be empty because its total has not grown.
 
         Examples
         --------
@@ -484,9 +488,9 @@ class GossipMixer(Mixer[FixedGroup]):
             yield first
             yield from numbers
         elif not has_grown:  # otherwise, a resumed run may be passing the loops that it has finished
-            warn(
-                f"this loop over mixer.steps({total}) trains nothing, because the total counts from the start of the "
-                f"run; pass a growing total, such as mixer.steps({total} * (epoch + 1))"
+            raise InputError(
+                f"this loop over mixer.steps({total}) would train nothing, because the total counts from the start of "
+                f"the run; pass a growing total, such as mixer.steps({total} * (epoch + 1))"
             )
 
     def state_dict(self) -> dict[str, Any]:
@@ -504,9 +508,10 @@ class GossipMixer(Mixer[FixedGroup]):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this rank's result of `state_dict`. Load the model after creating the mixer, before or after this.
 
-        This warns if another rank saved the state, or if ``every``, ``message_dtype``, ``momentum_mixing``,
+        This warns if ``every``, ``message_dtype``, ``momentum_mixing``,
         ``correct_drift``, the trigger, the outer learning rate, the outer momentum or the overlap has changed.
-        The next step warns if the model or the optimizer was not saved with this state. The averaged model is accepted.
+        If another rank has saved the state, the next step raises `InputError` on all ranks. So does one of the next
+        steps if the model or the optimizer was not saved with this state. The averaged model is accepted.
 
         If a solver or a search now gives another result for the same graph and options, the mixer continues with the
         saved schedule. If the request has changed, `topokit_trainer.gossip.schedule_from_state` returns that schedule.
@@ -534,8 +539,12 @@ class GossipMixer(Mixer[FixedGroup]):
             if is_own_state and not fits_any_weights:
                 saved_with = state.get("saved with")
             self._checkpoints.load_state_dict(saved_with, state["steps"])
-        if not (is_own_state or ranks_are_equal):
-            warn(OTHER_RANK_WARNING.format(rank=self.rank, other=state["process"]))
+        if isinstance(self._group, GossipGroup | AsynchronousGroup):
+            # The next step raises it, because a script may still load this rank's own state, as after Accelerate's.
+            objection = ""
+            if state["steps"] and not (is_own_state or ranks_are_equal):
+                objection = OTHER_RANK_ERROR.format(rank=self.rank, other=state.get("process", state["rank"]))
+            self._group.coordinator.objection = objection
 
     # For trainer callbacks
 

@@ -25,9 +25,10 @@ BROADCAST_KEYS = ("source", "receivers", "behind", "drifted")
 MEASUREMENT_KEYS = ("linked", "since", "latency", "transfer", "codec", "failures")
 # A state without these fits all shards.
 SHARD_SPECIFIC_KEYS = ("outer", "compressed", "messages", "quasi-global", "offsets", "drift")
-OTHER_RANK_WARNING = (
-    "rank {rank} has loaded the mixer's state of rank {other}, so the run does not resume exactly. Each rank must save "
-    "and load its own model, optimizer and mixer; Accelerator.save_state writes only those of the main process"
+OTHER_RANK_ERROR = (
+    "rank {rank} has loaded the mixer's state of rank {other}, so its own steps would be lost. Each rank must save and "
+    "load its own model, optimizer and mixer; Accelerator.save_state writes only those of the main process. To go on "
+    "from one rank's checkpoint anyway, load only the model and the optimizer"
 )
 
 

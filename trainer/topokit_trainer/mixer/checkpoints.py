@@ -1,4 +1,4 @@
-"""Warn if a rank's model or optimizer is not the one that was saved with its mixer, or if only some ranks load weights.
+"""Stop if a rank's model or optimizer was not saved with its mixer, and warn if only some ranks load weights.
 
 A script may load its parts in any order, so they are judged in the next step, by a sample of each tensor. Ranks compare
 their results, because they may all have loaded the averaged model on purpose. No rank waits for another.
@@ -7,7 +7,7 @@ their results, because they may all have loaded the averaged model on purpose. N
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary, finalize
 
@@ -31,9 +31,9 @@ from topokit_trainer.mixer.replica import Replica
 
 ROUNDING = 2**-8  # an averaged model may have been saved in bfloat16
 NOT_SAVED = (
-    "the {part} of rank {rank} is not the one that was saved with its mixer, so the loss may jump. Each rank must save "
-    "and load its own model, optimizer and mixer, after the same step. torch.distributed.checkpoint keeps only one "
-    "rank's copy of each key, so put dist.get_rank() into the keys of all three"
+    "the {part} of rank {rank} is not the one that was saved with its mixer. Each rank must save and load its own "
+    "model, optimizer and mixer, after the same step. torch.distributed.checkpoint keeps only one rank's copy of each "
+    "key, so put dist.get_rank() into the keys of all three. To go on from other weights, do not load the mixer"
 )
 NOT_LOADED = (
     "weights were loaded after the mixer was created, but not on {ranks}; the loaded weights will be averaged with the "
@@ -57,15 +57,26 @@ class Checkpoints:
 
     Parameters
     ----------
+    fail : callable
+        Stops all ranks with a message.
     declared : sequence of Optimizer
         The optimizers that the rounds use. Others are found when they step.
     compares_start : bool
         Whether all ranks begin with the same weights, and nothing else notices if only some load others.
     """
 
-    def __init__(self, replica: Replica, notes: Notes, declared: Sequence[Optimizer], *, compares_start: bool) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        notes: Notes,
+        fail: Callable[[str], None],
+        declared: Sequence[Optimizer],
+        *,
+        compares_start: bool,
+    ) -> None:
         self._replica = replica
         self._notes = notes
+        self._fail = fail
         self._declared = declared
         self._shard = [*replica.tensors.shard(), dist.get_world_size()]  # a script may save after its group has ended
         self._loads = 0
@@ -166,7 +177,7 @@ class Checkpoints:
         for optimizer, found in list(self._found.items()):
             self._found[optimizer] = "settled"
             if found == "other":
-                warn(NOT_SAVED.format(part="optimizer", rank=rank))
+                self._fail(NOT_SAVED.format(part="optimizer", rank=rank))
             elif found == "empty":  # some loops reset their optimizer on purpose
                 logger.info(f"rank {rank} resumes with an empty optimizer; its mixer was saved with one that had state")
 
@@ -174,7 +185,7 @@ class Checkpoints:
         if self._loads:
             saved, *seen = zip(*([x and Weights(*x) for x in note] for note in notes), strict=True)
             if not any(_is_average(saved, each) for each in seen):
-                warn(NOT_SAVED.format(part="model", rank=rank))
+                self._fail(NOT_SAVED.format(part="model", rank=rank))
         elif "old" in notes and "new" in notes:
             warn(NOT_LOADED.format(ranks=format_ranks([k for k, note in enumerate(notes) if note == "old"])))
 

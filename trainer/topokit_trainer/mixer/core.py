@@ -14,7 +14,6 @@ from torch import nn
 
 from topokit.errors import InputError
 from topokit.network import strategies
-from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.buffers import restoring_buffers
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, with_separate_tensors, write_state_dict
 from topokit_trainer.mixer.checks.clamped_weights import ClampedWeights
@@ -60,7 +59,7 @@ class Mixer(Generic[G]):
         self._replica = replica
         self._group = group
         every_step = replica.settings.steps_per_round == 1
-        self._undone = UndoneRounds(replica.mixed_parameters(), replica.training, every_step=every_step)
+        self._undone = UndoneRounds(replica.mixed_parameters(), replica.training, group.fail, every_step=every_step)
         is_mean = not (replica.settings.needs_state or replica.settings.correct_drift)
         may_leave_range = [] if is_mean else replica.mixed_parameters()
         self._clamped = ClampedWeights(may_leave_range, replica.training, replica.tensors)
@@ -123,12 +122,12 @@ class Mixer(Generic[G]):
                     return
                 yield item
 
-    def _warn_of_repeated_end(self, step: int, steps: int) -> None:
-        """Warn of a loop over epochs that asks for the same `steps` again, although the run is at `step`."""
-        if 0 < steps == self._loaded_until <= step:
-            warn(
-                f"the run has already reached step {steps}, so this loop has no batches. steps= counts from the start "
-                "of the run; call loader() once, with the steps of all epochs"
+    def _refuse_repeated_end(self, step: int, steps: int) -> None:
+        """Refuse a loop over epochs that asks for the same `steps` again, although the run is at `step`."""
+        if 0 < steps <= min(self._loaded_until, step):
+            raise InputError(
+                f"the run has already reached step {steps}, so this loop would train nothing. steps= counts from the "
+                "start of the run; call loader() once, with the steps of all epochs"
             )
         self._loaded_until = steps
 

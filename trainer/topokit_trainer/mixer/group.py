@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager
 from typing import Any
 
+from topokit.errors import InputError
 from topokit_trainer.mixer.split.share import BatchShare
 
 
@@ -47,6 +48,10 @@ class Group(ABC):
 
     def end_step(self) -> None:  # noqa: B027
         """Do what follows every step, after any round."""
+
+    def fail(self, message: str) -> None:
+        """Stop training with an `InputError`. Ranks that wait for each other raise it together, in a later call."""
+        raise InputError(message)
 
     def share_last_steps(self) -> None:  # noqa: B027
         """Make sure that the peers' `mean` includes this replica's steps since the last round."""

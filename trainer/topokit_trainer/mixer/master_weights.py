@@ -1,7 +1,7 @@
 """Support optimizers that update their own copies of the parameters, and then overwrite the model with them.
 
 Such an optimizer undoes every gossip round, unless its master copies are mixed too. `masters_of` finds the copies for
-`ParameterRows`, and `UndoneRounds` warns if the user has not passed them to the mixer.
+`ParameterRows`, and `UndoneRounds` stops the run if the user has not passed them to the mixer.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Warn of an optimizer that overwrites the weights, and so erases the rounds of gossip."""
+"""Stop a run whose optimizer overwrites the weights, and so erases the rounds of gossip."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -35,12 +35,15 @@ UNDONE = (
 
 
 class UndoneRounds:
-    """Warns once if an optimizer step restores the parameters to their values from before a gossip round.
+    """Notices if an optimizer step restores the parameters to their values from before a gossip round.
 
     It samples a few values in rounds 1, 2, 4, 8 and so on, so its cost is negligible in a long run.
 
     Parameters
     ----------
+    fail : callable
+        Stops the run with a message. If nothing in the script can overwrite the weights, the check only warns, because
+        steps on very different data can reverse a round too.
     every_step : bool
         Whether a round follows every step. On very heterogeneous data, a normal step can then reverse a round's whole
         change. Half-precision parameters, the usual reason for master copies, are checked all the same. Other models
@@ -48,12 +51,16 @@ class UndoneRounds:
         Under a nearly constant gradient, an overwritten round therefore goes unnoticed, except for `OWN_WEIGHTS`.
     """
 
-    def __init__(self, parameters: Sequence[nn.Parameter], training: Training, *, every_step: bool) -> None:
+    def __init__(
+        self, parameters: Sequence[nn.Parameter], training: Training, fail: Callable[[str], None], *, every_step: bool
+    ) -> None:
         parameters = parameters if checks_are_on() else []
         halves = [p for p in parameters if p.element_size() <= 2]
         self._parameters = halves if every_step and halves else list(parameters)
         self._needs_evidence = every_step and not halves
         self._training = training
+        self._fail = fail
+        self._can_overwrite = False
         self._every_step = every_step
         self._rounds = 0
         self._at_start: Tensor | None = None
@@ -70,12 +77,15 @@ class UndoneRounds:
 
     def after_start(self) -> None:
         """Call this when an overlapped round has begun."""
-        if self._needs_evidence and self._at_start is None and self._watches_next_round():
+        if self._at_start is None and self._watches_next_round():
             self._at_start = sample_parameter_values(self._parameters)
 
     def before_round(self) -> None:
         """Call this before a round changes the parameters."""
-        watched = self._watches_next_round() and (not self._needs_evidence or self._may_overwrite())
+        watched = self._watches_next_round()
+        if watched:
+            self._can_overwrite = self._may_overwrite()
+            watched = self._can_overwrite or not self._needs_evidence
         self._before = sample_parameter_values(self._parameters) if watched else None
         self._at_start = None
 
@@ -104,7 +114,7 @@ class UndoneRounds:
             values, change = self._suspect
             self._suspect = None
             if change > LARGER * torch.dist(sample_parameter_values(self._parameters), values):
-                self._warn()
+                self._report()
         if self._before is None or self._after is None:
             return
         values = sample_parameter_values(self._parameters)
@@ -113,13 +123,13 @@ class UndoneRounds:
         change = float(torch.dist(self._after, self._before))
         left = float(torch.dist(values, self._before))
         if change and (name := self._optimizer_with_own_weights()):
-            self._warn(
+            self._report(
                 f"{name} computes the weights from its own state, as in dual averaging, so its steps undo the rounds "
                 "of gossip. Use an optimizer that adds to the weights, such as AdamW, or DDP with register_hook()"
             )
         elif self._every_step:
             if change and self._has_overwritten(self._before, self._after, values, left / change):
-                self._warn()
+                self._report()
         elif left < LEFT * change:
             # Decide after the next step, which follows no round and so shows the size of an ordinary step.
             self._suspect = values, change
@@ -146,10 +156,14 @@ class UndoneRounds:
         has_signs = int(self._gradient.count_nonzero()) >= FEWEST_SIGNS
         return is_suspect and has_signs and _downhill(new - before, self._gradient) > DOWNHILL
 
-    def _warn(self, message: str = UNDONE) -> None:
+    def _report(self, message: str = UNDONE) -> None:
         self._parameters = []
         self._before = None
-        warn(message)
+        trains_copies = bool(self._training.unmixed) and not self._training.optimizers()
+        if self._can_overwrite or trains_copies:
+            self._fail(message)
+        else:
+            warn(message)
 
 
 def _downhill(step: Tensor, gradient: Tensor) -> float:
