@@ -211,10 +211,10 @@ def test_a_job_that_a_task_submits_has_its_own_ranks(run, tmp_path, first, secon
 @needs_mpich
 def test_a_launcher_that_cannot_be_joined_names_variables_that_work(run, tmp_path):
     launch = "mpirun.mpich -pmi-port -n 2"
-    assert run(f"{launch} python mix.py 0").count("train separate models") == 1
+    assert "would train separate models" in run(f"{launch} bash -c 'python mix.py 0 2>&1 || true'")
     variables = "RANK=$PMI_ID WORLD_SIZE=2 LOCAL_RANK=$PMI_ID MASTER_ADDR=login MASTER_PORT=29512"
     run(f"{launch} bash -c '{variables} python mix.py 10'")
-    assert results(tmp_path) == [["login", 1, 0.0]] * 2 + [["login", 2, 11.0]] * 2
+    assert results(tmp_path) == [["login", 1, 0.0]] + [["login", 2, 11.0]] * 2  # task 0 cannot know of the others
 
 
 def test_lightning_joins_the_tasks_itself(run, tmp_path):

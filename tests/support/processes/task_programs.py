@@ -53,8 +53,8 @@ def train_with_variables(rank, variables):
     return train("ring", nodes=4, steps=2, problem="quadratic").final["bytes_on_the_wire"]
 
 
-def warnings_of_two_mixers(rank):
-    return caught(lambda: (init_process_group(), mixed_weight(0.0), mixed_weight(0.0)))[1]
+def errors_of_group_and_mixer(rank):
+    return error_of(init_process_group), error_of(mixed_weight, 0.0)
 
 
 def mix_in_two_launches(rank, job, difference):
@@ -150,5 +150,4 @@ def fit_on_one_device(rank, folder):
     os.environ["SLURM_NTASKS_PER_NODE"] = "2"  # Lightning insists on --ntasks-per-node
     callback = GossipCallback("ring")
     trainer = Trainer(accelerator="cpu", devices=1, max_steps=2, callbacks=callback, barebones=True)
-    _, warnings = caught(trainer.fit, Regression(), torch.utils.data.DataLoader(torch.randn(8, 2)))
-    return callback.mixer.size, [text for text in warnings if "separate models" in text]
+    return error_of(trainer.fit, Regression(), torch.utils.data.DataLoader(torch.randn(8, 2)))

@@ -7,7 +7,6 @@ import sys
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import cache
 from threading import Event, Thread
 from typing import Any
 
@@ -28,7 +27,7 @@ from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.common.ranks import exported
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_default_group, make_group
 from topokit_trainer.common.ranks.error_file import install_error_hook
-from topokit_trainer.common.ranks.launchers import warning_on_separate_tasks
+from topokit_trainer.common.ranks.launchers import refuse_separate_tasks
 from topokit_trainer.common.ranks.rendezvous import join_tasks
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.world import World
@@ -107,16 +106,11 @@ def _warn_of_other_backend(asked: str) -> None:
         warn(f"the backend {asked!r} is not used, because a process group with {' and '.join(backends)} exists already")
 
 
-@cache  # a script may create several mixers
-def _warn_once(text: str) -> None:
-    warn(text)
-
-
 def join_launcher(place: torch.device, timeout: float | None = None) -> None:
     """Under srun or mpirun, make the tasks the ranks of one run. `place` is the model's device."""
     join_tasks(timeout or DEFAULT_TIMEOUTS[mixing_device(place).type], lambda line: logger.info(f"topokit: {line}"))
-    if not dist.is_initialized() and count_ranks() == 1 and (text := warning_on_separate_tasks()):
-        _warn_once(text)
+    if not dist.is_initialized() and count_ranks() == 1:
+        refuse_separate_tasks()
 
 
 def _create_process_group(device: torch.device, backend: str = "auto", timeout: float | None = None) -> None:

@@ -15,10 +15,11 @@ from topokit_trainer.common.ranks.launchers import (
     given_ranks,
     launch_name,
     possible_hosts,
+    refuse_separate_tasks,
     set_torchrun_variables,
-    warning_on_separate_tasks,
 )
 
+from support.processes.ranks import error_of
 from support.processes.tasks import LAUNCHERS, TORCHRUN, batch_shell, mpich, open_mpi, srun, use_variables
 
 TWO_NODES = {"SLURM_JOB_NODELIST": "n[1-3]", "SLURM_STEP_NODELIST": "n[2-3]", "SLURM_STEP_NUM_NODES": "2"}
@@ -110,7 +111,7 @@ def test_only_a_command_that_is_typed_after_srun_pty_is_alone(has_terminal, is_s
 
 
 @pytest.mark.parametrize(
-    ("command", "has_terminal", "warns"),
+    ("command", "has_terminal", "stops"),
     [
         (["/bin/bash"], True, False),
         (["-zsh", "-i"], False, False),  # a notebook's kernel, or a command under setsid
@@ -119,21 +120,21 @@ def test_only_a_command_that_is_typed_after_srun_pty_is_alone(has_terminal, is_s
         (["uv", "run", "train.py"], False, True),
     ],
 )
-def test_under_srun_pty_a_process_that_was_not_typed_says_that_it_is_alone(monkeypatch, command, has_terminal, warns):
+def test_under_srun_pty_a_process_that_was_not_typed_stops(monkeypatch, command, has_terminal, stops):
     monkeypatch.delattr("sys.ps1", raising=False)
     monkeypatch.setattr(ancestors, "has_terminal", lambda _: True)
     monkeypatch.setattr(ancestors, "command_of", lambda _: command)
     variables = srun(0, 4) | {"SLURM_PTY_PORT": "35063", "SLURM_TASK_PID": str(os.getppid())}
     with mock.patch("os.open", side_effect=None if has_terminal else OSError), mock.patch("os.close"):
         assert task_with(variables) is None
-        assert ("trains alone" in warning_on_separate_tasks()) == warns
+        assert ("would train alone" in error_of(refuse_separate_tasks)) == stops
 
 
 @pytest.mark.parametrize("launcher", LAUNCHERS)
 def test_a_child_of_multiprocessing_is_no_task(monkeypatch, launcher):
     monkeypatch.setattr("multiprocessing.parent_process", object)
     assert task_with(launcher(0, 2)) is None
-    assert "a child of one of the 2 tasks" in warning_on_separate_tasks()
+    assert "a child of one of the 2 tasks" in error_of(refuse_separate_tasks)
 
 
 @pytest.mark.parametrize("launcher", LAUNCHERS)
@@ -146,18 +147,18 @@ def test_a_world_size_without_a_rank_may_be_the_number_of_tasks(launcher):
     ("rank_variable", "size_variable"),
     [("PMI_RANK", "PMI_SIZE"), ("FLUX_TASK_RANK", "FLUX_JOB_SIZE"), ("PMI_ID", "UNKNOWN"), ("PALS_RANKID", "UNKNOWN")],
 )
-def test_one_task_of_another_launcher_names_the_variables_to_set(rank_variable, size_variable):
-    def warnings_of(size, **more):
+def test_the_tasks_of_another_launcher_stop_and_name_the_variables_to_set(rank_variable, size_variable):
+    def errors_of(size, **more):
         texts = []
         for rank in range(size):
             assert task_with({rank_variable: str(rank), size_variable: str(size), **more}) is None
-            texts.append(warning_on_separate_tasks())
-        return list(filter(None, texts))
+            texts.append(error_of(refuse_separate_tasks))
+        return texts
 
-    (text,) = warnings_of(3)
-    assert f"RANK=${rank_variable}, WORLD_SIZE" in text
-    assert warnings_of(1) == []
-    assert warnings_of(3, WORLD_SIZE="1") == []
+    named = [f"RANK=${rank_variable}, WORLD_SIZE" in text for text in errors_of(3)]
+    assert named == [size_variable != "UNKNOWN", True, True]
+    assert errors_of(1) == [""]
+    assert errors_of(3, WORLD_SIZE="1") == [""] * 3
 
 
 def inherited_from(variables):
@@ -174,7 +175,7 @@ def test_a_task_that_has_joined_is_a_rank_and_its_children_are_alone(launcher):
     assert (current_task(), given_ranks(), given_port()) == (None, 2, 40001)
     assert task_with(inherited_from(launcher(0, 2))) is None
     assert given_ranks() == 1
-    assert "trains alone" in warning_on_separate_tasks()
+    assert "would train alone" in error_of(refuse_separate_tasks)
 
 
 @pytest.mark.parametrize("port", [{}, {"MASTER_PORT": "29500"}])
@@ -185,7 +186,7 @@ def test_an_exported_world_size_does_not_make_children_and_single_jobs_ranks(mon
     assert (task_with(inherited_from(first) | srun(1, 2, "3")).rank, given_ranks()) == (1, 2)
     monkeypatch.setattr("multiprocessing.parent_process", object)
     assert (task_with(first), given_ranks()) == (None, 1)
-    assert "trains alone" in warning_on_separate_tasks()
+    assert "would train alone" in error_of(refuse_separate_tasks)
 
 
 @pytest.mark.parametrize("size", [2, 3])
@@ -210,7 +211,7 @@ def test_the_next_job_may_have_more_tasks_than_the_first_has_exported():
 
 def test_a_child_that_sets_a_world_size_of_one_does_not_join_with_its_parents_rank():
     assert task_with(inherited_from(srun(1, 2)) | {"WORLD_SIZE": "1"}) is None
-    assert (has_own_rank(), given_ranks(), warning_on_separate_tasks()) == (False, 1, "")
+    assert (has_own_rank(), given_ranks(), error_of(refuse_separate_tasks)) == (False, 1, "")
 
 
 def test_the_next_job_keeps_the_port_that_the_user_had_set():
@@ -245,4 +246,4 @@ def test_a_slurm_job_does_not_take_the_rank_of_the_mpirun_that_has_submitted_it(
     monkeypatch.setattr(ancestors, "first_environment", lambda _: launcher(0, 2))
     assert task_with(launcher(0, 2) | srun(2, 3))[:3] == ("srun", 2, 3)
     assert task_with(launcher(0, 2) | batch_shell(3)) is None
-    assert warning_on_separate_tasks() == ""
+    assert error_of(refuse_separate_tasks) == ""

@@ -49,10 +49,9 @@ def test_an_exported_world_size_joins_the_tasks_of_a_mixer_and_of_a_run():
 
 
 @pytest.mark.integration
-def test_under_another_launcher_one_task_warns_once():
-    first, second = run_tasks(cray, 2, programs.warnings_of_two_mixers)
-    assert (len(first), second) == (1, [])
-    assert "train separate models" in first[0]
+def test_under_another_launcher_every_task_stops():
+    for errors in run_tasks(cray, 2, programs.errors_of_group_and_mixer):
+        assert ["would train separate models" in error for error in errors] == [True, True]
 
 
 def test_init_process_group_sets_the_variables_of_torchrun_with_the_given_port():
@@ -175,7 +174,7 @@ def test_hugging_face_without_a_gpu_is_told_to_use_the_cpu(tmp_path):
 
 
 @pytest.mark.integration
-def test_lightning_on_one_device_trains_a_model_in_each_task_and_warns(tmp_path):
+def test_lightning_on_one_device_stops_in_each_task(tmp_path):
     pytest.importorskip("lightning")
     results = run_tasks(srun, 2, programs.fit_on_one_device, tmp_path, loaded=["topokit_trainer.callbacks.lightning"])
-    assert [(size, len(warnings)) for size, warnings in results] == [(1, 1), (1, 0)]
+    assert ["would train separate models" in error for error in results] == [True, True]

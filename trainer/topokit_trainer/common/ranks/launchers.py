@@ -87,45 +87,42 @@ def _launched_task() -> Task | None:
     return task if task.size > 1 else None
 
 
-def warning_on_separate_tasks() -> str:
-    """Say why tasks that the user may have meant as one group are separate, for a process without `current_task`.
-
-    Only one task of a launch gets this text. For all other processes, it is empty.
-    """
+def refuse_separate_tasks() -> None:
+    """Raise `InputError` if a process without `current_task` would train apart from the other tasks of its launch."""
     task = _launched_task()
     if task is None:
-        return "" if "WORLD_SIZE" in os.environ else _warning_on_other_launcher()
-    if task.rank != 0 or (task.launcher == "srun" and _is_in_interactive_step() and _is_typed()):
-        return ""
+        if "WORLD_SIZE" not in os.environ:
+            _refuse_other_launcher()
+        return
+    if task.launcher == "srun" and _is_in_interactive_step() and _is_typed():
+        return
     if _is_child_of_task():
-        return (
-            f"this process trains alone, because it is a child of one of the {task.size} tasks of {task.launcher}. To "
-            f"train one model, let {task.launcher} start every rank, or create a process group in the children. "
-            f"{APART_ADVICE}"
+        raise InputError(
+            f"this process would train alone, because it is a child of one of the {task.size} tasks of "
+            f"{task.launcher}. To train one model, let {task.launcher} start every rank, or create a process group in "
+            "the children. If each child should run by itself, set WORLD_SIZE=1 for it"
         )
-    return (
-        "this process trains alone, and not with the other tasks of srun, because another program has started it "
+    raise InputError(
+        "this process would train alone, and not with the other tasks of srun, because another program has started it "
         f"under --pty. To train one model, omit --pty, or start Python with exec. {APART_ADVICE}"
     )
 
 
-def _warning_on_other_launcher() -> str:
+def _refuse_other_launcher() -> None:
     for rank_variable, size_variable in OTHER_LAUNCHERS:
         names = (rank_variable, size_variable) if size_variable else (rank_variable,)
         if not _are_from_launcher(names):
             continue
-        rank = os.environ[rank_variable]
-        # If the launcher does not tell the size, the existence of task 1 shows that there are several.
-        is_reporter = (rank == "0" and os.environ[size_variable] != "1") if size_variable else rank == "1"
-        if not is_reporter:
-            return ""
+        # If the launcher does not tell the size, task 0 cannot know that there are others.
+        may_be_alone = os.environ[size_variable] == "1" if size_variable else os.environ[rank_variable] == "0"
+        if may_be_alone:
+            return
         size = f"=${size_variable}" if size_variable else ""
-        return (
-            "the tasks of this launcher train separate models, because topokit cannot join them. To train one, set "
-            f"RANK=${rank_variable}, WORLD_SIZE{size}, LOCAL_RANK, MASTER_ADDR and MASTER_PORT in each task. "
+        raise InputError(
+            "the tasks of this launcher would train separate models, because topokit cannot join them. To train one, "
+            f"set RANK=${rank_variable}, WORLD_SIZE{size}, LOCAL_RANK, MASTER_ADDR and MASTER_PORT in each task. "
             f"{APART_ADVICE}"
         )
-    return ""
 
 
 def set_torchrun_variables(task: Task, host: str, port: int) -> None:

@@ -17,7 +17,7 @@ from topokit.names import as_schedule, is_name
 from topokit.network.losses import MEASURED_FAILURES_NOTE
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks import exported
-from topokit_trainer.common.ranks.launchers import JOIN_TIMEOUT_SECONDS, current_task, warning_on_separate_tasks
+from topokit_trainer.common.ranks.launchers import JOIN_TIMEOUT_SECONDS, current_task, refuse_separate_tasks
 from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig, add_arguments, config_from_arguments
 from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, is_settings_file, override_settings, read_run_settings
 from topokit_trainer.runner.launch.forked import exit_when_parent_exits
@@ -138,8 +138,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             report = None if parsed.quiet else _print_to_stderr
             if current_task() is not None:
                 _join_tasks_of_same_run(schedule, parsed, config, report)
-            elif report and (warning := warning_on_separate_tasks()):
-                report(f"note: {warning}")
+            else:
+                refuse_separate_tasks()
             source = _schedule_from_options(schedule, parsed, config)
             if report and isinstance(source, Schedule):
                 _print_schedule_notes(schedule, source)
