@@ -231,8 +231,8 @@ def test_the_invitation_decides_whether_a_callback_joins(monkeypatch):
     with pytest.raises(InputError, match="has no invitation"):
         fixed_rank_options({"min_sites": 3})
     monkeypatch.setenv("TORCHFT_LIGHTHOUSE", "127.0.0.1:9")
-    with pytest.warns(RuntimeWarning, match="ignores TORCHFT_LIGHTHOUSE"):
-        fixed_rank_options(options)
+    assert joins_run(options)
+    monkeypatch.delenv("TORCHFT_LIGHTHOUSE")
     monkeypatch.setenv("TOPOKIT_INVITE", "invitation.txt")
     assert joins_run(options)
 

@@ -170,7 +170,8 @@ def test_a_sample_estimates_the_consensus_distance(done):
     expected = np.sqrt(np.var(weights, axis=0).sum())
     assert [*exact, *everything] == pytest.approx([expected] * 8, rel=1e-12)
     assert estimates[1:] == pytest.approx([expected] * 3, rel=0.06)  # four standard deviations
-    assert sent == pytest.approx([1.5 * 8 * 2000] * 4, rel=0.01)
+    leaving_join = 3 * 264  # the ranks tell each other whether they have missed steps
+    assert sent == pytest.approx([1.5 * 8 * 2000 + leaving_join] * 4, rel=0.01)
 
 
 @pytest.mark.parametrize("sample", [0, -1, 0.5, float("nan"), "all"])

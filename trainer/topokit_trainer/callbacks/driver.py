@@ -12,6 +12,7 @@ from topokit.network.strategies import LOCAL
 from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel
 from topokit_trainer.callbacks.shared_loader import SharedLoader
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.buffers import BufferSnapshot
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.core import Round
@@ -22,17 +23,22 @@ Front = TypeVar("Front", GossipMixer, ElasticMixer)
 class Driver(ABC, Generic[Front]):
     """Holds a mixer during one training run, and knows nothing of the trainer's library.
 
-    All ranks call each method together, except for `traffic` and `show_own`.
+    All ranks call each method together, except for `traffic`, `show_own` and those around an evaluation.
 
     Attributes
     ----------
     last_step : int
         The step at which the trainer ends the run, or 0 if that is unknown.
+    shows_average : bool
+        Whether `show_average` has put this rank's own weights aside.
     """
 
     def __init__(self, mixer: Front, options: Mapping[str, Any], last_step: int) -> None:
         self.mixer: Front = mixer
         self.last_step = last_step
+        self.shows_average = False
+        self._before_evaluation = BufferSnapshot()
+        self._after_evaluation = BufferSnapshot()
         self._loader: SharedLoader | None = None
         self._exact_average = bool(options.get("exact_average"))
         self._unlogged_wait = 0.0
@@ -85,6 +91,20 @@ class Driver(ABC, Generic[Front]):
 
     def show_own(self) -> None:
         """Undo `show_average`, before training continues."""
+
+    def begin_evaluation(self) -> None:
+        """Call this before the first batch of an evaluation."""
+        self._before_evaluation = BufferSnapshot(self.mixer.model)
+
+    def end_evaluation(self) -> None:
+        """Call this after the last batch of an evaluation."""
+        self._after_evaluation = BufferSnapshot(self.mixer.model)
+
+    def undo_evaluation(self) -> None:
+        """Undo what those batches did to buffers. Hooks may first read these, and a module that they edit is kept."""
+        self._before_evaluation.restore(skipped=self._after_evaluation.changed_modules())
+        self._before_evaluation = BufferSnapshot()
+        self._after_evaluation = BufferSnapshot()
 
     @abstractmethod
     def checkpoint(self) -> dict[str, Any]:

@@ -29,6 +29,8 @@ from topokit_trainer.common.ranks.loopback import groups_on_loopback
 from topokit_trainer.common.ranks.raw_bytes import fingerprint, ordered_fingerprints
 from topokit_trainer.common.ranks.waits import waiting
 from topokit_trainer.compat import formats
+from topokit_trainer.gossip.common_stop import CommonStop
+from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.gossip.split import name_of
 from topokit_trainer.mixer.checks.long_waits import reporting_long_waits
@@ -51,11 +53,6 @@ class FixedRanks(Driver[GossipMixer]):
     ----------
     stateful : callable
         Returns the trainer's optimizers, schedulers and gradient scalers, by name. Their states differ between ranks.
-
-    Attributes
-    ----------
-    shows_average : bool
-        Whether the model currently holds the averaged weights.
     """
 
     def __init__(
@@ -80,9 +77,11 @@ class FixedRanks(Driver[GossipMixer]):
         if mixer.is_asynchronous:
             raise InputError(ONLY_IN_A_LOOP)
         super().__init__(mixer, options, last_step)
-        self.shows_average = False
         self._own_values: dict[str, Tensor] = {}  # a CPU copy of this rank's weights, while the model holds the average
         self._average_fingerprints: dict[str, str] = {}
+        # For each of those tensors, the fingerprints of the average, and of what evaluations have made of it
+        self._unedited: dict[str, set[str]] = {}
+        self._evaluated_names: set[str] = set()
         self._initial_buffers = {} if _is_alone() else _ordered_fingerprints(self._saved_buffers())
         self._trained_names: set[str] = set()
         self._changed_names: set[str] = set()  # of frozen parameters, such as a moving average
@@ -94,10 +93,7 @@ class FixedRanks(Driver[GossipMixer]):
     def end_step(self) -> None:
         """Count an optimizer step, and run a round if one is due."""
         self._note_trained()
-        if self._mix().replaced:
-            for each in self._stateful().values():
-                if isinstance(each, Optimizer):
-                    each.state.clear()  # the NaN or Inf has probably reached the optimizer's momentum too
+        self._mix()
 
     def measure(self) -> dict[str, float]:
         """Return this rank's share of a split batch, its skipped messages and the consensus error, if any."""
@@ -108,6 +104,12 @@ class FixedRanks(Driver[GossipMixer]):
         if not (self.shows_average or self.averages_gradients):
             metrics["consensus_distance"] = self.mixer.consensus_distance(sample=SAMPLE)
         return metrics
+
+    def common_stop(self, name: str) -> CommonStop:
+        """Return a stop that any of several ranks can request. All ranks must call this before the first step."""
+        group = self.mixer._group
+        assert isinstance(group, GossipGroup)
+        return group.coordinator.common_stop(name)
 
     # The averaged model
 
@@ -124,18 +126,41 @@ class FixedRanks(Driver[GossipMixer]):
             self._own_values = _copies(self._changing_tensors())
             self._write(average)
             self._average_fingerprints = _fingerprints(self._parameters(self._trained_names))
+            self._unedited = {name: {shown} for name, shown in _ordered_fingerprints(self._replaced_tensors()).items()}
         self._set_shows_average(True)
 
     def show_own(self) -> None:
-        """Restore this rank's own weights after `show_average`. Do nothing if the model does not hold the average."""
-        self._write(self._own_values)
+        """Restore this rank's own weights after `show_average`, except for tensors that were edited meanwhile."""
+        if not self.shows_average:
+            return
+        self._write({name: self._own_values[name] for name in self._unedited_names()})
         self._own_values = {}
         self._set_shows_average(False)
 
+    def begin_evaluation(self) -> None:
+        """Call this before the first batch of an evaluation. What its forward passes write is no edit."""
+        super().begin_evaluation()
+        self._evaluated_names = self._unedited_names()
+
+    def end_evaluation(self) -> None:
+        """Call this after the last batch of an evaluation."""
+        super().end_evaluation()
+        for name, written in _ordered_fingerprints(self._replaced_tensors()).items():
+            if name in self._evaluated_names:
+                self._unedited[name].add(written)
+
+    def _replaced_tensors(self) -> dict[str, Tensor]:
+        """Return the model's tensors whose own values `show_average` has put aside."""
+        named = (*self.model.named_parameters(), *self.model.named_buffers())
+        return {name: tensor for name, tensor in named if name in self._own_values}
+
+    def _unedited_names(self) -> set[str]:
+        present = _ordered_fingerprints(self._replaced_tensors())
+        return {name for name, value in present.items() if value in self._unedited[name]}
+
     def _set_shows_average(self, shows: bool) -> None:
         self.shows_average = shows
-        # `show_own` discards weights loaded while the model holds the average, so they must not reset the slow weights.
-        self.mixer.ignore_loads(shows)
+        self.mixer._replica.training.suspended = shows
 
     def finish(self) -> None:
         """Leave the averaged weights in the model at the end of training. All ranks must call this.
@@ -160,7 +185,7 @@ class FixedRanks(Driver[GossipMixer]):
 
     def _saved_buffers(self) -> dict[str, Tensor]:
         saved = self.model.state_dict().keys()
-        return {name: value for name, value in self.model.named_buffers() if name in saved}
+        return {name: value for name, value in self.model.named_buffers() if name in saved and _is_dense(value)}
 
     def _changing_tensors(self) -> dict[str, Tensor]:
         """Return what the averaged model replaces. Non-persistent buffers are left to the model, as with DDP."""
@@ -183,7 +208,11 @@ class FixedRanks(Driver[GossipMixer]):
         All ranks must call this, after `show_average` for the same step. Constant parameters and buffers are
         omitted.
         """
-        own = self._own_values if self.shows_average else _copies(self._changing_tensors())
+        unedited = self._unedited_names()
+        own = {name: self._own_values[name] for name in unedited}
+        own |= _copies({name: x for name, x in self._changing_tensors().items() if name not in unedited})
+        if self.shows_average:  # the trainer has saved the model with any edits
+            self._average_fingerprints = _fingerprints(self._parameters(self._trained_names))
         weights = {name: own[name] for name in self._parameters(self._trained_names | self._changed_names)}
         buffers = {name: own[name] for name in self._saved_buffers() if name in own}
         for name, current in _ordered_fingerprints(buffers).items():
@@ -345,6 +374,10 @@ def from_all_ranks(value: Any) -> list[Any]:
 
 def _is_alone() -> bool:
     return not dist.is_initialized() or dist.get_world_size() == 1
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    return tensor.layout == torch.strided
 
 
 def _copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

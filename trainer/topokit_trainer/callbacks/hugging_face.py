@@ -36,6 +36,7 @@ from topokit_trainer.common.ranks.waits import waiting
 from topokit_trainer.common.saved_state import TYPES_ADVICE, why_not_loadable
 from topokit_trainer.common.torch_private import set_ddp_group
 from topokit_trainer.elastic.mixer import ElasticMixer
+from topokit_trainer.gossip.common_stop import CommonStop
 from topokit_trainer.gossip.mixer import GossipMixer
 
 # Older Trainers resume several CPU ranks with map_location="cpu:0", which torch.load refuses. It tries this rule last.
@@ -53,7 +54,7 @@ class GossipCallback(TrainerCallback):
     (``average_tokens_across_devices`` is off), because counting all tokens would make the ranks wait for each other.
     With ``split_batch=True``, each rank counts the tokens of the whole batch by itself.
 
-    If ``TOPOKIT_INVITE``, ``invite`` or ``lighthouse`` is set, the script is one site of an elastic run instead. The
+    With an invitation or a lighthouse, as for `ElasticMixer`, the script is one site of an elastic run instead. The
     site's ranks then use DistributedDataParallel as usual, and the run sets the site's step and share of the data.
 
     Parameters
@@ -87,7 +88,8 @@ class GossipCallback(TrainerCallback):
     - ``gossip_share``: with ``split_batch=True``, this site's or rank's fraction of the batch.
 
     On fixed ranks, each rank's state is in ``gossip_state_RANK.pt``, which ``save_only_model=True`` leaves out. To
-    resume without a shared disk, keep each machine's ``--node-rank``.
+    resume without a shared disk, keep each machine's ``--node-rank``. With ``enable_jit_checkpoint=True``, SIGTERM on
+    any rank makes all ranks catch up with the fastest one, save such a checkpoint, and stop.
 
     The Trainer does not load the weights that transformers renames when it saves a model, as for ViT, DINOv2 and
     Mixtral. The callback loads them with ``from_pretrained``, also for ``load_best_model_at_end``, which briefly needs
@@ -148,6 +150,21 @@ class GossipCallback(TrainerCallback):
             self._run.complete_log(logs)
         log(logs, *arguments, **keywords)
 
+    def _evaluate(self, evaluation_loop: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Evaluate or predict with the model that the Trainer would evaluate, even if another callback asks for it."""
+        driver = self._run.driver
+        if isinstance(self._run, _OnFixedRanks):
+            self._run.mix_if_stepped()  # that callback may come before `on_step_end`
+        was_shown = driver.shows_average
+        driver.show_average()
+        driver.begin_evaluation()
+        result = evaluation_loop(*arguments, **keywords)
+        driver.end_evaluation()
+        driver.undo_evaluation()
+        if not was_shown:
+            driver.show_own()
+        return result
+
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Join the elastic run, or replace the all-reduce of DistributedDataParallel."""
         if args.world_size > 1 and not _ddp_wrappers(self.trainer):
@@ -160,6 +177,7 @@ class GossipCallback(TrainerCallback):
         self._patches.callback(keep_four_bit_layers_trainable(self.trainer.model))
         self._run.begin(self._resumed_from, self._loading.resumed)
         self._resumed_from = None
+        TRANSFORMERS.wrap(self._patches, self.trainer, "evaluation_loop", self._evaluate)
         if args.eval_on_start:
             self._run.driver.show_average()
 
@@ -202,6 +220,8 @@ class _OnFixedRanks:
         self._mesh = callback.options.get("mesh")
         self._gathers_only_metrics = private_names.gathers_only_metrics(self._trainer)
         self._has_warned = False
+        self._counted_step = 0
+        self._sigterm_stop: CommonStop | None = None
         self._data = TrainerData(self._trainer, patches, callback.options, as_site=False)
         TRANSFORMERS.wrap(patches, self._trainer.accelerator, "prepare_model", self._prepare_model)
 
@@ -211,20 +231,26 @@ class _OnFixedRanks:
         args = trainer.args
         callback = self._callback
         last_step = trainer.state.max_steps
+        self._counted_step = trainer.state.global_step
         self.driver = FixedRanks(
             trainer.model, callback.schedule, callback.options, self._stateful, last_step=last_step
         )
         self._average_among(None if self._mesh is None else ranks_beside(self._mesh))
         TRANSFORMERS.replace(self._patches, args, "average_tokens_across_devices", False)
-        if args.save_strategy != "no" and not args.save_on_each_node and _has_unshared_disks(args):
+        saves_on_sigterm = getattr(args, "enable_jit_checkpoint", False)  # older versions lack it
+        saves = args.save_strategy != "no" or saves_on_sigterm
+        if saves and not args.save_on_each_node and _has_unshared_disks(args):
             # The Trainer can resume only if every machine has the saved model.
             TRANSFORMERS.replace(self._patches, args, "save_on_each_node", True)
         if self.driver.mixer.size > 1:
             self._warn_of_settings_that_wait()
             TRANSFORMERS.wrap(self._patches, trainer, "training_step", self._training_step)
+            if saves_on_sigterm:
+                self._has_received_sigterm = private_names.take_over_checkpoint_on_sigterm(self._patches, trainer)
+                self._sigterm_stop = self.driver.common_stop("SIGTERM")
         if checkpoint is not None:
             self.driver.resume(trainer.state.global_step, read_state(self._rank_file(checkpoint)), loaded)
-        elif args.save_strategy != "no" and not args.save_only_model:
+        elif saves and not args.save_only_model:
             self._warn_of_unloadable_state()
         self.driver.use_loader(self._data.loader)
         if self._data.split is not None:
@@ -233,9 +259,27 @@ class _OnFixedRanks:
 
     def end_step(self, control: TrainerControl) -> None:
         """Count a step."""
-        self.driver.end_step()
+        self.mix_if_stepped()
         self._data.follow_epoch()
         self._data.end_epoch_if_due(self._trainer.state.global_step - 1, control)
+        self._save_after_sigterm(control)
+
+    def _save_after_sigterm(self, control: TrainerControl) -> None:
+        """Once any rank has received SIGTERM, make all ranks save a regular checkpoint of one step, and stop."""
+        if self._sigterm_stop is None:
+            return
+        if self._has_received_sigterm():
+            self._sigterm_stop.request("SIGTERM")
+        if not self._sigterm_stop.begin_step(self._trainer.state.global_step + 1):
+            control.should_save = True
+            control.should_evaluate = False  # the job may be killed soon
+            control.should_training_stop = True
+
+    def mix_if_stepped(self) -> None:
+        """Count the Trainer's step, and run a round if one is due, unless that has been done."""
+        if self._counted_step != self._trainer.state.global_step:
+            self._counted_step = self._trainer.state.global_step
+            self.driver.end_step()
 
     def before_reports(self, control: TrainerControl) -> None:
         """Average TRL's metrics over the ranks, once for each log entry."""
@@ -358,7 +402,7 @@ class _OnFixedRanks:
     def save(self, folder: str) -> None:
         """Add this rank's state to a checkpoint."""
         trainer = self._trainer
-        # If `control` has not announced this checkpoint, as after a signal, this rank may be the only one saving.
+        # If `control` has not announced this checkpoint, this rank may be the only one saving.
         if trainer.args.world_size == 1 or not (trainer.control.should_save and self.driver.shows_average):
             return
         state = self.driver.checkpoint()

@@ -32,7 +32,7 @@ class GossipCallback(Callback):
 
     Use ``strategy="ddp"``. During training, the strategy holds the bare module instead of DistributedDataParallel.
 
-    If ``TOPOKIT_INVITE``, ``invite`` or ``lighthouse`` is set, the script is one site of an elastic run instead. The
+    With an invitation or a lighthouse, as for `ElasticMixer`, the script is one site of an elastic run instead. The
     site's ranks then use DistributedDataParallel as usual, and the run sets the site's step and share of the data.
 
     Parameters
@@ -64,6 +64,8 @@ class GossipCallback(Callback):
     steps. A scalar that ``training_step`` logs covers the samples of all machines; a torchmetrics object covers all
     fixed ranks, but only its own site. Every rank validates the whole dataset, and gets the values of the fastest one.
     Ranks with less than a quarter of its share, except rank 0, validate only one batch.
+
+    ``ModelPruning`` is refused, because each rank or site would prune other weights.
 
     On fixed ranks, list ``StochasticWeightAveraging`` before this callback; ``WeightAveraging`` is refused. Each rank
     stops on its own SIGTERM. A checkpoint after an exception has the states of all ranks only if they stop at the same
@@ -111,7 +113,7 @@ class GossipCallback(Callback):
         if strategy.root_device.type == "cuda":
             # Lightning lets DDP broadcast the weights on another stream, and does not wait for it.
             torch.cuda.synchronize(strategy.root_device)
-        self._fit.protect_from_evaluations(pl_module)
+        self._fit.protect_from_evaluations(trainer, pl_module)
         self._fit.prepare()
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -132,8 +134,9 @@ class GossipCallback(Callback):
                 self._fit.driver.show_average()
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Restore this rank's own weights after validation."""
+        """Restore the buffers and this rank's own weights after validation."""
         if trainer.state.fn == "fit" and self._fit.has_driver:
+            self._fit.driver.undo_evaluation()
             self._fit.driver.show_own()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

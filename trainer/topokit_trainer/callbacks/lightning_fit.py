@@ -32,8 +32,7 @@ from topokit_trainer.callbacks.shared_loader import SharedLoader, shares_data
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
 from topokit_trainer.common.parameters.state_dicts import identity_of
-from topokit_trainer.common.ranks.launchers import current_task
-from topokit_trainer.common.ranks.loopback import temporary_environment
+from topokit_trainer.common.ranks.launchers import APART_ADVICE, current_task
 from topokit_trainer.elastic.site.schedulers import PeriodicScheduler
 
 SITE_KEY = "topokit_elastic"  # the checkpoint key that holds the state of an elastic run
@@ -129,9 +128,21 @@ class Fit:
 
     def _count_steps(self) -> None: ...
 
-    def protect_from_evaluations(self, module: nn.Module) -> None:
-        """Keep validation from changing the module's quantized layers, until training ends."""
+    def protect_from_evaluations(self, trainer: Trainer, module: nn.Module) -> None:
+        """Keep validation from changing the module's buffers and quantized layers, until training ends."""
         self._patches.callback(keep_four_bit_layers_trainable(module))
+        LIGHTNING.wrap(self._patches, trainer, lightning_names.BEGIN_VALIDATION, self._begin_validation)
+        LIGHTNING.wrap(self._patches, trainer, lightning_names.END_VALIDATION, self._end_validation)
+
+    def _begin_validation(self, call_hooks: Callable[[], None]) -> None:
+        call_hooks()
+        if self.has_driver:
+            self.driver.begin_evaluation()
+
+    def _end_validation(self, call_hooks: Callable[[], Any]) -> Any:
+        if self.has_driver:
+            self.driver.end_evaluation()
+        return call_hooks()
 
     def prepare(self) -> None:
         """Check the Trainer, now that it has its optimizers."""
@@ -189,6 +200,9 @@ class _OnFixedRanks(Fit):
         trainer = self._trainer
         callback = self._callback
         self._until_fit.close()
+        _require_trainer_knows_tasks()
+        if trainer.world_size > 1:
+            _refuse_pruning(trainer)
         if trainer.world_size > 1 and (name := _own_weight_average(trainer, callback)):
             raise InputError(
                 f"{name} averages each rank's own weights over time, and gossip does not average those copies, so "
@@ -198,8 +212,7 @@ class _OnFixedRanks(Fit):
             trainer.strategy.model = trainer.lightning_module
         stateful = partial(_stateful, trainer)
         options = options_for_optimizers(trainer, callback.options)
-        with _keeping_tasks_apart():
-            self._use_driver(FixedRanks(trainer.lightning_module, callback.schedule, options, stateful))
+        self._use_driver(FixedRanks(trainer.lightning_module, callback.schedule, options, stateful))
         self.driver.mixer.count_bytes(self._checkpoint_bytes)
         self._run = from_all_ranks(uuid4().hex)[0]
         if self.driver.mixer.size > 1 and lightning_names.broadcasts_sigterm(trainer):
@@ -323,6 +336,7 @@ class _AsSite(Fit):
         self._share_data(trainer, as_site=True)
 
     def prepare(self) -> None:
+        _refuse_pruning(self._trainer)
         options = self._callback.options
         if self._splits and options.get("own_data") and makes_decisions(self._trainer):
             warn_on_first_rank(
@@ -497,18 +511,22 @@ def _saves_on_exception(callback: Callback) -> bool:
     return isinstance(callback, callbacks.OnExceptionCheckpoint) or getattr(callback, "save_on_exception", False)
 
 
-@contextmanager
-def _keeping_tasks_apart() -> Iterator[None]:
-    """Keep the mixer from joining the tasks of srun or mpirun, if the Trainer has not joined them."""
-    task = None if dist.is_initialized() else current_task()
-    if task is not None and task.rank == 0:
-        warn(
-            f"the {task.size} tasks of {task.launcher} train separate models, because the Trainer believes that it is "
-            "alone. To train one, pass strategy='ddp', and the tasks per host and the hosts as devices= and "
-            "num_nodes=. If each task should run by itself, set WORLD_SIZE=1"
+def _refuse_pruning(trainer: Any) -> None:
+    for each in trainer.callbacks:
+        if isinstance(each, callbacks.ModelPruning):
+            raise InputError(
+                f"{type(each).__name__} would choose other weights in each rank's model, so the averaged model would "
+                "miss its sparsity; remove that callback, and prune with torch.nn.utils.prune before or after fit()"
+            )
+
+
+def _require_trainer_knows_tasks() -> None:
+    if not dist.is_initialized() and (task := current_task()):
+        raise InputError(
+            f"the {task.size} tasks of {task.launcher} would train separate models, because the Trainer believes that "
+            "it is alone. To train one, pass strategy='ddp', and the tasks per host and the hosts as devices= and "
+            f"num_nodes=. {APART_ADVICE}"
         )
-    with temporary_environment({} if task is None else {"WORLD_SIZE": "1"}):
-        yield
 
 
 def _stateful(trainer: Trainer) -> dict[str, Any]:

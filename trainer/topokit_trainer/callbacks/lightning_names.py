@@ -24,6 +24,8 @@ MAKE_ZERO_GRAD = "fit_loop.epoch_loop.automatic_optimization._make_zero_grad_fn"
 PREPARE_LOADER = "_data_connector._prepare_dataloader"  # gives each rank a part of the dataset
 TRAIN_LOADER = "fit_loop._data_source.dataloader"
 TRAINING_LOG = "fit_loop.epoch_loop._results.log"  # `self.log` passes its values to it
+BEGIN_VALIDATION = "fit_loop.epoch_loop.val_loop.on_run_start"  # calls all hooks that precede the first batch
+END_VALIDATION = "fit_loop.epoch_loop.val_loop.on_run_end"  # calls all hooks that follow the last batch
 LOG_EVALUATION = "_logger_connector.log_eval_end_metrics"
 # Methods for `Library.wrap`, from a loop
 EVALUATION_STEP = "_evaluation_step"

@@ -9,7 +9,6 @@ from inspect import signature
 from typing import Any
 
 from topokit.errors import InputError
-from topokit_trainer.common.messages import warn
 from topokit_trainer.elastic.arguments import only_joins
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.elastic.quorum.replay import REPLAY
@@ -33,7 +32,7 @@ def check_options(options: Mapping[str, Any]) -> None:
 
 def joins_run(options: Mapping[str, Any]) -> bool:
     """Return whether a callback with these options takes part in an elastic run."""
-    by_environment = os.environ.get("TOPOKIT_INVITE") or os.environ.get(REPLAY)
+    by_environment = any(os.environ.get(name) for name in ("TOPOKIT_INVITE", "TORCHFT_LIGHTHOUSE", REPLAY))
     return bool(options.get("invite") or options.get("lighthouse") or by_environment)
 
 
@@ -43,11 +42,6 @@ def fixed_rank_options(options: Mapping[str, Any]) -> dict[str, Any]:
         raise InputError(
             "this site is told to wait for other sites, but it has no invitation; set TOPOKIT_INVITE to the invitation "
             "that `topokit lighthouse --invite HOST` prints"
-        )
-    if os.environ.get("TORCHFT_LIGHTHOUSE"):
-        warn(
-            "the callback ignores TORCHFT_LIGHTHOUSE, and joins no elastic run; to join one, pass lighthouse= or set "
-            "TOPOKIT_INVITE"
         )
     return {name: value for name, value in _with_outer(options).items() if name in FIXED_RANK_OPTIONS}
 

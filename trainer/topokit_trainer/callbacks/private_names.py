@@ -98,6 +98,25 @@ def call_after(patches: ExitStack, trainer: Any, name: str, hook: Callable[[Any]
     TRANSFORMERS.wrap(patches, trainer, name, with_hook)
 
 
+def take_over_checkpoint_on_sigterm(patches: ExitStack, trainer: Any) -> Callable[[], bool]:
+    """Keep ``enable_jit_checkpoint`` from saving by itself. Return a function that tells whether it wants to save."""
+    from transformers.trainer_jit_checkpoint import JITCheckpointCallback
+
+    callbacks = [each for each in trainer.callback_handler.callbacks if isinstance(each, JITCheckpointCallback)]
+    for callback in callbacks:
+        for hook in ("on_step_begin", "on_pre_optimizer_step", "on_step_end", "on_epoch_end"):
+            TRANSFORMERS.replace(patches, callback, hook, lambda *_, **__: None)
+    managers = [TRANSFORMERS.get(callback, "jit_manager") for callback in callbacks]
+
+    def take_request() -> bool:
+        requesting = [each for each in managers if TRANSFORMERS.get(each, "is_checkpoint_requested")]
+        for manager in requesting:
+            manager.is_checkpoint_requested = False
+        return bool(requesting)
+
+    return take_request
+
+
 def sample_as_one_process(patches: ExitStack, trainer: Any) -> None:
     """Make the Trainer build the sampler that it would build without other ranks, for its own batch size."""
 

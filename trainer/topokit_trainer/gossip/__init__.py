@@ -73,8 +73,8 @@ ratio is typically in the tens to hundreds, and a hundred times larger with mome
 
 **Limits with other PyTorch features**
 
-- SAM and MADGRAD can undo the rounds, and ``ZeroRedundancyOptimizer`` communicates in every step. The mixer warns of
-  these.
+- SAM and MADGRAD can undo the rounds, and the mixer then stops. It warns of ``ZeroRedundancyOptimizer``, which
+  communicates in every step.
 - With ``SparseAdam``, rare rows learn much more slowly than with DDP. Use ``sparse=False`` with Adam, which sends no
   more bytes.
 - Outer steps, compressors and ``correct_drift`` can move clamped weights out of their range. Clamp after ``mix()``,

@@ -45,10 +45,14 @@ class BufferSnapshot:
         self._records = [_ModuleRecord(module) for module in modules if _has_initialized_buffers(module)]
         _copy_values(self._records, {})
 
-    def restore(self) -> None:
-        """Return each module whose buffers have changed to the time of the snapshot."""
+    def changed_modules(self) -> set[nn.Module]:
+        """Return the modules with buffers in which a buffer or a plain attribute has changed since the snapshot."""
+        return {record.module for record in self._records if record.changed_buffers() or record.assigned_attributes()}
+
+    def restore(self, skipped: Collection[nn.Module] = ()) -> None:
+        """Return each module whose buffers have changed to the time of the snapshot, unless it is `skipped`."""
         # Modules may share a buffer, so all are compared before any is written.
-        changed = [record for record in self._records if record.changed_buffers()]
+        changed = [record for record in self._records if record.module not in skipped and record.changed_buffers()]
         for record in changed:
             record.restore()
 
@@ -130,7 +134,7 @@ class _ModuleRecord:
     """A module's own buffers, except for those that are `left_out`, and its attributes. `_copy_values` completes it."""
 
     def __init__(self, module: nn.Module, left_out: Collection[str] = ()) -> None:
-        self._module = module
+        self.module = module
         self._left_out = left_out
         self._names = set(vars(module))
         self._attributes = _plain_attributes(module)
@@ -138,11 +142,19 @@ class _ModuleRecord:
         self.values: dict[str, Tensor] = {}  # of the dense buffers
 
     def _present_buffers(self) -> dict[str, Tensor | None]:
-        return {name: buffer for name, buffer in buffer_slots(self._module).items() if name not in self._left_out}
+        return {name: buffer for name, buffer in buffer_slots(self.module).items() if name not in self._left_out}
 
     def changed_buffers(self) -> dict[str, Tensor | None]:
         """Return the buffers that are new, or have other values."""
         return {name: buffer for name, buffer in self._present_buffers().items() if not self._is_same(name, buffer)}
+
+    def assigned_attributes(self) -> dict[str, Any]:
+        """Return the plain attributes that are new, or have other values."""
+        return {
+            name: value
+            for name, value in _plain_attributes(self.module).items()
+            if name not in self._attributes or not _is_same_attribute(value, self._attributes[name])
+        }
 
     def _is_same(self, name: str, buffer: Tensor | None) -> bool:
         if name in self.values and _is_dense(buffer):
@@ -151,7 +163,7 @@ class _ModuleRecord:
 
     def restore(self) -> None:
         """Give the module its recorded tensors again, with their recorded values, and its plain attributes."""
-        module = self._module
+        module = self.module
         for name in self._present_buffers().keys() - self.buffers.keys():
             delattr(module, name)
         for name, buffer in self.buffers.items():
@@ -172,11 +184,7 @@ class _ModuleRecord:
             return None
         # A loaded module must get new tensors where this one has, because the first ones may have an alias.
         written = {name: x for name, x in changed.items() if x is not None and x is self.buffers.get(name)}
-        assigned = {
-            name: value
-            for name, value in _plain_attributes(self._module).items()
-            if name not in self._attributes or not _is_same_attribute(value, self._attributes[name])
-        }
+        assigned = self.assigned_attributes()
         return {
             "written": {name: _values_of(x).to("cpu", copy=True) for name, x in written.items()},
             "replaced": {name: _copy_to("cpu", x) for name, x in changed.items() if name not in written},
@@ -185,7 +193,7 @@ class _ModuleRecord:
 
     def apply(self, changes: Mapping[str, Any]) -> None:
         """Repeat the result of `changes` on a module that is in its recorded state."""
-        module = self._module
+        module = self.module
         tensors = [*module.buffers(), *module.parameters()]
         device = tensors[0].device if tensors else torch.device("cpu")
         for name, values in changes["written"].items():
