@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from topokit.errors import InputError
-from topokit_trainer.common.ranks import ancestors
+from topokit_trainer.common.ranks import ancestors, exported
 from topokit_trainer.common.ranks.exported import has_own_rank, remove_inherited
 from topokit_trainer.common.ranks.launchers import (
     Task,
@@ -200,7 +200,8 @@ def test_the_tasks_of_the_next_job_have_their_own_ranks_and_port(size, exports, 
         task = task_with(inherited | srun(rank, size, "3") | {name: second[name] for name in exports})
         assert (task.rank, task.size) == (rank, size)
         assert given_port() == (29501 if exports else None)
-        assert possible_hosts(task) == ["n2" if "MASTER_ADDR" in exports else "127.0.0.1"]
+        assert exported.given("MASTER_ADDR") == ("n2" if "MASTER_ADDR" in exports else None)
+        assert possible_hosts(task) == ["127.0.0.1"]
 
 
 def test_the_next_job_may_have_more_tasks_than_the_first_has_exported():

@@ -56,7 +56,7 @@ def test_under_another_launcher_every_task_stops():
 
 def test_init_process_group_sets_the_variables_of_torchrun_with_the_given_port():
     with socket.create_server(("127.0.0.1", 0)) as free:
-        given = {"MASTER_ADDR": "localhost", "MASTER_PORT": str(free.getsockname()[1])}
+        given = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
     for rank, (total, variables) in enumerate(run_tasks(open_mpi, 2, programs.variables_of_group, given)):
         assert total == 2
         ranks = {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}
