@@ -26,10 +26,10 @@ ANSWERS = {
     "analyze one-peer-exponential -n 16": "one-peer-exponential-16 averages exactly in 4 rounds (proved).",
     "analyze random-matching -n 12": f"random-matching-12 has a spectral gap of {1 - (5 / 11) ** 0.5:.4g} per round.",
     "compare ring torus hypercube -n 16": (
-        "torus-16 and hypercube-16 need the fewest rounds to reduce the consensus error 1000-fold: 14."
+        "torus-16 and hypercube-16 need the fewest rounds to reduce the consensus error\n1000-fold: 14."
     ),
     "compare ring hypercube -n 8,16": (
-        "With 16 nodes, hypercube needs the fewest rounds to reduce the consensus error 1000-fold: 14."
+        "With 16 nodes, hypercube needs the fewest rounds to reduce the consensus error\n1000-fold: 14."
     ),
     f"compare ring -n 4 {NETWORK}": "all-reduce (ring) has the lowest time to a 1000-fold smaller error: 0.012 s.",
     "train ring -n 4 --steps 2": "ring has a test accuracy of 0.",

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 import networkx as nx
 from scipy import sparse
 
-from topokit.analysis.single_metrics import are_rounds_of_one_schedule
+from topokit.analysis.single_metrics import are_matrices, are_rounds_of_one_schedule
 from topokit.building.find_weighting import find_weighting, name_of_weighting, takes_seed, with_seed
 from topokit.designer import raise_if_interrupted
-from topokit.errors import GraphError, InputError, count
+from topokit.errors import GraphError, InputError, ScheduleError, count
 from topokit.facts import Facts
 from topokit.inputs import Inputs
 from topokit.kinds.kind import is_matrix
@@ -51,10 +51,10 @@ def read_compared_items(what: Any, weights: WeightsLike | None, inputs: Inputs) 
     if all(is_name(each) for _, each in pairs):  # they have their own direction
         inputs = replace(inputs, directed=None)
     sources = []
-    for _, given in pairs:
+    for label, given in pairs:
         # As in `design_graph`, a sparse adjacency matrix may have any values.
         default_weights = "balanced" if sparse.issparse(given) else None
-        sources.append(Source.read(given, inputs, weights or default_weights))
+        sources.append(read_item(given, inputs, weights or default_weights, is_listed=label is None and len(pairs) > 1))
     items = []
     for number, ((label, given), source) in enumerate(zip(pairs, reconcile_sources(sources), strict=True), start=1):
         name = source.text
@@ -69,6 +69,19 @@ def read_compared_items(what: Any, weights: WeightsLike | None, inputs: Inputs) 
             name = _with_default_degree(name, source.content)
         items.append(ComparedItem(label, name, source, is_file))
     return items
+
+
+def read_item(given: Any, inputs: Inputs, weights: WeightsLike | None, *, is_listed: bool) -> Source:
+    """Read one schedule. If a matrix that `is_listed` with others is not valid alone, say how to pass a period."""
+    try:
+        return Source.read(given, inputs, weights)
+    except ScheduleError as error:
+        if not (is_listed and are_matrices(given)):
+            raise
+        raise ScheduleError(
+            f"{error}; each matrix of a list is one schedule, so for the rounds of one period, pass "
+            "topokit.as_schedule(matrices)"
+        ) from None
 
 
 def _with_default_degree(text: str, name: Name) -> str:

@@ -265,7 +265,9 @@ def _sweep_styles(comparison: Comparison, line_of_row: list[SweepLine]) -> dict[
     weightings = Counter((line.name, line.failures) for line in rows)
     schedule_of = {(line.name, line.failures): row.schedule for line, row in rows.items()}
     style_of = dict(zip(schedule_of, topology_styles(list(schedule_of.values())), strict=True))
-    dashes_of = dict(zip(dict.fromkeys(line.weights for line in rows), cycle(WEIGHTING_DASHES)))
+    # The first weighting gets solid lines, so it is that of the user's own topology if that is bold.
+    bold_first = sorted(rows, key=lambda line: -style_of[line.name, line.failures]["linewidth"])
+    dashes_of = dict(zip(dict.fromkeys(line.weights for line in bold_first), cycle(WEIGHTING_DASHES)))
     styles = {line: style_of[line.name, line.failures] | {"linestyle": dashes_of[line.weights]} for line in rows}
     for (line, row), label in zip(rows.items(), labels, strict=True):
         # The user's own label stays as it is, unless several weightings share it.

@@ -17,6 +17,7 @@ from zlib import crc32
 import numpy as np
 
 from topokit.analysis.conditions import apply_failures_for_plot
+from topokit.analysis.families import read_item
 from topokit.analysis.report import Report
 from topokit.analysis.single_metrics import are_rounds_of_one_schedule
 from topokit.analysis.table import Comparison
@@ -24,7 +25,7 @@ from topokit.building.find_weighting import as_weighting_list, with_seed
 from topokit.errors import InputError
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds.kind import is_matrix
-from topokit.names import ScheduleLike, Source, is_name, name_of, reconcile_sources
+from topokit.names import ScheduleLike, is_name, name_of, reconcile_sources
 from topokit.pictures.free_space import has_room_for_legend
 from topokit.pictures.style import COLOURS, DASHES, figure_style, line_styles, new_figure
 from topokit.readers.objects import is_table_or_edge_data
@@ -130,7 +131,9 @@ def schedules_by_label(
     inputs = Inputs.of(keywords or {})
     if not (items and rules):
         raise InputError("there is nothing to plot: no schedule was given")
-    sources = reconcile_sources([Source.read(item, inputs, rules[0]) for _, item in items])
+    sources = reconcile_sources(
+        [read_item(item, inputs, rules[0], is_listed=label is None and len(items) > 1) for label, item in items]
+    )
     sizes = _as_size_list(nodes)
     if all(source.nodes is not None for source in sources):  # without a topology, the sizes can mean only these
         for source, size in product(sources, sizes):

@@ -360,6 +360,8 @@ def test_a_list_of_matrices_is_several_schedules_as_in_compare():
     both = [design(name, 4).round(0).to_dense() for name in ("ring", "star")]
     assert len(plot_spectra(both).axes[0].get_yticks()) == 2
     assert len(plot_spectra({"one period": both}).axes[0].get_yticks()) == 1
+    with pytest.raises(InputError, match=r"disconnected.* pass topokit.as_schedule\(matrices\)"):
+        plot_spectra(list(design("base-2", 4).rounds))
     assert len(plot_spectra(dict(zip("ab", both, strict=True))).axes[0].get_yticks()) == 2
 
 

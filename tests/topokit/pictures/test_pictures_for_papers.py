@@ -65,7 +65,9 @@ def test_no_line_is_bold_among_built_in_topologies_or_among_own_ones():
 def test_the_spectrum_of_random_rounds_ends_at_their_gap(name):
     schedule = design(name, 6)
     values = np.sort(spectra_of({name: schedule})[name].spectrum.values)
-    assert values[-1] == pytest.approx(1 - topokit.spectral_gap(schedule))
+    report = topokit.analyze(schedule)
+    # The gap of pairs is that of a step, whereas these values belong to one round.
+    assert values[-1] == pytest.approx(report.contraction if report.pairwise else 1 - report.spectral_gap)
     drawn = [schedule.round(t).to_dense() - 1 / 6 for t in range(500)]
     np.testing.assert_allclose(values**2, np.linalg.eigvalsh(np.mean([W.T @ W for W in drawn], axis=0))[1:], atol=0.07)
 
