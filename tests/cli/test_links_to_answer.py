@@ -36,7 +36,7 @@ def test_design_asks_for_all_missing_inputs_at_once(run):
 @pytest.mark.parametrize(
     ("command", "data", "other"),
     [
-        ("design ring", "nothing about the data", "plan"),
+        ("design ring", "averaging only, whatever the data", "plan"),
         ("design --for training --step-time 200ms", "data that differ somewhat", "plan"),
         ("plan --step-time 200ms", "i.i.d. data", "design"),
     ],

@@ -33,6 +33,7 @@ FORMER_VALUES = {
     "selected": True,  # LaTeX showed all columns
     "most_steps": np.inf,  # plans had no limit
     "has_default_batch": False,  # runs did not lower their batch size
+    "has_default_lr": False,  # a config did not mark its default rate
     "rounds_to_agree": 49,  # a report on pairs stored only the bound from one averaging
 }
 
@@ -114,6 +115,8 @@ def test_a_released_result_has_its_own_numbers_or_todays(name):
     assert released
     for path, result, then in released:
         assert type(result) in (*type(todays(name)).__mro__, OnlyBound), path
+        if isinstance(result, topokit.Report) and result.pairwise is not None:  # the gap that its tables showed
+            then |= dict.fromkeys(("gap_per_round", "spectral_gap"), result.pairwise.gap_per_step)
         values = plain_values(result)
         assert values.keys() >= then.keys() & now.keys(), path
         for key, value in values.items():
@@ -173,6 +176,13 @@ def test_the_active_nodes_of_an_old_result_are_those_that_it_recommended():
     old, new = load("368d2d37", "active-nodes"), todays("active-nodes")
     assert (old.active, old.bound_active) == (new.active, new.bound_active)
     assert old.active > old.bound_active
+
+
+@pytest.mark.parametrize("name", ["failing-comparison", "pairwise-comparison"])
+def test_an_old_table_has_todays_number_under_each_key(name):
+    old, new = load("368d2d37", name), todays(name)
+    assert old.rows == [pytest.approx(row) for row in new.rows]
+    assert str(old) == str(new)
 
 
 def test_an_old_lower_bound_claims_nothing_about_more_peers():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 from collections.abc import Callable
+from dataclasses import fields, is_dataclass, replace
 from functools import cached_property
 from math import inf
 from pkgutil import resolve_name
@@ -31,10 +32,8 @@ MOVED_MODULES = {
     "topokit.graphs.files": "topokit.readers.files",
     "topokit.graphs.matrix_files": "topokit.readers.matrix_files",
     "topokit.graphs.pajek": "topokit.readers.pajek",
-    "topokit.graphs.table_extras": "topokit.readers.table_extras",
     "topokit.graphs.times": "topokit.text.times",
     "topokit.graphs.traces": "topokit.readers.traces",
-    "topokit.graphs.unclear_columns": "topokit.readers.unclear_columns",
     "topokit.learned.for_training": "topokit.request.training",
     "topokit.metrics.acid": "topokit.convergence.acid",
     "topokit.metrics.active_nodes": "topokit.topologies.active_nodes",
@@ -175,6 +174,10 @@ def _repaired(cls: type, state: State) -> State:
     for base in own_classes:
         if base.__name__ in REPAIRS:
             REPAIRS[base.__name__](state)
+    if is_dataclass(cls) and "_rule" not in state:  # a report with its rule computes the fields that it lacks
+        for declared in fields(cls):
+            if declared.metadata.get("lazy"):  # unlike other fields, these do not fall back on their defaults
+                state.setdefault(declared.name, getattr(cls, declared.name))
     # Another version may have computed a cached value differently.
     for base in own_classes:
         for name, member in vars(base).items():
@@ -225,6 +228,15 @@ def _repair_candidate(state: State) -> None:
     state.setdefault("is_bound", UPPER_BOUND_NOTE in state["why"])
 
 
+def _repair_column(state: State) -> None:
+    """Let a column read the attributes that today's column of its key reads."""
+    from topokit.analysis.figures import metric_columns
+
+    for column in metric_columns():
+        if column.key == state["key"]:
+            state.update(path=column.path, marked=column.marked)
+
+
 def _repair_config(state: State) -> None:
     from topokit_trainer.runner.settings import DEFAULT_LR, AutomaticSize
 
@@ -268,18 +280,37 @@ def _repair_ranking(state: State) -> None:
 
 
 def _repair_report(state: State) -> None:
+    if state.get("pairwise") is not None:  # up to 0.16, the gap of pairs was that of one averaging
+        state["spectral_gap"] = state["gap_per_round"] = state["pairwise"].gap_per_step
+    if state.get("failures") is not None:
+        _count_from_worst_start(state)
+    if "_rule" in state:
+        _repair_lazy_report(state)
+
+
+def _count_from_worst_start(state: State) -> None:
+    """Give a report's costs the values that its tables showed. Up to 0.16, they counted from random initial values."""
+    failures = state["failures"]
+    rounds = failures.worst_case
+    if rounds is None:
+        return
+    state["worst_case_rounds"] = rounds
+    if vars(failures).get("worst_case_messages") is not None:
+        state["messages_to_shrink"] = vars(failures)["worst_case_messages"]
+    prediction = state.get("prediction")
+    if prediction is not None and prediction.consensus.worst_rounds is None:
+        consensus = replace(prediction.consensus, worst_rounds=rounds, worst_seconds=rounds * prediction.round.seconds)
+        state["prediction"] = replace(prediction, consensus=consensus)
+
+
+def _repair_lazy_report(state: State) -> None:
     """Add the inputs of a report that has its rule, and drop the metrics that it must compute again."""
     from topokit.analysis.metrics import Metrics
     from topokit.node_names import have_repeats
 
-    if "_rule" not in state:
-        return
     state.setdefault("_label_counts", None)
     state.setdefault("_labels", None)
     state.setdefault("_graph_details", Metrics.graph_details)
-    failures = state.get("failures")
-    if failures is not None and failures.worst_case is not None and failures.worst_case_messages is None:
-        del state["failures"]
     bottleneck = state.get("bottleneck")
     if bottleneck is not None and bottleneck.pair_ids == bottleneck.pair_names and have_repeats(state["_labels"] or ()):
         del state["bottleneck"]  # it has only labels, which do not say which nodes are meant
@@ -290,6 +321,7 @@ REPAIRS: dict[str, Callable[[State], None]] = {
     "AddedEdges": _repair_added_edges,
     "Bottleneck": _repair_bottleneck,
     "Candidate": _repair_candidate,
+    "Column": _repair_column,
     "ExactMeanRecommendation": _repair_exact_mean_ranking,
     "Plan": _repair_plan,
     "Plans": _repair_plans,

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from topokit.errors import ScheduleError
 from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, RoundEncoder, round_definition, shortened
 from topokit.matrix import MixingMatrix
+from topokit.schedule.compat import remove_stray_array
 from topokit.schedule.formats import ScheduleFile, validate_document
 from topokit.text.files import read_json
 
@@ -77,7 +78,7 @@ def decode_npz(data: bytes) -> tuple[ScheduleFile, RoundLoader]:
         with np.load(io.BytesIO(data), allow_pickle=False) as archive:
             arrays = {name: np.asarray(archive[name]) for name in archive.files}
         header = str(arrays.pop("header"))
-        arrays.pop("allow_pickle", None)  # topokit 0.1.0 stored this extra array when run with NumPy before 2.2
+        remove_stray_array(arrays)
     except Exception as error:  # zipfile, its decompressors and NumPy raise many different exceptions on damaged data
         reason = shortened(" ".join(str(error).split())) or type(error).__name__
         raise ScheduleError(f"the .npz archive is damaged, or is not a schedule: {reason}") from None

@@ -58,5 +58,5 @@ class _LazyAttribute:
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
         if instance is None:
             return self.default
-        value = instance.__dict__.get(self.name, self.default)  # an old pickle may lack the field
+        value = instance.__dict__[self.name]
         return value.result() if isinstance(value, _CachedCall) else value

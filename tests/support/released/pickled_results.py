@@ -58,6 +58,7 @@ RESULTS = {
     "failing-report": lambda: topokit.analyze(topokit.with_failures(ring(), link_failures=0.25)),
     "comparison": lambda: topokit.compare(["ring", "base-2"], 4),
     "pairwise-comparison": lambda: topokit.compare(["ring", "pairwise"], 4, goal="agreement", acid=True),
+    "failing-comparison": lambda: topokit.compare(["ring", "base-2"], 4, link_failures=[0, 0.25], **slow_links()),
     "ranking": lambda: topokit.recommend(4, max_degree=2),
     "network-ranking": lambda: topokit.recommend(4, **slow_links()),
     "training-ranking": lambda: topokit.recommend(4, goal="training", max_degree=1),

@@ -207,7 +207,7 @@ def _note_network_assumptions(request: Request, options: DesignOptions) -> None:
     elif request.form.for_training:
         data = "data that differ somewhat (pass --label-counts)"
     else:
-        data = "nothing about the data"
+        data = "averaging only, whatever the data"
     out.note(f"assumed: {data}; `topokit plan` also ranks DDP and local steps")
     if unshared := options.network.describe_unshared_links(request.all_hosts or request.network):
         out.note(unshared)

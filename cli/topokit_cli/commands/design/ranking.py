@@ -20,7 +20,6 @@ MAX_TOP_ROWS = 4  # rows of a ranking, not counting the baselines
 BASELINE_NAMES = ("one-peer-exponential", "ring")
 FOR_TRAINING_ADVICE = "To rank by what predicts the training loss, add --for training."
 EQUAL_LINKS_NOTE = "this ranking assumes that all links are equally fast; to plan training on your network"
-AVERAGING_ONLY_NOTE = "this ranking covers averaging only; to rank complete training plans by time"
 DRIFT_LEGEND = "Drift: how far lost messages move the mean, relative to the initial error."
 
 
@@ -79,9 +78,8 @@ class RankingResult(Result):
             show_matrix(self.schedule)
 
     def _note_ranking_assumptions(self) -> None:
-        if self.options.form.out is None:
-            scope = AVERAGING_ONLY_NOTE if self.options.network.given else EQUAL_LINKS_NOTE
-            out.note(f"{scope}, run `topokit plan`")
+        if self.options.form.out is None and self.options.network.given is None:
+            out.note(f"{EQUAL_LINKS_NOTE}, run `topokit plan`")
 
 
 def winner_heading(ranking: Recommendation, purpose: str) -> str:
@@ -132,13 +130,12 @@ def _print_table_legend(ranking: Recommendation, shown: list[Candidate], hidden:
         out.text(DRIFT_LEGEND)
     links = ", on equal links" if best.seconds is None else ""
     more = f" See {hidden} more with --all." if hidden else ""
-    out.text(f"Best candidate by {ranking.fewest} to agree{links}.{more}")
+    all_reduce = "" if ranking.all_reduce is None else f" A ring all-reduce takes {ranking.all_reduce:.4g} s."
+    out.text(f"Best candidate by {ranking.fewest} to agree{links}.{more}{all_reduce}")
     if best.seconds is None:
         out.text(FOR_TRAINING_ADVICE)
     if shown[-1].name == "complete" and ranking.nodes > 3 and best.seconds is None:
         out.text("The complete graph comes last, because an all-reduce is cheaper.")
-    if ranking.all_reduce is not None:
-        out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, run `topokit plan`.")
 
 
 def _describe_convergence(best: Candidate) -> str:
