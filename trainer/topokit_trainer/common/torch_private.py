@@ -27,6 +27,30 @@ DDP_IGNORED_NAMES_ATTRIBUTE = "_ddp_params_and_buffers_to_ignore"
 OBSERVER_MARK = "topokit_only_observes"  # an attribute of the hooks of `observe_all_optimizers`
 
 
+def clone_on_write(tensor: Tensor) -> Tensor:
+    """Return a clone that shares the tensor's memory until either is written to, if PyTorch can do that.
+
+    ``data_ptr`` and ``numpy`` count as writing.
+
+    Examples
+    --------
+    >>> original = torch.zeros(2)
+    >>> clone_on_write(original).add_(1).tolist(), original.tolist()
+    ([1.0, 1.0], [0.0, 0.0])
+    """
+    storage = tensor.untyped_storage()
+    # A write copies the whole storage. One that cannot be resized belongs to a mapped file, or NumPy has its address.
+    if storage.nbytes() == tensor.nbytes and storage.resizable():
+        with suppress(AttributeError, RuntimeError):
+            return torch._lazy_clone(tensor)
+    return tensor.clone()
+
+
+def storage_key(tensor: Tensor) -> int:
+    """Return a number that identifies a tensor's storage. Unlike its address, this leaves `clone_on_write` shared."""
+    return int(tensor.untyped_storage()._cdata)
+
+
 def default_store() -> Any:
     """Return the store of the default process group."""
     return torch.distributed.distributed_c10d._get_default_store()

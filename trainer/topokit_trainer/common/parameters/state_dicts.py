@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from topokit.text.files import open_atomic_write
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.torch_private import storage_key
 
 WRAPPER_PREFIXES = re.compile(r"^module\.|_orig_mod\.")  # what DDP and torch.compile add to the keys of a state dict
 
@@ -59,8 +60,8 @@ def full_state_dict(model: nn.Module, without: Collection[str] = ()) -> dict[str
 
 def identity_of(value: Any) -> Hashable:
     """Return a key that is equal for the entries of a state dict that are one tensor under several names."""
-    if type(value) is Tensor and value.layout == torch.strided and value.data_ptr():
-        return value.device, value.data_ptr(), value.dtype, value.shape, value.stride(), value.is_conj()
+    if type(value) is Tensor and value.layout == torch.strided and value.numel():
+        return storage_key(value), value.storage_offset(), value.dtype, value.shape, value.stride(), value.is_conj()
     return object()
 
 

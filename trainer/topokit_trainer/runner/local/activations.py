@@ -11,6 +11,8 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from topokit_trainer.common.torch_private import storage_key
+
 LIVE_TENSORS = 4  # without gradients: a layer's input, its output, its workspace, and a residual
 # Only the allocator of a GPU raises `torch.OutOfMemoryError`. That of the CPU, cuBLAS and cuDNN raise a `RuntimeError`.
 OUT_OF_MEMORY_PHRASES = ("DefaultCPUAllocator", "bad_alloc", "_ALLOC_FAILED", "out of memory")
@@ -70,11 +72,10 @@ class ActivationSizes(TorchFunctionMode):
 
 
 def _bytes_by_storage(values: Iterable[Any]) -> dict[int, int]:
-    """Return the sizes of the tensors among `values`, by the addresses of their storages."""
+    """Return the sizes of the tensors among `values`, by the keys of their storages."""
     sizes = {}
     for value in values:
         if isinstance(value, Tensor):
             with suppress(RuntimeError):  # sparse tensors, and those inside `vmap`, have no storage
-                storage = value.untyped_storage()
-                sizes[storage.data_ptr()] = storage.nbytes()
+                sizes[storage_key(value)] = value.untyped_storage().nbytes()
     return sizes

@@ -12,13 +12,15 @@ import pickle
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from topokit.errors import InputError
-from topokit_trainer.common.torch_private import has_gradient_hooks
+from topokit_trainer.common.torch_private import clone_on_write, has_gradient_hooks
 
 CREATE_MODEL_ADVICE = "create the model and all its layers inside the function that returns it"
+MIN_SHARED_BYTES = 2**16  # smaller frozen parameters are simply copied
 
 
 class ModelCopier:
@@ -48,12 +50,14 @@ class ModelCopier:
                 layers[name].eval()
 
     def independent_copy(self) -> nn.Module:
-        """Return a copy with its own memory."""
+        """Return a copy that may be changed. Its large frozen parameters take no memory until they are."""
+        tensors = _parameters_and_buffers(self.template)
+        lazy = {name: clone_on_write(x.detach()) for name, x in tensors.items() if _is_large_and_frozen(x)}
         if self._create is None:
-            return self._deep_copy({})
-        return self.copy_sharing(
-            {name: x.detach().clone() for name, x in _parameters_and_buffers(self.template).items()}
-        )
+            return self._deep_copy(
+                {id(tensors[name]): nn.Parameter(x, requires_grad=False) for name, x in lazy.items()}
+            )
+        return self.copy_sharing(lazy | {name: x.detach().clone() for name, x in tensors.items() if name not in lazy})
 
     def for_trial(self) -> ModelCopier:
         """Return the copier of an independent copy, which a trial may change."""
@@ -87,6 +91,11 @@ class ModelCopier:
 
 def _parameters_and_buffers(model: nn.Module) -> dict[str, Tensor]:
     return {**dict(model.named_parameters()), **dict(model.named_buffers())}
+
+
+def _is_large_and_frozen(tensor: Tensor) -> bool:
+    is_plain = type(tensor) is nn.Parameter and tensor.layout == torch.strided  # subclasses have their own ways to copy
+    return is_plain and not tensor.requires_grad and tensor.nbytes >= MIN_SHARED_BYTES
 
 
 def _alias_tensor(tensor: Tensor) -> Tensor:

@@ -229,7 +229,10 @@ def is_plain_sgd_or_adam(optimizer: Optimizer) -> bool:
 def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
     """Test whether one optimizer on a stack of two nodes gives the same result as two separate optimizers."""
     copier = stacks.copier.for_trial()
-    model = copier.template.double()  # in half precision, rounding alone would make the results differ
+    model = copier.template
+    for parameter in model.parameters():
+        if parameter.requires_grad and parameter.is_floating_point():
+            parameter.data = parameter.data.double()  # in half precision, rounding alone would make the results differ
     template = factory(model)
     if isinstance(template, torch.optim.SparseAdam):
         raise InputError("SparseAdam needs sparse gradients, but those of the nodes are dense; use Adam")

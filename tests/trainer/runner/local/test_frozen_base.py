@@ -1,0 +1,57 @@
+"""The copies of a model share its large frozen parameters, until one of them writes to them."""
+
+import pytest
+import torch
+from torch import nn
+
+from topokit_trainer import train
+from topokit_trainer.runner.local.copies import ModelCopier
+
+from support.cases.problems import CLASSES, FEATURES, blobs
+
+WIDTH = 8192
+
+
+def probe():
+    return nn.Sequential(nn.Linear(FEATURES, WIDTH).requires_grad_(False), nn.Linear(WIDTH, CLASSES))
+
+
+def trained(**options):
+    return train("ring", nodes=3, steps=2, batch_size=4, lr=1e-4, data=blobs(), **({"model": probe} | options))
+
+
+@pytest.mark.parametrize("gradients", ["loop", "auto"])
+def test_the_averaged_model_shares_the_base_also_after_it_was_saved(tmp_path, gradients):
+    base = probe()[0].to(blobs().train.tensors[0].dtype)
+
+    def evaluate(model):
+        return {"shares": float(torch._C._is_cow_tensor(model[0].weight))}
+
+    result = trained(
+        model=lambda: nn.Sequential(base, probe()[1]), out=tmp_path, gradients=gradients, evaluate=evaluate
+    )
+    assert [row["shares"] for row in result.metrics] == [1, 1]
+    assert torch._C._is_cow_tensor(result.model[0].weight)
+    assert torch._C._is_cow_tensor(base.weight)
+
+
+@pytest.mark.parametrize("create", [None, probe])
+def test_writing_to_a_copy_or_to_the_template_leaves_the_other_unchanged(create):
+    template = probe()
+    if create:
+        template.register_forward_hook(lambda *_: None)  # such a model is created anew for each copy
+    copier = ModelCopier(template, create)
+    first, second = copier.independent_copy(), copier.independent_copy()
+    weight = template[0].weight.clone()
+    first[0].weight.zero_()
+    assert torch.equal(template[0].weight, weight)
+    template[0].weight.data.fill_(1)
+    assert torch.equal(second[0].weight, weight)
+
+
+def test_a_numpy_view_of_the_base_stays_valid():
+    template = probe()
+    view = template[0].weight.numpy()
+    copy = ModelCopier(template).independent_copy()
+    template[0].weight.fill_(1)
+    assert view.min() == 1 != copy[0].weight.min()
