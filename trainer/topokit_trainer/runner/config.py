@@ -18,6 +18,7 @@ from topokit.errors import InputError, join_with_and
 from topokit_trainer.common.specs import as_compressor_text, name_of_function
 from topokit_trainer.runner import config_groups as groups
 from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.given_algorithm import GivenAlgorithm, as_given_algorithm
 from topokit_trainer.runner.given_network import as_links
 from topokit_trainer.runner.given_partition import as_partition
 from topokit_trainer.runner.option_values import canonical_model_size, canonical_step_time, parse_outer_step
@@ -136,6 +137,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             vars(self)["step_time"] = canonical_step_time(self.step_time)
         if self.model_size is not None:
             vars(self)["model_size"] = canonical_model_size(self.model_size)
+        self._adopt_given_algorithm()
         vars(self)["links"] = as_links(self.links)
         vars(self)["partition"] = as_partition(self.partition)
         for name in ("compressor", "outer_compressor"):
@@ -145,6 +147,17 @@ class TrainConfig(  # dataclasses take the fields of the last base first
                 vars(self)[f.name] = validate_setting(
                     f, getattr(self, f.name), SETTING_TYPES[f.name], SETTING_CHOICES.get(f.name, ())
                 )
+
+    def _adopt_given_algorithm(self) -> None:
+        """Store an algorithm's instance or partial as text. Arguments such as ``local_steps`` are the run's."""
+        given = as_given_algorithm(self.algorithm)
+        if not isinstance(given, GivenAlgorithm):
+            return
+        vars(self)["algorithm"] = given.setting
+        for name, value in given.options.items():
+            if getattr(self, name) != getattr(TrainConfig, name):
+                given.require_same(name, getattr(self, name))
+            vars(self)[name] = value
 
     def _check_algorithm(self) -> None:
         """Refuse the settings that the algorithm, or one of its options, cannot be combined with."""

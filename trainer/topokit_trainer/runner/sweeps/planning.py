@@ -16,6 +16,7 @@ from topokit.text.tables import weightings_differ
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option, config_from_arguments
 from topokit_trainer.runner.config_file import override_settings, passed_objects
+from topokit_trainer.runner.given_algorithm import GivenAlgorithm
 from topokit_trainer.runner.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.schedules import ScheduleCache, with_label_counts
@@ -382,7 +383,11 @@ def _algorithm_of(options: Mapping[str, Any], schedules: ScheduleCache) -> str:
     """Return the algorithm with which a combination trains."""
     from topokit_trainer.runner.checks import algorithm_for
 
-    algorithm = TrainConfig(algorithm=options.get("algorithm", "auto")).algorithm  # TrainConfig rejects unknown names
+    given = options.get("algorithm", "auto")
+    if isinstance(given, GivenAlgorithm):  # `TrainConfig` cannot tell a swept value from its default
+        for name in given.options.keys() & options.keys():
+            given.require_same(name, options[name])
+    algorithm = TrainConfig(algorithm=given).algorithm  # TrainConfig rejects unknown names
     if algorithm == "auto" and options.get("search_active"):
         return "teleportation"
     if algorithm == "auto":
