@@ -11,6 +11,7 @@ from contextlib import contextmanager
 # A full collection waits for this many collections of the middle generation, instead of 10. That is about as many as
 # the imports of PyTorch and numba cause.
 FIRST_FULL_COLLECTION_THRESHOLD = 100
+MAX_FROZEN_BY_PYTHON = 1000  # some versions count their immortal objects as frozen
 
 
 @contextmanager
@@ -30,6 +31,35 @@ def garbage_collector_paused() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
+
+
+@contextmanager
+def collecting_new_garbage() -> Iterator[None]:
+    """Free the reference cycles that a ``with`` block leaves behind, and with them their memory.
+
+    Older objects are frozen meanwhile, because searching those of PyTorch takes longer than a short run.
+
+    Examples
+    --------
+    >>> import weakref
+    >>> with collecting_new_garbage():
+    ...     def cycle(): ...
+    ...     cycle.itself = cycle
+    ...     reference = weakref.ref(cycle)
+    ...     del cycle
+    >>> reference() is None
+    True
+    """
+    may_freeze = gc.get_freeze_count() <= MAX_FROZEN_BY_PYTHON  # what the program has frozen must stay so
+    if may_freeze:
+        gc.freeze()
+    try:
+        yield
+        gc.collect()
+    finally:
+        if may_freeze:
+            gc.unfreeze()
+    release_freed_memory()
 
 
 def postpone_first_full_collection() -> None:

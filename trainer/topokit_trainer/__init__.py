@@ -31,11 +31,12 @@ if TYPE_CHECKING:
     from topokit_trainer.runner.local.data import Data
     from topokit_trainer.runner.loop import Trainer, train
     from topokit_trainer.runner.problems.problem import Problem
+    from topokit_trainer.runner.record.comparison import SweepResult, compare_runs
     from topokit_trainer.runner.record.plots import plot_runs
     from topokit_trainer.runner.record.predicted import with_predicted_seconds
-    from topokit_trainer.runner.record.runs import Runs, compare_runs
+    from topokit_trainer.runner.record.runs import Runs
     from topokit_trainer.runner.record.telemetry import RunResult
-    from topokit_trainer.runner.sweeps.api import SweepResult, sweep
+    from topokit_trainer.runner.sweeps.api import sweep
 
 __all__ = [
     "Data",
@@ -64,11 +65,12 @@ _HOMES = {
     "runner.local.data": ["Data"],
     "runner.loop": ["Trainer", "train"],
     "runner.problems.problem": ["Problem"],
+    "runner.record.comparison": ["SweepResult", "compare_runs"],
     "runner.record.plots": ["plot_runs"],
     "runner.record.predicted": ["with_predicted_seconds"],
-    "runner.record.runs": ["Runs", "compare_runs"],
+    "runner.record.runs": ["Runs"],
     "runner.record.telemetry": ["RunResult"],
-    "runner.sweeps.api": ["SweepResult", "sweep"],
+    "runner.sweeps.api": ["sweep"],
 }
 __getattr__, _, _ = lazy_loader.attach(__name__, ["ddp"], _HOMES)
 

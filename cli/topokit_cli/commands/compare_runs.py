@@ -62,7 +62,7 @@ def compare_runs(
     For the seconds that a network would need, pass --step-time, and --bandwidth or --links. To plot against them, add
     --against predicted.
     """
-    from topokit_trainer.runner.record.runs import compare_runs as read_runs
+    from topokit_trainer.runner.record.runs import Runs, read_records
 
     plot_options = {"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim}
     for name, passed in plot_options.items():
@@ -74,7 +74,7 @@ def compare_runs(
         refuse("--columns", "it does not apply to --json, which prints all metrics of every run")
     timing.check(against)
     check_figure_path(plot)
-    table = read_runs(runs, labels)
+    table = Runs(read_records(runs), labels)
     networks = timing.networks(run.schedule for run in table.records if run.schedule)
     table = timing.add_predicted_seconds(table, networks)
     evaluations = [{"run": run.name, "finished": run.finished, **run.last()} for run in table.records]

@@ -8,7 +8,7 @@ import struct
 import zlib
 from collections.abc import Iterable, Sequence, Sized
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from importlib.util import find_spec
 from math import prod
 from pathlib import Path
@@ -379,9 +379,10 @@ class NodeBatches:
         self.tensors: Batch | None = None
         if samples.tensors is not None:
             self.tensors = move_batch(samples.tensors, device, dtype, pin=False)
-        self._prefetcher = Prefetcher(samples, self._batch_request)
         self.batches_per_epoch = max(1, sum(map(len, shares)) // nodes // config.batch_size)  # of an average node
         self._epochs = EpochShuffler(list(self.shares.values()), local.start, config.batch_size, config.seed)
+        # A bound method would form a cycle, which keeps the data of a finished run until a full garbage collection.
+        self._prefetcher = Prefetcher(samples, partial(_batch_request, self._epochs, local, config.seed))
 
     def indices(self, step: int) -> IntArray:
         """Return the sample indices of one step's batches, with shape (nodes on this rank, batch size)."""
@@ -424,8 +425,10 @@ class NodeBatches:
         """End the loader's workers."""
         self._prefetcher.samples.close()
 
-    def _batch_request(self, node: int, number: int) -> BatchRequest:
-        return BatchRequest(self.samples(node, number), keyed_seed(self.config.seed, "augmentation", node, number))
+
+def _batch_request(epochs: EpochShuffler, local: range, seed: int, node: int, number: int) -> BatchRequest:
+    indices = epochs.batches(np.array([local.index(node)]), number).ravel()
+    return BatchRequest(indices, keyed_seed(seed, "augmentation", node, number))
 
 
 def _require_full_batch_per_node(samples: int, nodes: int, batch_size: int) -> None:

@@ -250,7 +250,7 @@ class _TableRow(NamedTuple):
 
 
 class Runs:
-    """Training runs in one table, as `compare_runs` returns them.
+    """Training runs in one table.
 
     Attributes
     ----------
@@ -595,34 +595,12 @@ def _read_records(folder: Path, *, short_names: bool) -> list[Record]:
     return sorted(records, key=lambda run: run.position)
 
 
-def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[str] = ()) -> Runs:
-    """Read training runs into one table.
-
-    Parameters
-    ----------
-    folders : path, or several
-        Run folders, or folders that contain run folders.
-    labels : sequence of str, optional
-        ``NAME=LABEL`` for each row to rename, or one label per row, in order. Default: the names and the order of
-        ``topokit train``'s table for a sweep, and otherwise the folder names.
-
-    Returns
-    -------
-    Runs
-        Runs that differ only in their seed share one row. If runs with ``validate`` also differ in their learning rate,
-        the row shows the rate with the lowest mean validation loss. With a target or a problem, it shows the rate that
-        reaches the target first, or else ends closest to it.
-
-    Examples
-    --------
-    >>> compare_runs("nowhere")  # doctest: +ELLIPSIS
-    Traceback (most recent call last):
-    topokit.errors.InputError: nowhere holds no run: ...
-    """
+def read_records(folders: str | Path | Iterable[str | Path]) -> list[Record]:
+    """Read run folders, or folders that contain run folders."""
     if isinstance(folders, str | Path):
         folders = [folders]
     paths = [Path(folder) for folder in folders]
-    records = []
+    records: list[Record] = []
     for path in paths:
         records += _read_records(path, short_names=len(paths) == 1)
-    return Runs(records, labels)
+    return records

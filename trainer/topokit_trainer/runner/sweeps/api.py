@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from html import escape
+from collections.abc import Mapping
 from itertools import takewhile
 from pathlib import PurePath
 from traceback import format_exc
@@ -24,14 +23,14 @@ from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES
 from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig, changed_settings
 from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, UNSWEPT_OPTIONS, require_known_option
+from topokit_trainer.runner.given_algorithm import as_given_algorithm
 from topokit_trainer.runner.given_network import load_network
 from topokit_trainer.runner.given_partition import as_partition
 from topokit_trainer.runner.launch.dry_run import check_run
 from topokit_trainer.runner.loop import train
+from topokit_trainer.runner.record.comparison import SweepResult
 from topokit_trainer.runner.record.criteria import Criterion
-from topokit_trainer.runner.record.plots import plot_runs
 from topokit_trainer.runner.record.predicted import NO_NETWORK_NOTE, require_predictable_seconds, with_predicted_seconds
-from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.record.telemetry import Reporter
 from topokit_trainer.runner.schedules import Labelled, ScheduleCache
 from topokit_trainer.runner.sweeps.execution import Evaluations, check_sweep_runs, record_of_run, train_unfinished_runs
@@ -42,22 +41,6 @@ from topokit_trainer.runner.sweeps.planning import (
     merge_methods,
     place_in_sweep_folders,
 )
-
-
-class SweepResult(Runs):
-    """The `Runs` of a sweep. ``print`` and notebooks show their table and their notes."""
-
-    def plot(self, metrics: str | Sequence[str] = (), against: str = "step", **how: Any) -> Any:
-        """Return a figure of the curves. The arguments are those of `plot_runs`."""
-        return plot_runs(self, metrics, against, **how)
-
-    def __str__(self) -> str:
-        return "\n".join([super().__str__(), *self.notes])
-
-    __repr__ = __str__
-
-    def _repr_html_(self) -> str:
-        return super()._repr_html_() + "".join(f"<div>{escape(note)}</div>" for note in self.notes)
 
 
 def sweep(
@@ -233,6 +216,8 @@ def _swept_values(name: str, given: Any) -> list[Any]:
         raise InputError(f"{name} has {len(values):,} values; pass between 1 and {MAX_RUNS:,}")
     if name == "weights":
         return as_weighting_list(values)
+    if name == "algorithm":
+        return list(map(as_given_algorithm, values))
     if name == "partition":
         return list(map(as_partition, values))
     if name == "link_failures":  # matrices and frames have no hash and no name

@@ -12,6 +12,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError, join_with_and
+from topokit.system.garbage import collecting_new_garbage
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_partition import is_given_partition
 from topokit_trainer.runner.option_values import PARTITIONS
@@ -102,7 +103,8 @@ def _find_startup_errors(
             model_may_change = ":" in run.config.model
             if (folder and (data_may_change or model_may_change)) or run.method not in checked:
                 checked.add(run.method)
-                check(run)
+                with collecting_new_garbage():
+                    check(run)
         except UncorrectableError as error:  # users cannot foresee this, so the other methods run
             left_out[run.method] = error
         except InputError as error:
@@ -196,7 +198,8 @@ class TimeLeft:
         """Train a run. Its time counts unless it fails."""
         samples = self._samples.pop(run)
         start = monotonic()
-        rows = train(run)
+        with collecting_new_garbage():  # the model or the algorithm may hold the run's tensors in a cycle
+            rows = train(run)
         self._seconds_per_sample.append((monotonic() - start) / samples)
         return rows
 

@@ -1,0 +1,54 @@
+"""The result of `sweep` and of `compare_runs`: a table of runs that prints its notes and plots its curves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from html import escape
+from pathlib import Path
+from typing import Any
+
+from topokit_trainer.runner.record.plots import plot_runs
+from topokit_trainer.runner.record.runs import Runs, read_records
+
+
+class SweepResult(Runs):
+    """The `Runs` of `sweep` or `compare_runs`. ``print`` and notebooks show their table and their notes."""
+
+    def plot(self, metrics: str | Sequence[str] = (), against: str = "step", **how: Any) -> Any:
+        """Return a figure of the curves. The arguments are those of `plot_runs`."""
+        return plot_runs(self, metrics, against, **how)
+
+    def __str__(self) -> str:
+        return "\n".join([super().__str__(), *self.notes])
+
+    __repr__ = __str__
+
+    def _repr_html_(self) -> str:
+        return super()._repr_html_() + "".join(f"<div>{escape(note)}</div>" for note in self.notes)
+
+
+def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[str] = ()) -> SweepResult:
+    """Read training runs into one table.
+
+    Parameters
+    ----------
+    folders : path, or several
+        Run folders, or folders that contain run folders.
+    labels : sequence of str, optional
+        ``NAME=LABEL`` for each row to rename, or one label per row, in order. Default: the names and the order of
+        ``topokit train``'s table for a sweep, and otherwise the folder names.
+
+    Returns
+    -------
+    SweepResult
+        Runs that differ only in their seed share one row. If runs with ``validate`` also differ in their learning rate,
+        the row shows the rate with the lowest mean validation loss. With a target or a problem, it shows the rate that
+        reaches the target first, or else ends closest to it.
+
+    Examples
+    --------
+    >>> compare_runs("nowhere")  # doctest: +ELLIPSIS
+    Traceback (most recent call last):
+    topokit.errors.InputError: nowhere holds no run: ...
+    """
+    return SweepResult(read_records(folders), labels)
