@@ -205,10 +205,10 @@ def test_mixers_resume_from_converted_distributed_checkpoints(ranks, tmp_path):
     check_mixers(stored, ranks, repeated=False)
 
 
-def assert_same_end(result, expected):
+def assert_same_end(result, expected, release):
     assert result["warnings"] == []
     assert result["batches"] == expected["batches"]
-    assert result["weights"] == pytest.approx(expected["weights"], **CLOSE)
+    assert_same_weights(result["weights"], expected["weights"], release, "auto,int4")
 
 
 @pytest.mark.slow
@@ -219,7 +219,7 @@ def test_a_trainers_checkpoint_resumes_on_fixed_ranks(stored, release, library, 
     folder = stored[release] / "trainers" / library / "ranks"
     results = run_ranks(trainers.resume, 2, library, folder, tmp_path, loaded=[trainers.MODULES[library]])
     for rank, result in enumerate(results):
-        assert_same_end(result, read(folder / f"{rank}.json"))
+        assert_same_end(result, read(folder / f"{rank}.json"), release)
 
 
 @pytest.mark.slow
@@ -234,7 +234,7 @@ def test_a_trainers_checkpoint_resumes_an_elastic_run(stored, release, library, 
         (result,) = run_ranks(trainers.resume_site, 1, library, folder, tmp_path, address)
     finally:
         server.shutdown()
-    assert_same_end(result, read(folder / "a.json"))
+    assert_same_end(result, read(folder / "a.json"), release)
 
 
 @pytest.mark.parametrize(("site", "is_converted"), [("a", False), ("other", False), ("a", True)])

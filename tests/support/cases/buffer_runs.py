@@ -1,4 +1,4 @@
-"""Train a layer of `buffer_models` in each place. All functions return the final weights.
+"""Train a layer of `buffer_models` in each place. The functions return the final weights.
 
 With `evaluates`, an evaluation follows each step. With `resumes`, a new model continues from a checkpoint.
 """
@@ -6,10 +6,13 @@ With `evaluates`, an evaluation follows each step. With `resumes`, a new model c
 import io
 import warnings
 from contextlib import nullcontext
+from functools import partial
 
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
+from topokit_trainer import train
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.gossip import GossipMixer
 
@@ -65,6 +68,86 @@ def with_a_mixer(create, layer, *, evaluates=False, resumes=False):
                         model.eval()(evaluation_samples()[0])
             saved = through_a_file({"model": model.state_dict(), "mixer": mixer.state_dict()})
     return weights_of(model)
+
+
+def with_train(layer, folder, *, evaluates=False, resumes=False, topology="ring", **options):
+    """Train three nodes. Return the buffers of the averaged model too."""
+    data = TensorDataset(*samples_of(3 * LENGTHS)), TensorDataset(*evaluation_samples())
+    options |= {"lr": LR, "batch_size": 1, "gradients": "loop", "eval_every": 1 if evaluates else STEPS, "out": folder}
+    for steps in [SAVED_AT, STEPS] if resumes else [STEPS]:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "the averaged model takes 0.mean from the first node")
+            result = train(topology, nodes=3, steps=steps, data=data, model=partial(model_with, layer), **options)
+    return weights_of(result.model), [buffer.tolist() for buffer in result.model.buffers()]
+
+
+def with_a_trainer(library, layer, folder, *, evaluates=False, resumes=False):
+    fit = _fit_with_transformers if library == "transformers" else _fit_with_lightning
+    model = model_with(layer)
+    checkpoint = fit(model, folder, evaluates, None)
+    if resumes:
+        model = model_with(layer)
+        fit(model, folder / "resumed", evaluates, str(checkpoint))
+    return weights_of(model)
+
+
+def _fit_with_transformers(model, folder, evaluates, checkpoint):
+    from transformers import Trainer, TrainingArguments
+
+    from topokit_trainer.callbacks.hugging_face import GossipCallback
+
+    class WithLoss(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.model = model
+
+        def forward(self, x, labels):
+            return {"loss": nn.functional.cross_entropy(self.model(x), labels)}
+
+    def records(samples):
+        return [{"x": x, "labels": y} for x, y in zip(*samples, strict=True)]
+
+    quiet = {"use_cpu": True, "disable_tqdm": True, "report_to": [], "dataloader_pin_memory": False}
+    evaluation = {"eval_strategy": "steps" if evaluates else "no", "eval_steps": 1}
+    steps = {"max_steps": STEPS, "save_steps": SAVED_AT, "per_device_train_batch_size": 1}
+    arguments = TrainingArguments(str(folder), learning_rate=LR, **quiet, **evaluation, **steps)
+    data = {"train_dataset": records(samples_of(2 * LENGTHS)), "eval_dataset": records(evaluation_samples())}
+    trainer = Trainer(WithLoss(), arguments, **data)
+    trainer.add_callback(GossipCallback(trainer, "ring"))
+    trainer.train(checkpoint)
+    return folder / f"checkpoint-{SAVED_AT}"
+
+
+def _fit_with_lightning(model, folder, evaluates, checkpoint):
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.plugins.environments import TorchElasticEnvironment
+
+    from topokit_trainer.callbacks.lightning import GossipCallback
+
+    class Module(LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = model
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=LR)
+
+        def training_step(self, batch):
+            return nn.functional.cross_entropy(self.model(batch[0]), batch[1])
+
+        def validation_step(self, batch):
+            self.model(batch[0])
+
+    saver = ModelCheckpoint(folder, "{epoch}", save_top_k=-1)
+    ranks = {"devices": 2, "strategy": "ddp", "plugins": TorchElasticEnvironment()}
+    quiet = {"accelerator": "cpu", "logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+    evaluation = {"val_check_interval": 1} if evaluates else {"limit_val_batches": 0}
+    trainer = Trainer(max_epochs=2, callbacks=[GossipCallback("ring"), saver], **ranks, **quiet, **evaluation)
+    loaders = [DataLoader(TensorDataset(*samples)) for samples in (samples_of(LENGTHS), evaluation_samples())]
+    with warnings.catch_warnings(action="ignore", category=UserWarning):  # Lightning's advice on workers and folders
+        trainer.fit(Module(), *loaders, ckpt_path=checkpoint)
+    return folder / "epoch=0.ckpt"
 
 
 def with_a_bad_round(create, layer, *, has_bad_passes):

@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from topokit import design
-from topokit_trainer.common.released_schedules import as_designed_by_old_release
+from topokit_trainer.compat.released_schedules import as_designed_by_old_release
 from topokit_trainer.gossip import GossipMixer
 
 from support.released.older import older_schedule, older_state

@@ -69,6 +69,38 @@ def test_ranks_discard_a_bad_round_whole(found, layer):
     assert found[layer, True] == found[layer, False]
 
 
+@every_layer
+@every_disturbance
+def test_a_run_of_train_is_unchanged(layer, disturbance, tmp_path):
+    assert runs.with_train(layer, tmp_path, **DISTURBANCES[disturbance]) == runs.with_train(layer, None)
+
+
+@pytest.mark.dist
+def test_ranks_of_train_equal_the_simulation():
+    methods = {"dsgd": {}, "teleportation": {"topology": "teleportation:active=2", "algorithm": "teleportation"}}
+    calls = {
+        (layer, method): (partial(runs.with_train, layer, None, **options),)
+        for layer in ("running mean", "table filled in place")
+        for method, options in methods.items()
+    }
+    for name, results in run_all(2, calls, timeout=300).items():
+        expected, _ = calls[name][0]()
+        assert [weights for weights, _ in results] == [pytest.approx(expected, abs=1e-5)] * 2, name
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.parametrize("library", ["transformers", "lightning"])
+def test_a_run_of_a_callback_is_unchanged(library, tmp_path):
+    calls = {
+        (layer, name): (partial(runs.with_a_trainer, library, layer, tmp_path / layer / name, **options),)
+        for layer in LAYERS
+        for name, options in (DISTURBANCES | {"nothing": {}}).items()
+    }
+    found = run_all(2, calls, timeout=600)
+    assert [(layer, name) for layer, name in found if found[layer, name] != found[layer, "nothing"]] == []
+
+
 # The parts of the rule
 
 

@@ -11,7 +11,7 @@ from topokit.building.find_topology import InnerTopology
 from topokit.errors import InputError, InputWarning
 from topokit.topologies import learned
 from topokit_trainer import sweep, train
-from topokit_trainer.common.released_schedules import as_designed_by_old_release
+from topokit_trainer.compat.released_schedules import as_designed_by_old_release
 from topokit_trainer.mixer.combinations import require_topology_of_sites
 from topokit_trainer.runner.search import plan_search
 

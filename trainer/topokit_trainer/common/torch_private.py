@@ -198,11 +198,6 @@ def persistent_buffers(module: nn.Module) -> list[Tensor]:
     return [x for name, x in module.named_buffers(recurse=False) if name not in module._non_persistent_buffers_set]
 
 
-def non_persistent_buffers(module: nn.Module) -> list[Tensor]:
-    """Return the module's own buffers that its ``state_dict`` omits."""
-    return [x for name, x in module.named_buffers(recurse=False) if name in module._non_persistent_buffers_set]
-
-
 def buffer_slots(module: nn.Module) -> dict[str, Tensor | None]:
     """Return the module's own buffers by name, including those that are None, and each name of a shared one."""
     return dict(module._buffers.items())

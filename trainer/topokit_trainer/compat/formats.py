@@ -38,7 +38,7 @@ from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.rows import real_values, writable_view
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.released_schedules import as_designed_by_old_release
+from topokit_trainer.compat.released_schedules import as_designed_by_old_release
 from topokit_trainer.mixer.agreement import Description, short_hash
 from topokit_trainer.mixer.combinations import combine, way_on_sites
 from topokit_trainer.mixer.description import quantized_parameters
@@ -99,8 +99,10 @@ def _schedule_entries(state: dict[str, Any], own: Schedule) -> dict[str, Any]:
         return {"schedule": own.content_hash}
     if state["schedule file"] or not state.get("began before 0.14", True) or state["name"] != own.name:
         return {}
-    released = as_designed_by_old_release(own)
     recipe = recipe_of(own)
+    if recipe is None and own.round(0).numerator is not None:  # every version has computed the same fractions
+        return {}
+    released = as_designed_by_old_release(own)
     if recipe is not None and is_hash_of(released, state["schedule"]):
         return {"schedule file": with_recipe(released, *recipe.inputs).dumps()}
     warn(

@@ -261,8 +261,6 @@ def assemble(
         traits.state_of_nodes,
         copies,
         copier,
-        caches=traits.caches,
-        recomputed=traits.recomputed,
     )
     stacks, notes_on_local = _build_stacks_with_local_layers(stacks_without, model, config, world.size)
     checksums = DataAndModel(unused_buffers=partial(unused_buffers, copier, inputs[0], world.device, config.autocast))
@@ -439,8 +437,7 @@ def _notes_on_design_and_buffers(
     notes = []
     if config.for_data != "no":
         notes.append(str(schedule.origin.search.summary))
-    state = {name: rows for name, rows in stacks.buffers.items() if name not in stacks.recomputed}
-    averaged = [name for name, rows in state.items() if stacks.kinds[name].has_mean(rows)]
+    averaged = [name for name, rows in stacks.buffers.items() if stacks.kinds[name].has_mean(rows)]
     if averaged and not has_local:  # the note on rank-local layers says the same
         notes.append(f"each node keeps its own {averaged[0]}; the averaged model uses their mean")
     if stacks.followed:

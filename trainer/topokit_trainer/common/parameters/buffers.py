@@ -215,8 +215,9 @@ def have_same_values(one: Tensor, other: Tensor) -> bool:
 
 
 def _has_initialized_buffers(module: nn.Module) -> bool:
+    """Return whether a module has buffers, and none is lazy. A lazy module cannot become lazy again."""
     buffers = buffer_slots(module).values()
-    return bool(buffers) and not any(map(is_lazy, buffers))  # a lazy module cannot become lazy again
+    return bool(buffers) and not any(x is not None and is_lazy(x) for x in buffers)
 
 
 def _is_dense(buffer: Tensor | None) -> TypeGuard[Tensor]:

@@ -19,7 +19,7 @@ from topokit.network.names import node_names, subnetwork
 from topokit.schedule import Schedule
 from topokit.trees import Tree, gather_seconds, pack_trees, tree_seconds
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
-from topokit_trainer.common.released_schedules import as_designed_by_old_release
+from topokit_trainer.compat.released_schedules import as_designed_by_old_release
 from topokit_trainer.elastic.quorum.reports import Routes
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.links import Pair, host_name, relayed_pairs, site_of_host, usable_links, with_links

@@ -16,6 +16,7 @@ from torch import Tensor, fx, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from topokit.schedule import Schedule
+from topokit_trainer.common.parameters.buffers import restoring_buffers
 from topokit_trainer.common.seeding import generator_states, seeded_global_rngs
 from topokit_trainer.common.torch_private import set_names_ignored_by_ddp
 from topokit_trainer.runner.algorithms.algorithm import Configured, refuse_closures
@@ -73,7 +74,8 @@ class DdpGradients(LoopGradients):
             # DDP rebuilds its buckets after the first backward pass, which changes the order of summation. Run that
             # pass now, so that a resumed run gives the same bits as an uninterrupted one.
             buffers = {name: buffer.clone() for name, buffer in self.stacks.buffers.items()}
-            self(inputs, targets, step)
+            with restoring_buffers(module):
+                self(inputs, targets, step)
             for name, buffer in buffers.items():
                 self.stacks.buffers[name].copy_(buffer)
 

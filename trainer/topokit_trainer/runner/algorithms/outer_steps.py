@@ -6,6 +6,8 @@ whose result is either mixed by gossip or averaged exactly. `outer.methods` has 
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 from torch import Tensor
 
@@ -49,6 +51,7 @@ class OuterGossip(Configured):
         self.compressed_gossip: CompressedGossip | None = None
         self._warned = False
         self._good_buffers: dict[str, Tensor] = {}
+        self._good_unsaved: list[dict[str, Any]] = []  # of each node
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject schedules that would change the mean, and compressors that do not fit the schedule."""
@@ -97,8 +100,9 @@ class OuterGossip(Configured):
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Take a local step, and any outer step that is due."""
-        if step % self.outer.pace == 0 or not self._good_buffers:  # a run can resume in the middle of a round
+        if step % self.outer.pace == 0 or not self._good_unsaved:  # a run can resume in the middle of a round
             self._good_buffers = {name: rows.clone() for name, rows in nodes.stacks.buffers.items()}
+            self._good_unsaved = [nodes.stacks.unsaved_state(row) for row in range(nodes.stacks.rows)]
         nodes.descend(step)
         if (step + 1) % self.outer.pace == 0:
             self._reset_nonfinite_nodes(nodes, step + 1)
@@ -113,6 +117,7 @@ class OuterGossip(Configured):
             nodes.optimizer.forget_row(row)
             for name, rows in nodes.stacks.buffers.items():  # such as BatchNorm's statistics, which are spoilt too
                 rows[row].copy_(self._good_buffers[name][row])
+            nodes.stacks.load_unsaved_state(row, self._good_unsaved[row])
         if broken and not self._warned:
             self._warned = True
             warn(

@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from math import lcm
-from typing import cast
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -174,6 +174,10 @@ class Teleportation(LocalUpdates):
     ) -> None:
         world = nodes.world
         optimizer = cast(StackedOptimizer, nodes.optimizer)
+        unsaved: dict[int, dict[str, Any]] = {}  # by token
+        if nodes.stacks.changing_unsaved:  # these have no fixed shapes, so they cannot travel with the rows
+            for of_rank in world.gather({token: nodes.stacks.unsaved_state(k) for k, token in enumerate(nodes.keys)}):
+                unsaved |= of_rank
         # A rank without tokens waits without a timeout, until the ranks that send to it notify it.
         for peer in plan.parameter_route.sends:
             if peer not in holding_ranks:
@@ -191,6 +195,9 @@ class Teleportation(LocalUpdates):
         optimizer.take_rows(moved)
         for buffer, rows in zip(nodes.stacks.buffers.values(), moved[len(optimizer.rows) :], strict=True):
             buffer[: len(rows)].copy_(rows)
+        for row, token in enumerate(nodes.keys):
+            if token in unsaved:
+                nodes.stacks.load_unsaved_state(row, unsaved[token])
 
 
 @contextmanager

@@ -24,6 +24,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import backend_error_reason
 from topokit_trainer.common.saved_state import load_saved_state
+from topokit_trainer.compat.node_states import upgrade_node_state
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.record.criteria import BOOKKEEPING_METRICS
@@ -197,6 +198,9 @@ class Recorder:
             snapshot = self.snapshots.at(rank, step)
             if not snapshot:
                 continue
+            if not present:
+                first = upgrade_node_state(snapshot, self.evaluator.stacks.unsaved_names)
+                self.evaluator.unsaved_of_average.load_state_dict(first["unsaved buffers"])
             present.append(rank)
             summaries.append({k: v for k, v in snapshot.items() if k == "buffers" or not isinstance(v, list | dict)})
             values = [x.to(self.evaluator.world.device, torch.float64) for x in snapshot["x"]]

@@ -3,7 +3,8 @@
 Every algorithm works on these stacks, so the same code runs with one node per rank or with a thousand. A stack holds
 the parameters of one optimizer group and one dtype, and the parameters are views into it. Tied parameters appear once,
 and frozen ones not at all. Buffers and frozen parameters that change in training, such as BatchNorm's statistics, also
-have one row per node; `common.parameters.untrained` has their rule.
+have one row per node; `common.parameters.untrained` has their rule. Non-persistent buffers have no rows, because they
+go with their module's attributes; see `common.parameters.buffers`.
 """
 
 from __future__ import annotations
@@ -22,7 +23,12 @@ from torch.nn.parameter import is_lazy
 from topokit.errors import InputError, join_with_and
 from topokit_trainer.common.batches import group_by
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.parameters.caches import CacheFinder
+from topokit_trainer.common.parameters.buffers import (
+    Copies,
+    UnsavedBuffers,
+    have_same_values,
+    modules_with_unsaved_buffers,
+)
 from topokit_trainer.common.parameters.layout import Layout, MatrixClassifier
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.parameters.untrained import (
@@ -34,10 +40,11 @@ from topokit_trainer.common.parameters.untrained import (
 )
 from topokit_trainer.common.seeding import CPU, generator_states, seeded_global_rngs
 from topokit_trainer.common.torch_private import persistent_buffers
-from topokit_trainer.runner.local.calls import call_model, clone_tensors, map_leaves
+from topokit_trainer.runner.local.calls import call_model, clone_tensors
 from topokit_trainer.runner.local.copies import ModelCopier
 
 LossFunction = Callable[[Any, Tensor], Tensor]
+MAX_COPIED_BYTES = 1 << 16  # nodes share a larger non-persistent buffer, unless the first pass changes it
 
 
 class ModelTraits(NamedTuple):
@@ -45,24 +52,18 @@ class ModelTraits(NamedTuple):
 
     Attributes
     ----------
-    recomputed : tuple of str
-        The non-persistent `changing_buffers` that the model computes whenever it needs them, also in an evaluation.
-    caches : tuple of str
-        Those of `recomputed` that only their own module may write; see `CacheFinder`.
     statistics : tuple of str
         The running statistics of all layers in training mode, even if the pass has skipped a layer, as LayerDrop does.
     """
 
     random: bool
     changing_buffers: tuple[str, ...]
-    caches: tuple[str, ...] = ()
     statistics: tuple[str, ...] = ()
-    recomputed: tuple[str, ...] = ()
 
     @property
     def state_of_nodes(self) -> list[str]:
-        """The names of the tensors that need a row for each node."""
-        return [name for name in dict.fromkeys(self.changing_buffers + self.statistics) if name not in self.caches]
+        """The names of the tensors of which each node needs its own."""
+        return list(dict.fromkeys(self.changing_buffers + self.statistics))
 
 
 def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | None = None) -> ModelTraits:
@@ -70,7 +71,6 @@ def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | Non
     copier = copier or ModelCopier(model)
     trial = copier.independent_copy()
     copier.set_training_mode(trial)
-    finder = CacheFinder(trial)
     for parameter in trial.parameters():
         if parameter.requires_grad:
             parameter.detach().add_(0.01)  # a moving average of the weights changes only once they have changed
@@ -82,43 +82,12 @@ def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | Non
     before = _untrained_tensors(model)
     after = _untrained_tensors(trial)
     changed = tuple(name for name, x in before.items() if name in after and not _are_equal(x, after[name]))
-    caches = finder.caches()
-    saved = _saved_untrained_tensors(model)
-    with seeded_global_rngs(0, device), torch.no_grad():
-        recomputed = _recomputed_buffers([name for name in changed if name not in saved], copier, inputs)
+    changed += tuple(name for name in _unsaved_buffers(trial) if name not in before)
     return ModelTraits(
         random=is_random,
         changing_buffers=changed,
-        caches=tuple(name for name in recomputed if after[name] in caches),
         statistics=tuple(name for name in _updated_statistics(trial) if name in before),
-        recomputed=recomputed,
     )
-
-
-def _recomputed_buffers(names: Sequence[str], copier: ModelCopier, inputs: Any) -> tuple[str, ...]:
-    """Return those of the buffers that an evaluation computes from the sizes of its inputs.
-
-    A counter also depends on the number of passes, and a statistic on the values of the inputs or the weights.
-    """
-    if not names:
-        return ()
-    first = copier.independent_copy()
-    second = copier.independent_copy()
-    first.eval()
-    second.eval()
-    for parameter in second.parameters():
-        if parameter.requires_grad:
-            parameter.div_(2)
-    halved = map_leaves(lambda x: x / 2 if isinstance(x, Tensor) and x.is_floating_point() else x, inputs)
-    try:
-        call_model(first, clone_tensors(inputs))
-        for _ in range(2):
-            call_model(second, clone_tensors(halved))
-    except Exception:  # evaluations may need other inputs than training does, and errors of training are reported later
-        return ()
-    initial, once, twice = map(_untrained_tensors, (copier.template, first, second))
-    changed = [name for name in names if name in once and not _are_equal(initial[name], once[name])]
-    return tuple(name for name in changed if name in twice and _are_equal(once[name], twice[name]))
 
 
 def _updated_statistics(model: nn.Module) -> Iterator[str]:
@@ -138,13 +107,15 @@ def _saved_untrained_tensors(model: nn.Module) -> dict[str, Tensor]:
     return {name: x for name, x in _untrained_tensors(model).items() if x in saved or isinstance(x, nn.Parameter)}
 
 
+def _unsaved_buffers(model: nn.Module) -> dict[str, Tensor]:
+    saved = _saved_untrained_tensors(model)
+    return {name: x for name, x in _untrained_tensors(model).items() if name not in saved}
+
+
 def _are_equal(one: Tensor, other: Tensor) -> bool:
     if one.layout != torch.strided:  # a sparse tensor cannot be compared, and counts as constant
         return True
-    if torch.equal(one, other):
-        return True
-    # NaN differs from itself, so compare again without it.
-    return one.shape == other.shape and torch.equal(one.nan_to_num(), other.nan_to_num())
+    return have_same_values(one, other)
 
 
 def _rebind_tensor(model: nn.Module, name: str, values: Tensor) -> None:
@@ -183,15 +154,15 @@ class NodeStacks:
     is_used : ndarray of bool
         For each row and each of `all_slots`, whether the parameter got a gradient in the row's last backward pass.
     buffers : dict
-        The rows of each buffer or frozen parameter that the forward pass changes.
+        The rows of each persistent buffer or frozen parameter that the forward pass changes.
     kinds : dict
         The `Kind` of each of them.
     followed : list of str
         The names of those that all nodes copy from the first node in every round.
-    recomputed : collection of str
-        The names of the buffers that the averaged model computes itself; see `ModelTraits`.
-    caches : collection of str
-        The names of the buffers that change, but have no rows. Each node's module keeps its own.
+    unsaved_names : set of str
+        The names of the template's non-persistent buffers.
+    changing_unsaved : list of str
+        The names of the non-persistent buffers that the first forward pass has changed.
     """
 
     def __init__(
@@ -203,11 +174,7 @@ class NodeStacks:
         copies: int = 1,
         copier: ModelCopier | None = None,  # of `model`; the default makes deep copies
         local: Collection[str] = (),  # the names of the parameters and buffers that each node keeps to itself
-        caches: Collection[str] = (),
-        recomputed: Collection[str] = (),
     ) -> None:
-        self.recomputed = recomputed
-        self.caches = caches
         self.template = model
         self.rows = rows
         self.groups = groups
@@ -238,6 +205,8 @@ class NodeStacks:
         # Each module's parameters, and their views of the stacks.
         self._bindings: list[list[tuple[Tensor, Tensor]]] = []
         self._changed_late: set[str] = set()
+        self._unsaved: list[UnsavedBuffers] = []  # of each module
+        self._initial_unsaved: Copies = {}
 
     def _add_stack(self, members: dict[str, Tensor], group: int, copies: int) -> None:
         offset = 0
@@ -256,10 +225,13 @@ class NodeStacks:
         model = self.template
         untrained = _untrained_tensors(model)
         kinds = classify_untrained_tensors(model, {attrgetter(slot.name)(model) for slot in self.all_slots})
+        saved = _saved_untrained_tensors(model)
+        self.unsaved_names = set(_unsaved_buffers(model))
+        self.changing_unsaved = [name for name in names if name not in saved]
+        names = [name for name in names if name in saved]
         self.buffers = {name: torch.stack([untrained[name].detach()] * self.rows) for name in names}
         self.kinds = {name: kinds[untrained[name]] for name in names}
-        shared = _saved_untrained_tensors(model).keys() - set(local)
-        self.followed = [name for name in names if self.kinds[name] is Kind.FOLLOWED and name in shared]
+        self.followed = [name for name in names if self.kinds[name] is Kind.FOLLOWED and name not in local]
 
     def constants(self) -> dict[str, Tensor]:
         """Return the template's dense parameters and saved buffers that have no rows, in the order of its layers."""
@@ -326,8 +298,13 @@ class NodeStacks:
     def _add_module(self, row: int) -> None:
         values = self._views_of_row(self.all_stacks, row)
         buffers = {name: rows[row] for name, rows in self.buffers.items()}
-        caches = {name: attrgetter(name)(self.template).clone() for name in self.caches}
-        module = self.copier.copy_sharing(values | buffers | caches)
+        unsaved = {
+            name: x.clone()
+            for name, x in _unsaved_buffers(self.template).items()
+            if x.layout == torch.strided and (name in self.changing_unsaved or x.nbytes <= MAX_COPIED_BYTES)
+        }
+        module = self.copier.copy_sharing(values | buffers | unsaved)
+        self._unsaved.append(UnsavedBuffers(modules_with_unsaved_buffers(module), copies=self._initial_unsaved))
         parameters = dict(module.named_parameters())
         for name, gradient in self._views_of_row(self.all_gradients, row).items():
             parameters[name].grad = gradient
@@ -341,6 +318,17 @@ class NodeStacks:
         parameters = dict(self.template.named_parameters())
         views = {name: rows[row] for name, rows in self.views(tensors).items()}
         return {name: torch.view_as_complex(x) if parameters[name].is_complex() else x for name, x in views.items()}
+
+    def unsaved_state(self, row: int) -> dict[str, Any]:
+        """Return the changes of a node's non-persistent buffers; see `UnsavedBuffers`."""
+        return self._unsaved[row].state_dict() if row < len(self._modules) else {}
+
+    def load_unsaved_state(self, row: int, state: dict[str, Any]) -> None:
+        """Restore the result of `unsaved_state`."""
+        while state and len(self._modules) <= row:
+            self._add_module(len(self._modules))
+        if row < len(self._modules):
+            self._unsaved[row].load_state_dict(state)
 
     def reattach(self) -> None:
         """After an evaluation, return all parameters to the stacks, and drop the values that it has given them."""
@@ -369,8 +357,7 @@ class NodeStacks:
         for slot in self.all_slots:
             real_values(parameters[slot.name]).copy_(means[slot.stack][slot.columns].view(slot.shape))
         for name, value in buffers.items():
-            if name not in self.recomputed:
-                own[name].copy_(value)
+            own[name].copy_(value)
         self._copy_untracked_changes(module, own)
 
     def warn_of_misfit(self) -> None:

@@ -29,6 +29,7 @@ from topokit_trainer.common.averaging.engine import TrafficCounts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.saved_state import RefusedTypeError, load_saved_state
+from topokit_trainer.compat.node_states import upgrade_node_state
 from topokit_trainer.compat.run_headers import upgrade_checkpoint_header
 from topokit_trainer.runner.nodes import Losses, Nodes
 from topokit_trainer.runner.own_files import UNFINISHED_CHECKPOINT_PATTERN, remove_entries
@@ -36,6 +37,7 @@ from topokit_trainer.runner.record.telemetry import make_folder, write_json
 from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, StoredRun
 
 VERSION = 4
+NOT_AVERAGED = {"unsaved buffers"}  # the entries of a node's state that a revived node copies from the first one
 CRC_CHUNK_BYTES = 2**20
 MODEL_FILE = "model.safetensors" if find_spec("safetensors") else "model.pt"
 
@@ -266,7 +268,8 @@ def _average_states(values: list[Any]) -> Any:
             total.add_(value)
         return total.div_(len(values)).to(first.dtype)
     if isinstance(first, dict):
-        return {name: _average_states([value[name] for value in values]) for name in first}
+        averaged = {name: _average_states([value[name] for value in values]) for name in first.keys() - NOT_AVERAGED}
+        return first | averaged
     if isinstance(first, list):
         return [_average_states(list(parts)) for parts in zip(*values, strict=True)]
     return first
@@ -277,6 +280,7 @@ def state_of_node(nodes: Nodes, row: int) -> dict[str, Any]:
     return {
         "parameters": [stack.detach()[row].cpu() for stack in nodes.stacks.all_stacks],
         "buffers": {name: stack[row].cpu() for name, stack in nodes.stacks.buffers.items()},
+        "unsaved buffers": nodes.stacks.unsaved_state(row),
         "kind": nodes.optimizer.kind,
         "optimizer": nodes.optimizer.state_of(row),
         "states": {name: [part.cpu() for part in state.of(row)] for name, state in nodes.states.items()},
@@ -289,9 +293,9 @@ def load_node_states(nodes: Nodes, states: list[dict[str, Any]], example: dict[s
     # A model or optimizer that is passed from Python is not in the stored settings, so compare the saved state itself.
     stack_sizes = [stack.shape[1] for stack in nodes.stacks.all_stacks]
     kind = nodes.optimizer.kind
-    for row, state in enumerate(states):
-        # Released versions found fewer of the buffers that change, and no frozen parameters. They also saved caches.
-        buffers = {name: value for name, value in state["buffers"].items() if name not in nodes.stacks.caches}
+    for row, saved in enumerate(states):
+        state = upgrade_node_state(saved, nodes.stacks.unsaved_names)
+        buffers = state["buffers"]
         has_buffers = buffers.keys() <= nodes.stacks.buffers.keys()
         saved_sizes = [len(values) for values in state["parameters"]]
         if saved_sizes != stack_sizes or state["kind"] != kind or not has_buffers:
@@ -303,6 +307,7 @@ def load_node_states(nodes: Nodes, states: list[dict[str, Any]], example: dict[s
             stack[row].copy_(values)
         for name, value in buffers.items():
             nodes.stacks.buffers[name][row].copy_(value)
+        nodes.stacks.load_unsaved_state(row, state["unsaved buffers"])
         for name, algorithm_state in nodes.states.items():
             for part, value in zip(algorithm_state.of(row), state["states"][name], strict=True):
                 part.copy_(value)

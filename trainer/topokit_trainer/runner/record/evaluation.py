@@ -19,6 +19,7 @@ from topokit.matrix import FloatArray, MixingMatrix
 from topokit.spectral import beta
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
+from topokit_trainer.common.parameters.buffers import UnsavedBuffers, modules_with_unsaved_buffers, restoring_buffers
 from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_seed, seeded_global_rngs
@@ -109,7 +110,8 @@ def compute_user_metrics(
     if evaluate is None:
         return {}
     model.eval()
-    returned = evaluate(model)
+    with restoring_buffers(model):
+        returned = evaluate(model)
     try:
         own = {str(name): float(value) for name, value in returned.items()}
     except (AttributeError, TypeError, ValueError) as error:
@@ -163,6 +165,8 @@ class Evaluator:
         self._max_joined_samples = 1
         self.autocast = autocast
         self.average = stacks.copier.independent_copy()
+        self._has_unsaved_buffers = bool(modules_with_unsaved_buffers(self.average))
+        self.unsaved_of_average = UnsavedBuffers(modules_with_unsaved_buffers(self.average))
         self.average_only = False
         self.split_eval = False
         self.is_random = False  # whether the model or the loss draws random numbers
@@ -303,7 +307,8 @@ class Evaluator:
         """Put the models into evaluation mode, and afterwards return the nodes among them to training."""
         for model in models:
             model.eval()
-        yield
+        with restoring_buffers(*models, self.average):  # the sizes of batches are probed with the averaged model
+            yield
         for model in set(models).intersection(self.nodes):
             self.stacks.copier.set_training_mode(model)
         self.stacks.reattach()
@@ -333,8 +338,20 @@ class Evaluator:
         buffers = self._mean_buffers(averaged, weights) | self._buffers_of_first_node(copied)
         if statistics and self.weigh_statistics:
             buffers |= self._mean_buffers(statistics, self.weigh_statistics(weights))
-        self.stacks.load_average(self.average if model is None else model, means, buffers)
+        model = self.average if model is None else model
+        self.stacks.load_average(model, means, buffers)
+        if self._has_unsaved_buffers:
+            self._load_unsaved_of_first_node(model)
         return means[: len(self.stacks.stacks)]
+
+    def _load_unsaved_of_first_node(self, model: nn.Module) -> None:
+        """Give the averaged model, or a new copy of the template, the first node's non-persistent buffers."""
+        own = self.stacks.unsaved_state(0) if self.stacks.rows else None  # a TELEPORTATION rank may hold no model
+        first = next(state for state in self.world.gather(own) if state is not None)
+        if model is self.average:
+            self.unsaved_of_average.load_state_dict(first)
+        else:
+            UnsavedBuffers(modules_with_unsaved_buffers(model)).load_state_dict(first)
 
     def average_buffers(self, stacks: Mapping[str, Tensor], nodes: Sequence[int]) -> dict[str, Tensor]:
         """Return the averaged model's buffers from stacks with a row for each of `nodes`, without other ranks."""
