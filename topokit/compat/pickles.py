@@ -238,11 +238,10 @@ def _repair_column(state: State) -> None:
 
 
 def _repair_config(state: State) -> None:
-    from topokit_trainer.runner.settings import DEFAULT_LR, AutomaticSize
-
-    state.setdefault("lr", DEFAULT_LR)  # up to 0.16, all optimizers had this default, and pickles omitted it
+    settings = resolve_name("topokit_trainer.runner.settings")  # found by name, like the class in the pickle
+    state.setdefault("lr", settings.DEFAULT_LR)  # up to 0.16, all optimizers had this default, and pickles omitted it
     state.setdefault("_default_batch", False)
-    if isinstance(state["batch_size"], AutomaticSize):  # as 0.11 marked the default
+    if isinstance(state["batch_size"], settings.AutomaticSize):  # as 0.11 marked the default
         state.update(batch_size=int(state["batch_size"]), _default_batch=True)
 
 

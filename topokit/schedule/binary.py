@@ -20,7 +20,6 @@ from numpy.typing import NDArray
 from topokit.errors import ScheduleError
 from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, RoundEncoder, round_definition, shortened
 from topokit.matrix import MixingMatrix
-from topokit.schedule.compat import remove_stray_array
 from topokit.schedule.formats import ScheduleFile, validate_document
 from topokit.text.files import read_json
 
@@ -29,6 +28,7 @@ ContentGetter: TypeAlias = Callable[[RoundEncoder], dict[str, Any]]
 # Returns round k of a file, given k and the number of matrix rows.
 RoundLoader: TypeAlias = Callable[[int, int], MixingMatrix]
 INTEGER_ARRAY_NAMES = ("target", "source", "numerator", "denominator", "offsets")
+ARRAY_NAMES = ("header", "weight", *INTEGER_ARRAY_NAMES)  # other arrays of an archive are not read
 
 
 def encode_npz(content: ContentGetter) -> bytes:
@@ -76,9 +76,8 @@ def decode_npz(data: bytes) -> tuple[ScheduleFile, RoundLoader]:
     """Decode an archive. Return the file model, whose rounds have no entries, and a function that loads a round."""
     try:
         with np.load(io.BytesIO(data), allow_pickle=False) as archive:
-            arrays = {name: np.asarray(archive[name]) for name in archive.files}
+            arrays = {name: np.asarray(archive[name]) for name in archive.files if name in ARRAY_NAMES}
         header = str(arrays.pop("header"))
-        remove_stray_array(arrays)
     except Exception as error:  # zipfile, its decompressors and NumPy raise many different exceptions on damaged data
         reason = shortened(" ".join(str(error).split())) or type(error).__name__
         raise ScheduleError(f"the .npz archive is damaged, or is not a schedule: {reason}") from None

@@ -1,4 +1,4 @@
-"""Read what only topokit 0.1.0 stored: its hashes of schedules, and a stray array in its archives.
+"""Recognize the hashes that topokit 0.1.0 stored in schedule files, runs and states.
 
 `Schedule.load` needs this, so it cannot be in `topokit.compat`, which imports the classes that it converts.
 """
@@ -32,8 +32,3 @@ def is_hash_of(schedule: Any, stored: str | None) -> bool:
     provenance = {key: value for key, value in schedule.provenance.items() if key != RECIPE_KEY}
     as_of_first_release = replace(schedule, provenance={**provenance, "topokit": "0.1.0"})
     return any(stored == hash_content(each.content) for each in (schedule, as_of_first_release))
-
-
-def remove_stray_array(arrays: dict[str, Any]) -> None:
-    """Remove the array that topokit 0.1.0 added to an archive when it ran with a NumPy before 2.2."""
-    arrays.pop("allow_pickle", None)
