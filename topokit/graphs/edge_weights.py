@@ -41,9 +41,9 @@ def has_mixing_weights(graph: object) -> bool:
     """
     if not isinstance(graph, nx.Graph) or not nx.number_of_selfloops(graph):
         return False
-    if not all(isinstance(weight, Real) for *_, weight in graph.edges(data="weight")):
+    if not all(isinstance(data.get("weight"), Real) for *_, data in graph.edges(data=True)):
         return False
-    matrix = nx.to_scipy_sparse_array(graph, dtype=np.float64)
+    matrix = nx.to_scipy_sparse_array(graph, dtype=np.dtype(np.float64))
     return any(np.allclose(matrix.sum(axis=axis), 1, atol=MAX_SUM_ERROR) for axis in (0, 1))
 
 

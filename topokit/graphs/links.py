@@ -43,10 +43,13 @@ class Links:
     form
         What the input was read as, such as "edge list". It is empty if there was nothing to decide.
     provenance
-        Entries for the schedule's provenance. ``columns`` has the ``used`` and ``ignored`` columns of a table. If the
-        rounds have a length, ``trace`` has their ``round_seconds``, and the ``start`` of the first one in seconds,
-        which count from 1970 if the file is ``dated``. ``loss_rates`` is "read" if the links have any. For ``removed``
-        and ``listing``, see `NodeNames`.
+        Entries for the schedule's provenance. ``columns`` has the ``used`` and ``ignored`` columns of a table, and
+        is ``unordered`` if only its lines order the nodes. If the rounds have a length, ``trace`` has their
+        ``round_seconds``, and the ``start`` of the first one in seconds, which count from 1970 if the file is
+        ``dated``. ``loss_rates`` is "read" if the links have any. For ``removed`` and ``listing``, see
+        `NodeNames`.
+    node_headings
+        The headings of the source and the target, if the links come from a table with a header.
     round_attributes
         The user's attributes in each round, if there are any.
     had_self_loops
@@ -61,6 +64,7 @@ class Links:
     notes: Sequence[str] = ()
     name: str = "graph"
     provenance: Mapping[str, Any] = field(default_factory=dict)
+    node_headings: Sequence[str] = ()
     round_attributes: RoundAttributes | None = None
     had_self_loops: bool = False
     notes_for_built_in_rules: Sequence[str] = ()

@@ -32,7 +32,7 @@ from topokit.matrix import Graph
 from topokit.readers import matrix_files
 from topokit.readers.adjacency_lists import describe_name_mismatch, require_space_separated_names
 from topokit.readers.edge_rows import EdgeTable, ReadOptions, infer_directed, read_edge_attributes
-from topokit.readers.edge_tables import build_edge_table, is_edge_header, read_table_with_comment_header
+from topokit.readers.edge_tables import ENDPOINT_ROLES, build_edge_table, is_edge_header, read_table_with_comment_header
 from topokit.readers.edges_or_matrix import is_matrix
 from topokit.readers.graph_builder import ID_ATTRIBUTES, GraphBuilder, NamedEdge
 from topokit.readers.matrix_files import Matrices, matrix_from_named_rows
@@ -253,6 +253,8 @@ def _add_edge_table(builder: GraphBuilder, table: EdgeTable, separator: str) -> 
 
 def _record_column_roles(builder: GraphBuilder, table: EdgeTable) -> None:
     builder.given_roles = [column.role for column in table.columns] if table.is_given else []
+    if table.has_header:
+        builder.node_headings = [table.columns_by_role[role].heading for role in ENDPOINT_ROLES]
     builder.has_zero_weights |= bool(table.zero_weight_cells)
     has_unknown_headings = table.has_header and not is_edge_header([(0, [each.heading for each in table.columns])], 0)
     if len(table.columns) > 2 or table.is_given or has_unknown_headings:

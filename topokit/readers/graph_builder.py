@@ -77,6 +77,7 @@ class GraphBuilder:
     rate_cells: list[RateCell] = field(default_factory=list)
     given_roles: Sequence[str] = ()  # those that the user gave to the columns
     unread_attributes: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
+    node_headings: Sequence[str] = ()  # see `Links`
     has_zero_weights: bool = False
     notes: list[str] = field(default_factory=list)
     summary: list[str] = field(default_factory=list)  # the last note, on the columns of a table
@@ -227,7 +228,7 @@ class GraphBuilder:
             nx.set_node_attributes(result, dict(enumerate(labels)), "label")
         add_node_aliases(result, graph)
         if self.form == "edge list" and not names_give_an_order(list(order)):
-            self.provenance["columns"]["unordered"] = True
+            self.provenance["columns"] |= {"unordered": True}
         result.graph[OWN_ATTRIBUTES] = self.graph_attributes
         number = {name: order[typed] for name, typed in names.items()}
         return Links(
@@ -236,6 +237,7 @@ class GraphBuilder:
             self.form,
             self.notes + self.summary,
             provenance=self.provenance,
+            node_headings=self.node_headings,
             round_attributes=RoundAttributes(self.round_graphs, number) if self.round_graphs else None,
             had_self_loops=self.had_self_loops,
             notes_for_built_in_rules=self.notes_for_built_in_rules,

@@ -84,9 +84,8 @@ def as_graph_or_pairs(allowed: Any, graph: Graph) -> Any:
 
 def _with_first_pair(links: Links, nodes: Collection[str]) -> Links:
     """Add the header of a table as a pair if it names two of the `nodes`. No other pair needs to mention them."""
-    headings = links.provenance.get("columns", {}).get("used", {})
-    pair = [headings.get("source"), headings.get("target")]
-    if not all(name in nodes for name in pair):
+    pair = links.node_headings
+    if not pair or not all(name in nodes for name in pair):
         return links
     graph = links.as_one_graph().copy()
     graph.add_nodes_from((node, {"label": name}) for node, name in enumerate(pair, links.nodes))
