@@ -5,6 +5,7 @@ from io import BytesIO
 import torch
 from torch import nn
 
+from topokit import design
 from topokit_trainer.gossip import GossipMixer
 
 from support.gossip.workers import rank, said
@@ -58,6 +59,16 @@ def resumed_with(before, after):
     torch.save(mixer_of(rounds=before, correct_drift=True)[1].state_dict(), file)
     state = torch.load(BytesIO(file.getvalue()), weights_only=True)
     return said(lambda: mixer_of(rounds=after, correct_drift=True)[1].load_state_dict(state))
+
+
+def designed(ranks, saved_rounds):
+    """Return the rounds and the value after a step on a ring that was designed for three, perhaps in a resumed run."""
+    schedule = design("ring", ranks).recording(rounds_per_step=ROUNDS)
+    value, mixer = mixer_of(schedule, None)
+    if saved_rounds:
+        mixer.load_state_dict(mixer_of(schedule, saved_rounds)[1].state_dict())
+    mixer.mix()
+    return mixer.rounds, float(value()[0])
 
 
 def unequal(odd_rank):

@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+from topokit import design, recommend
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, sweep, train
 from topokit_trainer.gossip import GossipMixer, gossip
@@ -149,6 +150,28 @@ def test_the_runner_resumes_only_with_the_same_number(method, tmp_path):
     resumed, whole = run(steps=9, out=tmp_path).final, run(steps=9).final
     assert whole["round"] == 9 * ROUNDS
     assert all(resumed[key] == whole[key] for key in ("round", "consensus_distance", "bytes_sent_per_node"))
+
+
+@pytest.mark.integration
+@pytest.mark.dist
+def test_a_mixer_has_the_rounds_of_its_design_or_of_its_saved_run():
+    found = run_all(RANKS, {saved: (several_rounds.designed, RANKS, saved) for saved in (None, 1)}, timeout=300)
+    W = design("ring", RANKS).round(0).to_dense()
+    for saved, rounds in ((None, ROUNDS), (1, 1)):
+        counts, values = zip(*found[saved], strict=True)
+        assert set(counts) == {rounds}
+        assert values == pytest.approx(np.linalg.matrix_power(W, rounds) @ np.arange(RANKS))
+
+
+def test_a_run_has_the_rounds_of_its_design_by_default():
+    mean = recommend("path", 8, goal="exact-mean").best.schedule
+    last = sweep(mean, steps=2, **QUADRATIC).records[0].last()
+    assert (last["round"], last["consensus_distance"]) == (2 * mean.period, pytest.approx(0, abs=1e-12))
+    three = design("ring", 8).recording(rounds_per_step=3)
+    for options, rounds in (({}, 3), ({"rounds_per_step": 1}, 1), ({"algorithm": "gradient-tracking"}, 1)):
+        assert sweep(three, steps=2, **options, **QUADRATIC).records[0].last()["round"] == 2 * rounds
+    with pytest.raises(InputError, match=r"designed for 3 rounds per step, .* pass --rounds-per-step 1"):
+        train(three, steps=2, order="awc", **QUADRATIC)
 
 
 def test_a_sweep_counts_the_rounds_and_the_bytes_of_each_run():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
@@ -141,9 +142,16 @@ class FixedGroup(Group):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume from the result of `state_dict`."""
         schedule = require_saved_schedule(state, self.schedule)
-        check_resumed(state["settings"], self._given_settings.values())
+        saved_rounds = state["settings"]["rounds_per_step"]
+        settings = self._given_settings
+        if settings.has_default_rounds and saved_rounds < settings.rounds_per_step:  # the run began with fewer
+            settings = replace(settings, rounds_per_step=saved_rounds)
+        check_resumed(state["settings"], settings.values())
         check_resumed(state.get("compressor arguments", {}), self._compressor_arguments)
-        if schedule is not None and schedule != self.schedule:
+        has_other_rounds = settings != self._given_settings
+        if has_other_rounds:
+            self._given_settings = self._settings = self._replica.settings = settings
+        if schedule is not None and (schedule != self.schedule or has_other_rounds):
             self._switch_schedule(schedule)
         self._load_tensors(state)
         self.steps = state["steps"]

@@ -66,9 +66,10 @@ class GossipMixer(Mixer[FixedGroup]):
         The ranks that gossip: one axis of a device mesh, such as ``mesh["gossip"]``. Default: all ranks.
     every : int, optional
         The number of optimizer steps between two rounds. Default: 1, or 30 with outer steps.
-    rounds_per_step : int
+    rounds_per_step : int, optional
         The consecutive rounds of plain gossip in each call of `mix`. Each adds its bytes and its latency.
         Their product must preserve the mean; single rounds need not, unless messages are rounded or lost.
+        Default: the number that the schedule was designed for, or 1. A loaded state keeps its own.
     outer : OuterStep or str, optional
         Take an outer step with momentum after each ``every`` local steps, as DiLoCo does. Pass an `OuterStep`, or the
         name of one of its methods, such as ``"gossip-isoloco"`` or ``"isotropic"``. Call `mix` after every step.
@@ -184,7 +185,7 @@ class GossipMixer(Mixer[FixedGroup]):
         node: str | int | None = None,
         mesh: DeviceMesh | None = None,
         every: int | None = None,
-        rounds_per_step: int = 1,
+        rounds_per_step: int | None = None,
         outer: OuterStep | str | None = None,
         broadcast: bool = True,
         message_dtype: str | torch.dtype | None = None,

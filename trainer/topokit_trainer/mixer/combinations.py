@@ -80,7 +80,7 @@ class Combination:
         if self.settings.rounds_per_step > 1:
             raise InputError(
                 "rounds_per_step= works only with mix(), because each round sends the result of the one before; "
-                "replace start() and finish() with mix(), or remove overlap=True"
+                "replace start() and finish() with mix(), remove overlap=True, or pass rounds_per_step=1"
             )
         if self.settings.momentum_mixing == "mixed" and self.settings.every > 1:
             raise InputError(
@@ -136,6 +136,10 @@ def combine(
     """
     if isinstance(group, str):
         return _on_sites(topology, settings)
+
+    if not is_name(topology):
+        topology = as_schedule(topology)
+        settings = settings.with_rounds_of(topology)
 
     def require(schedule: Schedule, way: Way) -> None:
         if schedule.kind == "teleport" and not has_optimizer:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from math import inf
 from numbers import Real
 from typing import Any
@@ -11,6 +11,8 @@ from typing import Any
 from topokit.errors import InputError
 from topokit.kinds.steps import check_rounds_per_step
 from topokit.network import strategies
+from topokit.schedule import Schedule
+from topokit.schedule.steps import rounds_per_step_of
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.specs import (
@@ -60,6 +62,7 @@ class Settings:
     scale_weights: bool = True
     correct_drift: bool = False
     rounds_per_step: int = 1
+    has_default_rounds: bool = field(default=False, compare=False)  # then a schedule or a loaded state sets them
     momentum_floor: float = field(default=0.0, compare=False)  # of short rounds; only a split batch's plan sets it
 
     def __post_init__(self) -> None:
@@ -106,7 +109,7 @@ class Settings:
         momentum_mixing: str = "local",
         scale_weights: bool = True,
         correct_drift: bool = False,
-        rounds_per_step: int = 1,
+        rounds_per_step: int | None = None,
     ) -> Settings:
         """Return the settings for a user's arguments, or raise `InputError`."""
         adapts = bool(split_batch) and every is None and outer is None
@@ -121,14 +124,23 @@ class Settings:
         spelling = str(message_dtype).lower().removeprefix("torch.")
         dtype = OTHER_SPELLINGS.get(spelling, spelling)
         every = positive("every", every, "steps")
-        rounds = check_rounds_per_step(rounds_per_step)
-        of_gossip = (parsed, bool(acid), dtype, momentum_mixing, scale_weights, correct_drift)
-        return cls(every, step, as_compressor_text(compressor), bool(split_batch), adapts, *of_gossip, rounds)
+        has_default_rounds = rounds_per_step is None
+        rounds = 1 if has_default_rounds else check_rounds_per_step(rounds_per_step)
+        of_gossip = (parsed, bool(acid), dtype, momentum_mixing, scale_weights, correct_drift, rounds)
+        return cls(
+            every, step, as_compressor_text(compressor), bool(split_batch), adapts, *of_gossip, has_default_rounds
+        )
 
     @property
     def needs_state(self) -> bool:
         """Whether the mixer keeps tensors between rounds, as outer steps and compression do."""
         return self.outer is not None or self.compressor is not None
+
+    def with_rounds_of(self, schedule: Schedule) -> Settings:
+        """Use the rounds per step that a schedule was designed for, by default, in plain gossip after every step."""
+        if not self.has_default_rounds or self.needs_state or self.trigger is not None or self.every > 1:
+            return self
+        return replace(self, rounds_per_step=rounds_per_step_of(schedule))
 
     @property
     def compares_updates(self) -> bool:

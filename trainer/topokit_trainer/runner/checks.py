@@ -7,9 +7,12 @@ from dataclasses import replace
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit.schedule.steps import rounds_per_step_of
+from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.failing_links import require_failure_support
 from topokit_trainer.runner.given_network import as_links, load_network
+from topokit_trainer.runner.settings import DefaultRounds
 
 
 def algorithm_for(schedule: Schedule) -> str:
@@ -34,7 +37,11 @@ def algorithm_for(schedule: Schedule) -> str:
 
 
 def resolve_auto_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConfig:
-    """Return the configuration with the algorithm ``auto`` replaced by the default for the schedule."""
+    """Return the configuration with the schedule's defaults: the algorithm for ``auto``, and the rounds per step."""
+    return _with_designed_rounds(_with_algorithm(config, schedule), schedule)
+
+
+def _with_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConfig:
     if config.algorithm != "auto":
         return config
     algorithm = algorithm_for(schedule)
@@ -47,6 +54,29 @@ def resolve_auto_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConf
             f"{error}. The column-stochastic weights of {schedule.name} need push-sum; omit the option, or use "
             "--weights neighbour-mean"
         ) from None
+
+
+def _with_designed_rounds(config: TrainConfig, schedule: Schedule) -> TrainConfig:
+    """Use the rounds per step of the design, if the algorithm has that option."""
+    if not isinstance(config.rounds_per_step, DefaultRounds):
+        return config
+    rounds = rounds_per_step_of(schedule)
+    if rounds == 1 or "rounds_per_step" not in _options_of(config.algorithm):
+        return config
+    try:
+        return replace(config, rounds_per_step=rounds)
+    except InputError as error:
+        raise InputError(
+            f"{error}; {schedule.name} was designed for {rounds} rounds per step, so for one, pass --rounds-per-step 1"
+        ) from None
+
+
+def _options_of(algorithm: str) -> Collection[str]:
+    if algorithm in ALGORITHMS:
+        return ALGORITHMS[algorithm].options
+    from topokit_trainer.runner.algorithms import import_algorithm_class  # it loads PyTorch
+
+    return import_algorithm_class(algorithm).options
 
 
 def resolve_timed_clock(config: TrainConfig, schedule: Schedule) -> TrainConfig:

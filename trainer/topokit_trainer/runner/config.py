@@ -28,6 +28,7 @@ from topokit_trainer.runner.settings import (
     DEFAULT_LR,
     Automatic,
     AutomaticSize,
+    DefaultRounds,
     NameOrCode,
     NameOrSplit,
     option_flag,
@@ -143,6 +144,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         for name in ("compressor", "outer_compressor"):
             vars(self)[name] = as_compressor_text(getattr(self, name))
         for f in fields(self):
+            if isinstance(vars(self)[f.name], DefaultRounds):  # a plain number would count as passed
+                continue
             with shorten_value_in_errors(vars(self)[f.name]):
                 vars(self)[f.name] = validate_setting(
                     f, getattr(self, f.name), SETTING_TYPES[f.name], SETTING_CHOICES.get(f.name, ())
@@ -362,8 +365,8 @@ def changed_settings(config: TrainConfig) -> dict[str, Any]:
     changed = {}
     for f in fields(config):
         value = getattr(config, f.name)
-        if isinstance(f.default, Automatic):
-            is_default = isinstance(value, Automatic)
+        if isinstance(f.default, Automatic | DefaultRounds):
+            is_default = isinstance(value, Automatic | DefaultRounds)
         elif f.name == "batch_size" and not config.problem:  # a problem ignores it, but its stored settings have it
             is_default = config.has_default_batch
         elif f.name == "lr":

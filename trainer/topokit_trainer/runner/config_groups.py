@@ -21,7 +21,15 @@ from topokit_trainer.runner.option_values import (
     text_length,
 )
 from topokit_trainer.runner.problem_specs import parse_problem
-from topokit_trainer.runner.settings import DEFAULT_LR, Automatic, AutomaticSize, NameOrCode, NameOrSplit, option
+from topokit_trainer.runner.settings import (
+    DEFAULT_LR,
+    Automatic,
+    AutomaticSize,
+    DefaultRounds,
+    NameOrCode,
+    NameOrSplit,
+    option,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -204,9 +212,9 @@ class AlgorithmSettings:
     )
     local_steps: int = option(1, "number of gradient steps per node between two mixing rounds", at_least=1)
     rounds_per_step: int = option(
-        1,
-        "number of mixing rounds after each gradient step; each adds its latency, and four with --message-dtype int8 "
-        "send about the bytes of one in float32",
+        DefaultRounds(1),
+        "number of mixing rounds after each gradient step, by default those that the schedule was designed for; each "
+        "adds its latency, and four with --message-dtype int8 send about the bytes of one in float32",
         at_least=1,
     )
     order: Literal["atc", "awc", "cta"] = option(

@@ -54,6 +54,14 @@ class AutomaticSize(int):
     """A default size that a run may lower. `TrainConfig` stores a plain number, which ``torch.load`` accepts."""
 
 
+class DefaultRounds(int):
+    """The default of ``rounds_per_step``, which yields to the number that a schedule was designed for."""
+
+    def __deepcopy__(self, memo: object) -> int:
+        """Give `dataclasses.asdict` a plain number, which YAML and ``torch.load`` accept."""
+        return int(self)
+
+
 def option(
     default: Any,
     text: str,
