@@ -56,7 +56,6 @@ class HookState:
         self._world = world
         self._exchange = Exchange(world)
         self._ddp = weakref.ref(ddp)
-        self._has_warned_of_join = False
         trees = schedule.trees
         assert trees is not None
         # NCCL sends the same bytes as these trees, with one kernel.
@@ -119,7 +118,7 @@ class HookState:
     def _average(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
         if isinstance(bucket, tuple):
             raise InputError('the hook needs the buckets of DDP; remove the setting optimize_ddp="python_reducer"')
-        self._warn_of_join()
+        self._refuse_other_divisor()
         gradients = bucket.buffer()
         if gradients.is_sparse:  # such a bucket has one embedding, and is small already
             future = self._all_reduce(gradients)
@@ -138,13 +137,11 @@ class HookState:
         future: torch.futures.Future[Tensor] = work.get_future().then(lambda summed: summed.value()[0])
         return future
 
-    def _warn_of_join(self) -> None:
-        if not self._has_warned_of_join and not getattr(self._ddp(), "_divide_by_initial_world_size", True):
-            self._has_warned_of_join = True
-            warn(
-                "DDP does not tell a hook how many ranks have joined, so divide_by_initial_world_size=False has no "
-                f"effect, and gradients are always divided by {self._world.size}; remove that argument, or give all "
-                "ranks equally many batches"
+    def _refuse_other_divisor(self) -> None:
+        if not getattr(self._ddp(), "_divide_by_initial_world_size", True):
+            raise InputError(
+                "DDP does not tell a hook how many ranks have joined, so gradients are always divided by "
+                f"{self._world.size}; remove divide_by_initial_world_size=False"
             )
 
     def _end_step(self) -> None:
@@ -230,7 +227,7 @@ def register_hook(
         logger.info(note)
     if not all(world.linked(*pair) for pair in communicating_pairs(trees) or ()):
         if trees.trees != even_trees(world.size) and world.rank == 0:
-            warn("the schedule needs a connection that a firewall or NAT blocks, so the hook uses other trees instead")
+            logger.info("a firewall or NAT blocks a connection that the schedule needs, so the hook uses other trees")
         trees = reroute_trees_around_firewalls(world, trees)
     arguments = [f"the compressor {compressor!r}", f"trees with the hash {trees.content_hash}"]
     for argument in arguments:

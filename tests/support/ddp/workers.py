@@ -281,7 +281,7 @@ def joins_uneven_ranks():
             torch.testing.assert_close(gradient_of(model), expected, rtol=0, atol=1e-3)
 
 
-def warns_of_a_join_that_divides_by_fewer_ranks():
+def refuses_a_join_that_divides_by_fewer_ranks():
     model, _ = hooked()
 
     def train():
@@ -289,9 +289,8 @@ def warns_of_a_join_that_divides_by_fewer_ranks():
             for step in range(2 + dist.get_rank()):
                 model(drawn(step)[0]).backward()
 
-    with pytest.warns(RuntimeWarning, match="always divided by 3") as caught:
+    with pytest.raises(InputError, match="always divided by 3"):
         train()
-    assert len(caught) == 1
 
 
 def resumes_on_one_rank_and_back():

@@ -166,7 +166,7 @@ def loaded_on(mode, ranks, then_broadcasts=False):
         loop.model[2].load_state_dict(nn.Linear(8, 4).state_dict())
     for parameter in loop.model.parameters() if then_broadcasts else ():
         dist.broadcast(parameter.data, 0)
-    return caught(loop.train, 2)[1]
+    return _blamed(loop.finish)
 
 
 def with_rate_of_last_rank(factor):

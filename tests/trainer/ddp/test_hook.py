@@ -70,7 +70,7 @@ def test_ranks_that_have_joined_add_zeros():
 
 
 def test_a_join_that_divides_by_fewer_ranks_warns_once():
-    run([(workers.warns_of_a_join_that_divides_by_fewer_ranks,)])
+    run([(workers.refuses_a_join_that_divides_by_fewer_ranks,)])
 
 
 def test_two_models_share_a_backward_pass_and_free_their_threads():

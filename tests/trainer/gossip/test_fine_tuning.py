@@ -84,8 +84,8 @@ def test_weights_that_are_swapped_in_and_out_change_nothing(memory):
 
 
 def test_loading_on_one_rank_is_reported(done):
-    (warning,) = done["rank 0", 0][0]
-    assert "but not on ranks 1, 2, 3" in warning
+    for (error,) in done["rank 0", 0]:
+        assert "but not on ranks 1, 2, 3" in error
     for told in done["rank 0", 1]:
         assert told[-1].startswith("rank 0 has loaded weights after 1 steps, and rank 1 has not")
 

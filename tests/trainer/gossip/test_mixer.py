@@ -239,8 +239,8 @@ def test_gpu_waits_are_timed_and_name_an_ended_peer():
 @pytest.mark.dist
 @pytest.mark.parametrize("device", DEVICES)
 def test_messages_complete_before_other_groups_use_nccl(device):
-    for (told,), under_way in run_ranks(beside_other_groups, 2, device, gpus=2 if device == "cuda" else 0):
-        assert told.startswith("start() waits for the messages of gossip")
+    for told, under_way in run_ranks(beside_other_groups, 2, device, gpus=2 if device == "cuda" else 0):
+        assert told == []
         assert not under_way
 
 

@@ -18,7 +18,7 @@ from support.gossip import teleporting as loops
 from support.gossip.teleporting import PAIR, RANKS, STEPS, THREE, WALK, Loop, holders
 from support.gossip.workers import run_all
 from support.oracles.equations import ByHand, teleportation
-from support.processes.ranks import caught, run_ranks
+from support.processes.ranks import caught, error_of, run_ranks
 from support.runner.workers import final_parameters
 
 pytestmark = pytest.mark.integration
@@ -51,7 +51,6 @@ LOOPS = {
 FAST = ("inactive ranks train too", "frozen parameters", "NaN")
 WARNED = {  # a loop, and a part of its warning
     "scheduler on active ranks": (Loop(scheduler="on active ranks"), "call scheduler.step() on all ranks"),
-    "hidden master weights": (replace(MASTERS, names_masters=False), "its own copies of the parameters"),
     "NaN in the only model": (Loop(WALK, poisoned=(4, holders(WALK, 4)[0])), "no other model to replace them"),
     "NaN in buffers": (replace(STATEFUL, poisoned=(4, holders(THREE, 4)[1])), "this state has NaN values"),
 }
@@ -90,6 +89,7 @@ def others():
 @pytest.fixture(scope="module")
 def mistakes():
     calls = {name: (loops.on_rank, loop) for name, (loop, _) in WARNED.items()}
+    calls["hidden masters"] = error_of, loops.on_rank, replace(MASTERS, names_masters=False)
     return run_all(RANKS, calls | {script: (script,) for script in SCRIPTS})
 
 
@@ -137,6 +137,11 @@ def test_models_move_with_their_optimizers_and_buffers_and_only_they_are_average
 @pytest.mark.parametrize("name", WARNED)
 def test_a_mistake_gets_a_warning(mistakes, name):
     assert any(WARNED[name][1] in text for found in mistakes[name] for text in found["warnings"])
+
+
+@pytest.mark.dist
+def test_hidden_master_weights_stop_all_ranks(mistakes):
+    assert all("master_weights=" in error for error in mistakes["hidden masters"])
 
 
 @pytest.mark.dist

@@ -78,10 +78,10 @@ def test_the_example_of_the_manual_resumes_exactly(found, mode):
 
 
 @pytest.mark.parametrize("mode", STARTS)
-def test_weights_that_only_one_rank_loads_are_reported_once(found, mode):
-    (warning,), *others = found["start", mode]
-    assert "loaded after the mixer was created, but not on ranks 1" in warning
-    assert others == [[], []]
+def test_weights_that_only_one_rank_loads_are_refused(found, mode):
+    error, *others = (told[0] for told in found["start", mode])
+    assert "loaded after the mixer was created, but not on ranks 1" in error
+    assert mode == "pairwise" or others == [error, error]
 
 
 @pytest.mark.parametrize("mode", ROUNDED)

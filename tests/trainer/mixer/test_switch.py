@@ -1,5 +1,7 @@
 """The checks of a script end with the last mixer, and TOPOKIT_CHECKS=0 turns them off without changing a result."""
 
+from functools import partial
+
 import pytest
 from numpy.testing import assert_array_equal
 from torch import nn
@@ -10,7 +12,7 @@ from topokit_trainer.gossip import GossipMixer
 
 from support.gossip.overlapped import pulled_apart
 from support.gossip.untrained_state import noting_warnings
-from support.gossip.workers import equal_steps, run_all
+from support.gossip.workers import equal_steps, run_all, said
 from support.mixer import checked_loops as loops
 from support.mixer.installed import deleted_inside_a_hook, set_switch, with_and_after_a_mixer
 
@@ -23,7 +25,7 @@ CALLS = {
     "undone": (pulled_apart, SGD, True, True, 0.1),
     "equal": (equal_steps, False, 5),
     "missed": (noting_warnings, loops.seldom_mixed, 50, 100),
-    "unmixed": (noting_warnings, loops.train, loops.LossParameters, "mix"),
+    "unmixed": (said, partial(loops.train, loops.LossParameters, "mix")),
     "critic": (loops.train, loops.Critic, "mix"),
     "resting": (loops.freezing, {"outer": "diloco"}, "optimizer"),
 }
@@ -43,10 +45,9 @@ def test_nothing_stays_installed(on_and_off):
 
 
 def test_the_switch_silences_the_warnings(on_and_off):
-    for name in ("undone", "equal"):
+    for name in ("undone", "equal", "unmixed"):
         assert [len(told) for told in on_and_off[name]] == [1, 0]
-    for name in ("missed", "unmixed"):
-        assert [len(told) for _, told in on_and_off[name]] == [1, 0]
+    assert [len(told) for _, told in on_and_off["missed"]] == [1, 0]
 
 
 def test_the_switch_changes_no_result(on_and_off):

@@ -23,13 +23,15 @@ RIGHT += (loops.UnrelatedModel, others.Distillation, others.TargetNetwork, other
 REFUSED = {others.Pruning: "pruning", others.GrowingVocabulary: "(6, 4) to (8, 4)", others.NewEmbedding: "a new layer"}
 TOLD = {
     "got 2.bias_mask after the mixer was created": (others.pruning_in_the_same_order,),
-    "a tensor of shape (3, 2), which the mixer does not average": (loops.train, loops.LossParameters, "gossip"),
-    "each rank learns its own values": (loops.train, loops.LossParameters, "mix"),
     "changed during 21 backward passes": (loops.train, loops.ByHand, "gossip"),
     "2.weight and 2.bias got gradients and changed": (loops.train, loops.CriticByHand, "mix"),
     "has taken 21 steps without a call": (loops.seldom_mixed, 50, 100),
     "has ended with 5 optimizer steps": (loops.seldom_mixed, 5, 100),
     "only once in 10 optimizer steps": (loops.seldom_mixed, 30, 10, 10),
+}
+STOPPED = {
+    "a tensor of shape (3, 2), which the mixer does not average": (loops.train, loops.LossParameters, "gossip"),
+    "each rank would learn its own values": (loops.train, loops.LossParameters, "mix"),
     "another optimizer (SGD) now trains": (loops.teleporting_a_new_optimizer,),
 }
 FREEZING = {
@@ -45,6 +47,7 @@ def launch():
     calls |= {name: (loops.freezing, *arguments) for name, arguments in FREEZING.items()}
     calls |= {(kind, front): (said, partial(loops.train, kind, front)) for kind in REFUSED for front in FRONTS}
     calls |= {kind: (others.with_new_mixers, kind) for kind in REFUSED}
+    calls |= {text: (said, partial(*call)) for text, call in STOPPED.items()}
     calls["fragments"] = loops.freezing, {"outer": OuterStep("diloco", fragments=2, overlap=1)}
     calls["one rank freezes"] = loops.freezing, {"outer": "diloco"}, "requires_grad", [1]
     calls["quantized"] = loops.train, loops.QuantizationAware, "mix"
@@ -79,6 +82,11 @@ def test_a_change_of_the_model_is_refused_and_the_advice_works(kind):
 def test_a_broken_assumption_is_reported_once(text):
     for _, told in launch()[text]:
         assert [text in message for message in told] == [True], told
+
+
+@pytest.mark.parametrize("text", STOPPED)
+def test_a_mistake_that_gives_a_wrong_model_stops_both_ranks(text):
+    assert [text in error for (error,) in quiet(text)] == [True, True]
 
 
 def meta_steps(inner_steps):

@@ -24,7 +24,6 @@ from topokit_trainer.common.mixing.rounding import NO_ROUNDING, Rounding
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import version_of
-from topokit_trainer.common.transport.exchange import NO_OVERLAP_WARNING
 from topokit_trainer.common.transport.mailbox import reset_mailbox_and_gather
 from topokit_trainer.gossip import initial_sync
 from topokit_trainer.gossip.advice import SlowRoundAdvisor, warn_before_first_round
@@ -322,8 +321,6 @@ class GossipGroup(FixedGroup):
         """Start the next round, unless a round is already in progress."""
         if self.under_way is None:
             require_overlap_with_peers(self._settings, self.schedule)
-            if self.world.shares_nccl:
-                warn(NO_OVERLAP_WARNING)
             if self._saved_messages is None:
                 self._handle_model_changes()
             else:  # the rows cannot change in the middle of a round
@@ -583,6 +580,8 @@ class GossipGroup(FixedGroup):
     def _shadow_step(self) -> int:
         """Take part in one step's communication without training; return the number of completed rounds."""
         self._is_shadowing = True
+        if self._replica.loaded is not None:  # a rank without any data has no backward pass to notice other weights
+            self._replica.loaded.compare_with_start()
         if self.under_way is None:
             if self._slow_state.is_new or not self._slow_state.has_shared_load():  # a shared load needs all ranks
                 self._adopt_loaded_weights()

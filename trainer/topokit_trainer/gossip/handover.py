@@ -140,7 +140,7 @@ class Handover:
     def pack(self, round_number: int, *, in_loop: bool) -> tuple[bytes, list[Tensor]]:
         """Return the pickled `Label`, and the tensors to send after it."""
         parameters = self._optimized_parameters()
-        self._warn_of_hidden_master_weights()
+        self._refuse_hidden_master_weights()
         packed = PackedValue(
             self._optimizer_state(parameters) | {"untrained": self._untrained_state(round_number)}, parameters
         )
@@ -163,8 +163,8 @@ class Handover:
         followed = [name for name in names if untrained.kind(name) is Kind.FOLLOWED]
         untrained.note_copied(untrained.values(followed), tell=False)
 
-    def _warn_of_hidden_master_weights(self) -> None:
-        """Warn if the optimizer's state has float32 copies of the parameters, which would undo the mixing."""
+    def _refuse_hidden_master_weights(self) -> None:
+        """Stop the run if the optimizer's state has float32 copies of the parameters, which would undo the mixing."""
         if not self._may_hide_masters:
             return
         parameter = max(self._replica.mixed_parameters(), key=Tensor.numel)
@@ -173,7 +173,7 @@ class Handover:
         wider = [x for x in state if isinstance(x, Tensor) and x.element_size() > parameter.element_size()]
         has_copy = any(torch.equal(x.to(parameter), parameter) and x.any() for x in wider)
         if has_copy and self._replica.master_of(parameter) is None:
-            warn(
+            self._replica.training.mistake = (
                 "the optimizer's state has its own copies of the parameters, so each step undoes the last round; pass "
                 "a function that returns a parameter's copy as master_weights=..."
             )

@@ -12,7 +12,6 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.compressed import CompressedRounds
 from topokit_trainer.common.averaging.engine import RoundEngine
-from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.ranks.waits import format_ranks
@@ -140,10 +139,8 @@ class SlowState:
             everyone = self._world.gather(own_digests)
             in_sync = _all_equal(everyone)
             missing = [self._world.process_of(rank) for rank, own in enumerate(everyone) if own is None]
-            if stacks is None and not in_sync:
-                stacks = self._replica.rows.gather()
-            if missing and not in_sync and self._world.rank == 0:
-                warn(NOT_LOADED.format(ranks=format_ranks(missing)))
+            if missing and not in_sync:
+                raise InputError(NOT_LOADED.format(ranks=format_ranks(missing)))
         self.is_new = False
         if stacks is not None:
             self._reset_to_loaded(stacks, in_sync)

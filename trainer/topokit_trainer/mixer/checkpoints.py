@@ -1,4 +1,4 @@
-"""Stop if a rank's model or optimizer was not saved with its mixer, and warn if only some ranks load weights.
+"""Stop if a rank's model or optimizer was not saved with its mixer, or if only some ranks load weights.
 
 A script may load its parts in any order, so they are judged in the next step, by a sample of each tensor. Ranks compare
 their results, because they may all have loaded the averaged model on purpose. No rank waits for another.
@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from topokit_trainer.common.batches import copies_on_cpu
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.messages import logger
 from topokit_trainer.common.parameters.closeness import equal_up_to_rounding
 from topokit_trainer.common.parameters.rows import SAMPLED_VALUES_PER_TENSOR, local_part, real_values
 from topokit_trainer.common.ranks.waits import format_ranks
@@ -36,8 +36,9 @@ NOT_SAVED = (
     "key, so put dist.get_rank() into the keys of all three. To go on from other weights, do not load the mixer"
 )
 NOT_LOADED = (
-    "weights were loaded after the mixer was created, but not on {ranks}; the loaded weights will be averaged with the "
-    "old weights there. Load the weights on all ranks, or on rank 0 before the mixer is created"
+    "weights were loaded after the mixer was created, but not on {ranks}, whose old weights would be averaged with "
+    "them. Load the weights on all ranks, or on rank 0 before the mixer is created. If ranks should begin with "
+    "different weights, set these before you create the mixer, and pass broadcast=False"
 )
 
 
@@ -187,7 +188,7 @@ class Checkpoints:
             if not any(_is_average(saved, each) for each in seen):
                 self._fail(NOT_SAVED.format(part="model", rank=rank))
         elif "old" in notes and "new" in notes:
-            warn(NOT_LOADED.format(ranks=format_ranks([k for k, note in enumerate(notes) if note == "old"])))
+            self._fail(NOT_LOADED.format(ranks=format_ranks([k for k, note in enumerate(notes) if note == "old"])))
 
     # Samples
 

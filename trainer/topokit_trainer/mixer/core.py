@@ -135,6 +135,8 @@ class Mixer(Generic[G]):
         """Count an optimizer step, and run a round if `count_step` finds that one is due."""
         self._require_ready()
         self._replica.training.count_call()
+        if self._replica.training.mistake:
+            self._group.fail(self._replica.training.mistake)
         if self._group.share is not None:
             self._group.share.end_step()
         self._replica.untrained.after_step()

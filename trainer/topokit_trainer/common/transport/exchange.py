@@ -23,11 +23,6 @@ from topokit_trainer.common.transport.shared_memory import SharedMemory
 RoutedTensors: TypeAlias = Sequence[tuple[Route, Sequence[Tensor]]]  # tensors whose rows travel, and by which route
 UpcomingRoutes: TypeAlias = Iterable[Route] | None
 
-NO_OVERLAP_WARNING = (
-    "start() waits for the messages of gossip instead of overlapping them with computation, because NCCL also carries "
-    "the model's shards, and only one process group may use NCCL at a time; use mix(), which is just as fast"
-)
-
 
 class Exchange:
     """Sends and receives rows of tensors, one round at a time, and counts the bytes sent.

@@ -17,14 +17,13 @@ from torch import Tensor, nn
 from torch.optim import Adagrad, Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.closeness import equal_up_to_rounding
 from topokit_trainer.common.parameters.rows import MasterWeightLookup, sample_parameter_values
 from topokit_trainer.common.torch_private import exclude_from_compile, observe_all_optimizers
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE, MissedRounds
 from topokit_trainer.mixer.checks.rare_rows import report_rare_rows
 from topokit_trainer.mixer.checks.switch import checks_are_on
-from topokit_trainer.mixer.checks.unmixed import report_unmixed
+from topokit_trainer.mixer.checks.unmixed import judge_unmixed
 from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.model_tensors import ModelTensors
 
@@ -50,6 +49,8 @@ class Training:
         The parameters that were frozen at the start, and that an optimizer has updated since.
     unmixed : list of Tensor
         The tensors that optimizers keep updating, and that were given to no mixer.
+    mistake : str
+        A mistake in the script, for which the mixer's next step stops the run, or an empty string.
     steps, plain_steps : int
         The optimizer steps on the model, and those that had no closure, and so used gradients that existed before.
     paused, suspended : bool
@@ -65,6 +66,7 @@ class Training:
     def __init__(self, tensors: ModelTensors, masters: MasterWeightLookup | None, *, keeps_state: bool) -> None:
         self.stepped: set[nn.Parameter] = set()
         self.unmixed: list[Tensor] = []
+        self.mistake = ""
         self.steps = 0
         self.plain_steps = 0
         self.missed = MissedRounds()
@@ -251,14 +253,15 @@ class Training:
         self.unmixed += new
         if new and len(reported) < PATIENCE:  # a script may have a tensor for each sample
             held = {x for optimizer in self.optimizers() for x in held_by(optimizer)}
-            report_unmixed(new, self._tensors.parameters, shares_optimizer=not held.isdisjoint(new))
+            if mistake := judge_unmixed(new, self._tensors.parameters, shares_optimizer=not held.isdisjoint(new)):
+                self.mistake = mistake
 
     def _check_declared(self) -> None:
         recent = self.optimizers(since=self._calls - PATIENCE)
         declared = {id(x) for each in self._declared for x in (each, *vars(each).values())}
         if recent and declared.isdisjoint(map(id, recent)):
             self._declared = ()
-            warn(
+            self.mistake = (
                 f"another optimizer ({type(recent[-1]).__name__}) now trains the model, but the rounds still use the "
                 "state or the learning rate of the one that the mixer was given; create a new mixer with it"
             )
