@@ -1,5 +1,6 @@
 """What a script passes to `train` and `sweep` is used as it is meant, or the user is told."""
 
+import networkx as nx
 import pytest
 from torch.utils.data import DataLoader
 
@@ -26,9 +27,9 @@ def counts_of(names):
 def test_a_frame_splits_the_data_as_its_file_does(tmp_path, names):
     frame, path = counts_of(names), tmp_path / "counts.csv"
     frame.to_csv(path, index=False)
-    (tmp_path / "graph.csv").write_text("source,target\n{0},{1}\n{1},{2}\n".format(*sorted(names)))
+    graph = nx.path_graph(sorted(names))
     losses = [
-        train(tmp_path / "graph.csv", TrainConfig(partition=split, **SHORT)).final["loss"]
+        train(graph, TrainConfig(partition=split, **SHORT)).final["loss"]
         for split in (path, frame, frame.set_index("node"), frame.drop(columns="node"))
     ]
     assert losses[0] == losses[1] == losses[2] != losses[3]
