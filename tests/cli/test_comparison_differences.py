@@ -295,7 +295,7 @@ def test_an_all_reduce_that_is_left_out_warns():
 def test_other_notes_do_not_warn():
     with warnings.catch_warnings(action="error"):
         table = topokit.compare(["ring", "pairwise"], 5, columns=["gap"])
-    assert "counts gradient steps" in table.left_out[0]
+    assert "compared by gradient steps" in table.left_out[0]
 
 
 @pytest.mark.integration

@@ -27,10 +27,10 @@ KEYS_IN_STEPS = ("gap_per_round", *COUNTS_OF_ROUNDS, *COSTS_PER_ROUND)
 
 
 def steps_note(rounds_per_step: int) -> str:
-    """Say what a table with pairs counts."""
+    """Say how pairs are compared with other schedules."""
     return (
-        "The table counts gradient steps. Pairs average at random times (on Poisson clocks), and other schedules have "
-        f"{count(rounds_per_step, 'round')} per step."
+        "Pairs average at random times (on Poisson clocks), so they are compared by gradient steps. Other schedules "
+        f"have {count(rounds_per_step, 'round')} per step."
     )
 
 
