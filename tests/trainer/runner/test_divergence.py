@@ -147,6 +147,8 @@ def test_all_ranks_stop_if_one_has_nan(tmp_path, topology):
     config = TrainConfig(steps=10**5, eval_every=10, checkpoint_every=10, out=tmp_path, device="cpu", gradients="loop")
     first, second = run_ranks(train_to_divergence, 2, design(topology, 2), config)
     assert first == second
+    again, _ = run_ranks(train_to_divergence, 2, design(topology, 2), config)  # it resumes from what was saved
+    assert [bool(row.get("diverged")) for row in again] == [False] * (len(again) - 1) + [True]
     assert "parameters" in first[-1]["diverged"]
     assert first[-1]["accuracy"] is None
     assert not (tmp_path / "averaged-model.pt").exists()

@@ -306,6 +306,8 @@ def _table_rows(trial: Trial, fewest: int | None, *, is_best: bool) -> Iterator[
         marks = {trial.best_active: "best"} | dict.fromkeys(trial.tied_with_best, "tied")
     if fewest is not None and marks.get(fewest) != "best":
         marks[fewest] = "fewest"
+    for result in trial.results.values():
+        marks |= {each.active: "diverged" for each in result.candidates if each.diverged and each.active not in marks}
     validation, *tests = map(trial.seed_means, trial.metric_headings)
     for active, loss in validation.items():
         means = [None if mean is None else mean.value for mean in (test[active] for test in tests)]
