@@ -100,13 +100,11 @@ def test_the_test_set_does_not_affect_the_choice():
     assert [row.get("best") for row in wrong.metrics] == [row.get("best") for row in right.metrics]
 
 
-def test_a_search_that_began_without_validation_data_resumes_with_a_note(tmp_path):
+def test_a_search_does_not_continue_a_run_that_held_out_no_data(tmp_path):
     config = settings(steps=4, lr=0.1, checkpoint_every=2, out=tmp_path)
-    Trainer(plan_search(SCHEDULE).together, replace(config, out=tmp_path / "together"), **PARTS).run()
-    lines = []
-    result = search_active(SCHEDULE, config, report=lines.append, **PARTS)
-    assert result.best == min(result.candidates, key=lambda c: c.loss)
-    assert "the test loss decides" in lines[-1]
+    Trainer(design("teleportation", 8, active=[2]), replace(config, out=tmp_path / "together"), **PARTS).run()
+    with pytest.raises(InputError, match="holds a run with validate False"):
+        search_active(SCHEDULE, config, **PARTS)
     assert search_active(SCHEDULE, replace(config, overwrite=True), **PARTS).best.validation_loss is not None
 
 

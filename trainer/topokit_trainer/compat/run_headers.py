@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from topokit.convergence.drift import TARGET_EIGENVALUE, DriftRule, largest_gain
-from topokit.convergence.stability import Scaling, stabilising_scaling
+from topokit.convergence.drift import DriftRule, largest_gain
+from topokit.convergence.stability import TARGET_EIGENVALUE, Scaling, stabilising_scaling
 from topokit.schedule import Schedule
 
 # They selected the arithmetic and the trees of a release, and identified the data.

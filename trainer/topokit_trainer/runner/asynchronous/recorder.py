@@ -212,7 +212,7 @@ class Recorder:
                 squares += float((difference * (x - mean)).sum())
         if not summaries:
             return 0.0, summaries
-        # A snapshot of a released version may have other buffers.
+        # A buffer that some snapshots lack keeps its initial value.
         names = [name for name in self.evaluator.stacks.buffers if all(name in one["buffers"] for one in summaries)]
         stacked = {name: torch.stack([one["buffers"][name] for one in summaries]) for name in names}
         buffers = self.evaluator.average_buffers(stacked, present)

@@ -13,7 +13,7 @@ from dataclasses import fields, is_dataclass
 from itertools import chain
 from numbers import Number
 from pathlib import PurePath
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -126,7 +126,7 @@ def _arrays_of_column(column: Any) -> Iterator[Any]:
         for start in range(0, len(column), SAMPLES_PER_GROUP):
             yield from _arrays_of_entries(column[start : start + SAMPLES_PER_GROUP])
     elif sparse.issparse(column):
-        matrix = column.tocoo()
+        matrix = cast(Any, column).tocoo()
         yield from (matrix.row, matrix.col, matrix.data)
     elif _is_arrow_table_in_memory(column):
         yield from _arrays_of_column(column.to_pandas())
