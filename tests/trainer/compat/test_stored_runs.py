@@ -6,6 +6,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+from torch import nn
 from torch.utils.data import TensorDataset
 
 from topokit import design
@@ -69,3 +70,26 @@ def test_a_run_of_0_16_still_refuses_other_data_and_code(tmp_path, monkeypatch):
     assert not (out / "identity.json").exists()
     runs.run_trainer("dsgd", out)
     assert json.loads((out / "identity.json").read_text())["model"]
+
+
+def test_a_run_with_several_teams_keeps_all_its_training_data(tmp_path, monkeypatch):
+    run = partial(train, "teleportation:active=1,2", nodes=4, gradients="loop", out=tmp_path)
+    with monkeypatch.context() as released:
+        released.setattr("topokit_trainer.runner.loop.with_validation_for_teams", lambda config, _: config)
+        run(steps=2)
+    as_older_release(tmp_path)
+    assert ["validation_loss" in run(steps=steps).final for steps in (3, 4)] == [False, False]
+
+
+def probe():
+    return nn.Sequential(nn.Flatten(), nn.BatchNorm1d(64).requires_grad_(False).eval(), nn.Linear(64, 10))
+
+
+@pytest.mark.filterwarnings("ignore:the code of model changed")  # `as_older_release` drops its hash
+def test_a_run_goes_on_updating_its_frozen_batch_norm(tmp_path, monkeypatch):
+    run = partial(train, "ring", nodes=2, model=probe, out=tmp_path, resume_anyway=True)
+    with monkeypatch.context() as released:
+        released.setattr("topokit_trainer.runner.assembly.frozen_layers", lambda *_: [])
+        run(steps=2)
+    as_older_release(tmp_path)
+    assert [run(steps=steps).model[1].num_batches_tracked for steps in (3, 4)] == [3, 4]

@@ -24,8 +24,6 @@ from topokit_trainer.runner.catalog import ALGORITHMS
 
 from support.cases.problems import settings
 
-pytestmark = pytest.mark.filterwarnings("ignore:single rounds of this schedule amplify")
-
 NODES = 6
 ONE_WAY = nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 4), (4, 5), (5, 0), (0, 3), (4, 1)])
 HOSTS = Network.uniform(NODES, "1Gbit/s", nodes_per_host=3, inside_bandwidth="10Gbit/s")
@@ -108,9 +106,9 @@ def test_every_schedule_trains_with_dsgd(name, order):
 
 
 @pytest.mark.integration
-def test_rounds_that_amplify_the_error_get_a_warning_whose_advice_works():
-    with pytest.warns(RuntimeWarning, match="use a smaller --lr"):
-        assert fault_of("negative-sequence", lr=0.02, **METHODS["local"]) is None
+def test_rounds_that_amplify_the_error_get_one_note():
+    _, notes = run(schedule_of("negative-sequence"), lr=0.02, **METHODS["local"])
+    assert sum("single rounds of this schedule amplify" in note for note in notes) == 1
 
 
 @pytest.mark.slow

@@ -176,7 +176,7 @@ def test_a_stored_teleportation_run_with_listed_buffers_resumes(tmp_path, monkey
         assert run(4).records[0].last()["step"] == 4
 
 
-def test_listing_a_module_instead_of_its_parameters_warns():
+def test_listing_a_module_instead_of_its_parameters_is_refused():
     module = HEAD[0].rpartition(".")[0]
-    with pytest.warns(RuntimeWarning, match=f"such as {module}.weight, so the module {module} is still averaged"):
+    with pytest.raises(InputError, match=f"lists the module {module}, .* such as {module}.weight"):
         train("ring", settings(steps=1), nodes=4, model=partial(listing, [module]), data=blobs())

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 # Up to topokit 0.16, a run that was not given one of these settings had this value.
-FORMER_DEFAULTS = {"lr": 0.1, "batch_size": 32, "rounds_per_step": 1}
+FORMER_DEFAULTS = {"lr": 0.1, "batch_size": 32, "rounds_per_step": 1, "validate": False}
 UNUSED_SLOWMO_DEFAULTS = {"outer_every": 0, "outer_lr": 1.0, "outer_momentum": 0.5}
 
 

@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from topokit.convergence.stability import step_amplifies_error
 from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
@@ -39,7 +38,7 @@ from topokit_trainer.runner.local.forms import Signature, lacks_targets
 from topokit_trainer.runner.local.frozen_norms import frozen_layers, norms_in_evaluation_mode
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.gradients import GradientEngine, choose_engine
-from topokit_trainer.runner.local.loaders import notes_on_data_loading, with_workers
+from topokit_trainer.runner.local.loaders import notes_on_data_loading, with_batch_size_of_loader, with_workers
 from topokit_trainer.runner.local.losses import choose_loss, cross_entropy
 from topokit_trainer.runner.local.model_checksums import model_checksums, unused_buffers
 from topokit_trainer.runner.local.models import IMAGE_MODELS, ModelFactory, mlp
@@ -76,7 +75,7 @@ from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluat
 from topokit_trainer.runner.record.identity import DataAndModel
 from topokit_trainer.runner.record.telemetry import EvaluationCallback
 from topokit_trainer.runner.schedules import with_label_counts
-from topokit_trainer.runner.stored_run import StoredRun
+from topokit_trainer.runner.stored_run import StoredRun, kept_choices
 
 Keywords = dict[str, Any]
 AVERAGED_LOCAL_LAYERS_NOTE = (
@@ -123,7 +122,7 @@ def split_train_keywords(
     if "problem" in parts:
         settings["problem"] = USER_PROBLEM_NAME
     if "batch_size" in settings:
-        settings["_default_batch"] = True  # if it equals the default, whichever size `config` has
+        settings["_default_batch"] = None  # if it equals the default, whichever size `config` has
     options = {name: value for name, value in given.items() if name in SCHEDULE_OPTIONS}
     return replace(config or TrainConfig(), **settings), options, parts
 
@@ -142,6 +141,7 @@ class Assembly:
     schedule: Schedule  # with --for-data, this differs from the schedule that was passed
     checksums: DataAndModel  # empty if there is neither another rank nor a run folder to compare them with
     loss_name: str
+    config: TrainConfig  # with the batch size of the user's DataLoader
 
     def close(self) -> None:
         """End the workers that read the data."""
@@ -210,6 +210,7 @@ def assemble(
         data = load_data(config)
     else:
         data = as_data(given.data, config.seed)
+    config = with_batch_size_of_loader(config, data)
     local_nodes = world.local_nodes(schedule.nodes)
     dtype = getattr(torch, config.dtype)
     readable = with_workers(data, config, world)
@@ -233,7 +234,7 @@ def assemble(
         notes += notes_on_classes
     notes += check_failures(schedule, config)
     schedule = design_schedule_for_data(schedule, split.train, config, shares)
-    _warn_of_placement_or_amplification(schedule, world, config.rounds_per_step)
+    _warn_of_placement(schedule, world)
     rows = algorithm.capacity(schedule, local_nodes)
     first_batch = batches.of(local_nodes[:rows], [0] * rows)
 
@@ -242,7 +243,8 @@ def assemble(
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)
     groups = parameter_names_by_group(model, template)
-    copier.frozen_norms = frozen_layers(model, norms_in_evaluation, set(chain(*groups)))
+    if not kept_choices(config).trains_frozen_norms:
+        copier.frozen_norms = frozen_layers(model, norms_in_evaluation, set(chain(*groups)))
     copier.set_training_mode(model)
     samples = Samples.of(readable.train)
     choose_model_loss = partial(
@@ -264,6 +266,7 @@ def assemble(
     )
     stacks, notes_on_local = _build_stacks_with_local_layers(stacks_without, model, config, world.size)
     checksums = DataAndModel(unused_buffers=partial(unused_buffers, copier, inputs[0], world.device, config.autocast))
+    checksums.batch_size = config.batch_size
     if continues_run and (config.out or world.size > 1):
         checksums.data = data_checksums(readable)
     if continues_run and config.out and (given.model or ":" in config.model):
@@ -301,7 +304,7 @@ def assemble(
     notes += _notes_on_design_and_buffers(schedule, config, stacks, bool(notes_on_local))
     notes += notes_on_data_loading(readable, config)
     names = _names_of_overrides(given, data=data.train, model=model, optimizer=template)
-    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name)
+    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name, config)
 
 
 def _assemble_problem(
@@ -312,7 +315,7 @@ def _assemble_problem(
         raise InputError("a problem replaces data, model and loss; pass either the problem or those")
     problem, notes = load_problem(config, schedule, given.problem)
     notes = notes + check_failures(schedule, config)
-    _warn_of_placement_or_amplification(schedule, world, config.rounds_per_step)
+    _warn_of_placement(schedule, world)
     local_nodes = world.local_nodes(schedule.nodes)
     model = _create_initial_model(partial(Point, problem.dimension), config, world.device)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
@@ -343,7 +346,9 @@ def _assemble_problem(
     if config.out or world.size > 1:
         checksums.data = {"problem": engine.checksums()}
     loss = str(config.problem)
-    return Assembly(None, nodes, evaluator, lambda _: (engine, reason), reason, notes, names, schedule, checksums, loss)
+    return Assembly(
+        None, nodes, evaluator, lambda _: (engine, reason), reason, notes, names, schedule, checksums, loss, config
+    )
 
 
 def _build_stacks_with_local_layers(
@@ -356,15 +361,15 @@ def _build_stacks_with_local_layers(
     stacks = stacks_without(names)
     listed_names = set(names_ignored_by_ddp(model))
     modules = sorted(listed_names.intersection(dict(model.named_modules())))
-    if modules:
-        warn(
-            f"{DDP_IGNORED_NAMES_ATTRIBUTE} takes names such as {modules[0]}.weight, "
-            f"so the module {modules[0]} is still averaged"
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    stored_metrics = stored.metrics() if stored else []
+    if modules and not stored_metrics:  # a stored run goes on averaging them
+        raise InputError(
+            f"{DDP_IGNORED_NAMES_ATTRIBUTE} lists the module {modules[0]}, which would still be averaged; list its "
+            f"parameters and buffers, such as {modules[0]}.weight"
         )
     if stacks.slots == stacks.all_slots and stacks.buffers.keys().isdisjoint(names):
         return stacks, []  # whatever is listed never changes
-    stored = StoredRun.to_resume(config.out, config.overwrite)
-    stored_metrics = stored.metrics() if stored else []
     if stored_metrics and averaged_local_layers(stored_metrics[0], stacks.bytes_per_node, config.algorithm):
         return stacks_without(()), [AVERAGED_LOCAL_LAYERS_NOTE]
     if obstacle := _why_layers_cannot_stay_local(stacks, config, ranks):
@@ -455,20 +460,10 @@ def _names_of_overrides(given: Overrides, **built: Any) -> dict[str, str]:
     }
 
 
-def _warn_of_placement_or_amplification(schedule: Schedule, world: World, rounds_per_step: int) -> None:
-    """On rank 0, warn if the ranks do not match the schedule's placement, or if its steps amplify errors."""
-    if world.rank > 0:
-        return
-    mismatch = describe_rank_mismatch(schedule, world)
-    if mismatch is not None:
+def _warn_of_placement(schedule: Schedule, world: World) -> None:
+    """On rank 0, warn if the ranks do not match the schedule's placement."""
+    if world.rank == 0 and (mismatch := describe_rank_mismatch(schedule, world)):
         warn(mismatch)
-    amplification = schedule.origin.search.amplification or 1.0
-    if amplification > 1 + 1e-9 and (rounds_per_step == 1 or step_amplifies_error(schedule.rule, rounds_per_step)):
-        warn(
-            f"single rounds of this schedule amplify the consensus error up to {amplification:.3g}-fold, including "
-            "the error that gradient steps add: use a smaller --lr, or nonnegative weights (design --learn --weights "
-            "fmmc)"
-        )
 
 
 def _qualified_name(part: Any) -> str:

@@ -92,8 +92,9 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         algorithm: NameOrCode = NameOrCode()
         compressor: NameOrCode = NameOrCode()
 
-    # This is no setting. As an argument, it lets `dataclasses.replace` pass on `has_default_batch`.
-    _default_batch: InitVar[bool] = True
+    # This is no setting. As an argument, it lets `dataclasses.replace` pass on where `batch_size` came from: True if
+    # it was left out, False if it was chosen, and None if a script has passed what may be a copy of the default.
+    _default_batch: InitVar[bool | None] = None
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         """Let a subclass define ``__post_init__`` without the argument `_default_batch`."""
@@ -110,11 +111,15 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
         cls.__post_init__ = post_init  # type: ignore[method-assign, assignment]
 
-    def __post_init__(self, _default_batch: bool = False) -> None:  # noqa: RUF033 (subclasses omit it)
+    def __post_init__(self, _default_batch: bool | None = False) -> None:  # noqa: RUF033 (subclasses omit it)
         """Validate the values, and convert them to the types of their fields."""
-        was_default = _default_batch or self.has_default_batch or isinstance(self.batch_size, AutomaticSize)
+        origin = vars(self).get("_default_batch", _default_batch)
+        if isinstance(self.batch_size, AutomaticSize):
+            origin = True
         self._convert_values()
-        vars(self)["_default_batch"] = was_default and self.batch_size == TrainConfig.batch_size
+        if self.batch_size != TrainConfig.batch_size or (origin is None and self.data != "digits"):
+            origin = False
+        vars(self)["_default_batch"] = origin
         if isinstance(vars(self)["dtype"], Automatic):
             vars(self)["dtype"] = Automatic("float64" if self.problem else "float32")
         if self.has_default_lr:
@@ -195,12 +200,17 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     @property
     def has_default_batch(self) -> bool:
-        """Whether `batch_size` is the default, which a run may lower.
+        """Whether `batch_size` is the default, which a run on the digits may lower.
 
         In Python, a passed 32 counts too, because it may be ``TrainConfig().batch_size``. It does not count on the
         command line, or as one of a sweep's several sizes.
         """
-        return bool(vars(self).get("_default_batch"))
+        return vars(self).get("_default_batch", False) is not False
+
+    @property
+    def omits_batch_size(self) -> bool:
+        """Whether `batch_size` was left out, so that the size of a training DataLoader applies."""
+        return vars(self).get("_default_batch") is True
 
     @property
     def has_timed_clock(self) -> bool:

@@ -120,7 +120,11 @@ class DataSettings:
         "design the schedule for this run's split of the data: 'place' renumbers its nodes; 'learn' replaces a static "
         "graph by one of the same degree, which may be directed",
     )
-    validate: bool = option(False, "hold out 10 percent of the training data, and report validation_loss on it")
+    validate: bool = option(
+        False,
+        "hold out 10 percent of the training data, and report validation_loss on it; a run that chooses among several "
+        "numbers of active nodes does so by itself",
+    )
     model: NameOrCode = option(
         "mlp",
         "model: 'mlp', 'cnn', 'lenet', 'lenet-5', 'resnet-20', 'gpt' (for text), or a 'package.module:function' that "
@@ -137,7 +141,8 @@ class DataSettings:
     )
     batch_size: int = option(
         AutomaticSize(32),
-        "number of samples per node and step; on 'digits', the default is lowered if the nodes have fewer samples",
+        "number of samples per node and step; the default is that of your training DataLoader if it is above 1, and "
+        "is lowered on 'digits' if the nodes have fewer samples",
         at_least=1,
     )
     perturb: float = option(0.0, "standard deviation of the noise added to each node's initial model", at_least=0)

@@ -50,6 +50,7 @@ from topokit_trainer.runner.divergence import (
     last_finite_evaluation,
 )
 from topokit_trainer.runner.for_data import adopt_design_of_rank_0
+from topokit_trainer.runner.held_out import with_validation_for_teams
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.losses import cross_entropy
@@ -266,6 +267,7 @@ class Trainer:
     def _set_up(self, given: Overrides) -> None:
         """Build the nodes and the algorithm."""
         self.config = resolve_timed_clock(self.config, self.schedule)
+        self.config = with_validation_for_teams(self.config, self.schedule)
         self.config, notes_on_rate = with_default_lr(self.config, self.schedule, given.optimizer)
         self.config, notes_on_batch = with_default_batch(self.config, self.schedule, given.data)
         config = self.config
@@ -284,6 +286,7 @@ class Trainer:
 
         assembly = assemble(self.schedule, config, self.world, given, self.algorithm, self.progress.engine)
         self._assembly = assembly
+        self.config = assembly.config
         self.data = assembly.data
         self.nodes = assembly.nodes
         self.evaluator = assembly.evaluator

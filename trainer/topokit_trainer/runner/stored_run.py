@@ -53,11 +53,14 @@ class KeptChoices:
         The row of the partition's file for each node. With None, the names decide.
     tests_all_classes
         Whether the test set has those classes too that no node trains on.
+    trains_frozen_norms
+        Whether frozen BatchNorm layers update their statistics, even if they arrive in evaluation mode.
     """
 
     defaults: dict[str, Any] = field(default_factory=dict)
     partition_rows: list[int] | None = None
     tests_all_classes: bool = False
+    trains_frozen_norms: bool = False
 
 
 @dataclass(frozen=True)
@@ -229,7 +232,7 @@ class StoredRun:
         split = {}
         if settings.get("partition", "iid") not in PARTITIONS:
             split = split_of_old_run(self.folder, settings, self.intact_schedule())
-        return KeptChoices(defaults_of_old_run(settings), **split)
+        return KeptChoices(defaults_of_old_run(settings), trains_frozen_norms=True, **split)
 
     def runs_of_same_row(self) -> list[StoredRun]:
         """Return the stored runs of a sweep that differ from this one only in their seed and learning rate."""

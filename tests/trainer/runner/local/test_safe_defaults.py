@@ -1,14 +1,16 @@
 """With default settings, a run treats a model as its author means it, or stops."""
 
+import json
 import pickle
 from dataclasses import replace
 
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 from topokit.errors import InputError
-from topokit_trainer import TrainConfig, train
+from topokit_trainer import TrainConfig, sweep, train
 from topokit_trainer.runner.config import changed_settings
 
 
@@ -116,3 +118,39 @@ def test_nodes_that_step_one_at_a_time_skip_unused_parameters_too(schedule):
     parts = {"model": TwoHeads, "optimizer": OPTIMIZERS["sgd"], "data": EQUAL_SAMPLES}
     model = train(schedule, nodes=4, steps=6, batch_size=4, **parts).model
     assert model.never.weight.detach() == pytest.approx(0.5)
+
+
+def with_loader(size, call=train, **options):
+    many = torch.utils.data.ConcatDataset([EQUAL_SAMPLES[0]] * 8)
+    data = DataLoader(many, size), many
+    return call("ring", nodes=2, steps=2, data=data, model=TwoHeads, gradients="loop", **options)
+
+
+@pytest.mark.parametrize(
+    ("size", "options", "used"),
+    [
+        (8, {}, 8),
+        (1, {}, 32),
+        (8, {"batch_size": 4}, 4),
+        (8, {"batch_size": 32}, 32),
+        (8, {"config": TrainConfig(batch_size=32)}, 32),
+        (8, {"config": TrainConfig(seed=1)}, 8),
+    ],
+)
+def test_the_batch_size_of_the_training_loader_is_the_default(size, options, used):
+    assert with_loader(size, **options).final["epoch"] == 2 * used / 64
+    assert with_loader(size, sweep, **options).records[0].last()["epoch"] == 2 * used / 64
+
+
+def test_a_run_records_the_batch_size_of_its_loader(tmp_path):
+    first = with_loader(8, out=tmp_path).final
+    assert json.loads((tmp_path / "config.json").read_text())["batch_size"] == 8
+    assert with_loader(8, out=tmp_path).final == with_loader(4, out=tmp_path, batch_size=8).final == first
+    with pytest.raises(InputError, match="holds a run with batch-size 8, not 4"):
+        with_loader(4, out=tmp_path)
+
+
+def test_held_out_data_chooses_the_team(tmp_path):
+    for steps in (2, 4):
+        final = train("teleportation:active=1,2", nodes=4, steps=steps, gradients="loop", out=tmp_path).final
+        assert final["validation_loss"] == min(team["validation_loss"] for team in final["teams"].values())

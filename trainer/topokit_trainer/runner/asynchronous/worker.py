@@ -135,6 +135,7 @@ class AsyncWorker:
         self._identity = IdentityCheck(config, schedule, vars(given), writes=world.rank == 0)
         algorithm = cast(AsyncGossip, make_algorithm(config))
         assembly = self._assembly = assemble(schedule, config, world, given, algorithm)
+        self.config = assembly.config
         self._identity.complete(assembly.checksums)
         assembly.notes.extend(filter(None, [*notes, note]))
         if world.order:

@@ -14,6 +14,7 @@ from topokit_trainer.runner.algorithms.compressed import compressor_for_nodes
 from topokit_trainer.runner.assembly import AVERAGED_LOCAL_LAYERS_NOTE, Overrides, assemble
 from topokit_trainer.runner.checks import resolve_auto_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.held_out import with_validation_for_teams
 from topokit_trainer.runner.launch.launcher import check_launch
 from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.pace import slowdown_for_rank
@@ -25,7 +26,8 @@ def check_run(
     schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None, **parts: Any
 ) -> None:
     """Raise the `InputError` that the run would raise at its start. The check builds the nodes on the CPU."""
-    config, _ = with_default_batch(resolve_auto_algorithm(config, schedule), schedule, parts.get("data"))
+    config = with_validation_for_teams(resolve_auto_algorithm(config, schedule), schedule)
+    config, _ = with_default_batch(config, schedule, parts.get("data"))
     check_launch(schedule, config, processes, survive, restarts)
     evaluation_callbacks(config, None)
     if config.algorithm not in ASYNCHRONOUS:

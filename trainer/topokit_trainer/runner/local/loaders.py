@@ -32,12 +32,20 @@ def with_workers(data: Data, config: TrainConfig, world: World) -> Data:
     return Data(*(part.with_workers(max(count, min_workers), seed) for part, count in zip(parts, counts, strict=True)))
 
 
+def with_batch_size_of_loader(config: TrainConfig, data: Data) -> TrainConfig:
+    """Return the settings with the batch size of the training DataLoader, unless they have their own."""
+    size = Samples.of(data.train).batch_size
+    if not config.omits_batch_size or size in (None, 1):  # 1 is the default of a loader that only sets `collate_fn`
+        return config
+    return replace(config, batch_size=size)
+
+
 def notes_on_data_loading(data: Data, config: TrainConfig) -> list[str]:
     """Say where the samples are not read as in a plain loop."""
     train = Samples.of(data.train)
     test = Samples.of(data.test)
     notes = train.notes()
-    if train.batch_size not in (None, config.batch_size):
+    if train.batch_size not in (None, 1, config.batch_size):
         notes.append(f"each node uses --batch-size {config.batch_size}, not the DataLoader's {train.batch_size}")
     for name, samples in (("training", train), ("test", test)):
         if samples.loader is not None:

@@ -57,10 +57,14 @@ class RunIdentity:
 
 @dataclass
 class DataAndModel:
-    """The parts of a `RunIdentity` that need the nodes to be built. `unused_buffers` is the function of that name."""
+    """The parts of a `RunIdentity` that need the nodes to be built. `unused_buffers` is the function of that name.
+
+    `batch_size` is the one that the nodes use, which may be that of a DataLoader. A problem has none.
+    """
 
     data: dict[str, Checksums] = field(default_factory=dict)
     model: Checksums = field(default_factory=dict)
+    batch_size: int | None = None
     unused_buffers: Callable[[Collection[str]], set[str]] = lambda names: set()
 
 
@@ -94,6 +98,8 @@ class IdentityCheck:
         self._schedule = schedule
         self._hashes_code = writes and config.out is not None
         self._has_own_data = callable(parts.get("data")) or ":" in config.data or config.data_path is not None
+        may_have_loader = parts.get("data") is not None or ":" in config.data
+        self._awaits_batch_size = may_have_loader and config.omits_batch_size
         self.code = UserCodeHashes(config, parts, hashes_objects=self._hashes_code)
         settings = config.trajectory() | {"schedule": schedule.content_hash}
         self.identity = RunIdentity(settings, self.code.checksums, self.code.python)
@@ -117,6 +123,8 @@ class IdentityCheck:
         # A run that began before a setting was added has behaved as with its default.
         stored_settings = TrainConfig().trajectory() | self._stored.settings
         for name, value in self.identity.settings.items():
+            if name == "batch_size" and self._awaits_batch_size:
+                continue
             stored_value = stored_settings.get(name)
             is_extension = name == "steps" and stored_settings["steps"] < value
             if _without_lambda_counter(stored_value) != _without_lambda_counter(value) and not is_extension:
@@ -138,6 +146,8 @@ class IdentityCheck:
         """Add the data and the model to the identity."""
         self.identity.data = built.data
         self.identity.model = built.model
+        if built.batch_size is not None:
+            self.identity.settings["batch_size"] = built.batch_size
         self._built = built
 
     def require_same_data_and_model(self) -> None:
@@ -145,6 +155,8 @@ class IdentityCheck:
         built = self._built
         if self._stored is None:
             return
+        if self._awaits_batch_size and self._stored.settings.get("batch_size") != built.batch_size:
+            raise self._other_setting_error("batch_size", self._stored.settings)
         whose = f"the run in {self._folder}"
         if difference := _describe_other_data(built.data, self._stored.data, whose):
             self._refuse(difference, SAME_DATA_ADVICE)

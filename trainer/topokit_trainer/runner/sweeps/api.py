@@ -159,7 +159,10 @@ def _criterion_of(minimize: str | None, maximize: str | None) -> Criterion | Non
 def _shared_options(schedule: Any, config: TrainConfig | None, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of all methods: the settings of `config`, overridden by the other arguments."""
     shared = _changed_settings(config) | dict(options)
-    if isinstance(options.get("batch_size"), int) and options["batch_size"] == TrainConfig.batch_size:
+    if shared.get("data", "digits") != "digits":
+        if config is not None and not config.omits_batch_size:  # even a 32 replaces the size of a DataLoader
+            shared.setdefault("batch_size", config.batch_size)
+    elif isinstance(options.get("batch_size"), int) and options["batch_size"] == TrainConfig.batch_size:
         del shared["batch_size"]  # a script may forward the default, which a run may lower
     if schedule is not None:
         shared["schedule"] = schedule

@@ -144,11 +144,13 @@ def _warn_if_test_classes_differ(runs: Sequence[SweepRun], note: NoteCallback) -
 def resolved_config(run: SweepRun) -> TrainConfig:
     """Return the run's configuration as it is stored in its folder, with its algorithm and its defaults."""
     from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_clock
+    from topokit_trainer.runner.held_out import with_validation_for_teams
     from topokit_trainer.runner.local.default_batch import with_default_batch
     from topokit_trainer.runner.problems.default_rate import with_default_lr
 
     config = resolve_auto_algorithm(run.config, run.schedule)
     config = resolve_timed_clock(config, run.schedule)
+    config = with_validation_for_teams(config, run.schedule)
     config, _ = with_default_batch(config, run.schedule, run.parts.get("data"))
     config, _ = with_default_lr(config, run.schedule, run.parts.get("optimizer"))
     return config
