@@ -102,10 +102,10 @@ def verify_across_ranks(
     identity = (schedule.content_hash, schedule.name, topokit.__version__)
     everyone = world.gather((identity, own, Claim.of(schedule, node)))
     identities, descriptions, claims = map(list, zip(*everyone, strict=True))
-    _, names, versions = zip(*identities, strict=True)
+    _, schedule_names, versions = zip(*identities, strict=True)
     _require_same_version(versions)
     schedule, claims = agree_on_schedule(schedule, claims, world.rank, world.gather)
-    _require_same_schedule([(claim.rounds, name) for claim, name in zip(claims, names, strict=True)])
+    _require_same_schedule([(claim.rounds, name) for claim, name in zip(claims, schedule_names, strict=True)])
     _require_same_model_and_settings(descriptions)
     return schedule, claims
 
