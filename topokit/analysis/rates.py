@@ -288,7 +288,7 @@ class RateMetrics(StructureMetrics):
         worst = self._compute_or_note(
             "the worst case", worst_case_rounds, self._matrices, ERROR_REDUCTION_FACTOR, copies=self.copies
         )
-        if worst is None:
+        if worst is None and "the worst case" not in self.unknown:
             self._add_note(
                 f"the worst-case consensus error did not drop {ERROR_REDUCTION_FACTOR}-fold in any number of rounds "
                 "that was tried"

@@ -17,7 +17,7 @@ from scipy.linalg import norm
 
 from topokit.convergence.lower_bounds import error_stays_above
 from topokit.convergence.proofs.numerical import spectral_norm
-from topokit.errors import InputError
+from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Cyclic, Kind, Pairwise, Teleport
 from topokit.kinds.rounding import convert_user_rounds, repair_if_sums_differ
 from topokit.matrix import FloatArray
@@ -32,6 +32,7 @@ ROUNDING_SLACK = 1 + 1e-9  # tolerance for rounding errors when a norm is compar
 MAX_PERIODS = 1 << 40  # the search gives up beyond this many rounds or periods
 MAX_APPLIED_ROUNDS = 1 << 14  # limit on the rounds of searches that apply the mixing matrices one by one
 MAX_SIMULATED_ROUNDS = 20_000  # limit on the rounds of a simulation
+MAX_WORK_PER_PASS = 2e7  # limit on the multiplications of those rounds on one vector; a norm takes 100 passes
 DIVERGENCE_FACTOR = 1e30  # an error that exceeds its target by this factor counts as divergence
 
 
@@ -66,6 +67,11 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
         The smallest t with ||W^(t-1) ... W^(0) - J||_2 <= 1/factor, or None if the norm never gets that small. In two
         cases the search also returns None after 2^14 rounds: if a round can amplify the error, and if the product is
         too large to form (above 1,000 nodes, unless Fourier modes apply or there is a single normal matrix).
+
+    Raises
+    ------
+    ConvergenceError
+        If the product is too large to form, and the count would take more than some seconds.
 
     Examples
     --------
@@ -384,10 +390,15 @@ def mix_while(
 def _count_rounds_matrix_free(rounds: Rounds, limit: float) -> int | None:
     """Count the rounds until the error is at most `limit`, by bisection, without forming matrix products.
 
-    No round may increase the error.
+    No round may increase the error. Raise `ConvergenceError` if that takes too long.
     """
+    work_per_round = sum(W.nonzeros for W in stored_matrices(rounds)) / len(rounds)
+    # With one peer, a value spreads in log2(n) rounds, and exact sequences need up to twice as many.
+    max_rounds = max(int(MAX_WORK_PER_PASS / work_per_round), 2 * len(rounds), 4 * rounds[0].nodes.bit_length())
 
     def reaches_limit(t: int) -> bool:
+        if t > 2 * max_rounds:
+            raise ConvergenceError(f"it is above {max_rounds:,} rounds, and counting further would take too long")
         if error_stays_above(rounds, t, limit):  # cheap, and Lanczos may not converge on the norms of early rounds
             return False
         apply, transposed = centred(list(islice(cycle(rounds), t)))

@@ -14,8 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
-from math import ceil, log
+from math import ceil, log, sqrt
 from typing import Any, ClassVar, Literal, TypeAlias
 
 import numpy as np
@@ -39,6 +38,8 @@ __all__ = ["DECAY", "EffectiveNeighbours", "effective_neighbours", "neighbours_b
 DECAY = 0.99
 # Relative rounding error of the covariance, which is up to 1/(1 - decay) times the noise.
 COVARIANCE_ROUNDING_ERROR = 1e-14
+DOUBLING_TOLERANCE = 1e-12  # the part of the covariance that may be left out
+MAX_DOUBLINGS = 64  # noise that has not decayed after 2^64 periods never does
 # These limits on the nodes keep the exact method and the simulation within seconds.
 MAX_EXACT_NODES = 1500
 MAX_SIMULATED_NODES = 300
@@ -248,8 +249,9 @@ def _excess_variance(kind: Kind, decay: float) -> tuple[Method, FloatArray | flo
         and _noise_decays_within_few_periods(kind.rounds, decay)
     ):
         return "Lyapunov", _excess_variance_by_contacts(kind.rounds, decay)
-    rounds = _covariance_maps(kind)
-    max_nodes = MAX_SIMULATED_NODES if rounds is None else MAX_EXACT_NODES
+    covariance_map = _covariance_map(kind)
+    is_simulated = covariance_map is None and not isinstance(kind, Cyclic)
+    max_nodes = MAX_SIMULATED_NODES if is_simulated else MAX_EXACT_NODES
     if kind.nodes > max_nodes:
         raise ConvergenceError(
             f"for this kind of schedule, the effective number of neighbours is computed only up to {max_nodes} nodes, "
@@ -261,12 +263,14 @@ def _excess_variance(kind: Kind, decay: float) -> tuple[Method, FloatArray | flo
         values, vectors = np.linalg.eigh(symmetric_round.to_dense() - 1 / kind.nodes)
         _require_stationary(bool(decay * (values**2).max() < 1), decay)
         return "eigenvalues", kind.nodes * vectors**2 @ (values**2 / (1 - decay * values**2))
-    if rounds is not None:
-        return "Lyapunov", _excess_variance_by_lyapunov(rounds, kind.nodes, decay)
+    if isinstance(kind, Cyclic):
+        return "Lyapunov", _excess_variance_by_doubling(kind.rounds, decay)
+    if covariance_map is not None:
+        return "Lyapunov", _excess_variance_by_lyapunov(covariance_map, kind.nodes, decay)
     sampled_rounds = [kind.round(t) for t in range(NUM_SAMPLED_ROUNDS)]
     _require_row_stochastic(sampled_rounds)
     sample_mean_map = _covariance_map_of_terms([(1 / NUM_SAMPLED_ROUNDS, W.to_csr()) for W in sampled_rounds])
-    return "simulation", _excess_variance_by_lyapunov([sample_mean_map], kind.nodes, decay)
+    return "simulation", _excess_variance_by_lyapunov(sample_mean_map, kind.nodes, decay)
 
 
 def _single_symmetric_round(kind: Kind) -> MixingMatrix | None:
@@ -335,20 +339,40 @@ def _excess_variance_by_modes(squares: FloatArray, decay: float) -> float:
     return total / len(squares)
 
 
-def _excess_variance_by_lyapunov(rounds: Sequence[CovarianceMap], nodes: int, decay: float) -> FloatArray:
-    """Return n times each node's excess variance in a period, computed from the stationary covariance."""
+def _excess_variance_by_doubling(rounds: Sequence[MixingMatrix], decay: float) -> FloatArray:
+    """Return n times each node's excess variance in a period. Each step doubles the periods whose noise is summed.
+
+    This is Smith's method for the equation X = A X A^T + Q, where A is the decayed product of a period without the
+    mean, and Q the covariance of one period's noise.
+    """
+    nodes = rounds[0].nodes
     centre = np.eye(nodes) - 1 / nodes
-
-    def apply_period(X: FloatArray, noise: FloatArray | float) -> FloatArray:
-        for expected in rounds:
-            X = decay * expected(X) + noise
-        return X.ravel()
-
+    A = centre
+    X = np.zeros((nodes, nodes))
     with np.errstate(over="ignore", invalid="ignore"):
-        noise = apply_period(0 * centre, centre)
-    _require_stationary(bool(np.abs(noise).max() < 1e100), decay)
+        for W in rounds:
+            A = sqrt(decay) * (W.operator @ A)
+            X = decay * _multiply_on_both_sides(W.operator, X) + centre
+        # What is still missing is A X A^T. The loop also ends if A has overflowed.
+        for _ in range(MAX_DOUBLINGS):
+            if not DOUBLING_TOLERANCE < np.vdot(A, A) < np.inf:
+                break
+            X += A @ X @ A.T
+            A = A @ A
+        _require_stationary(bool(np.vdot(A, A) <= DOUBLING_TOLERANCE and np.isfinite(X).all()), decay)
+    total = np.zeros(nodes)
+    for W in rounds:
+        after = _multiply_on_both_sides(W.operator, X)
+        total += nodes * after.diagonal()
+        X = decay * after + centre
+    return total / len(rounds)
+
+
+def _excess_variance_by_lyapunov(expected: CovarianceMap, nodes: int, decay: float) -> FloatArray:
+    """Return n times each node's excess variance under random rounds, computed from the stationary covariance."""
+    noise = (np.eye(nodes) - 1 / nodes).ravel()
     operator = LinearOperator(
-        (nodes**2,) * 2, lambda x: x - apply_period(x.reshape(nodes, nodes), 0.0), dtype=np.float64
+        (nodes**2,) * 2, lambda x: x - decay * expected(x.reshape(nodes, nodes)).ravel(), dtype=np.float64
     )
     solution, failed = lgmres(operator, noise, rtol=COVARIANCE_ROUNDING_ERROR / (1 - decay), maxiter=200)
     if failed:
@@ -357,14 +381,9 @@ def _excess_variance_by_lyapunov(rounds: Sequence[CovarianceMap], nodes: int, de
             f"{decay:g}; try a smaller decay"
         )
     X = solution.reshape(nodes, nodes)
-    # The maps are positive, so the solution is positive semidefinite if and only if the sum over past noise converges.
+    # The map is positive, so the solution is positive semidefinite if and only if the sum over past noise converges.
     _require_stationary(bool(np.linalg.eigvalsh(X + X.T + 2 / nodes)[0] > 1), decay)
-    total = np.zeros(nodes)
-    for covariance_map in rounds:
-        after = covariance_map(X)
-        total += nodes * after.diagonal()
-        X = decay * after + centre
-    return total / len(rounds)
+    return np.asarray(nodes * expected(X).diagonal())
 
 
 def _noise_decays_within_few_periods(trace: Trace, decay: float) -> bool:
@@ -395,17 +414,12 @@ def _excess_variance_by_contacts(trace: Trace, decay: float) -> FloatArray:
     return trace.nodes * total / len(trace) - 1 / (1 - decay)
 
 
-def _covariance_maps(kind: Kind) -> list[CovarianceMap] | None:
-    """Return the map X -> E[W X W^T] for each round of a period, or for one random round.
-
-    Return None if there is no formula for this kind of schedule.
-    """
-    if isinstance(kind, Cyclic):
-        return [partial(_multiply_on_both_sides, W.operator) for W in kind.rounds]
+def _covariance_map(kind: Kind) -> CovarianceMap | None:
+    """Return the map X -> E[W X W^T] of one random round, or None if this kind of schedule has no such formula."""
     if isinstance(kind, Sampled | Matchings):
-        return [_covariance_map_of_terms(second_moment_terms(kind))]
+        return _covariance_map_of_terms(second_moment_terms(kind))
     if isinstance(kind, Pairwise):
-        return [_covariance_map_of_pairwise(kind)]
+        return _covariance_map_of_pairwise(kind)
     return None
 
 

@@ -17,8 +17,8 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 from scipy import sparse
-from scipy.sparse.linalg import ArpackError, LinearOperator, eigs
 
+from topokit.errors import ConvergenceError
 from topokit.graphs.adjacency import as_csr
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
 from topokit.spectral.bounds import DENSE_LIMIT
@@ -32,10 +32,11 @@ MAX_TRUSTED_GAP_ERROR = 0.02
 NEGLIGIBLE_GAP_ERROR = 1e-12
 VANISHED_ERROR = 1e-14  # a consensus error that has shrunk by this factor may consist of rounding errors
 MIN_ERROR_BEFORE_VANISHING = 1e-5  # if it was smaller one round earlier, it has only decayed
-NUM_ARNOLDI_VECTORS = 60  # enough for the cluster of eigenvalues that nodes with equal self weights cause
-NUM_ARNOLDI_EIGENVALUES = 2  # with only one requested, that solver can miss the largest of a cluster
-ARNOLDI_TOLERANCE = 1e-10  # relative to the eigenvalue of the power, whose root is more accurate
-MIN_RESTARTS = 3  # the solver may restart this often, or more often for a slow matrix, whose other metrics cost more
+ARNOLDI_TOLERANCE = 1e-10  # for an eigenvalue of W; that of its p-th power may have p times the relative error
+MAX_ARNOLDI_VECTORS = 400  # enough for the cluster of eigenvalues that nodes with equal self weights cause
+MIN_ARNOLDI_VECTORS = 120  # that are allowed for any number of nodes
+MAX_ARNOLDI_VALUES = 25_000_000  # in all vectors together
+ARNOLDI_CHECK_INTERVAL = 20  # vectors between two tests of convergence
 MIN_POWER = 25  # a lower power of W does not separate the largest eigenvalues of a random graph
 MAX_WORK_PER_POWER = 2e7  # limit on the multiplications for applying a power of W to one vector
 WORK_PER_ROUND = 10_000  # fixed cost of a round, in multiplications
@@ -125,7 +126,7 @@ def _estimates(W: sparse.csr_array, errors: list[float], max_power: int) -> Iter
     if nodes > DENSE_LIMIT:
         rounds = len(errors) - 1
         # The slower the matrix, the closer its largest eigenvalues are, and the higher the power that separates them.
-        power = min(max(MIN_POWER, 3 * isqrt(rounds)), max_power)
+        power = min(max(MIN_POWER, 6 * isqrt(rounds)), max_power)
         yield _estimate_iteratively(W, power, rough_slem=max(errors[-1], EPS) ** (1 / rounds))
 
 
@@ -171,29 +172,40 @@ def _estimate_iteratively(W: sparse.csr_array, power: int, rough_slem: float) ->
     try:
         radius = _radius_by_arnoldi(W, power, rough_slem, rng.standard_normal(nodes))
         perturbed = _radius_by_arnoldi(as_csr(W.T + noise), power + 1, rough_slem, rng.standard_normal(nodes))
-    except ArpackError:
+    except ConvergenceError:
         return SlemEstimate(nan, inf)
     return SlemEstimate(radius, abs(radius - perturbed), is_dense=False)
 
 
 def _radius_by_arnoldi(W: sparse.csr_array, power: int, scale: float, start: FloatArray) -> float:
-    """Return the spectral radius of W - J, which is roughly `scale`."""
-    # Without scaling, the eigenvalues of the power would be so small that the solver accepts any value.
-    scaled = W / scale
-    entry_of_mean = 1 / (len(start) * scale)
+    """Return the spectral radius of W - J, which is roughly `scale`, by Arnoldi's method on a power of that matrix.
 
-    def apply_power(x: FloatArray) -> FloatArray:
+    Unlike ARPACK, this never restarts. In a cluster of eigenvalues, restarts double the number of products.
+    """
+    nodes = len(start)
+    scaled = W / scale  # so that the power neither underflows nor overflows
+    max_vectors = int(np.clip(MAX_ARNOLDI_VALUES // nodes, MIN_ARNOLDI_VECTORS, MAX_ARNOLDI_VECTORS))
+    basis = np.empty((max_vectors + 1, nodes))
+    hessenberg = np.zeros((max_vectors + 1, max_vectors))
+    basis[0] = start / np.linalg.norm(start)
+    for size in range(1, max_vectors + 1):
+        x = basis[size - 1]
         for _ in range(power):
-            x = scaled @ x - entry_of_mean * x.sum()
-        return x
-
-    values = eigs(
-        LinearOperator(W.shape, matvec=apply_power, dtype=np.float64),
-        k=NUM_ARNOLDI_EIGENVALUES,
-        ncv=NUM_ARNOLDI_VECTORS,
-        v0=start,
-        tol=ARNOLDI_TOLERANCE,
-        maxiter=max(MIN_RESTARTS, power // 10),
-        return_eigenvectors=False,
-    )
-    return float(scale * np.abs(values).max() ** (1 / power))
+            x = scaled @ x - x.sum() / (nodes * scale)
+        for _ in range(2):  # a second pass restores the orthogonality that rounding has cost
+            coefficients = basis[:size] @ x
+            x -= coefficients @ basis[:size]
+            hessenberg[:size, size - 1] += coefficients
+        remainder = np.linalg.norm(x)
+        if not np.isfinite(remainder):
+            break
+        is_exhausted = remainder <= EPS * np.abs(hessenberg).max()
+        if is_exhausted or size % ARNOLDI_CHECK_INTERVAL == 0:
+            values, vectors = np.linalg.eig(hessenberg[:size, :size])
+            largest = np.abs(values).argmax()
+            residual = remainder * abs(vectors[-1, largest])
+            if is_exhausted or residual <= ARNOLDI_TOLERANCE * power * abs(values[largest]):
+                return float(scale * abs(values[largest]) ** (1 / power))
+        hessenberg[size, size - 1] = remainder
+        basis[size] = x / remainder
+    raise ConvergenceError(f"the eigensolver did not converge on {nodes:,} nodes")

@@ -156,3 +156,31 @@ def test_200_directed_graphs_agree_with_the_oracle():
             assert report.spectral_gap == pytest.approx(1 - report.slem, abs=1e-12)
     print(f"{len(errors)} agree to {max(errors):.1g}; declined: {dict(declined)}")
     assert declined.total() <= 0.02 * len(errors)
+
+
+def ring_with_popular_nodes(nodes):
+    """Many nodes have the same large self weight, so the largest eigenvalues lie at the edge of a cluster."""
+    rng = np.random.default_rng(5)
+    popularity = 1 / np.arange(1, nodes + 1) ** 0.8
+    targets = rng.choice(nodes, 2 * nodes, p=popularity / popularity.sum()).tolist()
+    graph = nx.cycle_graph(nodes, nx.DiGraph)
+    graph.add_edges_from(
+        (u, v) for u, v in zip(rng.integers(nodes, size=2 * nodes).tolist(), targets, strict=True) if u != v
+    )
+    return graph
+
+
+def test_the_iterative_gap_finds_the_largest_eigenvalue_of_a_cluster(monkeypatch):
+    monkeypatch.setattr(not_normal, "DENSE_LIMIT", 10)
+    W = design(ring_with_popular_nodes(400)).round(0)
+    estimate = not_normal.estimate_slem(W)
+    assert (estimate.is_dense, estimate.is_accurate) == (False, True)
+    assert estimate.value == pytest.approx(np.sort(np.abs(np.linalg.eigvals(W.to_dense())))[-2], abs=1e-9)
+
+
+def test_a_report_leaves_out_a_worst_case_that_would_take_too_long(monkeypatch):
+    monkeypatch.setattr("topokit.convergence.consensus.MAX_WORK_PER_PASS", 1)
+    report = topokit.analyze(ring_with_popular_nodes(1100))
+    assert report.worst_case_rounds is None
+    assert any("counting further would take too long" in note for note in report.notes)
+    assert not any("did not drop" in note for note in report.notes)
