@@ -16,6 +16,7 @@ from topokit_trainer import Trainer
 from topokit_trainer.common.compression.codec import draw_segment_seeds
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.common.triggers import parse_trigger
+from topokit_trainer.runner.local.data import split_validation
 from topokit_trainer.runner.option_values import parse_outer_step
 
 from support.cases.problems import CLASSES, FEATURES, Softmax
@@ -38,7 +39,7 @@ class ByHand:
         self.slots = trainer.nodes.stacks.slots
         self.start = final_parameters(trainer).copy()
         self.common = torch.cat(trainer.nodes.stacks.start()).double().numpy()  # the model before any noise
-        self.problem = Softmax(trainer.data)
+        self.problem = Softmax(split_validation(trainer.data) if trainer.config.validate else trainer.data)
         self.rate, self.messages, self.silent = self.config.lr, 0, 0
         # Elementwise optimizers treat all rows as if each were alone.
         self.models = nn.Parameter(torch.from_numpy(self.start.copy()))

@@ -126,7 +126,7 @@ def test_every_field_is_covered_by_the_round_trip():
     rest = {f.name for f in fields(TrainConfig)} - set(ANYTHING) - {"problem", "target_distance", "target_loss"}
     with_adam = {"beta2": 0.9, "scale_beta2": True, "autocast": True, "correct_drift": True, "rounds_per_step": 4}
     timing = {"step_time": 1 / 3, "links": "links.csv", "model_size": 123_456}
-    assert rest == {"algorithm", "momentum", "nesterov", "node", *with_adam, *timing}
+    assert rest == {"algorithm", "momentum", "nesterov", "node", "resume_anyway", *with_adam, *timing}
     timed = TrainConfig(**timing)
     assert config_from_arguments(parser().parse_args(arguments_from_config(timed))) == timed
     assert config_from_arguments(parser().parse_args(arguments_from_config(TrainConfig(node="oslo")))).node == "oslo"
@@ -308,6 +308,7 @@ def test_the_trajectory_omits_only_the_changeable_settings():
     everything = set(TrainConfig().to_dict())
     kept = set(TrainConfig().trajectory())
     assert everything - kept == {
+        "resume_anyway",
         *("step_time", "links", "model_size"),  # except on the timed clock
         "out", "overwrite", "timeout", "keep_checkpoints", "checkpoint_every", "eval_every", "threads", "backend",
         "lost_after", "on_failure", "slow_by", "tensorboard", "average_only", "split_eval", "exact_eval", "device",

@@ -18,7 +18,7 @@ def test_every_team_is_evaluated():
     final, X = trainer.run().final, final_parameters(trainer)
     parts = {"k=1": X[:1], "k=2": X[1:3], "k=4": X[3:]}
     assert list(final["teams"]) == list(parts)
-    best = min(parts, key=lambda name: final["teams"][name]["loss"])
+    best = min(parts, key=lambda name: final["teams"][name]["validation_loss"])
     assert (final["best"], final["loss"]) == (best, final["teams"][best]["loss"])
     for name, part in parts.items():
         distance = np.sqrt(((part - part.mean(axis=0)) ** 2).sum(axis=1).mean())
