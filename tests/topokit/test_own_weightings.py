@@ -131,7 +131,7 @@ def test_the_links_that_remain_keep_their_attributes():
     def by_trust(given):
         return np.eye(len(given)) - nx.laplacian_matrix(given, weight="trust").toarray()
 
-    with pytest.warns(InputWarning, match="training continues"), pytest.warns(InputWarning, match="renumbered"):
+    with pytest.warns(InputWarning, match="renumbered"):
         loss = topokit.analyze(graph, weights=by_trust, without=2).without
     assert (loss.remaining_weights, loss.remaining_gap) == ("by_trust", pytest.approx(path_gap(4, 0.2)))
 

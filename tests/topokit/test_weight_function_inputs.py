@@ -106,8 +106,7 @@ def test_a_contact_keeps_its_columns_in_all_its_rounds(tmp_path):
     assert [list(graph.edges(data="km")) for graph in seen] == [[(0, 1, 5)], [(0, 1, 5), (1, 2, 6)], [(0, 1, 7)]]
 
 
-@pytest.mark.filterwarnings("ignore:.*training continues")
-@pytest.mark.parametrize("what", ["ring", trusted_ring, nx.to_scipy_sparse_array(nx.cycle_graph(5))])
+@pytest.mark.parametrize("what", ["ring", trusted_ring])
 def test_survivors_keep_their_labels_and_attributes(what):
     with pytest.warns(InputWarning) as caught:
         before, after = graphs_seen(what, 5, call=topokit.analyze, without=1)

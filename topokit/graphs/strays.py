@@ -15,7 +15,7 @@ from topokit.graphs.attributes import (
     OWN_ATTRIBUTES,
     graph_attributes,
 )
-from topokit.graphs.links import Links
+from topokit.graphs.links import Links, as_networkx
 from topokit.graphs.provenance import node_names_of
 from topokit.node_names import Name, NodeNames, canonical_name
 from topokit.system import shell
@@ -161,8 +161,7 @@ def remove_named_nodes(links: Links, removals: Collection[Hashable], elsewhere: 
     """
     if not removals:
         return links
-    if not isinstance(links.graph, nx.Graph):
-        raise GraphError("nodes cannot be removed from a sparse matrix; pass a networkx graph")
+    links = replace(links, graph=as_networkx(links.graph))
     names = node_names_of(links)
     others = set(map(canonical_name, elsewhere))
     words = split_removals_into_names(removals, names, others)

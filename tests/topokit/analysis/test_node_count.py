@@ -34,6 +34,11 @@ def test_the_number_before_or_after_a_removal_is_accepted(function, nodes):
     assert str(function(graph, nodes=nodes, without=[0])) == str(function(graph, without=[0]))
 
 
+def test_an_adjacency_matrix_loses_nodes_like_its_graph():
+    report = topokit.analyze(nx.to_scipy_sparse_array(nx.cycle_graph(5)), without=1)
+    assert report.spectral_gap == pytest.approx(topokit.spectral_gap("path", 4))
+
+
 def test_beside_a_graph_the_number_is_that_of_the_topologies():
     table = topokit.compare([nx.cycle_graph(8), "ring"], 16, columns=["nodes"])
     assert [row["nodes"] for row in table.rows] == [8, 16]

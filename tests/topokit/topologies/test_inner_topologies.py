@@ -7,7 +7,7 @@ import pytest
 import topokit
 import topokit.learned
 from topokit.building.find_topology import InnerTopology, is_built_in, parse_topology_name
-from topokit.errors import InputError, InputWarning
+from topokit.errors import InputError
 from topokit.topologies import chebyshev, inner_mixing
 from topokit.topologies.active_nodes import conclusion
 
@@ -103,8 +103,8 @@ def test_iterations_passed_by_position_are_refused():
         topokit.optimal_active_nodes(100, 1000)
 
 
-def test_loss_rates_of_an_inner_graph_are_not_dropped_silently():
-    with pytest.warns(InputWarning, match="reliable links"):
+def test_loss_rates_of_an_inner_graph_are_refused():
+    with pytest.raises(InputError, match="has loss rates"):
         topokit.design("teleportation", 9, active=5, inner=own_parts.lossy_wheel)
 
 
