@@ -26,7 +26,7 @@ ONE_VALUE = {
 ONE_TASK = {"--data", "--optimizer", "--model", "--device"}  # only a sweep of train has several
 FAILURES = {"--link-failures", "--node-failures"}
 ONE_VALUE_IN = {
-    "design": {"--topology", "--weights", "--active", "--round-length", "--device", *FAILURES},
+    "design": {"--topology", "--weights", "--active", "--round-length", *FAILURES},
     "analyze": {"--round-length"},
     "compare": {"--round-length"},
     "plot": {"--round-length"},

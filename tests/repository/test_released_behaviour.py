@@ -50,7 +50,8 @@ def old_and_new(tmp_path_factory):
     return run_both
 
 
-@pytest.mark.parametrize("commit", releases(*OLDER_WITH_SWEEPS))
+# The first of them corrected the drift by another rule, and a further seed gets today's.
+@pytest.mark.parametrize("commit", releases(*OLDER_WITH_SWEEPS[1:]))
 def test_further_seeds_of_a_stored_sweep_train_like_its_others(commit, old_and_new):
     old, new = old_and_new(commit)
     assert new["extend_sweep"] == pytest.approx(old["store_sweep"], rel=1e-6)

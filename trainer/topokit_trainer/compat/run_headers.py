@@ -23,7 +23,7 @@ def upgrade_checkpoint_header(header: dict[str, Any], read_schedule: Callable[[]
     if settings.get("correct_drift") and "drift" not in constants and (schedule := read_schedule()):
         rule = _drift_rule_of_0_10(schedule, scale_weights=settings.get("scale_weights") != "no")
         progress["constants"] = constants | {"drift": rule.to_dict()}
-    return header | {"version": 4, "progress": progress}
+    return {"lost": []} | header | {"version": 4, "progress": progress}
 
 
 def _drift_rule_of_0_10(schedule: Schedule, *, scale_weights: bool) -> DriftRule:

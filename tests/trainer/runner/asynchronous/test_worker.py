@@ -37,7 +37,9 @@ QUICK = {"batch_size": 64, "lr": 0.8, "lr_schedule": "cosine"}  # to the accurac
 LARGE_BATCH = {"batch_size": 128}
 MOMENTUM = {"momentum": 0.5, "lr": 0.2} | LARGE_BATCH
 AD_PSGD = {"algorithm": "ad-psgd", "lr_schedule": "cosine"}
-FILES = "averaged-model.pt config.json marks metrics.csv metrics.jsonl run.toml schedule.json summary.json"
+FILES = (
+    "averaged-model.pt config.json identity.json marks metrics.csv metrics.jsonl run.toml schedule.json summary.json"
+)
 
 
 def settings(out, **others):

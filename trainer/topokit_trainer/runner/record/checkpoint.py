@@ -63,7 +63,7 @@ class _Header(BaseModel):
     trajectory: dict[str, Any]
     progress: RunProgress
     places: dict[str, list[int]] = Field(min_length=1)  # the nodes in each rank's file
-    lost: list[int] = []
+    lost: list[int]
 
 
 class _FoundCheckpoint(NamedTuple):
@@ -175,7 +175,7 @@ class RunCheckpoints:
         """
         path, header, advice = self._newest
         places: dict[str, list[int]] = header["places"]
-        revived: list[int] = header.get("lost", [])
+        revived: list[int] = header["lost"]
         # Reading the files would need memory for a second copy of all their nodes. Nothing may keep a mapped tensor.
         read = cache(lambda name: read_node_states_file(path / name, advice, mmap=True))
         files = sorted(places)
