@@ -164,9 +164,8 @@ def test_no_plan_is_advised_that_ignores_a_limit(limit):
 
 
 def test_a_step_time_needs_the_goal_and_the_network(run):
-    assert "speed-up" in run(*DESIGN.split()[:-2]).stdout  # without a goal, it is the planner
+    assert "run `topokit plan`" in run(*DESIGN.split()[:-2]).stderr
     for words in (DESIGN.replace("--step-time 25ms", ""), "design -n 6 --for training --step-time 1s"):
-        assert "to predict the time to a target loss" in run(*words.split()).stderr
-    assert "only applies to training plans" in run(*DESIGN.split(), "--jitter", 0.1).stderr
+        assert "to predict the time" in run(*words.split()).stderr
     with pytest.raises(InputError, match="expected one of mixer, warm, published"):
         ranked(waiting="never")

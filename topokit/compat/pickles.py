@@ -149,7 +149,8 @@ class _Unpickler(pickle._Unpickler):
         instance, state = self.stack[-2:]
         if isinstance(state, dict):
             self.stack[-1] = _repaired(type(instance), state)
-        pickle._Unpickler.dispatch[pickle.BUILD[0]](self)
+        build: Callable[[Any], None] = pickle._Unpickler.dispatch[pickle.BUILD[0]]
+        build(self)
         if type(instance).__module__ == "topokit.topologies.active_nodes" and vars(instance).get("predictions") == ():
             from topokit.compat.only_bound import OnlyBound
 
@@ -189,7 +190,7 @@ def _repaired(cls: type, state: State) -> State:
 class _OldPlanMethod:
     """Creates a `PlanMethod` from the named tuple of topokit 0.2, or from the longer one of 0.1."""
 
-    def __new__(cls, algorithm: str, options: Any, exchange: str, extra: float, *others: Any) -> Any:
+    def __new__(cls, algorithm: str, options: Any, exchange: Any, extra: float, *others: Any) -> Any:
         """Return the method. `others` is ``(kept,)`` or ``(optimizer, kept, published)``."""
         from topokit.planner.methods import PlanMethod
 
@@ -221,7 +222,8 @@ def _repair_bottleneck(state: State) -> None:
 
 
 def _repair_candidate(state: State) -> None:
-    from topokit.request.ranking import STOP_REASON_SUFFIXES, UPPER_BOUND_NOTE
+    from topokit.request.ranking import UPPER_BOUND_NOTE
+    from topokit.system.search import STOP_REASON_SUFFIXES
 
     state.setdefault("settings", {})
     state.setdefault("is_cut_short", STOP_REASON_SUFFIXES["time"] in state["why"])
