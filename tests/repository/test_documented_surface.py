@@ -52,4 +52,5 @@ def test_only_a_new_upgrade_step_announces_a_loss():
 @pytest.mark.integration
 def test_nothing_is_gone_without_an_upgrade_step():
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    assert unannounced_losses(RELEASED["surface"], documented_surface(), changelog, RELEASED["version"]) == []
+    lost = unannounced_losses(RELEASED["surface"], documented_surface(), changelog, RELEASED["version"])
+    assert not lost, "gone without an upgrade step:\n" + "\n".join(lost)

@@ -34,6 +34,7 @@ FORMER_VALUES = {
     "most_steps": np.inf,  # plans had no limit
     "has_default_batch": False,  # runs did not lower their batch size
     "has_default_lr": False,  # a config did not mark its default rate
+    "omits_batch_size": False,  # nor whether its batch size was passed
     "rounds_to_agree": 49,  # a report on pairs stored only the bound from one averaging
 }
 
