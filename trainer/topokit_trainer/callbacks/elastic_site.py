@@ -45,7 +45,7 @@ class ElasticSite(Driver[ElasticMixer]):
     ) -> None:
         self._model = model
         self._splits = bool(options.get("split_batch"))
-        arguments = {"log": Path(output, LOG_FOLDER)} | site_options(options)
+        arguments: dict[str, Any] = {"log": Path(output, LOG_FOLDER)} | site_options(options)
         topology: Any = schedule  # the mixer refuses anything but a name
         super().__init__(ElasticMixer(model, topology, state=state, **arguments), options, last_step)
         self.is_member = False

@@ -100,7 +100,7 @@ def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
     """
     use_safetensors = Path(path).suffix == ".safetensors"
     if use_safetensors:
-        obstacle = _why_not_safetensors(state)
+        obstacle = why_not_safetensors(state)
         if obstacle is not None:
             unused = _unused_torch_path(path)
             warn(f"{path} {obstacle}; the model is saved to {unused} instead, which torch.load can read")
@@ -124,7 +124,7 @@ def _unused_torch_path(path: str | Path) -> str:
     return candidate
 
 
-def _why_not_safetensors(state: dict[str, Any]) -> str | None:
+def why_not_safetensors(state: dict[str, Any]) -> str | None:
     """Return the reason why a state dict cannot be saved as safetensors, or None if it can."""
     if find_spec("safetensors") is None:
         return "needs safetensors: pip install safetensors"

@@ -14,7 +14,6 @@ import zipfile
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache, partial
-from importlib.util import find_spec
 from pathlib import Path
 from pickle import UnpicklingError
 from typing import Any, NamedTuple
@@ -26,7 +25,7 @@ from torch import Tensor, nn
 from topokit.errors import InputError
 from topokit.text.files import open_atomic_write, parse_json, read_bytes
 from topokit_trainer.common.averaging.engine import TrafficCounts
-from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
+from topokit_trainer.common.parameters.state_dicts import full_state_dict, why_not_safetensors, write_state_dict
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.saved_state import RefusedTypeError, load_saved_state
 from topokit_trainer.compat.node_states import upgrade_node_state
@@ -39,7 +38,6 @@ from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, StoredRun
 VERSION = 4
 NOT_AVERAGED = {"unsaved buffers"}  # the entries of a node's state that a revived node copies from the first one
 CRC_CHUNK_BYTES = 2**20
-MODEL_FILE = "model.safetensors" if find_spec("safetensors") else "model.pt"
 
 
 @dataclass
@@ -129,7 +127,8 @@ class RunCheckpoints:
                 "places": places,
             }
             write_json(temporary / "run.json", header)
-            write_state_dict(temporary / MODEL_FILE, full_state_dict(average))
+            model = full_state_dict(average)
+            write_state_dict(temporary / ("model.pt" if why_not_safetensors(model) else "model.safetensors"), model)
         self.world.barrier()
         content = {
             "bytes_per_node": nodes.bytes_per_node,
