@@ -89,7 +89,7 @@ REFUSED = """
 1 | analyze lie.json | lie.json: claims exact_averaging = true; found false: in a period's product
 1 | analyze - - | standard input ('-') can be read only once
 1 | analyze - | standard input: the file is empty
-1 | analyze ring.json --without x | expects comma-separated node numbers, got 'x'
+1 | analyze ring.json --without x | no node is called 'x'; the nodes are numbered 0 to 9
 2 | analyze | pass topology names, schedule files or --graph
 2 | analyze ring.json --require exakt | not one of 'exact', 'symmetric'
 2 | analyze ring.json --min-gap 1.5 | expected at most 1
