@@ -46,3 +46,23 @@ def test_a_damaged_identity_is_named_and_can_be_removed(tmp_path, damage):
     with pytest.raises(InputError, match="holds a run with lr"):
         train("ring", out=tmp_path, **TASK | {"lr": 0.01})
     assert train("ring", out=tmp_path, **TASK | {"steps": 6}).final["step"] == 6
+
+
+def test_an_extension_that_has_saved_nothing_can_be_shortened(tmp_path):
+    def fail(step):
+        raise RuntimeError("killed")
+
+    train("ring", out=tmp_path, **TASK)
+    with pytest.raises(RuntimeError, match="killed"):
+        train("ring", out=tmp_path, on_step=fail, **TASK | {"steps": 10**6})
+    assert train("ring", out=tmp_path, **TASK | {"steps": 8}).final["step"] == 8
+    train("ring", out=tmp_path, checkpoint_every=0, **TASK | {"steps": 12})
+    with pytest.raises(InputError, match="holds a run with steps 12, not 10"):  # it would replace a later model
+        train("ring", out=tmp_path, **TASK | {"steps": 10})
+
+
+def test_the_first_call_gives_its_result_again_after_an_extension_has_diverged(tmp_path):
+    options = {"nodes": 4, "problem": "quadratic", "lr": 100.0, "checkpoint_every": 1000, "out": tmp_path}
+    finished = train("ring", steps=2, **options).metrics
+    assert train("ring", steps=1000, **options).diverged
+    assert train("ring", steps=2, **options).metrics == finished

@@ -23,6 +23,7 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.compat.run_identities import identity_of_old_run
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.record.code_hashes import PARTITION_KEY, UserCodeHashes, partition_hash
+from topokit_trainer.runner.record.telemetry import why_diverged
 from topokit_trainer.runner.stored_run import IDENTITY_FILE, RUN_FILE, SCHEDULE_FILE, StoredRun, kept_choices
 
 VERSION = 1
@@ -251,9 +252,15 @@ def _stored_identity(config: TrainConfig) -> RunIdentity | None:
         file = stored.folder / IDENTITY_FILE
         raise InputError(f"{file} has version {content.get('version')}, this topokit reads version {VERSION}")
     try:
-        return TypeAdapter(RunIdentity).validate_python(content)
+        identity = TypeAdapter(RunIdentity).validate_python(content)
     except ValidationError as error:
         raise stored.damaged_identity_error() from error
+    # An extension that was killed or has diverged before its first checkpoint does not bind the run to its steps.
+    saved_steps = stored.newest_header().get("trajectory", {}).get("steps")
+    has_result = stored.is_finished and not any(map(why_diverged, stored.metrics()[-1:]))
+    if isinstance(saved_steps, int) and not has_result:
+        identity.settings["steps"] = saved_steps
+    return identity
 
 
 def _describe_other_data(own: Mapping[str, Checksums], other: Mapping[str, Checksums], whose: str) -> str | None:
