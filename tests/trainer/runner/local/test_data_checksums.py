@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 import torch
+from numpy.lib.stride_tricks import sliding_window_view
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from topokit_trainer import Data
@@ -99,3 +100,23 @@ def test_augmentation_is_no_change_but_another_split_is(probability):
     assert not differences(Flipped(0, probability), Flipped(1, probability))
     first, second = (Subset(Flipped(0, probability), range(start, SIZE, 6)) for start in (0, 3))  # with equal targets
     assert "dataset.indices" in differences(first, second)
+
+
+@pytest.mark.parametrize(
+    "windows",
+    [
+        lambda series, size: series.unfold(0, size, 1),
+        lambda series, size: sliding_window_view(series.numpy(), size),
+        lambda series, size: sliding_window_view(series.numpy(), size)[:, ::-1],
+    ],
+)
+def test_sliding_windows_are_compared_without_a_copy(windows):
+    series = torch.arange(10**6)
+    size = len(series) // 2  # a copy of these windows would need 2 TB
+    original = Holder(windows(series, size))
+    assert not differences(original, Holder(windows(series.clone(), size)))
+    assert differences(original, Holder(windows(series, size + 1)))
+    for place in (0, -1):
+        corrected = series.clone()
+        corrected[place] += 1
+        assert differences(original, Holder(windows(corrected, size)))

@@ -6,6 +6,7 @@ sample. Files are too slow for that, so a few samples are read as well.
 
 from __future__ import annotations
 
+import math
 import os
 from collections import UserDict
 from collections.abc import Iterator, Sequence, Sized
@@ -118,7 +119,7 @@ def _arrays_of_column(column: Any) -> Iterator[Any]:
     """Yield the content of one of the `_columns`, as dense tensors and arrays of numbers."""
     if isinstance(column, Tensor):
         if column.layout == torch.strided:
-            yield column
+            yield from _without_overlap(column)
         else:
             entries = column.detach().to_sparse_coo().coalesce()
             yield from (entries.indices(), entries.values())
@@ -136,7 +137,25 @@ def _arrays_of_column(column: Any) -> Iterator[Any]:
     elif np.asarray(column).dtype.kind in "OSUT":  # objects and texts
         yield from _arrays_of_column(np.asarray(column).tolist())
     else:
-        yield np.asarray(column)
+        yield from _without_overlap(np.asarray(column))
+
+
+def _without_overlap(array: Any) -> Iterator[Any]:
+    """Yield a tensor or an array. For sliding windows, which may be far too large to copy, yield their series."""
+    if isinstance(array, Tensor):
+        strides = array.stride()
+    else:
+        strides = tuple(stride // array.itemsize for stride in array.strides)
+    span = 1 + sum((length - 1) * abs(stride) for length, stride in zip(array.shape, strides, strict=True))
+    if 0 in array.shape or span >= math.prod(array.shape):
+        yield array
+        return
+    yield np.array([array.shape, strides])
+    if isinstance(array, Tensor):
+        yield array.as_strided((span,), (1,))
+    else:
+        forwards = np.flip(array, tuple(axis for axis, stride in enumerate(strides) if stride < 0))
+        yield np.lib.stride_tricks.as_strided(forwards, (span,), (array.itemsize,))
 
 
 def _arrays_of_entries(entries: Sequence[Any]) -> Iterator[Any]:
