@@ -120,3 +120,14 @@ def test_sliding_windows_are_compared_without_a_copy(windows):
         corrected = series.clone()
         corrected[place] += 1
         assert differences(original, Holder(windows(corrected, size)))
+
+
+@pytest.mark.integration
+def test_other_shards_of_a_hugging_face_dataset_are_no_change(tmp_path):
+    datasets = pytest.importorskip("datasets")
+    holders = []
+    for shards in (2, 3):
+        folder = str(tmp_path / str(shards))
+        datasets.Dataset.from_dict({"label": Y.tolist()}).save_to_disk(folder, num_shards=shards)
+        holders.append(Holder(datasets.load_from_disk(folder)))
+    assert not differences(*holders)

@@ -32,6 +32,7 @@ CHECKED_SAMPLES = 32  # of each dataset
 READINGS = 3  # of each of them; an augmentation with its own generator may well repeat itself once
 MAX_SEARCHED_ITEMS = 100  # a longer container holds neither columns nor datasets
 SAMPLES_PER_GROUP = 256  # the entries of a list that are joined into one array
+SHARD_OFFSETS = "_offsets"  # of a Hugging Face table; they depend on the number of processes that wrote it
 
 
 def data_checksums(data: Data) -> dict[str, Checksums]:
@@ -101,7 +102,8 @@ def _columns(value: Any, name: str, size: int, seen: set[int]) -> Iterator[tuple
                 yield from _columns(entry, f"{name}[{key!r}]", size, seen)
     elif isinstance(value, Sized) and hasattr(value, "__getitem__"):  # the dataset, or one that it wraps
         for attribute, entry in getattr(value, "__dict__", {}).items():
-            yield from _columns(entry, f"{name}.{attribute}", len(value), seen)
+            if attribute != SHARD_OFFSETS:
+                yield from _columns(entry, f"{name}.{attribute}", len(value), seen)
 
 
 def _is_array_or_table(value: Any) -> bool:
