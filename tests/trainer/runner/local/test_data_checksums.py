@@ -53,6 +53,8 @@ FORMS = {
     "rows": lambda y: Holder([{"text": f"class {label}", "weight": 0.5} for label in y.tolist()]),
     "dataclasses": lambda y: Holder(list(map(Example, y.tolist()))),
     "files": lambda y: Holder([(f"/data/{k}.jpg", label) for k, label in enumerate(y.tolist())]),
+    "labels by name": lambda y: Holder({f"id-{k}": label for k, label in enumerate(y.tolist())}),
+    "labels of all splits": lambda y: Holder([*y.tolist(), *Y.tolist()]),
     "frame": lambda y: Holder(frame(y)),
 }
 
@@ -77,6 +79,8 @@ def test_rounding_and_another_container_or_folder_are_no_change():
     assert not differences(pairs, Holder(None))
     here, there = (Holder([(f"{folder}/{k}.jpg", "cat") for k in range(SIZE)]) for folder in ("data", "/scratch/7"))
     assert not differences(here, there)
+    labels = list(enumerate(Y.tolist()))
+    assert not differences(Holder(dict(labels)), Holder(dict(reversed(labels))))
 
 
 def test_a_cache_that_fills_is_no_change():

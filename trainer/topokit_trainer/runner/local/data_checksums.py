@@ -1,7 +1,7 @@
 """Checksums of the data, to check that all ranks and every resumed run have the same.
 
-What a dataset holds in memory counts whole: its tensors, arrays and tables, and its lists with an entry for each
-sample. Files are too slow for that, so a few samples are read as well.
+What a dataset holds in memory counts whole: its tensors, arrays and tables, and its lists and dictionaries with an
+entry for each sample. Files are too slow for that, so a few samples are read as well.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 from collections import UserDict
-from collections.abc import Iterator, Sequence, Sized
+from collections.abc import Collection, Iterator, Sequence, Sized
 from dataclasses import fields, is_dataclass
 from itertools import chain
 from numbers import Number
@@ -90,20 +90,27 @@ def _columns(value: Any, name: str, size: int, seen: set[int]) -> Iterator[tuple
     if _is_array_or_table(value):
         yield name, value
     elif isinstance(value, list | tuple | range):
-        is_short = len(value) <= MAX_SEARCHED_ITEMS
-        if len(value) == size and all(entry is not None for entry in value):  # a list with gaps is a cache
+        if _has_entry_for_each_sample(value, size):
             yield name, value
-        elif is_short:
+        elif len(value) <= MAX_SEARCHED_ITEMS:
             for place, entry in enumerate(value):
                 yield from _columns(entry, f"{name}[{place}]", size, seen)
     elif isinstance(value, dict | UserDict):
-        if len(value) <= MAX_SEARCHED_ITEMS and all(isinstance(key, str) for key in value):
+        if _has_entry_for_each_sample(value.values(), size) and all(isinstance(key, str | Number) for key in value):
+            yield name, value
+        elif len(value) <= MAX_SEARCHED_ITEMS and all(isinstance(key, str) for key in value):
             for key, entry in value.items():
                 yield from _columns(entry, f"{name}[{key!r}]", size, seen)
     elif isinstance(value, Sized) and hasattr(value, "__getitem__"):  # the dataset, or one that it wraps
         for attribute, entry in getattr(value, "__dict__", {}).items():
             if attribute != SHARD_OFFSETS:
                 yield from _columns(entry, f"{name}.{attribute}", len(value), seen)
+
+
+def _has_entry_for_each_sample(entries: Collection[Any], size: int) -> bool:
+    """Return whether a container is a column. It may have the entries of other splits too. One with gaps is a cache."""
+    is_long_enough = len(entries) == size or len(entries) > max(size, MAX_SEARCHED_ITEMS)
+    return is_long_enough and all(entry is not None for entry in entries)
 
 
 def _is_array_or_table(value: Any) -> bool:
@@ -131,6 +138,8 @@ def _arrays_of_column(column: Any) -> Iterator[Any]:
     elif sparse.issparse(column):
         matrix = cast(Any, column).tocoo()
         yield from (matrix.row, matrix.col, matrix.data)
+    elif isinstance(column, dict | UserDict):
+        yield from _arrays_of_column([column[key] for key in sorted(column, key=str)])
     elif _is_arrow_table_in_memory(column):
         yield from _arrays_of_column(column.to_pandas())
     elif is_frame(column):
