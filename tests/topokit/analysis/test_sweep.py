@@ -240,7 +240,7 @@ def test_transient_iterations_take_constants_and_leave_out_what_cannot_be_compar
     ):
         table = topokit.compare(what, 16, sigma=2, zeta=3, columns=keys)
         assert [row["transient_non_iid"] for row in table.rows] == pytest.approx(expected)
-        assert len(table.left_out) == len(what) - 1
+        assert len(table.left_out) == (keys is not None)  # only values that are shown need the note
         hidden = len(what) > 1 and keys is None
         assert (format_for_display(table.rows[-1]["transient_non_iid"]) not in str(table)) == hidden
 

@@ -12,6 +12,7 @@ from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.failing_links import require_failure_support
 from topokit_trainer.runner.given_network import as_links, load_network
+from topokit_trainer.runner.option_values import parse_algorithm
 from topokit_trainer.runner.settings import DefaultRounds
 
 
@@ -74,9 +75,11 @@ def _with_designed_rounds(config: TrainConfig, schedule: Schedule) -> TrainConfi
 def _options_of(algorithm: str) -> Collection[str]:
     if algorithm in ALGORITHMS:
         return ALGORITHMS[algorithm].options
-    from topokit_trainer.runner.algorithms import import_algorithm_class  # it loads PyTorch
+    from topokit_trainer.common.seeding import import_with_fixed_seed  # it loads PyTorch
 
-    return import_algorithm_class(algorithm).options
+    path, _ = parse_algorithm(algorithm)
+    # `make_algorithm` later refuses whatever is no algorithm.
+    return getattr(import_with_fixed_seed(path, "--algorithm"), "options", ())
 
 
 def resolve_timed_clock(config: TrainConfig, schedule: Schedule) -> TrainConfig:
