@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -100,11 +101,15 @@ def test_the_test_set_does_not_affect_the_choice():
     assert [row.get("best") for row in wrong.metrics] == [row.get("best") for row in right.metrics]
 
 
-def test_a_search_does_not_continue_a_run_that_held_out_no_data(tmp_path):
+def test_a_stored_search_that_held_out_no_data_resumes(tmp_path):
     config = settings(steps=4, lr=0.1, checkpoint_every=2, out=tmp_path)
-    Trainer(design("teleportation", 8, active=[2]), replace(config, out=tmp_path / "together"), **PARTS).run()
-    with pytest.raises(InputError, match="holds a run with validate False"):
-        search_active(SCHEDULE, config, **PARTS)
+    with patch("topokit_trainer.runner.loop.with_validation_for_teams", lambda config, schedule: config):
+        Trainer(plan_search(SCHEDULE).together, replace(config, out=tmp_path / "together"), **PARTS).run()
+    (tmp_path / "together" / "identity.json").unlink()  # as up to topokit 0.16
+    with pytest.warns(RuntimeWarning, match="cannot check whether model changed"):
+        result = search_active(SCHEDULE, config, **PARTS)
+    assert result.best == min(result.candidates, key=lambda c: c.loss)
+    assert search_active(SCHEDULE, config, **PARTS).best == result.best
     assert search_active(SCHEDULE, replace(config, overwrite=True), **PARTS).best.validation_loss is not None
 
 

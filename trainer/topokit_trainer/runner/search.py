@@ -35,7 +35,7 @@ from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.own_files import AVERAGED_MODEL_FILE, refuse_foreign_files
 from topokit_trainer.runner.record.runs import split_metrics_by_team, team_sizes
 from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key, write_json
-from topokit_trainer.runner.stored_run import SCHEDULE_FILE, SEARCH_FILE, StoredRun
+from topokit_trainer.runner.stored_run import SCHEDULE_FILE, SEARCH_FILE, StoredRun, kept_choices
 
 __all__ = ["Candidate", "SearchPlan", "SearchResult", "plan_search", "search_active"]
 
@@ -283,6 +283,9 @@ def search_active(
         plan = plan_search(schedule, all_powers=all_powers, seed=config.seed, inner=inner, extra=extra)
         if config.out and StoredRun(config.out).has_metrics:
             raise InputError(f"{config.out} already holds a single run; pass a different --out for the search")
+        if config.out and not config.validate:  # a stored search keeps the data of its first run
+            first_run = replace(config, out=StoredRun(config.out).first_run_of_search().folder)
+            settings = replace(settings, validate=kept_choices(first_run).defaults.get("validate", settings.validate))
         if config.out and world.process == 0:
             for name in ("", *plan.runs):
                 refuse_foreign_files(config.out / name)
