@@ -174,7 +174,7 @@ class OptimizerSettings:
     )
     lr: float = option(
         DEFAULT_LR,
-        "learning rate; the default is 0.001 for adam, adamw and muon, and a built-in --problem may lower that of sgd",
+        "learning rate; the default is 0.001 for adam, adamw and muon, and a --problem may lower sgd's",
         at_least=0,
     )
     momentum: float = option(0.0, "momentum of sgd", at_least=0)
