@@ -342,12 +342,13 @@ def _excess_variance_by_modes(squares: FloatArray, decay: float) -> float:
 def _excess_variance_by_doubling(rounds: Sequence[MixingMatrix], decay: float) -> FloatArray:
     """Return n times each node's excess variance in a period. Each step doubles the periods whose noise is summed.
 
-    This is Smith's method for the equation X = A X A^T + Q, where A is the decayed product of a period without the
-    mean, and Q the covariance of one period's noise.
+    This is Smith's method for the equation X = A X A^T + Q, where A is the decayed product of a period, and Q the
+    covariance of one period's noise.
     """
     nodes = rounds[0].nodes
     centre = np.eye(nodes) - 1 / nodes
-    A = centre
+    # If the rounds preserve the mean, the noise never gets one. Leaving it out of A then saves doublings.
+    A = centre if find_property_violation(rounds, "doubly_stochastic") is None else np.eye(nodes)
     X = np.zeros((nodes, nodes))
     with np.errstate(over="ignore", invalid="ignore"):
         for W in rounds:

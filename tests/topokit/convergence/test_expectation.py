@@ -143,6 +143,12 @@ def test_neighbours_of_every_periodic_family(name):
         check_neighbours(rule, [[(1, W.to_dense())] for W in rule.rounds], [0.0, 0.5, 0.9])
 
 
+@pytest.mark.parametrize("rounds", [[MOVING, TURN], [*PAIRS, MOVING], [(MOVING + TURN) / 2]])
+def test_neighbours_of_rounds_that_move_the_mean(rounds):
+    rule = Cyclic(rounds, mixing="row-stochastic")
+    check_neighbours(rule, [[(1, W.to_dense())] for W in rule.rounds], [0.0, 0.5, 0.9])
+
+
 def test_large_tori_take_a_fourier_transform():
     found = effective_neighbours(design("torus", 64 * 64))
     cosines = 2 * np.cos(2 * np.pi * np.arange(64) / 64)
