@@ -22,7 +22,7 @@ from topokit.convergence.expectation import is_contraction_tight
 from topokit.convergence.failures import convergence_under_failures
 from topokit.convergence.lower_bounds import error_stays_above
 from topokit.convergence.messages import expected_rounds, messages_of_busiest_node
-from topokit.errors import LinkError, count
+from topokit.errors import ConvergenceError, LinkError, count
 from topokit.kinds.failing import Failing
 from topokit.network import round_seconds
 from topokit.network.allreduce import best_allreduce_seconds_or_none
@@ -109,7 +109,12 @@ class AgreementJudge(Judge):
                 why_excluded = self.why_cannot_win(schedule, self.leader)
             if why_excluded:
                 return replace(candidate, ranked=False, why=why_excluded)
-        candidate = _count_rounds_and_messages(name, parameters, schedule)
+        try:
+            candidate = _count_rounds_and_messages(name, parameters, schedule)
+        except ConvergenceError:  # counting takes too long, but a bound may do
+            candidate = candidate_from_schedule(name, parameters, schedule)
+            if self.request.form.is_free or _with_upper_bound_on_rounds(candidate, schedule).rounds is None:
+                raise
         if candidate.rounds is not None or self.request.form.is_free:
             return self.apply_limits(candidate)
         candidate = self.apply_limits(_with_upper_bound_on_rounds(candidate, schedule))

@@ -184,3 +184,11 @@ def test_a_report_leaves_out_a_worst_case_that_would_take_too_long(monkeypatch):
     assert report.worst_case_rounds is None
     assert any("counting further would take too long" in note for note in report.notes)
     assert not any("did not drop" in note for note in report.notes)
+
+
+def test_a_ranking_on_given_links_bounds_the_rounds_that_take_too_long_to_count(monkeypatch):
+    monkeypatch.setattr("topokit.convergence.consensus.MAX_WORK_PER_PASS", 1)
+    graph = nx.cycle_graph(1100, nx.DiGraph)
+    graph.add_edge(0, 300)
+    best = topokit.recommend(graph, time_limit=0.01).best
+    assert best.is_bound
