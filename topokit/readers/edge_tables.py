@@ -250,8 +250,8 @@ def _assign_roles_by_position(data: ColumnTable, options: ReadOptions, is_file: 
 
 
 def _begin_with_nodes(columns: Sequence[InputColumn]) -> bool:
-    """Return whether the first two of three columns are a star, or share names, and no fewer than the last two."""
+    """Return whether the first two of three columns are a star, or share no fewer names than the last two."""
     first, second, third = (set(column.cells) for column in columns)
-    if len(first) == 1 or len(second) == 1:
-        return not any(" " in name for name in second)  # as in the line 0,0 0,1
-    return len(first & second) >= max(1, len(second & third))
+    if first.isdisjoint(second) and any(" " in name for name in second):  # as in the line 0,0 0,1
+        return False
+    return len(first) == 1 or len(second) == 1 or len(first & second) >= len(second & third)

@@ -293,3 +293,8 @@ def test_any_cells_and_roles_are_read_or_refused_in_one_line(file, cases):
 def test_ascending_times_with_three_decimals_are_not_taken_for_thousands(file):
     links = read_input(file("time,source,target", "1,a,b", "1.125,b,c", "2,a,c"))
     assert rounds(links) == [{(0, 1)}, {(1, 2)}, {(0, 2)}]
+
+
+def test_a_weighted_edge_list_needs_no_header_if_no_node_is_in_both_columns(file):
+    graph = topokit.read_graph(file("c1 s1 0.5", "c1 s2 2", "c2 s2 1.5", "c3 s1 4"))
+    assert (len(graph), graph.size("weight")) == (5, 8)
