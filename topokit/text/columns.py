@@ -75,8 +75,8 @@ NAME_AND_UNIT_PATTERN = re.compile(
     rf"(?i)(.*?)(?:\s*[\[(]\s*([^\[(]+?)\s*[\])]|(?:^|[\s_.-]+)(?:in[ _])?({BANDWIDTH_UNIT_REGEX}|{TIME_UNIT_REGEX}))"
 )
 TIME_UNIT_WORD_PATTERN = re.compile(r"(?i)(?<![a-z])((milli)?second|minute|hour|day)s$|^(minute|hour|day)$")
-# A number, a quantity, a date or a time.
-NUMERIC_CELL_PATTERN = re.compile(rf"[-+]?[0-9.][-+0-9.,:/eTZ ]*(?i:{BANDWIDTH_UNIT_REGEX}|{TIME_UNIT_REGEX})?")
+# A number, a percentage, a quantity, a date or a time.
+NUMERIC_CELL_PATTERN = re.compile(rf"[-+]?[0-9.][-+0-9.,:/eTZ %]*(?i:{BANDWIDTH_UNIT_REGEX}|{TIME_UNIT_REGEX})?")
 GROUPED_DIGITS_PATTERN = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[0-9]{3})*")
 PERCENT_PATTERN = re.compile(r"(?i)%|percent|pct")
 # The unit of a share, as in "loss (0-1)".

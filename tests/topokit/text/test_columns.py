@@ -298,3 +298,9 @@ def test_ascending_times_with_three_decimals_are_not_taken_for_thousands(file):
 def test_a_weighted_edge_list_needs_no_header_if_no_node_is_in_both_columns(file):
     graph = topokit.read_graph(file("c1 s1 0.5", "c1 s2 2", "c2 s2 1.5", "c3 s1 4"))
     assert (len(graph), graph.size("weight")) == (5, 8)
+
+
+@pytest.mark.parametrize("header", [None, "source,target,loss"])
+def test_a_first_row_with_a_percentage_is_no_header(file, header):
+    rates = {(u, v): loss for u, v, loss in read_losses(file("a,b,10%", "c,d,20%"), header).rows}
+    assert (rates["a", "b"], rates["c", "d"]) == pytest.approx((0.1, 0.2))
