@@ -26,6 +26,7 @@ from topokit.text.columns import (
     find_header,
     format_header_option,
     has_sender_heading,
+    parse_on_off,
     read_columns,
     require_headings_for_all_cells,
 )
@@ -184,7 +185,8 @@ def _require_cells_of_role(columns: list[InputColumn], roles: Collection[str]) -
         if column.role == "state":
             wrong = next((cell for cell in column.cells if cell and cell.lower() not in LINK_EVENT_WORDS), None)
             if wrong is not None:
-                raise column_error(columns, column, f"has {wrong[:40]!r}, and not up or down", "connected")
+                role = "" if None in map(parse_on_off, column.cells) else "connected"
+                raise column_error(columns, column, f"has {wrong[:40]!r}, and not up or down", role)
         if column.role in TIME_ROLES and not any(map(detect_time_format, column.cells)):
             raise column_error(columns, column, f"has {column.cells[0][:40]!r}, which is no time")
         if column.role == "date" and "time" in roles:

@@ -304,3 +304,9 @@ def test_a_weighted_edge_list_needs_no_header_if_no_node_is_in_both_columns(file
 def test_a_first_row_with_a_percentage_is_no_header(file, header):
     rates = {(u, v): loss for u, v, loss in read_losses(file("a,b,10%", "c,d,20%"), header).rows}
     assert (rates["a", "b"], rates["c", "d"]) == pytest.approx((0.1, 0.2))
+
+
+@pytest.mark.parametrize(("on", "off", "links"), [("yes", "no", 2), ("active", "spare", 3)])
+def test_the_advice_for_a_column_of_states_works(file, on, off, links):
+    path = file("source,target,status", f"a,b,{on}", f"b,c,{on}", f"c,a,{off}")
+    assert read_input(path, header=suggested(read_input, path)).graph.number_of_edges() == links
