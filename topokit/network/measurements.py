@@ -60,9 +60,10 @@ class Measurements:
         _check_default_values(has_bandwidths, has_latencies, bandwidth)
         if latency is not None and not untimed:
             raise InputError("the file already has latencies: remove --latency")
-        if untimed and has_latencies and latency is None and not self.only_pairs:
+        missing = [(u, v) for u, v in untimed if u != v or u is None]  # a host needs no latency to itself
+        if missing and has_latencies and latency is None and not self.only_pairs:
             raise InputError(
-                f"line {self.pairs[untimed[0]].line}: the link {_format_pair(untimed[0])} has no latency, unlike other "
+                f"line {self.pairs[missing[0]].line}: the link {_format_pair(missing[0])} has no latency, unlike other "
                 "links; write it into the file, or pass --latency for all links without one"
             )
         links = []

@@ -84,6 +84,11 @@ def test_an_empty_latency_needs_a_value():
     assert Network.loads(text, latency="20ms") == Network.loads(ONCE)
 
 
+def test_a_host_needs_no_latency_to_itself():
+    text = "source,target,bandwidth,latency\na,a,100Gbit/s,\na,b,1Gbit/s,1ms\n"
+    assert Network.loads(text) == Network.loads(text.replace("100Gbit/s,", "100Gbit/s,0s"))
+
+
 def test_a_matrix_of_times_has_one_meaning():
     times = "ms,a,b\na,,100\nb,100,\n"
     assert table(Network.loads(times + "Mbit/s,a,b\na,,8\nb,8,"))["a", "b"] == (8, 100)
