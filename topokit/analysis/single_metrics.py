@@ -20,7 +20,6 @@ from topokit.convergence.failures import convergence_under_failures, with_worst_
 from topokit.convergence.push_sum import as_one_sided_stochastic, worst_case_rounds_for_any_sums
 from topokit.convergence.steps import preserves_mean_only_over_several_rounds
 from topokit.errors import InputError, warn_user
-from topokit.graphs.edge_weights import warn_if_weighted
 from topokit.graphs.links import Links
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds import Cyclic, Kind
@@ -443,7 +442,6 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
     if Inputs.of(keywords).has_failures:
         raise InputError("the Fiedler value does not depend on failures; omit them, or use topokit.spectral_gap")
     if isinstance(graph, nx.Graph) or (are_matrices(graph) and not keywords):  # it need not be connected
-        warn_if_weighted(graph, "fiedler_value")
         numbered: Any = graph
         if isinstance(graph, nx.Graph):
             source = Source.read_single(graph, Inputs.of(keywords))

@@ -24,7 +24,6 @@ from scipy.sparse.csgraph import breadth_first_order
 
 from topokit.errors import ConvergenceError, GraphError, InputError
 from topokit.graphs.adjacency import as_csr, weighted_laplacian
-from topokit.graphs.edge_weights import warn_if_weighted
 from topokit.graphs.messages import require_connected
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled
 from topokit.kinds.kind import HasRule, number
@@ -315,7 +314,6 @@ def natural_rates(
         if len(source) < 2:
             raise InputError(f"the constants of A²CiD² need at least 2 nodes, got {len(source)}")
         require_connected(source)
-        warn_if_weighted(source, "A²CiD²")
         index_of = {node: i for i, node in enumerate(source.nodes)}
         edges = np.array([(index_of[u], index_of[v]) for u, v in source.edges if u != v], dtype=np.int64)
         inverse_degrees = 1 / np.bincount(edges.ravel())[edges]

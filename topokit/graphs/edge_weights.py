@@ -47,12 +47,6 @@ def has_mixing_weights(graph: object) -> bool:
     return any(np.allclose(matrix.sum(axis=axis), 1, atol=MAX_SUM_ERROR) for axis in (0, 1))
 
 
-def warn_if_weighted(graph: object, what: str) -> None:
-    """Warn if the graph has edge weights. `what` names the function that ignores them."""
-    if is_weighted(graph):
-        warn_of_edge_weights(f"{what} ignores the graph's edge weights, and uses only its edges")
-
-
 def warn_of_edge_weights(message: str) -> None:
     """Issue an `EdgeWeightsWarning`."""
     warn_user(message, EdgeWeightsWarning)

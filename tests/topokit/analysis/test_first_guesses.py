@@ -8,7 +8,6 @@ import pytest
 
 import topokit
 from topokit import InputError, analyze, design
-from topokit.errors import EdgeWeightsWarning
 from topokit.pictures.figures import schedules_by_label
 
 RING, STAR = design("ring", 8), design("star", 8)
@@ -51,9 +50,9 @@ def test_metrics_of_a_graph_accept_the_weights_keyword():
     assert found == pytest.approx([2 * mu[1] / (mu[1] + mu[-1])] * 2)
 
 
-def test_the_fiedler_value_says_that_it_ignores_edge_weights():
-    with pytest.warns(EdgeWeightsWarning):
-        topokit.fiedler_value(nx.karate_club_graph())
+def test_the_fiedler_value_ignores_edge_weights():
+    graph = nx.karate_club_graph()
+    assert topokit.fiedler_value(graph) == pytest.approx(nx.laplacian_spectrum(graph, weight=None)[1])
 
 
 @pytest.mark.parametrize("plot", ["plot_spectra", "plot_consensus", "plot_graph", "plot_comparison"])
