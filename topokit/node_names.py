@@ -1,8 +1,8 @@
 """The one rule that decides which node a row, a link, a host or a rank is.
 
 Names decide if both sides have them, and a graph's ids count as well as its labels. Positions decide only if one side
-has no names, with a warning if the other side has. Names that match in part are an error, and so are positions for the
-named nodes of an edge list, which has no order.
+has no names, with a note if the other side has, which for a user's graph is a warning. Names that match in part are an
+error, and so are positions for the named nodes of an edge list, which has no order.
 """
 
 from __future__ import annotations

@@ -134,10 +134,9 @@ def test_the_graphs_order_does_not_decide_after_its_nodes_were_renumbered():
 @pytest.mark.parametrize("ids", [["101", "9", "17"], ["02", "00", "01"], ["5", "0", "2"]])
 def test_sample_indices_and_counts_are_both_sorted_by_id(ids):
     names = topokit.design("ring", 3).names
-    with pytest.warns(InputWarning, match=f"{ids[1]} is 0"):
-        shares, _ = SampleLists(list(np.arange(3.0)[:, None]), ids).of_nodes(names, 3)
-    with pytest.warns(InputWarning, match=f"{ids[1]} is 0"):
-        counts = as_label_counts(dict(zip(ids, np.eye(3), strict=True))).of_nodes(3, names)
+    shares, note = SampleLists(list(np.arange(3.0)[:, None]), ids).of_nodes(names, 3)
+    counts = as_label_counts(dict(zip(ids, np.eye(3), strict=True))).of_nodes(3, names)
+    assert all(f"{ids[1]} is 0" in each for each in (note, counts.notes[-1]))
     assert np.concatenate(shares).tolist() == counts.counts.argmax(axis=1).tolist() == [1, 2, 0]
 
 

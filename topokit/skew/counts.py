@@ -97,7 +97,8 @@ class LabelCounts:
     def of_nodes(self, nodes: int, names: NodeNames | Sequence[int | str] | None = None) -> LabelCounts:
         """Return the counts in the order of a schedule's nodes: by name if both have names, and otherwise by row.
 
-        An `InputWarning` says if rows decided although one side has names. The result has it as its last note.
+        If rows decided although one side has names, the result's last note says so. For the nodes of a user's graph, it
+        is also an `InputWarning`.
         """
         node_names = names if isinstance(names, NodeNames) else NodeNames(nodes, names)
         row_names = self.row_names
@@ -114,7 +115,8 @@ class LabelCounts:
             return self
         order, note = node_names.match(row_names, "label counts")
         self._require_samples(order)
-        warn_user(note)
+        if node_names.is_given or node_names.has_names:  # a built-in topology fits any rows
+            warn_user(note)
         if node_names.labels is not None:
             ordered = tuple(map(str, node_names.labels))
         elif self.names:  # the rows then name the nodes

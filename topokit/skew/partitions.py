@@ -44,7 +44,8 @@ class SampleLists:
         shares = [indices.astype(np.int64) for indices in self.lists]
         _require_disjoint(node_names, shares)
         rows, note = names.match(self.names, "sample indices")
-        warn_user(note)
+        if names.is_given or names.has_names:  # a built-in topology fits any rows
+            warn_user(note)
         return [shares[row] for row in rows], note
 
 

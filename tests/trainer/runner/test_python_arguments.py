@@ -4,7 +4,7 @@ import networkx as nx
 import pytest
 from torch.utils.data import DataLoader
 
-from topokit.errors import InputError, InputWarning
+from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import Problem, TrainConfig, sweep, train
 from topokit_trainer.runner import algorithms, nodes
@@ -68,8 +68,7 @@ def test_notes_on_what_is_not_used_are_shown_once(capsys, call, options, times):
     data = blobs()
     loaders = DataLoader(data.train, 8), DataLoader(data.test, 8)
     config = settings(partition=counts_of(list("abc")), **SHORT)
-    with pytest.warns(InputWarning, match="matched by position"):
-        call("ring", config, nodes=3, data=loaders, model=linear, **options)
+    call("ring", config, nodes=3, data=loaders, model=linear, **options)
     shown = capsys.readouterr().err
     assert shown.count("not the DataLoader's 8") == shown.count("matched by position") == times
 

@@ -12,7 +12,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 from topokit.designer import design
-from topokit.errors import InputError, InputWarning
+from topokit.errors import InputError
 from topokit.learned import place_for_data
 from topokit.names import as_schedule
 from topokit_trainer import Trainer
@@ -263,8 +263,7 @@ def test_no_setting_repeats_a_long_value(value):
 
 def test_a_note_says_that_names_could_not_be_matched(tmp_path):
     counts = "node,0,1\nlima,5,1\noslo,2,7\nrome,4,4"
-    with pytest.warns(InputWarning, match="lima is 0, oslo is 1"):
-        assert "matched by position" in split_of(tmp_path, counts)[1]
+    assert "matched by position, because only one side has names: lima is 0, oslo is 1" in split_of(tmp_path, counts)[1]
     assert "by position" not in split_of(tmp_path, counts, design(nx.path_graph(["oslo", "rome", "lima"])))[1]
 
 
