@@ -39,3 +39,8 @@ def upgrade_snapshots_header(header: dict[str, Any]) -> dict[str, Any]:
     if header["version"] != 1:
         return header
     return {"version": 2, "trajectory": header["trajectory"]}
+
+
+def trained_frozen_norms(header: dict[str, Any]) -> bool:
+    """Return whether topokit 0.16 or earlier has saved these checkpoints or snapshots, and so trained frozen norms."""
+    return header.get("version") in (1, 3)  # of snapshots, and of checkpoints

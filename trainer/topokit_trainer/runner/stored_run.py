@@ -16,6 +16,7 @@ from typing import Any
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.text.files import parse_json, read_bytes
+from topokit_trainer.compat.run_headers import trained_frozen_norms
 from topokit_trainer.compat.stored_runs import defaults_of_old_run
 from topokit_trainer.compat.stored_splits import split_of_old_run
 from topokit_trainer.runner.config import TrainConfig, changed_settings
@@ -228,11 +229,12 @@ class StoredRun:
                 return KeptChoices(**identity["kept"])
             except (KeyError, TypeError) as error:
                 raise self.damaged_identity_error() from error
-        settings = self.newest_header().get("trajectory", {}) | self.salvaged_settings()
+        header = self.newest_header()
+        settings = header.get("trajectory", {}) | self.salvaged_settings()
         split = {}
         if settings.get("partition", "iid") not in PARTITIONS:
             split = split_of_old_run(self.folder, settings, self.intact_schedule())
-        return KeptChoices(defaults_of_old_run(settings), trains_frozen_norms=True, **split)
+        return KeptChoices(defaults_of_old_run(settings), trains_frozen_norms=trained_frozen_norms(header), **split)
 
     def runs_of_same_row(self) -> list[StoredRun]:
         """Return the stored runs of a sweep that differ from this one only in their seed and learning rate."""

@@ -8,6 +8,7 @@ import pytest
 from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import compare_runs, train
+from topokit_trainer.runner.stored_run import StoredRun
 
 pytestmark = pytest.mark.integration
 
@@ -43,6 +44,7 @@ def test_a_damaged_identity_is_named_and_can_be_removed(tmp_path, damage):
     with pytest.raises(InputError, match=r"identity\.json is damaged; remove it"):
         train("ring", out=tmp_path, **TASK)
     (tmp_path / "identity.json").unlink()
+    assert not StoredRun(tmp_path).kept_choices().trains_frozen_norms  # only runs of earlier versions do
     with pytest.raises(InputError, match="holds a run with lr"):
         train("ring", out=tmp_path, **TASK | {"lr": 0.01})
     assert train("ring", out=tmp_path, **TASK | {"steps": 6}).final["step"] == 6
