@@ -51,6 +51,7 @@ from topokit_trainer.mixer.state_keys import unpacked
 GOSSIP_STATE_VERSION = 3
 ELASTIC_CHECKPOINT_VERSION = 1
 OLDEST_REPLAYED_PROTOCOL = 8
+LAST_PROTOCOL_WITH_OTHER_AUTO = 8
 LINKS_FILE_KEY = "links file"
 MAX_DIFFERING_CODE_FRACTION = 1e-3  # the fraction of a quantized tensor that another kernel may round differently
 RENAMED_VERSION_1_SETTINGS = {
@@ -75,6 +76,8 @@ def upgrade_gossip_state(
         state = _upgrade_version_1(state)
     state = {"schedule file": None, "shrinks hubs": False} | with_node_and_process(state, world)
     state["unsaved buffers"] = replica.unsaved.state_dict()  # they stay as the script has set them
+    if state["compressed"]:
+        state["compressed"] = {"errors of function": {}} | state["compressed"]
     settings = replica.settings
     state["settings"] = {"correct_drift": False, "rounds_per_step": 1} | state["settings"]
     if settings.split_batch:
@@ -162,14 +165,23 @@ def upgrade_split_plan(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def upgrade_outer_state(state: dict[str, Any], outer: OuterSteps) -> dict[str, Any]:
-    """Convert a state of `outer`. An exchange of 0.1 consists of what was sent, and of what averaging changes in it."""
+    """Convert a state of `outer`, whose exchange in progress may lack some entries."""
     state = {"errors": []} | state
-    if not isinstance(state["under way"], tuple | list):
+    exchange = state["under way"]
+    if exchange is None:
         return state
+    if isinstance(exchange, tuple | list):
+        exchange = _upgrade_exchange_of_0_1(state, outer)
+    nodes = exchange.get("nodes", outer.nodes)
+    return state | {"under way": {"still": [], "nodes": nodes, "effective nodes": nodes} | exchange}
+
+
+def _upgrade_exchange_of_0_1(state: dict[str, Any], outer: OuterSteps) -> dict[str, Any]:
+    """Convert an exchange that consists of what was sent, and of what averaging changes in it."""
     steps, fragment, sent, before, changes = state["under way"]
     momentum = outer.fragments[fragment].views_of(state["kept"])
     momentum_changes = changes[len(sent) :]
-    exchange = {
+    return {
         "steps": steps,
         "fragment": fragment,
         "values": [x + change for x, change in zip(sent, changes, strict=False)],
@@ -177,7 +189,6 @@ def upgrade_outer_state(state: dict[str, Any], outer: OuterSteps) -> dict[str, A
         "sent": sent,
         "before": before,
     }
-    return state | {"under way": exchange}
 
 
 def require_replayable(protocol: int, current_protocol: int) -> None:
@@ -189,6 +200,13 @@ def require_replayable(protocol: int, current_protocol: int) -> None:
         )
     if protocol > current_protocol:
         raise InputError(f"the log has rounds of protocol {protocol}; replay it with the newer topokit that wrote it")
+
+
+def advice_on_failed_replay(protocol: int) -> str:
+    """Return what to add to the error of a replay whose parameters differ from a log of that protocol."""
+    if protocol > LAST_PROTOCOL_WITH_OTHER_AUTO:
+        return ""
+    return ". An earlier version wrote this log, and its outer='auto' took other steps; try topokit 0.16.0"
 
 
 def upgrade_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own: Description) -> dict[str, Any]:
@@ -205,6 +223,8 @@ def upgrade_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own
     if replica.settings.split_batch and checkpoint["order"] is None:
         checkpoint["order"] = RandomStates.seeded().dumps()  # each site converts its own file, and all must agree
     if "description" in checkpoint:
+        if checkpoint["outer"] and replica.outer is not None:
+            checkpoint["outer"] = upgrade_outer_state(checkpoint["outer"], replica.outer)
         description = checkpoint["description"]
         settings = _replace_refused_topology(description["settings"], replica.settings, own)
         checkpoint = checkpoint | {"description": description | {"settings": settings}}

@@ -116,7 +116,7 @@ class OuterSteps:
 
     def _choose_optimizer(self, nodes: int, effective_nodes: float, turn: int) -> None:
         """Set the rule of the present exchange, which may depend on its nodes and on its fragment's earlier turns."""
-        self._nodes = nodes
+        self.nodes = nodes
         self._effective_nodes = effective_nodes
         self._optimizer = self.step.optimizer(
             effective_nodes, turn, self.pace * self.step.fragments, self.momentum_floor
@@ -378,7 +378,7 @@ class OuterSteps:
         slow, kept = self._slow_weights_and_state(block)
         if self.averaging.exact:
             self._zero_frozen_gradients(block, message.values)
-            if self.step.makes_mean_isotropic(self._nodes):
+            if self.step.makes_mean_isotropic(self.nodes):
                 self._make_isotropic(block, message, slow, kept)
             steps = map(self._optimizer.descend, slow, message.values, kept)
         else:
@@ -417,7 +417,7 @@ class OuterSteps:
         fragment = self.fragments[self._under_way.fragment]
         saved: dict[str, Any] = {"steps": self._under_way.steps, "fragment": self._under_way.fragment}
         saved["still"] = self._frozen_ranges
-        saved["nodes"] = self._nodes
+        saved["nodes"] = self.nodes
         saved["effective nodes"] = self._effective_nodes
         for name, used in vars(self._under_way.messages[0]).items():
             saved[name] = []
@@ -447,9 +447,9 @@ class OuterSteps:
 
     def _load_exchange(self, saved: dict[str, Any]) -> None:
         turn, _ = self._turn_and_fragment(saved["steps"])
-        self._frozen_ranges = saved.get("still", [])
-        nodes = saved.get("nodes", self._nodes)
-        self._choose_optimizer(nodes, saved.get("effective nodes", nodes), max(turn, 0))  # `every` may have grown since
+        self._frozen_ranges = saved["still"]
+        turn = max(turn, 0)  # `every` may have grown since
+        self._choose_optimizer(saved["nodes"], saved["effective nodes"], turn)
         messages = []
         for shape in self._blocks[saved["fragment"]]:
             message = BlockTensors()

@@ -26,7 +26,7 @@ import torch.distributed as dist
 from topokit.errors import CheckError, InputError, TopokitError
 from topokit_trainer.common.addresses import LOOPBACK
 from topokit_trainer.common.ranks.loopback import local_rank_variables, store_at
-from topokit_trainer.compat.formats import require_replayable
+from topokit_trainer.compat.formats import advice_on_failed_replay, require_replayable
 from topokit_trainer.elastic.quorum.entries import Entry, read_log
 from topokit_trainer.elastic.quorum.reports import FINISHED, PROTOCOL, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum, leader_of
@@ -173,7 +173,8 @@ def replay(entries: Sequence[Entry], script: Sequence[str]) -> None:
             show_stderr()
             for process in [process for process in running if process.poll() is not None]:
                 if (differs := Path(folder, "differs")).exists():
-                    raise CheckError(differs.read_text())
+                    advice = advice_on_failed_replay(leader_of(entries[0].reports).protocol)
+                    raise CheckError(differs.read_text() + advice)
                 site = running.pop(process)
                 status = process.returncode
                 has_ended = site not in running.values()
