@@ -118,7 +118,10 @@ def test_a_new_race_replaces_the_unedited_files_of_the_last_one_and_no_others():
     save_race(ring_ranking("ring"), Request(8), "best.json")
     Path("best-race/notes.txt").write_text("mine")
     assert "ring.json" in race_files()
+    Path("best-race/race.toml").chmod(0o600)
+    mode = Path("best-race/race.toml").stat().st_mode
     save_race(ring_ranking(), Request(8), "best.json")
+    assert Path("best-race/race.toml").stat().st_mode == mode
     assert set(race_files()) == {"race.toml", "notes.txt"}
 
 

@@ -256,7 +256,8 @@ class Report(ReportFields):
         }
         expectation = _to_json_value(values.pop("expectation")) or {}
         values["expected_contraction"] = expectation.get("value")
-        values |= {f"expectation_{key}": expectation.get(key) for key in ("method", "interval", "confidence")}
+        values["expectation_method"] = expectation.get("method")
+        values |= dict.fromkeys(["expectation_interval", "expectation_confidence"])  # the value is never an estimate
         prediction = values.pop("prediction")
         if prediction is not None:
             values["prediction"] = prediction.to_dict()

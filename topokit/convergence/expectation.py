@@ -49,8 +49,6 @@ class Expectation:
     method
         "closed form" for a formula in the parameters or in the expected matrix, or "enumeration" for a sum over all
         possible rounds.
-    interval, confidence, draws
-        Always None, since no value is an estimate; kept for compatibility with version 0.1.
     is_tight
         Whether the worst direction is known to shrink by exactly this factor in every round. Otherwise, the rounds
         that follow from it are an upper bound.
@@ -58,9 +56,6 @@ class Expectation:
 
     value: float
     method: Literal["closed form", "enumeration"]
-    interval: None = field(default=None, repr=False)
-    confidence: None = field(default=None, repr=False)
-    draws: None = field(default=None, repr=False)
     is_tight: bool = field(default=False, repr=False, compare=False)
 
     def sentence(self) -> str:

@@ -85,7 +85,8 @@ def save_race(ranking: TrainingRecommendation, request: Request, file: str, save
     try:
         folder.mkdir(exist_ok=True)
         for path in previous_files:
-            path.unlink()
+            if path.name not in contents:  # the others are replaced, and so keep their mode
+                path.unlink()
     except OSError as error:
         raise InputError(f"{file} was saved, but not its race in {folder}: {error.strerror}") from None
     for name, data in contents.items():

@@ -135,3 +135,14 @@ def test_other_shards_of_a_hugging_face_dataset_are_no_change(tmp_path):
         datasets.Dataset.from_dict({"label": Y.tolist()}).save_to_disk(folder, num_shards=shards)
         holders.append(Holder(datasets.load_from_disk(folder)))
     assert not differences(*holders)
+
+
+@pytest.mark.parametrize("form", [str, str.encode])
+def test_a_long_text_is_compared_whole_and_the_name_of_a_folder_is_not(form):
+    def checksums(text):
+        return data_checksums(Data(Holder(form(text)), Holder(None)))["training data"]
+
+    text = "to be or not to be " * 1000
+    assert differing_names(checksums(text), checksums(text[:-2] + "? "))
+    assert not differing_names(checksums(text), checksums(text))
+    assert not differing_names(checksums("/data/texts"), checksums("/moved/texts"))

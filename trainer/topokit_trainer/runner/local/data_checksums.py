@@ -1,7 +1,7 @@
 """Checksums of the data, to check that all ranks and every resumed run have the same.
 
-What a dataset holds in memory counts whole: its tensors, arrays and tables, and its lists and dictionaries with an
-entry for each sample. Files are too slow for that, so a few samples are read as well.
+What a dataset holds in memory counts whole: its tensors, arrays, tables and long texts, and its lists and dictionaries
+with an entry for each sample. Files are too slow for that, so a few samples are read as well.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from topokit_trainer.runner.local.samples import Samples
 CHECKED_SAMPLES = 32  # of each dataset
 READINGS = 3  # of each of them; an augmentation with its own generator may well repeat itself once
 MAX_SEARCHED_ITEMS = 100  # a longer container holds neither columns nor datasets
+MAX_PATH_LENGTH = 4096  # a longer text is data; a shorter one may name a folder, which may move
 SAMPLES_PER_GROUP = 256  # the entries of a list that are joined into one array
 SHARD_OFFSETS = "_offsets"  # of a Hugging Face table; they depend on the number of processes that wrote it
 
@@ -84,10 +85,13 @@ def _weighted_sum(value: Any) -> float:
 
 def _columns(value: Any, name: str, size: int, seen: set[int]) -> Iterator[tuple[str, Any]]:
     """Yield the data in a dataset of `size` samples, or in one of its attributes, each with its path."""
-    if id(value) in seen or isinstance(value, np.memmap | nn.Module | str | bytes):
+    if id(value) in seen or isinstance(value, np.memmap | nn.Module):
         return
     seen.add(id(value))
-    if _is_array_or_table(value):
+    if isinstance(value, str | bytes):
+        if len(value) > MAX_PATH_LENGTH:
+            yield name, value
+    elif _is_array_or_table(value):
         yield name, value
     elif isinstance(value, list | tuple | range):
         if _has_entry_for_each_sample(value, size):
@@ -132,6 +136,8 @@ def _arrays_of_column(column: Any) -> Iterator[Any]:
         else:
             entries = column.detach().to_sparse_coo().coalesce()
             yield from (entries.indices(), entries.values())
+    elif isinstance(column, str | bytes):
+        yield _array_of_texts([column]) if isinstance(column, str) else np.frombuffer(column, np.uint8)
     elif isinstance(column, list | tuple | range):
         for start in range(0, len(column), SAMPLES_PER_GROUP):
             yield from _arrays_of_entries(column[start : start + SAMPLES_PER_GROUP])
