@@ -90,6 +90,22 @@ class AliasedCache(nn.Module):
         return x * self.factor
 
 
+class KeyedCache(nn.Module):
+    """Its key holds more than numbers."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("factor", None, persistent=False)
+        self.key = None
+
+    def forward(self, x):
+        length = length_of(x)
+        if self.key is None or self.key[0] < length or self.key[1:] != (x.dtype, x.device, x.device.type):
+            self.key = (length, x.dtype, x.device, x.device.type)
+            self.factor = x.new_tensor(1 / length)
+        return x * self.factor
+
+
 class DynamicRope(nn.Module):
     def __init__(self):
         from transformers import LlamaConfig
@@ -112,6 +128,7 @@ LAYERS = {
     "table filled in place": TableFilledInPlace,
     "late growing table": LateGrowingTable,
     "aliased cache": AliasedCache,
+    "keyed cache": KeyedCache,
     "dynamic RoPE": DynamicRope,
 }
 

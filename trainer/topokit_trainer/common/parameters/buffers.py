@@ -5,7 +5,8 @@ attribute, such as the length for which it was computed. Nothing here tells the 
 changed, they are restored or saved along with its plain attributes, so the module is always in a state that it has had.
 A module whose buffers are unchanged is left alone.
 
-Plain attributes are numbers, flags, tensors, None, and tuples of these. Assigning to one counts as a change.
+Plain attributes are numbers, flags, strings, dtypes, devices, tensors, None, and tuples of these. Assigning to one
+counts as a change.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from topokit_trainer.common.parameters.rows import local_part, writable_view
 from topokit_trainer.common.torch_private import buffer_slots, names_of_non_persistent_buffers
 
 Copies = dict[Hashable, Tensor]  # the values of buffers on the CPU, by their place in memory
+PLAIN_TYPES = (bool, int, float, str, torch.dtype, torch.device)
+NO_STATE = ("training", "_current_fx_name")  # the mode, and the hook that Lightning is calling
 
 
 class BufferSnapshot:
@@ -221,7 +224,7 @@ def _has_initialized_buffers(module: nn.Module) -> bool:
 
 
 def _is_dense(buffer: Tensor | None) -> TypeGuard[Tensor]:
-    return buffer is not None and buffer.layout == torch.strided and not buffer.is_meta
+    return buffer is not None and buffer.layout == torch.strided and not (buffer.is_meta or buffer.is_nested)
 
 
 def _values_of(buffer: Tensor) -> Tensor:
@@ -254,13 +257,13 @@ def _overwrite(buffer: Tensor, values: Tensor) -> None:
 
 
 def _plain_attributes(module: nn.Module) -> dict[str, Any]:
-    return {name: value for name, value in vars(module).items() if name != "training" and _is_plain(value)}
+    return {name: value for name, value in vars(module).items() if name not in NO_STATE and _is_plain(value)}
 
 
 def _is_plain(value: Any) -> bool:
     if type(value) in (tuple, torch.Size):
         return all(map(_is_plain, value))
-    return value is None or type(value) in (bool, int, float) or isinstance(value, Tensor | np.number | np.bool_)
+    return value is None or type(value) in PLAIN_TYPES or isinstance(value, Tensor | np.number | np.bool_)
 
 
 def _is_same_attribute(one: Any, other: Any) -> bool:
