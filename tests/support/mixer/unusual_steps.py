@@ -22,14 +22,45 @@ class DualAdagrad(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self):
         for x in self.param_groups[0]["params"]:
-            state = self.state.setdefault(x, {self.key: x.clone(), "total": 0, "squares": 1e-16})
+            state = self.state.setdefault(x, {self.key: x.clone(), "total": 0, "grad_sum_sq": 1e-16})
             state["total"] += x.grad
-            state["squares"] += x.grad.square()
-            x.lerp_(state[self.key] - self.defaults["lr"] * state["total"] / state["squares"].sqrt(), 1 - self.momentum)
+            state["grad_sum_sq"] += x.grad.square()
+            target = state[self.key] - self.defaults["lr"] * state["total"] / state["grad_sum_sq"].sqrt()
+            x.lerp_(target, 1 - self.momentum)
 
 
 class OwnAdam(torch.optim.AdamW):
     """An optimizer that only adds to the weights, but is not PyTorch's."""
+
+
+class Proximal(torch.optim.SGD):
+    """It only adds to the weights, although it keeps the first ones."""
+
+    def step(self):
+        for x in self.param_groups[0]["params"]:
+            x.grad += 0.01 * (x.detach() - self.state[x].setdefault("x0", x.detach().clone()))
+        super().step()
+
+
+class MasterSgd(torch.optim.SGD):
+    """It has float32 copies of the weights in its state."""
+
+    @torch.no_grad()
+    def step(self):
+        for x in self.param_groups[0]["params"]:
+            master = self.state[x].setdefault("master", x.float())
+            x.copy_(master.sub_(self.defaults["lr"] * x.grad))
+
+
+def at_rest(kind):
+    """Pull each rank's bfloat16 weights towards its own target, until each step reverses the last round."""
+    weights = nn.Parameter(torch.zeros(64, dtype=torch.bfloat16))
+    optimizer = kind([weights], 0.25)
+    mixer = GossipMixer([weights], "complete")
+    for _ in range(40):
+        weights.grad = weights.detach() - torch.linspace(1, 2, 64, dtype=torch.bfloat16) * (-1) ** rank()
+        optimizer.step()
+        mixer.mix()
 
 
 def regression(kind, options, steps, dtype=torch.float32):

@@ -8,7 +8,17 @@ from torch.optim import SGD, Adam, SparseAdam
 
 from support.gossip.untrained_state import noting_warnings
 from support.gossip.workers import run_all
-from support.mixer.unusual_steps import AUTO, DualAdagrad, OwnAdam, clamped, embedding, regression
+from support.mixer.unusual_steps import (
+    AUTO,
+    DualAdagrad,
+    MasterSgd,
+    OwnAdam,
+    Proximal,
+    at_rest,
+    clamped,
+    embedding,
+    regression,
+)
 from support.processes.ranks import error_of
 
 pytestmark = [pytest.mark.dist, pytest.mark.integration]
@@ -20,10 +30,13 @@ REFUSED = {
     "dual averaging": ("has undone a round", regression, DualAdagrad, {}, 130),
     "with momentum": ("DualAdagrad computes", regression, LIKE_MADGRAD, {}, 20),
     "with outer steps": ("DualAdagrad computes", regression, LIKE_MADGRAD, AVERAGE, 20),
+    "master copies": ("master_weights=", at_rest, MasterSgd),
 }
 CASES = {
     "sound": (None, regression, OwnAdam, {}, 130),
     "sound in bfloat16": (None, regression, OwnAdam, AUTO | {"every": 2}, 70, torch.bfloat16),
+    "proximal": (None, regression, Proximal, {}, 20),
+    "only seems undone": ("has undone a round", at_rest, Proximal),
     "lower bound": ("weight at 0.001", clamped, 1, False),
     "upper bound": ("weight at -0.001", clamped, -1, False),
     "bound in bfloat16": ("clamp again after mix()", clamped, 1, False, torch.bfloat16),

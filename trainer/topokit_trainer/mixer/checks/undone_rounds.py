@@ -24,8 +24,9 @@ DOWNHILL = 0.98
 PARTLY_DOWNHILL = 0.7
 FEWEST_SIGNS = 32  # fewer signs can agree by chance
 # The state from which MADGRAD and D-Adaptation's SGD and Adagrad compute the weights. With momentum, they erase
-# a round over many steps, which samples cannot tell from the effect of different data.
-OWN_WEIGHTS = frozenset({"x0", "z"})
+# a round over many steps, which samples cannot tell from the effect of different data. "x0" alone is no sign of
+# them, because other optimizers keep the first weights too, for example for a proximal term.
+OWN_WEIGHTS = ({"x0", "grad_sum_sq"}, {"x0", "alphak"}, {"z"})
 UNDONE = (
     "an optimizer step has undone a round of gossip: the parameters are back at their values from before the round. If "
     "the optimizer keeps its own copies of the parameters, such as float32 master weights, pass the copies to the "
@@ -42,8 +43,8 @@ class UndoneRounds:
     Parameters
     ----------
     fail : callable
-        Stops the run with a message. If nothing in the script can overwrite the weights, the check only warns, because
-        steps on very different data can reverse a round too.
+        Stops the run with a message. Steps on very different data can reverse a round too. So the check only warns,
+        unless it has found a cause, such as master copies, or a step that the gradient does not explain.
     every_step : bool
         Whether a round follows every step. On very heterogeneous data, a normal step can then reverse a round's whole
         change. Half-precision parameters, the usual reason for master copies, are checked all the same. Other models
@@ -60,7 +61,7 @@ class UndoneRounds:
         self._needs_evidence = every_step and not halves
         self._training = training
         self._fail = fail
-        self._can_overwrite = False
+        self._has_changed_in_round = False  # between start() and finish()
         self._every_step = every_step
         self._rounds = 0
         self._at_start: Tensor | None = None
@@ -84,8 +85,8 @@ class UndoneRounds:
         """Call this before a round changes the parameters."""
         watched = self._watches_next_round()
         if watched:
-            self._can_overwrite = self._may_overwrite()
-            watched = self._can_overwrite or not self._needs_evidence
+            self._has_changed_in_round = self._has_changed_since_start()
+            watched = self._may_overwrite() or not self._needs_evidence
         self._before = sample_parameter_values(self._parameters) if watched else None
         self._at_start = None
 
@@ -93,6 +94,9 @@ class UndoneRounds:
         """Return whether anything changes the weights besides PyTorch's own optimizers, which only add to them."""
         if any(not type(each).__module__.startswith("torch.optim.") for each in self._training.optimizers()):
             return True
+        return self._has_changed_in_round
+
+    def _has_changed_since_start(self) -> bool:
         return self._at_start is not None and not torch.equal(self._at_start, sample_parameter_values(self._parameters))
 
     def after_round(self) -> None:
@@ -114,7 +118,7 @@ class UndoneRounds:
             values, change = self._suspect
             self._suspect = None
             if change > LARGER * torch.dist(sample_parameter_values(self._parameters), values):
-                self._report()
+                self._report(UNDONE, is_certain=self._has_cause())
         if self._before is None or self._after is None:
             return
         values = sample_parameter_values(self._parameters)
@@ -125,11 +129,12 @@ class UndoneRounds:
         if change and (name := self._optimizer_with_own_weights()):
             self._report(
                 f"{name} computes the weights from its own state, as in dual averaging, so its steps undo the rounds "
-                "of gossip. Use an optimizer that adds to the weights, such as AdamW, or DDP with register_hook()"
+                "of gossip. Use an optimizer that adds to the weights, such as AdamW, or DDP with register_hook()",
+                is_certain=True,
             )
         elif self._every_step:
             if change and self._has_overwritten(self._before, self._after, values, left / change):
-                self._report()
+                self._report(UNDONE, is_certain=self._needs_evidence or self._has_cause())
         elif left < LEFT * change:
             # Decide after the next step, which follows no round and so shows the size of an ordinary step.
             self._suspect = values, change
@@ -138,7 +143,7 @@ class UndoneRounds:
     def _optimizer_with_own_weights(self) -> str | None:
         for optimizer in self._training.optimizers():
             states = (optimizer.state.get(x, ()) for x in held_by(optimizer))
-            if any(isinstance(state, dict) and OWN_WEIGHTS & state.keys() for state in states):
+            if any(names <= state.keys() for state in states if isinstance(state, dict) for names in OWN_WEIGHTS):
                 return type(optimizer).__name__
         return None
 
@@ -156,11 +161,21 @@ class UndoneRounds:
         has_signs = int(self._gradient.count_nonzero()) >= FEWEST_SIGNS
         return is_suspect and has_signs and _downhill(new - before, self._gradient) > DOWNHILL
 
-    def _report(self, message: str = UNDONE) -> None:
+    def _has_cause(self) -> bool:
+        """Return whether the weights changed during a round, or an optimizer has master copies of them."""
+        optimizers = self._training.optimizers()
+        if self._has_changed_in_round or (self._training.unmixed and not optimizers):
+            return True
+        parameter = max(self._parameters, key=Tensor.numel)
+        states = [optimizer.state.get(parameter) for optimizer in optimizers]
+        kept = [x for state in states if isinstance(state, dict) for x in state.values() if isinstance(x, Tensor)]
+        values = local_part(parameter)
+        return any(torch.equal(local_part(x).to(values), values) for x in [*kept, *self._training.unmixed])
+
+    def _report(self, message: str, *, is_certain: bool) -> None:
         self._parameters = []
         self._before = None
-        trains_copies = bool(self._training.unmixed) and not self._training.optimizers()
-        if self._can_overwrite or trains_copies:
+        if is_certain:
             self._fail(message)
         else:
             warn(message)
