@@ -15,8 +15,10 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit.learned import place_for_data
 from topokit.names import as_schedule
+from topokit.skew.partitions import partition_of_json
 from topokit_trainer import Trainer
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local import own_split
 from topokit_trainer.runner.local.data import Data, NodeBatches, split_validation
 from topokit_trainer.runner.local.own_split import split_by_partition_file
 from topokit_trainer.runner.record.telemetry import RunFolder
@@ -235,8 +237,19 @@ def test_a_script_passes_label_counts_without_a_file():
     counts = [{0: 5, 1: 4}, {0: 4, 1: 9}, {0: 1, 1: 7}]
     assert counted(given_split(dict(enumerate(counts)))) == counts
     assert counted(given_split(np.array([[5, 4], [4, 9], [1, 7]]))) == counts
-    with pytest.warns(RuntimeWarning, match="read as label counts, but could be sample indices"):
+    with pytest.raises(InputError, match="could be label counts or sample indices"):
         given_split([[5, 4], [3, 9], [1, 7]])
+
+
+def test_a_stored_run_keeps_counts_that_could_be_indices(tmp_path, monkeypatch):
+    def run(steps):
+        config = settings(partition=[[5, 4, 2], [3, 9, 6], [1, 7, 10]], steps=steps, checkpoint_every=2, out=tmp_path)
+        return Trainer(RING, config, data=blobs(), model=linear).run()
+
+    with monkeypatch.context() as patch:  # as when they were accepted
+        patch.setattr(own_split, "partition_of_json", lambda *given: (partition_of_json(*given)[0], False))
+        run(2)
+    assert run(4).final["step"] == 4
 
 
 def test_a_run_keeps_the_split_of_its_script(tmp_path):

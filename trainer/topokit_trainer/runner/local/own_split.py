@@ -21,14 +21,13 @@ from topokit.skew import LabelCounts
 from topokit.skew.counts import counts_of_csv
 from topokit.skew.partitions import SampleLists, partition_of_json, read_partition
 from topokit.text.files import read_bytes
-from topokit_trainer.common.messages import warn
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_partition import GivenPartition, is_given_partition
 from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_indices
 from topokit_trainer.runner.local.samples import Samples
 from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.stored_run import kept_choices
+from topokit_trainer.runner.stored_run import StoredRun, kept_choices
 
 # A heading such as class_3.
 NUMBERED_CLASS_PATTERN = re.compile(r"(?:(?:class|label|digit)[\W_]*)?([0-9]+)(?:\.0)?", re.IGNORECASE)
@@ -145,10 +144,11 @@ def _read_partition_file(config: TrainConfig, classes: Callable[[], int]) -> Lab
         if name.endswith(".csv"):
             return counts_of_csv(content)
         split, is_ambiguous = partition_of_json(content, classes)
-    if is_ambiguous:
-        warn(
-            "partition is read as label counts, but could be sample indices; pass counts as {node: {label: count}}, or "
-            "save indices with np.savez, one array per node, and pass that file"
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    if is_ambiguous and not (stored and stored.has_metrics):  # a stored run goes on with counts
+        raise InputError(
+            "partition could be label counts or sample indices; pass counts as {node: {label: count}}, or save indices "
+            "with np.savez, one array per node, and pass that file"
         )
     return split
 
