@@ -169,13 +169,16 @@ def loaded_on(mode, ranks, then_broadcasts=False):
     return _blamed(loop.finish)
 
 
-def with_rate_of_last_rank(factor):
-    loop = Loop("overlapped drift").train(10)
-    if rank() == loop.mixer.size - 1:
-        loop.optimizer.param_groups[0]["lr"] *= factor
-    loop.train(10)
-    dist.barrier()  # all ranks have published their rates
-    return caught(loop.train, 22)[1]
+def with_rate_of_last_rank(*factors):
+    """Train for 16 steps with each of the factors on the last rank's rate."""
+    loop = Loop("overlapped drift").train(4)
+    group = loop.optimizer.param_groups[0]
+    rate = group["lr"]
+    for factor in factors:
+        if rank() == loop.mixer.size - 1:
+            group["lr"] = rate * factor
+        loop.train(16)
+        dist.barrier()  # all ranks have published their rates
 
 
 # Copies of the model

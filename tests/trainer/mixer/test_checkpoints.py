@@ -7,7 +7,7 @@ import pytest
 from support.gossip.workers import run_all
 from support.mixer import resuming
 from support.mixer.resuming import MODES, PARTS, changes_in_copies
-from support.processes.ranks import run_ranks
+from support.processes.ranks import error_of, run_ranks
 
 pytestmark = [pytest.mark.dist, pytest.mark.integration, pytest.mark.timeout(400)]
 
@@ -34,6 +34,7 @@ SCRIPTS |= {
 }
 STARTS = ["plain", "overlapped drift", "outer", "outer gossip", "pairwise"]
 ROUNDED = ["plain", "bfloat16", "outer", "outer gossip"]
+RATES = {"halved": [0.5] * 8, "nearly equal": [0.99] * 8, "briefly halved": [0.5, 0.5, 1, 1] * 2}
 COPIED = {mode: ("mixer", options) for mode, options in MODES.items()} | {
     "split": ("mixer", {"schedule": "tree-packing", "split_batch": True}),
     "choco": ("mixer", {"compressor": "sign", "consensus_step": 0.3}),
@@ -49,7 +50,7 @@ def found(tmp_path_factory):
     calls |= {("start", mode): (resuming.loaded_on, mode, [0]) for mode in STARTS}
     calls |= {("rounded", mode): (resuming.after_rounding_on_one_rank, mode) for mode in ROUNDED}
     calls |= {"all load": (resuming.loaded_on, "plain", range(3)), "sent": (resuming.loaded_on, "plain", [0], True)}
-    calls |= {factor: (resuming.with_rate_of_last_rank, factor) for factor in (0.5, 0.99)}
+    calls |= {name: (error_of, resuming.with_rate_of_last_rank, *factors) for name, factors in RATES.items()}
     calls |= {("copies", name): (changes_in_copies, *case) for name, case in COPIED.items()}
     calls["copies", "ddp"] = (resuming.changes_in_copies_of_ddp,)
     return run_all(3, calls, timeout=380)
@@ -95,11 +96,9 @@ def test_weights_that_reach_all_ranks_are_accepted(found):
     assert list(found["all load"]) == list(found["sent"]) == SILENT
 
 
-def test_the_drift_correction_reports_unequal_learning_rates(found):
-    (warning,), *others = found[0.5]
-    assert "from 0.015 to 0.03" in warning
-    assert others == [[], []]
-    assert list(found[0.99]) == SILENT
+def test_the_drift_correction_stops_all_ranks_if_learning_rates_stay_unequal(found):
+    assert ["from 0.015 to 0.03" in error for error in found["halved"]] == [True] * 3
+    assert list(found["nearly equal"]) == list(found["briefly halved"]) == [""] * 3
 
 
 @pytest.mark.parametrize("name", [*COPIED, "ddp"])

@@ -130,7 +130,7 @@ class CorrectedGroup(GossipGroup):
         self._has_rolled_back = False  # before the present step
         self._discards: deque[int] = deque(maxlen=MAX_DISCARDS)  # their steps
         self._warnings: set[str] = set()
-        self._equal_rates = EqualRates(self.coordinator)
+        self._equal_rates = EqualRates(self.coordinator, self.fail)
         self._overlaps = False
         if moments.uses_adam and world.global_rank(world.rank) == 0:
             logger.info(ADAM_COST_NOTE)
