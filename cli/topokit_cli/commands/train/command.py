@@ -101,11 +101,11 @@ class LaunchOptions:
     )
     processes: int = option(1, "--processes -p", "Number of processes that share the nodes.", "P", "Machine", min=1)
 
-    def check(self, run: SweepRun) -> None:
-        """Raise an error if the run cannot start."""
+    def check(self, run: SweepRun) -> int | None:
+        """Raise an error if the run cannot start. Return the batch size that its DataLoader sets, if any."""
         from topokit_trainer.runner.launch.dry_run import check_run
 
-        check_run(run.schedule, run.config, self.processes, self.survive, self.restarts)
+        return check_run(run.schedule, run.config, self.processes, self.survive, self.restarts)
 
     def train(
         self, run: SweepRun, *, brief: bool = False, noted: set[str] | None = None, advice: str | None = None

@@ -139,7 +139,8 @@ def with_loader(size, call=train, **options):
 )
 def test_the_batch_size_of_the_training_loader_is_the_default(size, options, used):
     assert with_loader(size, **options).final["epoch"] == 2 * used / 64
-    assert with_loader(size, sweep, **options).records[0].last()["epoch"] == 2 * used / 64
+    record = with_loader(size, sweep, **options).records[0]
+    assert (record.last()["epoch"], record.config.batch_size) == (2 * used / 64, used)
 
 
 def test_a_run_records_the_batch_size_of_its_loader(tmp_path):

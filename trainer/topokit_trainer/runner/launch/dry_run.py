@@ -24,8 +24,11 @@ from topokit_trainer.runner.record.telemetry import evaluation_callbacks
 
 def check_run(
     schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None, **parts: Any
-) -> None:
-    """Raise the `InputError` that the run would raise at its start. The check builds the nodes on the CPU."""
+) -> int | None:
+    """Raise the `InputError` that the run would raise at its start. The check builds the nodes on the CPU.
+
+    Return the batch size of the training DataLoader, if it replaces the default.
+    """
     config = with_validation_for_teams(resolve_auto_algorithm(config, schedule), schedule)
     config, _ = with_default_batch(config, schedule, parts.get("data"))
     check_launch(schedule, config, processes, survive, restarts)
@@ -42,3 +45,5 @@ def check_run(
     identity.require_same_data_and_model()
     if AVERAGED_LOCAL_LAYERS_NOTE in assembly.notes:  # a sweep does not start a finished run, which would say so
         warn(AVERAGED_LOCAL_LAYERS_NOTE)
+    size = assembly.config.batch_size
+    return None if size == config.batch_size else size

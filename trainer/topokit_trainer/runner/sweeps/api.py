@@ -116,10 +116,11 @@ def sweep(
         notes.append(note)
         warn(note.removeprefix("note: ").removeprefix("warning: "))
 
-    def check(run: SweepRun) -> None:
-        check_run(run.schedule, run.config, ranks, False, None, **run.parts)
+    def check(run: SweepRun) -> int | None:
+        size_of_loader = check_run(run.schedule, run.config, ranks, False, None, **run.parts)
         if timing.step_time is not None:
             require_predictable_seconds(run.name, run.config, run.schedule, networks[run.schedule.nodes])
+        return size_of_loader
 
     runs = check_sweep_runs(runs, check, note_and_warn)
 

@@ -23,14 +23,21 @@ if TYPE_CHECKING:
 
 Evaluations = Sequence[dict[str, Any]]
 ErrorsByMethod = dict[str, InputError]  # each method with its error
+RunCheck = Callable[[SweepRun], int | None]  # returns the batch size that the run's DataLoader sets, if any
 
 
-def check_sweep_runs(runs: Sequence[SweepRun], check: Callable[[SweepRun], None], note: NoteCallback) -> list[SweepRun]:
+def check_sweep_runs(runs: Sequence[SweepRun], check: RunCheck, note: NoteCallback) -> list[SweepRun]:
     """Return the runs to train, or raise an error if any run cannot start. The message lists each reason once."""
     faults = _find_settings_errors(runs)
     left_out: ErrorsByMethod = {}
+    loader_sizes: dict[str, int] = {}  # by method
+
+    def check_and_note_size(run: SweepRun) -> None:
+        if size := check(run):
+            loader_sizes[run.method] = size
+
     if not faults:
-        faults, left_out = _find_startup_errors(runs, check)
+        faults, left_out = _find_startup_errors(runs, check_and_note_size)
     runnable = [run for run in runs if run.method not in left_out]
     if not runnable:
         faults |= left_out
@@ -43,7 +50,13 @@ def check_sweep_runs(runs: Sequence[SweepRun], check: Callable[[SweepRun], None]
     for method, reason in left_out.items():
         note(f"note: {method} is left out: {reason}")
     _warn_if_test_classes_differ(runnable, note)
-    return _label_lowered_batch_sizes(runnable)
+    return [_with_size_of_loader(run, loader_sizes.get(run.method)) for run in _label_lowered_batch_sizes(runnable)]
+
+
+def _with_size_of_loader(run: SweepRun, size: int | None) -> SweepRun:
+    if size is None or not run.config.omits_batch_size:
+        return run
+    return replace(run, config=replace(run.config, batch_size=size))
 
 
 def _label_lowered_batch_sizes(runs: list[SweepRun]) -> list[SweepRun]:
