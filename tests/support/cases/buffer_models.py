@@ -100,8 +100,9 @@ class KeyedCache(nn.Module):
 
     def forward(self, x):
         length = length_of(x)
-        if self.key is None or self.key[0] < length or self.key[1:] != (x.dtype, x.device, x.device.type):
-            self.key = (length, x.dtype, x.device, x.device.type)
+        kind = [x.dtype, x.device, x.device.type]
+        if self.key is None or self.key["lengths"][0] < length or self.key["kind"] != kind:
+            self.key = {"lengths": (length,), "kind": kind}
             self.factor = x.new_tensor(1 / length)
         return x * self.factor
 

@@ -5,8 +5,8 @@ attribute, such as the length for which it was computed. Nothing here tells the 
 changed, they are restored or saved along with its plain attributes, so the module is always in a state that it has had.
 A module whose buffers are unchanged is left alone.
 
-Plain attributes are numbers, flags, strings, dtypes, devices, tensors, None, and tuples of these. Assigning to one
-counts as a change.
+Plain attributes are numbers, flags, strings, dtypes, devices, tensors, None, and tuples, lists and dictionaries of
+these. Assigning to one counts as a change, and editing it in place does not.
 """
 
 from __future__ import annotations
@@ -261,7 +261,9 @@ def _plain_attributes(module: nn.Module) -> dict[str, Any]:
 
 
 def _is_plain(value: Any) -> bool:
-    if type(value) in (tuple, torch.Size):
+    if type(value) is dict:
+        return all(map(_is_plain, value.items()))
+    if type(value) in (tuple, list, torch.Size):
         return all(map(_is_plain, value))
     return value is None or type(value) in PLAIN_TYPES or isinstance(value, Tensor | np.number | np.bool_)
 
@@ -269,7 +271,7 @@ def _is_plain(value: Any) -> bool:
 def _is_same_attribute(one: Any, other: Any) -> bool:
     if isinstance(one, tuple) and isinstance(other, tuple):
         return len(one) == len(other) and all(map(_is_same_attribute, one, other))
-    if isinstance(one, Tensor | tuple) or isinstance(other, Tensor | tuple):
+    if isinstance(one, Tensor | tuple | list | dict) or isinstance(other, Tensor | tuple | list | dict):
         return one is other
     return bool(one == other)
 
@@ -279,6 +281,8 @@ def _copy_to(device: torch.device | str, value: Any) -> Any:
     if isinstance(value, Tensor):
         with torch.inference_mode(False):
             return value.detach().to(device, copy=True)
-    if type(value) is tuple:
-        return tuple(_copy_to(device, part) for part in value)
+    if type(value) is dict:
+        return dict(_copy_to(device, item) for item in value.items())
+    if type(value) in (tuple, list):
+        return type(value)(_copy_to(device, part) for part in value)
     return value.item() if isinstance(value, np.generic) else value
