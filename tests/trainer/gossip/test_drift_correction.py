@@ -143,7 +143,7 @@ def test_a_step_neither_waits_for_the_gpu_nor_launches_a_kernel_per_tensor():
     [
         ({"correct_drift": "no"}, "True or False"),
         ({"optimizer": lambda _: None}, "pass optimizer="),
-        ({"optimizer": RMSprop}, "SGD, Adam or AdamW.*got RMSprop"),
+        ({"optimizer": RMSprop}, "SGD, Adam or AdamW.*got torch.*RMSprop"),
         ({"optimizer": lambda given: SGD([p.detach() for p in given])}, "master_weights="),
         ({"compressor": "sign"}, "message_dtype='int8'"),
         ({"every": 2}, "does not work with every="),

@@ -165,10 +165,11 @@ def test_a_run_resumes(function, tmp_path):
 
 @pytest.mark.integration
 def test_a_run_does_not_resume_with_a_changed_function(tmp_path):
+    settings = {"checkpoint_every": 2, "out": tmp_path, "lr_schedule": "constant"}
     for steps in (2, 3):
-        trained(steps=steps, checkpoint_every=2, out=tmp_path, compressor=partial(own.largest, fraction=0.5))
+        trained(steps=steps, compressor=partial(own.largest, fraction=0.5), **settings)
     with pytest.raises(InputError, match="the code of compressor"):
-        trained(steps=4, checkpoint_every=2, out=tmp_path, compressor=partial(own.largest, fraction=0.1))
+        trained(steps=4, compressor=partial(own.largest, fraction=0.1), **settings)
 
 
 @pytest.mark.integration

@@ -17,7 +17,7 @@ from topokit_cli.main import main
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.protocol import admission
-from topokit_trainer.elastic.quorum.reports import SiteReport
+from topokit_trainer.elastic.quorum.reports import PROTOCOL, SiteReport
 
 from support.elastic.threads import EVERY, LR, Meeting, assert_replays, events, run_sites, seeded, two_layers, vector
 
@@ -365,7 +365,7 @@ def test_a_site_of_the_previous_protocol_can_read_the_reports_and_is_refused(tmp
     with mock.patch.object(Meeting, "quorum", quorum):
         run_sites("a", steps=EVERY, log=tmp_path)
     assert all(isinstance(value, str) for report in sent for value in report["settings"].values())
-    assert "old was refused: its protocol version is 4, and must be 8" in events(tmp_path)[1]
+    assert f"old was refused: its protocol version is 4, and must be {PROTOCOL}" in events(tmp_path)[1]
     assert "install the same version of topokit on all sites" in events(tmp_path)[1]
 
 
