@@ -149,9 +149,14 @@ class _LinksFileParser:
             return []
         return titles
 
+    def _is_total(self, name: str, cells: Sequence[str]) -> bool:
+        """Return whether neither a row's first word nor the next one names a host of another row."""
+        words = {cell for cell in cells[cells.index(name) :][:2] if cell[:1].isalpha()}
+        return sum(not words.isdisjoint(other) for _, other in self.rows) == 1
+
     def _read_row(self, line: int, cells: Sequence[str]) -> None:
         name = next(filter(None, cells))
-        if TOTAL_HEADING_PATTERN.fullmatch(name) and sum(name in other for _, other in self.rows) == 1:
+        if TOTAL_HEADING_PATTERN.fullmatch(name) and self._is_total(name, cells):
             self.notes.append(f"line {line} was skipped as a total")
             return
         if not self.table:

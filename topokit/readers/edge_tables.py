@@ -63,9 +63,9 @@ def _find_named_endpoints(columns: Sequence[InputColumn]) -> list[int]:
 
 
 def with_endpoint_roles(columns: Sequence[InputColumn]) -> list[InputColumn]:
-    """Mark the source and the target: the columns with such headings, or else the only two that have no other role.
+    """Mark the source and the target: the columns with such headings, or else the first two that have no other role.
 
-    Return nothing if there are no such columns.
+    Return nothing if there are no such columns, or if a further column without a role may hold the nodes.
 
     Examples
     --------
@@ -77,11 +77,19 @@ def with_endpoint_roles(columns: Sequence[InputColumn]) -> list[InputColumn]:
     positions = _find_named_endpoints(columns)
     if not positions:
         positions = [k for k, column in enumerate(result) if column.role == IGNORED_ROLE]
-        if len(positions) != 2 or positions[1] != positions[0] + 1:  # in s,t,w, the t is no time
+        if len(positions) < 2 or positions[1] != positions[0] + 1:  # in s,t,w, the t is no time
             return []
-    for position, role in zip(positions, ENDPOINT_ROLES, strict=True):
+        if len(positions) > 2 and not _only_first_two_share_names([result[k] for k in positions]):
+            return []
+    for position, role in zip(positions[:2], ENDPOINT_ROLES, strict=True):
         result[position] = result[position]._replace(role=role)
     return result
+
+
+def _only_first_two_share_names(columns: Sequence[InputColumn]) -> bool:
+    """Return whether the first two columns have a name in common, and no other column has any of their names."""
+    first, second, *others = (set(column.cells) - {""} for column in columns)
+    return not first.isdisjoint(second) and all(other.isdisjoint(first | second) for other in others)
 
 
 def find_edge_headings(table: Table) -> list[InputColumn]:

@@ -1,6 +1,6 @@
 """Find the header of a table, and give its columns their roles. Edges, links, loss rates and label counts share this.
 
-The rules are stated in docs/own-topology.md. A role comes from a heading or from ``--header``, and never from values.
+The rules are stated in docs/own-topology.md. A role comes from a heading, from ``--header`` or from a position.
 """
 
 from __future__ import annotations
@@ -259,7 +259,7 @@ def read_columns(table: Table, is_header: HeaderTest, *, of_numbers: bool = Fals
     """
     titles, header, rows = find_header(table, is_header, of_numbers=of_numbers)
     notes = [*table.notes, *describe_titles(titles)]
-    while len(rows) > 1 and _is_totals_row(rows[-1], rows[:-1]):
+    while len(rows) > 1 and _is_totals_row(rows[-1], rows[:-1], of_numbers=of_numbers):
         notes.append(f"line {rows[-1][0]} was skipped as a total")
         rows = rows[:-1]
     header_line, headings = header or (0, [])
@@ -329,10 +329,24 @@ def describe_titles(titles: Sequence[Row]) -> list[str]:
     return [f"line {line} was skipped as a title" for line, _ in titles[:MAX_TITLE_ROWS]]
 
 
-def _is_totals_row(row: Row, others: Sequence[Row]) -> bool:
-    """Return whether a row begins with a word such as "Total", which names no node of another row."""
-    name = next(filter(None, row[1]))
-    return bool(TOTAL_HEADING_PATTERN.fullmatch(name)) and all(name not in cells for _, cells in others)
+def _is_totals_row(row: Row, others: Sequence[Row], *, of_numbers: bool) -> bool:
+    """Return whether a row begins with a word such as "Total", which names no node of another row.
+
+    In a table of pairs, a row that goes on with a second name is a pair.
+    """
+    line, cells = row
+    name = next(filter(None, cells))
+    if not TOTAL_HEADING_PATTERN.fullmatch(name) or any(name in other for _, other in others):
+        return False
+    following = cells[cells.index(name) + 1 :]
+    if of_numbers or not following or not following[0]:
+        return True
+    if is_number_cell(following[0]):
+        raise InputError(
+            f"line {line} may be a total, or a link from {name!r} to {following[0]!r}; delete it if it is a total, and "
+            "otherwise move it above another row"
+        )
+    return False
 
 
 def require_headings_for_all_cells(table: ColumnTable) -> None:

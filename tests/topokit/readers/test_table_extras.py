@@ -99,13 +99,21 @@ def test_errors_name_extras_in_matrices_edges_and_links(file, read, text, cause)
 
 
 def test_a_last_row_of_totals_is_known_by_its_heading(file):
-    graph = read_graph(file("source,target,weight\n0,1,5\n1,2,4\nTotal,2,9"))
+    graph = read_graph(file("source,target,weight\n0,1,5\n1,2,4\nTotal,,9"))
     assert (list(graph.edges), graph.graph["notes"][0]) == ([(0, 1), (1, 2)], "line 4 was skipped as a total")
     assert Network.load(file(LINKS.format("", "Sum,all,30"))) == Network.loads(LINKS.format("", ""))
 
 
 def test_a_node_may_be_called_sum(file):
     assert read_graph(file("source,target\na,sum\nsum,b")).number_of_nodes() == 3
+    assert read_graph(file("source,target\na,b\nb,c\nsum,a")).size() == 3
+    assert Network.load(file("from,to,bandwidth\na,b,1Gbit/s\nsum,a,2Gbit/s")).nodes == 3
+
+
+def test_a_last_row_that_may_be_a_total_or_an_edge_is_refused(file):
+    with pytest.raises(InputError, match=r"line 4 may be a total, or a link from 'Total' to '2'; .* move it above"):
+        read_graph(file("source,target,weight\n0,1,5\n1,2,4\nTotal,2,9"))
+    assert read_graph(file("source,target,weight\n0,1,5\nTotal,2,9\n1,2,4")).size() == 3
 
 
 @pytest.mark.parametrize(

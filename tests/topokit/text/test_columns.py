@@ -141,6 +141,16 @@ def test_a_first_line_of_words_that_occur_nowhere_else_is_the_header(file, heade
     assert topokit.spectral_gap(path) == pytest.approx(2 / 3)
 
 
+@pytest.mark.parametrize("header", ["Office A,Office B,km", "parent,child,km", "site_a,site_b,km"])
+def test_unknown_headings_begin_with_the_nodes_unless_another_column_may_hold_them(file, header):
+    graph = topokit.read_graph(file(header, "a,b,120", "b,c,45", "c,d,300", "d,a,80"))
+    assert sorted(graph.edges) == [(0, 1), (0, 3), (1, 2), (2, 3)]
+    assert any("km" in note for note in graph.graph["notes"])
+    for rows in (["1,a,b", "2,b,c", "3,c,a"], ["0,1,2", "1,2,3", "2,3,1"]):
+        with pytest.raises(InputError, match=r"does not name the two node columns.* --header"):
+            read_input(file(header, *rows))
+
+
 def test_only_one_line_of_new_words_is_a_header(file):
     assert read_input(file("parent,child", "a,b", "c,d", "d,e")).graph.size() == 3
 
