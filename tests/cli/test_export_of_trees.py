@@ -46,7 +46,7 @@ def test_a_complete_graph_keeps_the_mean_in_one_round():
 def test_a_design_is_exported_with_its_names_in_all_formats(run):
     Path("path.csv").write_text("a,b\nb,c\nc,d\n")
     designed = run("design", "path.csv", "--model-size", "10MB", "--bandwidth", "1Gbit/s", "-o", "best.json")
-    assert "but not with dsgd.\n" in designed.stderr
+    assert "`topokit train` picks local-sgd to do so.\n" in designed.stderr
     for to in FORMATS:
         done = run("export", "best.json", "--to", to, "-o", f"rounds.{'json' if to == 'schedule' else to}")
         assert (done.status, "3 rounds on its links" in done.stderr) == (0, True)

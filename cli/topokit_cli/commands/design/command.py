@@ -272,7 +272,7 @@ def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
     best, *others = (candidate for candidate in ranking.candidates if candidate.ranked)
     if best.schedule is None or best.schedule.trees is None:
         return
-    note = "This is an all-reduce along trees. It works with the mixers and local-sgd, but not with dsgd."
+    note = "This is an all-reduce along trees. The mixers use them, and `topokit train` picks local-sgd to do so."
     if not ranking.on_links:  # on a graph, the trees export as exact rounds
         note += " It cannot be exported as matrices."
     out.note(note)
