@@ -52,10 +52,15 @@ class Output:
 
     @contextmanager
     def warnings_as_notes(self) -> Iterator[None]:
-        """Print each `InputWarning` of the block as a note, once, even if a result has it among its notes too."""
+        """Print each `InputWarning` of the block as a note, once, even if a result has it among its notes too.
+
+        A `RuntimeWarning`, which is how the trainer warns, is printed like the commands' own warnings.
+        """
         show_others = warnings.showwarning
 
         def show(message: Warning | str, category: type[Warning], *where: Any, **more: Any) -> None:
+            if category is RuntimeWarning:
+                return self.note(f"warning: {message}")
             if category is not InputWarning:
                 return show_others(message, category, *where, **more)
             self.note(str(message))

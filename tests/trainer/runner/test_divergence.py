@@ -72,6 +72,17 @@ def test_extending_a_run_into_nan_keeps_its_model_but_overwriting_does_not(tmp_p
     assert not (tmp_path / "averaged-model.pt").exists()
 
 
+def test_the_advice_after_a_divergence_works(tmp_path, capsys):
+    command = [*COMMAND, "--out", str(tmp_path), "--checkpoint-every", "1"]
+    for lr in ("1e6", "0.1"):
+        assert main([*command, "--lr", lr]) == 1
+        error = " ".join(capsys.readouterr().err.split())
+        assert "pass another --out, or --overwrite to delete this run" in error
+        assert "run.toml" not in error
+    assert saved_steps(tmp_path)
+    assert main([*command, "--lr", "0.1", "--overwrite"]) == 0
+
+
 def test_a_diverged_model_has_no_accuracy_and_is_not_passed_to_the_users_function():
     def evaluate(model):
         assert all(p.isfinite().all() for p in model.parameters())

@@ -440,7 +440,7 @@ def _train_one(
 ) -> None:
     from topokit_trainer.runner.checks import check_settings
     from topokit_trainer.runner.record.runs import Runs
-    from topokit_trainer.runner.record.telemetry import why_diverged
+    from topokit_trainer.runner.record.telemetry import NEW_RUN_ADVICE, why_diverged
 
     check_settings(run.schedule, run.config)
     rows = launch.train(run)
@@ -448,7 +448,7 @@ def _train_one(
     if run.config.search_active:
         form.show(ActiveSearchResult(rows[-1], folder))
     elif message := why_diverged(rows[-1]):
-        raise TopokitError(message)
+        raise TopokitError(f"{message}; {NEW_RUN_ADVICE}" if folder else message)
     else:
         name = folder.name if folder else run.source
         label = folder.name if folder else run.label

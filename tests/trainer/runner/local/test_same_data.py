@@ -97,8 +97,9 @@ def test_a_resumed_run_draws_the_same_split(function, tmp_path, monkeypatch):
 )
 def test_a_run_does_not_resume_with_other_data(other, message, tmp_path):
     trainer_of((PAIRS, PAIRS), out=tmp_path).run()
-    with pytest.raises(InputError, match=f"the test data differs from that of the run in .*{message}"):
+    with pytest.raises(InputError, match=f"the test data differs from that of the run in .*{message}") as refusal:
         trainer_of((PAIRS, other), out=tmp_path, steps=4)
+    assert str(refusal.value).index("--resume-anyway") < str(refusal.value).index("fixed seed")
 
 
 @pytest.mark.integration

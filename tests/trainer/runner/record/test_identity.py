@@ -8,6 +8,7 @@ import pytest
 from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import compare_runs, train
+from topokit_trainer.runner.launch.command import main as run_rank
 from topokit_trainer.runner.stored_run import StoredRun
 
 pytestmark = pytest.mark.integration
@@ -35,6 +36,19 @@ def test_other_settings_are_refused_with_the_command_that_continues_the_run(tmp_
     (run,) = compare_runs(tmp_path).records
     assert (run.config.lr, run.rows[-1]["step"]) == (0.02, 6)
     assert "resume-anyway" not in (tmp_path / "run.toml").read_text()
+
+
+@pytest.mark.filterwarnings("always::RuntimeWarning")
+@pytest.mark.parametrize("entry_point", [lambda words: main(["train", *words]), run_rank])
+def test_resuming_anyway_warns_without_a_line_of_code(tmp_path, capsys, entry_point):
+    train("ring", out=tmp_path, **TASK)
+    identity = json.loads((tmp_path / "identity.json").read_text())
+    train("ring", out=tmp_path / "other", **TASK | {"problem": "quadratic:dimension=3"})
+    identity["data"] = json.loads((tmp_path / "other/identity.json").read_text())["data"]
+    (tmp_path / "identity.json").write_text(json.dumps(identity))
+    assert entry_point([str(tmp_path / "run.toml"), "--steps", "6", "--resume-anyway"]) == 0
+    (warning,) = (line for line in capsys.readouterr().err.splitlines() if "resuming anyway" in line)
+    assert warning.startswith("warning: the ")
 
 
 @pytest.mark.parametrize("damage", ["{", json.dumps({"version": 1, "settings": 3, "kept": {}})])

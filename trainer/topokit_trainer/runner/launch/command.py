@@ -21,7 +21,7 @@ from topokit_trainer.common.ranks.launchers import JOIN_TIMEOUT_SECONDS, current
 from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig, add_arguments, config_from_arguments
 from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, is_settings_file, override_settings, read_run_settings
 from topokit_trainer.runner.launch.forked import exit_when_parent_exits
-from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume, why_diverged
+from topokit_trainer.runner.record.telemetry import NEW_RUN_ADVICE, Metrics, Reporter, how_to_resume, why_diverged
 from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
 from topokit_trainer.runner.settings import option_flag
 from topokit_trainer.runner.stored_run import StoredRun, resolve_run_paths
@@ -116,6 +116,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     add_arguments(parser)
     parsed = parser.parse_args(arguments)
     warnings.simplefilter("ignore", InputWarning)  # rank 0 prints the same as notes
+    _print_warnings_plainly()
     under_torchrun = "TORCHELASTIC_RUN_ID" in os.environ
     if under_torchrun:
         exit_when_parent_exits(os.getppid())
@@ -145,7 +146,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 _print_schedule_notes(schedule, source)
             metrics = run_schedule(source, config, report, brief=parsed.brief)
             if LAUNCHED_ENV_VAR not in os.environ and not config.search_active:  # the launcher reads the folder
-                _fail_if_diverged(metrics[-1])
+                _fail_if_diverged(metrics[-1], config)
         except (TopokitError, RuntimeError) as error:
             return _report_failure(error)
     except KeyboardInterrupt as interruption:
@@ -156,11 +157,24 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _fail_if_diverged(last_evaluation: Metrics) -> None:
+def _print_warnings_plainly() -> None:
+    """Print the trainer's warnings as `topokit train` does, without a line of source code."""
+    show_others = warnings.showwarning
+
+    def show(message: Warning | str, category: type[Warning], *where: Any, **more: Any) -> None:
+        if category is RuntimeWarning:
+            _print_to_stderr(f"warning: {message}")
+        else:
+            show_others(message, category, *where, **more)
+
+    warnings.showwarning = show
+
+
+def _fail_if_diverged(last_evaluation: Metrics, config: TrainConfig) -> None:
     from topokit_trainer.common.ranks.world import ALL_RANKS_ERROR_MARK
 
     if message := why_diverged(last_evaluation):
-        error = TopokitError(message)
+        error = TopokitError(f"{message}; {NEW_RUN_ADVICE}" if config.out else message)
         setattr(error, ALL_RANKS_ERROR_MARK, True)
         raise error
 

@@ -23,14 +23,14 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.compat.run_identities import identity_of_old_run
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.record.code_hashes import PARTITION_KEY, UserCodeHashes, partition_hash
-from topokit_trainer.runner.record.telemetry import why_diverged
+from topokit_trainer.runner.record.telemetry import NEW_RUN_ADVICE, why_diverged
 from topokit_trainer.runner.stored_run import IDENTITY_FILE, RUN_FILE, SCHEDULE_FILE, StoredRun, kept_choices
 
 VERSION = 1
 MAX_LISTED_NAMES = 4
 SAME_DATA_ADVICE = "use the same files, give random splits a fixed seed, and sort sets and lists of files"
 SAME_MODEL_ADVICE = "load the same pretrained weights, and seed those that are random"
-OTHER_RUN_ADVICE = "pass another --out or --overwrite, or --resume-anyway if the difference does not affect the results"
+OTHER_RUN_ADVICE = "pass another --out or --overwrite for a new run, or --resume-anyway to continue despite the change"
 
 
 @dataclass
@@ -137,9 +137,10 @@ class IdentityCheck:
         if PARTITION_KEY in changed:
             changed.remove(PARTITION_KEY)
             difference = f"--partition {self._config.partition} differs from the file that the run in {self._folder}"
-            self._refuse(f"{difference} began with", "restore that file")
+            self._refuse(f"{difference} began with", f"restore that file, or {OTHER_RUN_ADVICE}")
         if changed:
-            self._refuse(*self.code.describe_change(changed, self._folder, self._stored.python))
+            difference, remedy = self.code.describe_change(changed, self._folder, self._stored.python)
+            self._refuse(difference, f"{remedy}. Otherwise, {OTHER_RUN_ADVICE}")
         if self._hashes_code:
             self._warn_of_missing_records(self._stored)
 
@@ -160,17 +161,18 @@ class IdentityCheck:
             raise self._other_setting_error("batch_size", self._stored.settings)
         whose = f"the run in {self._folder}"
         if difference := _describe_other_data(built.data, self._stored.data, whose):
-            self._refuse(difference, SAME_DATA_ADVICE)
+            self._refuse(difference, f"{OTHER_RUN_ADVICE}. If you have not changed the data, {SAME_DATA_ADVICE}")
         differing = differing_names(built.model, self._stored.model)
         unused = built.unused_buffers(differing)
         differing = [name for name in differing if name not in unused]
         if differing:
             names = join_with_and(differing, MAX_LISTED_NAMES)
-            self._refuse(f"the initial model differs from that of {whose}, in {names}", SAME_MODEL_ADVICE)
+            advice = f"{OTHER_RUN_ADVICE}. If you have not changed the model, {SAME_MODEL_ADVICE}"
+            self._refuse(f"the initial model differs from that of {whose}, in {names}", advice)
 
-    def _refuse(self, difference: str, remedy: str) -> None:
+    def _refuse(self, difference: str, advice: str) -> None:
         if not self._config.resume_anyway:
-            raise InputError(f"{difference}; {remedy}. Otherwise, {OTHER_RUN_ADVICE}")
+            raise InputError(f"{difference}; {advice}")
         if self._hashes_code:  # on one rank
             warn(f"{difference}; resuming anyway")
 
@@ -206,7 +208,7 @@ class IdentityCheck:
             )
 
     def _other_setting_error(self, name: str, stored_settings: Mapping[str, Any]) -> InputError:
-        """Return the error for a setting that differs. It says how the stored run continues."""
+        """Return the error for a setting that differs. It says how the stored run continues, unless that diverged."""
         run = StoredRun(self._folder)
         schedule = run.intact_schedule()
         if schedule is not None and schedule.content_hash != stored_settings.get("schedule"):
@@ -218,10 +220,10 @@ class IdentityCheck:
         else:
             difference = f"{schedule.name}, not this {self._schedule.name}: "
             difference += describe_difference(schedule, self._schedule)
-        message = (
-            f"{self._folder} holds a run with {name.replace('_', '-')} {difference}; pass its original settings, a "
-            "different --out, or --overwrite"
-        )
+        message = f"{self._folder} holds a run with {name.replace('_', '-')} {difference}"
+        if _has_diverged(run):
+            return InputError(f"{message}. That run has diverged; {NEW_RUN_ADVICE}")
+        message += "; pass its original settings, a different --out, or --overwrite"
         # No command can pass a script's objects.
         has_command = (self._folder / RUN_FILE).exists() and not run.settings_or_empty("given")
         if schedule is not None and has_command:
@@ -257,10 +259,14 @@ def _stored_identity(config: TrainConfig) -> RunIdentity | None:
         raise stored.damaged_identity_error() from error
     # An extension that was killed or has diverged before its first checkpoint does not bind the run to its steps.
     saved_steps = stored.newest_header().get("trajectory", {}).get("steps")
-    has_result = stored.is_finished and not any(map(why_diverged, stored.metrics()[-1:]))
+    has_result = stored.is_finished and not _has_diverged(stored)
     if isinstance(saved_steps, int) and not has_result:
         identity.settings["steps"] = saved_steps
     return identity
+
+
+def _has_diverged(run: StoredRun) -> bool:
+    return any(map(why_diverged, run.metrics()[-1:]))
 
 
 def _describe_other_data(own: Mapping[str, Checksums], other: Mapping[str, Checksums], whose: str) -> str | None:

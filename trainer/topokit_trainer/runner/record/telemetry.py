@@ -38,6 +38,7 @@ Metrics = dict[str, Any]
 EvaluationCallback = Callable[[Metrics], None]
 Reporter = Callable[[str], None]
 DIVERGED = "diverged"  # the entry with which the last evaluation of a diverged run says what happened
+NEW_RUN_ADVICE = "to try other settings, pass another --out, or --overwrite to delete this run and its checkpoints"
 
 
 @dataclass(frozen=True)
