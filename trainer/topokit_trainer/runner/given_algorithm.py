@@ -9,8 +9,6 @@ from functools import partial
 from inspect import Parameter, signature
 from typing import Any
 
-import numpy as np
-
 from topokit.errors import InputError
 from topokit.system.own_code import import_path_of
 from topokit_trainer.runner.option_values import parse_algorithm
@@ -109,6 +107,8 @@ def _differs(one: Any, other: Any) -> bool:
 
 def _as_word(kind: type, name: str, value: Any) -> str:
     """Return ``name=value``, if `parse_algorithm` reads the same value from it."""
+    import numpy as np  # late, so that --help does not wait for NumPy
+
     if isinstance(value, np.generic):
         value = value.item()
     word = f"{name}={value}"
