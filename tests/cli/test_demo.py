@@ -44,7 +44,7 @@ def test_the_demonstration_designs_proves_plots_and_trains(tmp_path, monkeypatch
     folder = tmp_path / "my demo"
     assert run_demo(folder.relative_to(tmp_path), steps=3, processes=1, nodes=8) == 0
     printed, notes = capsys.readouterr()
-    for answer in ("(sdp) has the largest", "learned-8 has a spectral", "(proved)", "not exact after", "Measured:"):
+    for answer in ("(sdp) needs the fewest", "learned-8 has a spectral", "(proved)", "not exact after", "Measured:"):
         assert answer in printed
     for line in (printed + notes).split("\n"):
         assert len(line) <= 80

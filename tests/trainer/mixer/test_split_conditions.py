@@ -14,7 +14,7 @@ from topokit_trainer.mixer.checks.schedulers import _is_stretched
 from support.gossip.workers import run_all
 from support.mixer.conditions import Classifying, LearnedLoss, Prepared, SlightlyOtherRate, Squeezing
 from support.mixer.own_loops import Adversarial, Training, alone, error_relative_to_change, on_rank
-from support.processes.ranks import run_ranks
+from support.processes.ranks import error_of, run_ranks
 
 pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(300)]
 
@@ -40,12 +40,16 @@ def test_a_run_is_either_exact_or_told_why_not():
         (partial(Classifying, **SHORT, reduction="none"), None),
         (partial(Classifying, **SHORT, class_weights=(2.0, 2.0)), None),
         (partial(Classifying, **SHORT, by_step=True, accumulation=2, samples=96), None),  # whole batches
-        (partial(LearnedLoss, **SHORT, by_step=True), "not in the mixer's model"),
         (partial(Adversarial, **SHORT, by_step=True), "remove by_step=True"),
         (partial(Adversarial, **SHORT), None),
         (partial(SlightlyOtherRate, **SHORT), "is 0.01 on rank 0, and 0.0101 on rank 1"),
         (partial(Squeezing, **SHORT, by_step=True), None),
     )
+
+
+def test_a_loss_whose_parameters_the_mixer_lacks_stops_all_ranks():
+    for error in run_ranks(error_of, 2, on_rank, partial(LearnedLoss, **SHORT, by_step=True)):
+        assert "which the mixer does not average" in error
 
 
 def test_a_prepared_scheduler_is_named_unless_its_length_allows_for_the_processes():

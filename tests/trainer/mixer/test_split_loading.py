@@ -150,13 +150,13 @@ def test_a_dataset_may_grow_between_two_loops():
     assert batches == [[0, 1, 2, 3], [4, 5, 6, 7]]
 
 
-def test_a_loop_over_epochs_that_repeats_its_steps_is_warned():
+def test_a_loop_over_epochs_that_repeats_its_steps_is_refused():
     mixer = single_mixer()
     loader = DataLoader(DATA, 4)
     for _ in mixer.loader(loader, steps=len(loader)):
         mixer.mix()
-    with pytest.warns(RuntimeWarning, match="steps= counts from the start"):
-        assert not list(mixer.loader(loader, steps=len(loader)))
+    with pytest.raises(InputError, match="steps= counts from the start"):
+        list(mixer.loader(loader, steps=len(loader)))
 
 
 def test_a_step_whose_batches_were_not_all_read_is_refused():

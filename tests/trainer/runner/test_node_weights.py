@@ -15,7 +15,7 @@ from topokit_trainer.gossip import gossip
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.problems.loading import load_problem
 
-from support.cases.algorithms import ADAM, CASES, OWN, case_of, schedule_of
+from support.cases.algorithms import ADAM, CASES, OWN, TOKENS, case_of, schedule_of
 from support.cases.own_schedules import ASYNCHRONOUS
 from support.cases.problems import Softmax, blobs, linear, settings
 from support.oracles.equations import EQUATIONS, ByHand
@@ -62,14 +62,17 @@ def weigh_oracles(monkeypatch, nodes, clip=np.inf):
 @pytest.mark.parametrize("name", [name for name in CASES if name not in LOCAL_ADAM])
 def test_every_algorithm_follows_its_equations_with_scaled_losses(name, monkeypatch):
     nodes = schedule_of(name).nodes
-    by_hand = ByHand(case_of(name, **weighted(nodes)))
+    options = weighted(nodes)
+    if name == "teleportation, reset":  # several teams would hold out data, which changes the sizes of the shares
+        options["schedule"] = TOKENS
+    by_hand = ByHand(case_of(name, **options))
     if name == "dsgd, cta":  # it clips each node's own gradient, which happens before the factor
         by_hand = ByHand(case_of(name, clip=None, **weighted(nodes)))
         weigh_oracles(monkeypatch, nodes, CASES[name]["clip"])
     else:
         weigh_oracles(monkeypatch, nodes)
     expected = EQUATIONS[by_hand.config.algorithm](by_hand)
-    np.testing.assert_allclose(trained(case_of(name, **weighted(nodes))), expected, atol=1e-8)
+    np.testing.assert_allclose(trained(case_of(name, **options)), expected, atol=1e-8)
 
 
 @pytest.mark.parametrize("gradients", ["loop", "vmap"])

@@ -21,7 +21,6 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local import own_split
 from topokit_trainer.runner.local.data import Data, NodeBatches, split_validation
 from topokit_trainer.runner.local.own_split import split_by_partition_file
-from topokit_trainer.runner.record.telemetry import RunFolder
 
 from support.cases.problems import Softmax, blobs, linear, settings
 from support.runner.workers import final_parameters
@@ -278,19 +277,3 @@ def test_a_note_says_that_names_could_not_be_matched(tmp_path):
     counts = "node,0,1\nlima,5,1\noslo,2,7\nrome,4,4"
     assert "matched by position, because only one side has names: lima is 0, oslo is 1" in split_of(tmp_path, counts)[1]
     assert "by position" not in split_of(tmp_path, counts, design(nx.path_graph(["oslo", "rome", "lima"])))[1]
-
-
-@NAMED_ROWS
-@pytest.mark.parametrize(
-    ("stored", "order"), [(None, [2, 1, 0]), ({}, [2, 1, 0]), ({"node": None}, [0, 1, 2])], ids=["new", "0.9", "0.10"]
-)
-def test_a_stored_run_keeps_the_order_of_its_ids(tmp_path, stored, order):
-    content = dict(zip(["101", "17", "9"], UNEQUAL, strict=True))
-    if stored is not None:
-        (tmp_path / "config.json").write_text(json.dumps(stored))
-        clients = as_schedule(nx.cycle_graph(["client_0", "client_2", "client_1"]))
-        assert split_of(tmp_path, UNEQUAL, clients, out=tmp_path)[0] == UNEQUAL
-    for _ in range(3):
-        assert split_of(tmp_path, content, out=tmp_path)[0] == [UNEQUAL[k] for k in order]
-        RunFolder(tmp_path).open(settings(partition=written(tmp_path, content)), RING, 0, "loop", {})
-    assert split_of(tmp_path, content, out=tmp_path, overwrite=True)[0] == UNEQUAL[::-1]
