@@ -332,16 +332,18 @@ def describe_titles(titles: Sequence[Row]) -> list[str]:
 def _is_totals_row(row: Row, others: Sequence[Row], *, of_numbers: bool) -> bool:
     """Return whether a row begins with a word such as "Total", which names no node of another row.
 
-    In a table of pairs, a row that goes on with a second name is a pair.
+    In a table of pairs, a row that goes on with the name of another row's node is a pair.
     """
     line, cells = row
     name = next(filter(None, cells))
     if not TOTAL_HEADING_PATTERN.fullmatch(name) or any(name in other for _, other in others):
         return False
-    following = cells[cells.index(name) + 1 :]
+    position = cells.index(name)
+    following = cells[position + 1 :]
     if of_numbers or not following or not following[0]:
         return True
-    if is_number_cell(following[0]):
+    names_a_node = any(following[0] in other[position : position + 2] for _, other in others)
+    if is_number_cell(following[0]) or not names_a_node:
         raise InputError(
             f"line {line} may be a total, or a link from {name!r} to {following[0]!r}; delete it if it is a total, and "
             "otherwise move it above another row"

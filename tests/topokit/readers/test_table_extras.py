@@ -110,6 +110,12 @@ def test_a_node_may_be_called_sum(file):
     assert Network.load(file("from,to,bandwidth\na,b,1Gbit/s\nsum,a,2Gbit/s")).nodes == 3
 
 
+@pytest.mark.parametrize("cell", ["-", "all", "Total", "2 links"])
+def test_a_last_row_of_totals_does_not_become_an_edge(file, cell):
+    with pytest.raises(InputError, match="line 4 may be a total"):
+        read_graph(file(f"source,target,weight\na,b,5\nb,c,4\nTotal,{cell},9"))
+
+
 def test_a_last_row_that_may_be_a_total_or_an_edge_is_refused(file):
     with pytest.raises(InputError, match=r"line 4 may be a total, or a link from 'Total' to '2'; .* move it above"):
         read_graph(file("source,target,weight\n0,1,5\n1,2,4\nTotal,2,9"))
