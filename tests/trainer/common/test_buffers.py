@@ -155,3 +155,15 @@ def test_a_state_has_only_changes_and_loading_it_undoes_later_ones():
     assert (first, unsaved.state_dict()) == ({}, {"": changes})
     unsaved.load_state_dict(first)
     assert (layer.factor, layer.cached_for) == (1, 8)
+
+
+def test_a_list_that_was_filled_and_then_replaced_does_not_return_with_its_new_entries():
+    model = nn.BatchNorm1d(1)
+    model.outputs = []
+    model.history = []
+    with restoring_buffers(model):
+        model.running_var += 1
+        model.history.append(0.5)
+        model.outputs.append(0.5)
+        results, model.outputs = model.outputs, []
+    assert (model.outputs, results, model.history) == ([], [0.5], [0.5])

@@ -141,6 +141,8 @@ class _ModuleRecord:
         self._left_out = left_out
         self._names = set(vars(module))
         self._attributes = _plain_attributes(module)
+        # A list or a dictionary may be filled in place before it is replaced, as one of an evaluation's outputs is.
+        self._entries = {name: x.copy() for name, x in self._attributes.items() if isinstance(x, list | dict)}
         self.buffers = self._present_buffers()
         self.values: dict[str, Tensor] = {}  # of the dense buffers
 
@@ -174,8 +176,10 @@ class _ModuleRecord:
                 setattr(module, name, buffer)
             if buffer is not None and not self._is_same(name, buffer):
                 _overwrite(buffer, self.values[name])
-        for name in _plain_attributes(module):
-            if name in self._attributes:
+        for name, value in _plain_attributes(module).items():
+            if name in self._entries and value is not self._attributes[name]:
+                vars(module)[name] = self._entries[name].copy()
+            elif name in self._attributes:
                 vars(module)[name] = self._attributes[name]
             elif name not in self._names:
                 del vars(module)[name]
