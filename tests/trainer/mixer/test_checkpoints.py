@@ -34,7 +34,7 @@ SCRIPTS |= {
 }
 STARTS = ["plain", "overlapped drift", "outer", "outer gossip", "pairwise"]
 ROUNDED = ["plain", "bfloat16", "outer", "outer gossip"]
-RATES = {"halved": [0.5] * 8, "nearly equal": [0.99] * 8, "briefly halved": [0.5, 0.5, 1, 1] * 2}
+RATES = {"halved": [0.5] * 12, "nearly equal": [0.99] * 12, "briefly halved": [0.5] * 7 + [1, 1, 0.5, 0.5]}
 COPIED = {mode: ("mixer", options) for mode, options in MODES.items()} | {
     "split": ("mixer", {"schedule": "tree-packing", "split_batch": True}),
     "choco": ("mixer", {"compressor": "sign", "consensus_step": 0.3}),

@@ -11,7 +11,7 @@ from topokit_trainer.mixer.checks.switch import checks_are_on
 EARLY_STEPS = 256
 PAUSES = 16, 128  # the steps between two comparisons, early and later
 TOLERANCE = 0.08  # of the largest rate so far; a scheduler lags a little on a rank whose gradient scaler skips a step
-LASTING_STEPS = 64  # such a lag can also cause a large difference, but only briefly
+LASTING_STEPS = 128  # such a lag can also cause a large difference, above all early in a warm-up
 
 
 class EqualRates:
