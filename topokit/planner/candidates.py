@@ -231,7 +231,9 @@ class Cluster:
         if buckets:
             step = bucketed_step(compute, messages, processing, buckets)
         elif method.exchange == "hidden":
-            step = self.exchanges.overlapped_step(schedule, _message_fraction(method), compute) + processing
+            simulated = self.exchanges.overlapped_step(schedule, _message_fraction(method), compute)
+            # The simulation keeps connections busy, but measured steps on distant links take as long as a cold round.
+            step = max(simulated, messages) + processing
         else:
             step = step_seconds(method, compute, messages, processing, work.size)
         return Plan(

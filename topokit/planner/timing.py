@@ -15,7 +15,7 @@ FORMULAS = (
     "step time, with the compute time c, the time x of an exchange, and H local steps between two exchanges:",
     "  allreduce           c + x, of which the backward pass (2c/3) hides all but the last 25 MiB",
     "  DDP with b buckets  max(c + e + m/b, c/3 + (2c/3 + e)/b + m), where x = e + m: the codec and the messages",
-    "  dsgd --order awc    e + a step of the network model, in which each round's messages travel during c",
+    "  dsgd --order awc    e + max(m, a step of the network model, in which messages travel during c)",
     "  async-gossip        max(c, x), where c is the harmonic mean over the nodes, and each node averages once in x",
     "  with overlap        c + (x - hidden)/H: each fragment hides its messages behind --outer-overlap steps",
     "  all others          c + x/H",
