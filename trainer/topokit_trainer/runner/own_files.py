@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from topokit.errors import InputError, join_with_and
-from topokit.text.files import parse_json, read_bytes
+from topokit.text.files import read_bytes
 from topokit_trainer.runner.stored_run import (
     CHECKPOINTS_FOLDER,
     DESIGNED_FILE,
@@ -23,9 +23,11 @@ from topokit_trainer.runner.stored_run import (
     SCHEDULE_FILE,
     SEARCH_FILE,
     SETTINGS_FILE,
+    SETTINGS_KEYS,
     SNAPSHOTS_FOLDER,
     SUMMARY_FILE,
     StoredRun,
+    keys_of_json,
 )
 
 AVERAGED_MODEL_FILE = "averaged-model.pt"
@@ -51,15 +53,13 @@ RUN_NAMES = (
     *RESULT_FILES,
     *ENTRY_PATTERNS,
 )
-SETTINGS_KEYS = {"engine", "keep_checkpoints"}  # every release has written them to config.json
-HEADER_KEYS = {"version", "trajectory"}  # and these to the header of checkpoints and snapshots
 
 
 def refuse_foreign_files(folder: Path) -> None:
     """Raise `InputError` if a run in this folder could replace a file that topokit has not written."""
-    if _holds_run(folder) or _holds_run(StoredRun(folder).first_run_of_search().folder):
+    if StoredRun(folder).holds_run or StoredRun(folder).first_run_of_search().holds_run:
         # Many programs write a config.json, such as `save_pretrained`. A damaged one may be the run's own.
-        keys = _keys_of(folder / SETTINGS_FILE)
+        keys = keys_of_json(folder / SETTINGS_FILE)
         if keys and not keys >= SETTINGS_KEYS:
             raise InputError(
                 f"{folder / SETTINGS_FILE} does not hold the settings of a run, and the run would replace it; move "
@@ -72,23 +72,6 @@ def refuse_foreign_files(folder: Path) -> None:
             f"the folder {folder} holds no run, but it has {join_with_and(names)}, which a run would write; pass "
             "another --out, such as a new subfolder"
         )
-
-
-def _holds_run(folder: Path) -> bool:
-    if _keys_of(folder / SETTINGS_FILE) >= SETTINGS_KEYS:
-        return True
-    headers = [checkpoint / "run.json" for checkpoint in StoredRun(folder).checkpoints()]
-    headers.append(folder / SNAPSHOTS_FOLDER / "run.json")
-    return any(_keys_of(header) >= HEADER_KEYS for header in headers)
-
-
-def _keys_of(file: Path) -> set[str]:
-    """Return the keys of a file's JSON object. A missing or damaged file has none."""
-    with suppress(InputError, ValueError):
-        content = parse_json(read_bytes(file)) if file.is_file() else None
-        if isinstance(content, dict):
-            return set(content)
-    return set()
 
 
 def _is_taken(path: Path) -> bool:

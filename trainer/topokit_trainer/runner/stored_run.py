@@ -24,6 +24,8 @@ from topokit_trainer.runner.given_network import links_path
 from topokit_trainer.runner.given_partition import load_partition
 from topokit_trainer.runner.option_values import PARTITIONS
 
+SETTINGS_KEYS = {"engine", "keep_checkpoints"}  # every release has written them to config.json
+HEADER_KEYS = {"version", "trajectory"}  # and these to the header of checkpoints and snapshots
 SETTINGS_FILE = "config.json"
 RUN_FILE = "run.toml"  # the settings again, as `topokit train` accepts them
 SCHEDULE_FILE = "schedule.json"
@@ -99,6 +101,15 @@ class StoredRun:
     def is_finished(self) -> bool:
         """Whether the run has written its summary."""
         return (self.folder / SUMMARY_FILE).exists()
+
+    @property
+    def holds_run(self) -> bool:
+        """Whether topokit has written the settings or a checkpoint here. Other programs use the same file names."""
+        if keys_of_json(self.folder / SETTINGS_FILE) >= SETTINGS_KEYS:
+            return True
+        headers = [checkpoint / "run.json" for checkpoint in self.checkpoints()]
+        headers.append(self.folder / SNAPSHOTS_FOLDER / "run.json")
+        return any(keys_of_json(header) >= HEADER_KEYS for header in headers)
 
     @property
     def has_progress(self) -> bool:
@@ -222,7 +233,7 @@ class StoredRun:
 
     def kept_choices(self) -> KeptChoices:
         """Return what the run keeps. A run that has saved nothing starts again like a new one."""
-        if not (self.has_progress or self.has_snapshots):
+        if not (self.has_progress or self.has_snapshots) or not self.holds_run:
             return KeptChoices()
         if identity := self.identity():
             try:
@@ -243,6 +254,15 @@ class StoredRun:
             return []
         runs = [StoredRun(file.parent) for file in self.folder.parent.glob(f"*-seed*/{METHOD_FILE}")]
         return [run for run in runs if RATE_AND_SEED_SUFFIX.sub("", run.folder.name) == row and run.has_settings]
+
+
+def keys_of_json(file: Path) -> set[str]:
+    """Return the keys of a file's JSON object. A missing or damaged file has none."""
+    with suppress(InputError, ValueError):
+        content = parse_json(read_bytes(file)) if file.is_file() else None
+        if isinstance(content, dict):
+            return set(content)
+    return set()
 
 
 def kept_choices(config: TrainConfig) -> KeptChoices:

@@ -193,7 +193,7 @@ class Recorder:
         means: list[Tensor] = []
         squares = 0.0
         summaries: list[Snapshot] = []
-        present = []
+        present: list[int] = []
         for rank in ranks:
             snapshot = self.snapshots.at(rank, step)
             if not snapshot:
