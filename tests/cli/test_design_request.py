@@ -97,9 +97,7 @@ def test_design_options_can_be_combined(run, where, goal, limits, known):
         warnings.simplefilter("always")
         ranking = recommend(*WHERE[where][1], goal=goal, **LIMITS[limits][1], **KNOWN[known][1])
     has_counts = "label_counts" in KNOWN[known][1]
-    by_position = [each for each in warned if "matched by position" in str(each.message)]
-    assert len(by_position) == (has_counts and where == "named" and "network" not in KNOWN[known][1])
-    assert len(warned) - len(by_position) == (goal == "agreement" and has_counts)
+    assert len(warned) == (goal == "agreement" and has_counts)
     assert all(each.filename == __file__ for each in warned)
     assert ranking.best.schedule.dumps() == schedule.dumps()
 

@@ -216,7 +216,7 @@ def test_a_links_file_is_read_once(run):
 def test_the_module_for_torchrun_reads_direction_and_failures(tmp_path, monkeypatch, capsys):
     file = tmp_path / "own.csv"
     file.write_text(csv("source,target", CYCLE))
-    train = Mock()
+    train = Mock(return_value=[{"step": 1}])
     monkeypatch.setattr(COMMANDS["train"][1], train)
     assert main([str(file), "--directed", "--link-failures", "0.3", "--node-failures", "0.1"]) == 0
     ring = np.array(OF_CYCLE[1]) / 12

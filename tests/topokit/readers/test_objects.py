@@ -102,7 +102,10 @@ def test_the_header_of_an_object_is_never_guessed():
     [
         (MATRIX.rename(index={"oslo": "lima"}), "same names for its rows and columns.*'oslo'"),
         ([MATRIX, pd.DataFrame(W)], "in all rounds"),
-        (TABLE.set_axis(["left", "right"], axis=1).assign(side=1), "each of the 3 columns in --header"),
+        (
+            TABLE.set_axis(["left", "right"], axis=1).assign(side=1)[["side", "left", "right"]],
+            "each of the 3 columns in --header",
+        ),
         ({0: [1], 1: [2], 2: [0]}, "1 does not list 0; pass --undirected"),
         ([[1, 4], [0, 2], [1, 3], [2, 4], [3, 0]], r"dict\(enumerate"),
         ([[1], [0, 2], [1, 3], [2]], r"dict\(enumerate"),
