@@ -174,19 +174,19 @@ def test_a_batch_script_without_srun_is_alone_even_if_a_step_has_submitted_it(ru
 
 @pytest.mark.skipif(not shutil.which("script"), reason="needs util-linux's script for a terminal")
 def test_an_interactive_shell_is_alone_and_can_start_tasks(run, tmp_path):
-    (tmp_path / "typed.sh").write_text("[ -t 0 ] || exit 0\npython mix.py 0\nsrun --overlap python mix.py 10\n")
-    run("script --quiet --return --command 'srun -n 2 -w n1 --pty bash typed.sh' /dev/null")
+    (tmp_path / "typed.sh").write_text("python mix.py 0; srun --overlap python mix.py 10; exit\n")
+    run("script --quiet --return --command 'srun -n 2 -w n1 --pty bash --norc' /dev/null < typed.sh")
     assert results(tmp_path) == [["n1", 1, 0.0], ["n1", 2, 11.0], ["n1", 2, 11.0]]
 
 
 @pytest.mark.skipif(not shutil.which("script"), reason="needs util-linux's script for a terminal")
-def test_under_pty_a_wrapper_script_is_warned_and_with_exec_it_joins(run, tmp_path):
+def test_under_pty_a_wrapper_script_is_refused_and_with_exec_it_joins(run, tmp_path):
     (tmp_path / "alone.sh").write_text("[ -t 0 ] || exit 0\nsetsid --wait python mix.py 0\ntrue\n")
     (tmp_path / "joins.sh").write_text("exec python mix.py 10\n")
     launch = "script --quiet --return --command 'srun -n 2 -w n1 --pty bash {}' /dev/null"
     assert "start Python with exec" in run(launch.format("alone.sh"))
     run(launch.format("joins.sh"))
-    assert results(tmp_path) == [["n1", 1, 0.0], ["n1", 2, 11.0], ["n1", 2, 11.0]]
+    assert results(tmp_path) == [["n1", 2, 11.0], ["n1", 2, 11.0]]
 
 
 @pytest.mark.parametrize(
