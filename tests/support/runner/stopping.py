@@ -123,12 +123,12 @@ def second_run_after_a_child_has_left(schedule, config):
 
 
 def train_to_divergence(schedule, config):
-    """Train with a loss that is NaN in rank 1's 30th gradient, and return the evaluations."""
+    """Train with a loss that is NaN from rank 1's 30th gradient on, and return the evaluations."""
     calls = count()
 
     def loss(outputs, targets):
         value = cross_entropy(outputs, targets)
-        if value.requires_grad and os.environ["RANK"] == "1" and next(calls) == 30:
+        if value.requires_grad and os.environ["RANK"] == "1" and next(calls) >= 30:
             return value * nan
         return value
 
