@@ -43,8 +43,23 @@ def require_roles_for_deciding_columns(table: EdgeTable, options: ReadOptions) -
             doubt = _doubt_about_weights(table, column)
         elif column.role == IGNORED_ROLE:
             doubt = _doubt_about_times(table, column, options) or _doubt_about_links(table, column, options)
-        if doubt is not None:
-            raise column_error(table.columns, column, doubt.reason, doubt.role)
+        if doubt is None:
+            continue
+        if doubt.role == "delivery":
+            _refuse_several_columns_of_shares(table)
+        raise column_error(table.columns, column, doubt.reason, doubt.role)
+
+
+def _refuse_several_columns_of_shares(table: EdgeTable) -> None:
+    """Suggest no header for such a table, because one that names a single column would drop the other direction."""
+    ignored = [column for column in table.columns if column.role == IGNORED_ROLE]
+    headings = [repr(column.heading) for column in ignored if _has_only_shares(set(table.values(column)), column)]
+    if len(headings) > 1:
+        raise GraphError(
+            f"{' and '.join(headings)} may hold delivery or loss rates; name the role of each column in --header: "
+            "source and target for the nodes, delivery or loss (twice if each direction has a column), or - to ignore "
+            "one"
+        )
 
 
 def _doubt_about_weights(table: EdgeTable, column: InputColumn) -> Doubt | None:
