@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from timing import in_turns, options, over, show
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer.common.mixing.rounds import plan_round
 from topokit_trainer.common.ranks.world import World
 

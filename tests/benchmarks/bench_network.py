@@ -38,7 +38,7 @@ import torch
 import torch.distributed as dist
 from timing import emulated_hosts, ranks_in_turns
 
-from topokit.designer import design
+from topokit import design
 from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network, allreduce_seconds, round_seconds
 from topokit.schedule import Schedule

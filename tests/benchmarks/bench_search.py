@@ -36,7 +36,7 @@ import networkx as nx
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from topokit.designer import design
+from topokit import design
 from topokit.learned import Limits, learn
 from topokit.registry import TOPOLOGIES
 

@@ -34,7 +34,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer import TrainConfig, Trainer, train
 from topokit_trainer.runner.local.models import cnn
 from topokit_trainer.runner.problems.quadratic import Quadratic

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from timing import emulated_hosts
 
-from topokit.designer import design
+from topokit import design
 from topokit.network import Link, Network, seconds_per_step
 from topokit.text.tables import format_table
 

@@ -11,8 +11,8 @@ import pytest
 from scipy import sparse
 
 import topokit
+from topokit import design
 from topokit.analysis import rates
-from topokit.designer import design
 from topokit.network import Network
 from topokit.pictures import caption
 from topokit.registry import TOPOLOGIES, WEIGHTS

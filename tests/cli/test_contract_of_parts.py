@@ -17,8 +17,8 @@ import pytest
 import torch
 
 import topokit
-from topokit.inputs import Inputs
-from topokit.names import Source
+from topokit.building.inputs import Inputs
+from topokit.building.source import Source
 from topokit.registry import TOPOLOGIES, WEIGHTS
 
 from support.cases import own_parts

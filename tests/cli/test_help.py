@@ -11,7 +11,7 @@ from functools import cache
 import pytest
 from typer.main import get_command
 
-from topokit.designer import design
+from topokit import design
 from topokit_cli.main import app, root
 from topokit_cli.options.help import SHORT_HELPS
 from topokit_trainer.runner.config import TrainConfig

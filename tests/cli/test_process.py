@@ -6,7 +6,7 @@ from contextlib import redirect_stderr, redirect_stdout
 
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit.schedule import Schedule
 
 from support.commands.quick_commands import leave_unpainted

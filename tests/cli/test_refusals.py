@@ -8,7 +8,7 @@ import networkx as nx
 import pytest
 
 import topokit_cli.commands.design.command
-from topokit.designer import design
+from topokit import design
 from topokit.network import Host, Link, Network
 from topokit_cli.exit_status import explain_error
 from topokit_cli.main import main

@@ -6,7 +6,7 @@ from statistics import mean, stdev
 
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit.pictures import plot_consensus
 from topokit.schedule import Schedule
 from topokit_trainer.runner.stored_run import read_metrics

@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 ROOT = Path(__file__).parents[2]
 sys.path[:0] = [str(ROOT / part) for part in (".", "trainer", "tests")]
 
-from topokit.designer import design  # noqa: E402
+from topokit import design  # noqa: E402
 
 from support.processes.launched import Launched, launched  # noqa: E402
 from support.runner.async_workers import OPTIONS, last_step, snapshots  # noqa: E402

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer.runner.launch.command import main
 from topokit_trainer.runner.stored_run import read_metrics
 

@@ -6,7 +6,7 @@ from statistics import median
 
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer.runner.stored_run import read_metrics
 
 from support.commands.words import with_options

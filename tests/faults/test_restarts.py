@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import train
 from topokit_trainer.runner.stored_run import read_metrics

@@ -13,8 +13,7 @@ import numpy as np
 import pytest
 import torch
 
-from topokit import analyze
-from topokit.designer import design, design_matrix
+from topokit import analyze, design, design_matrix
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.weights import by_degree
 from topokit_trainer import Trainer

@@ -24,7 +24,7 @@ from unicodedata import category
 
 import pytest
 
-import topokit.designer  # noqa: F401 (fills the registry, of which a copy is kept)
+import topokit.building.designer  # noqa: F401 (fills the registry, of which a copy is kept)
 from topokit.registry import TOPOLOGIES
 from topokit_cli.main import main
 from topokit_trainer.common.averaging import compressed

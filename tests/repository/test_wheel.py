@@ -54,6 +54,7 @@ def test_it_has_three_packages_whole(wheel):
     names = wheel.namelist()
     roots = (ROOT, ROOT / "trainer", ROOT / "cli")
     modules = {str(path.relative_to(root)) for root in roots for path in root.glob("topokit*/**/*.py")}
+    modules |= {str(path.relative_to(root)) for root in roots for path in root.glob("topokit*/**/*.pyi")}
     assert modules <= set(names)
     tops = {name.split("/")[0] for name in names}
     assert {top for top in tops if not top.endswith(".dist-info")} == {"topokit", "topokit_trainer", "topokit_cli"}

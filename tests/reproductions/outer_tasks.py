@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import TensorDataset
 from training_runs import Result, Run, load, rounded, small_gpt
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer import Data, TrainConfig, train
 from topokit_trainer.runner.local.data import fashion_mnist
 from topokit_trainer.runner.local.gpt import GPT

@@ -27,8 +27,8 @@ from results_page import command, folder_of, write_pages
 from scipy.optimize import least_squares
 from training_runs import RESULTS_FOLDER, Result, Results, Run, Table, perform_all
 
+from topokit import design
 from topokit.convergence.disagreement import simulate_disagreement
-from topokit.designer import design
 from topokit.network import Host, Link, Network
 from topokit.planner import Plan, plan
 from topokit.planner.methods import AUTO, UNPACKED, PlanMethod

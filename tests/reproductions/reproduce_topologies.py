@@ -17,10 +17,10 @@ from topology_measures import gain_on_digits, loss_figure, training_tables
 from topology_runs import RESULTS, perform
 from training_runs import DOCS, FIGURES, Results, Table
 
+from topokit import design
 from topokit.convergence.averaging import worst_case_rounds
 from topokit.convergence.proofs.numerical import contraction_norm
 from topokit.convergence.transient import effective_mixing_time
-from topokit.designer import design
 from topokit.errors import GraphError
 from topokit.matrix import MixingMatrix
 from topokit.matrix.traffic import count_traffic

@@ -28,7 +28,7 @@ from torch import Tensor, nn
 from torch.optim import lr_scheduler
 from torch.utils.data import TensorDataset
 
-from topokit.designer import design, design_graph
+from topokit import design, design_graph
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer import Data, TrainConfig, train

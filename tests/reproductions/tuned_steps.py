@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.planner.methods import WITHOUT_GOSSIP

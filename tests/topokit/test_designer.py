@@ -4,7 +4,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit.designer import design, design_graph, design_matrix
+from topokit import design, design_graph, design_matrix
 from topokit.errors import GraphError, InputError, ScheduleError
 from topokit.matrix import MixingMatrix
 from topokit.readers.files import read_graph

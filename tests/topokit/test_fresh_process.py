@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit.registry import TOPOLOGIES
 
 pytestmark = pytest.mark.integration
@@ -20,7 +20,7 @@ import matplotlib
 def settings():  # as they are stored: reading the backend the usual way would choose one
     return {key: dict.__getitem__(matplotlib.rcParams, key) for key in dict.__iter__(matplotlib.rcParams)}
 before = settings()
-from topokit.designer import design
+from topokit import design
 topokit.pictures.plot_graph(design("ring", 4))
 assert "matplotlib.pyplot" not in sys.modules
 assert settings() == before

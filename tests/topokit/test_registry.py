@@ -12,8 +12,8 @@ from scipy import sparse
 
 import topokit.topologies
 import topokit.weights  # noqa: F401
+from topokit import design, design_graph
 from topokit.convergence.averaging import prove_exact_averaging
-from topokit.designer import design, design_graph
 from topokit.errors import GraphError, InputError
 from topokit.kinds import Cyclic, Kind
 from topokit.kinds.faults import find_mixing_violation

@@ -22,17 +22,17 @@ from topokit.analysis.single_metrics import are_matrices
 from topokit.analysis.timeline import Timeline
 from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss
 from topokit.building.find_weighting import with_seed
+from topokit.building.inputs import Inputs, Keywords
+from topokit.building.source import ScheduleLike, Source
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures
 from topokit.convergence.steps import preserves_mean_only_over_several_rounds
 from topokit.errors import InputError, ScheduleError, prefixing_errors, warn_user
 from topokit.graphs.links import Links
 from topokit.graphs.own_nodes import pairs_of_own_nodes
-from topokit.inputs import Inputs, Keywords
 from topokit.kinds.kind import is_matrix
 from topokit.kinds.rounding import undo_rounding
 from topokit.kinds.steps import check_rounds_per_step
-from topokit.names import ScheduleLike, Source
 from topokit.registry import TOPOLOGIES, WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_argument_types, is_weighting_name
@@ -179,7 +179,7 @@ def analyze(
 
     Examples
     --------
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> report = analyze(design("one-peer-exponential", 12))
     >>> report.exact_averaging.status, round(report.contraction, 4), report.worst_case_rounds
     ('false', 0.2091, 19)

@@ -52,17 +52,17 @@ from topokit.analysis.table import (
     is_transient_column,
 )
 from topokit.analysis.winners import best_schedule_sentence
+from topokit.building.facts import Facts
 from topokit.building.find_weighting import as_weighting_list, find_weighting
+from topokit.building.inputs import Inputs, Reading
 from topokit.building.named import warn_of_unused_options
+from topokit.building.source import ScheduleLike, removed_node_names
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.failures import UnderFailures, convergence_under_failures
 from topokit.convergence.transient import transient_iterations
 from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
-from topokit.facts import Facts
-from topokit.inputs import Inputs, Reading
 from topokit.kinds.failing import Failing
 from topokit.kinds.steps import check_rounds_per_step
-from topokit.names import ScheduleLike, removed_node_names
 from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.losses import MEASURED_FAILURES_NOTE, LinkFailuresLike, has_per_link_rates, name_of_losses
 from topokit.network.names import without_removed_hosts

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+from topokit.building.facts import Facts
 from topokit.errors import InputError, warn_user
-from topokit.facts import Facts
 from topokit.kinds.failing import Failing, describe_failures
 from topokit.network.losses import LossTable
 from topokit.schedule import Schedule

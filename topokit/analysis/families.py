@@ -12,13 +12,14 @@ import networkx as nx
 from scipy import sparse
 
 from topokit.analysis.single_metrics import are_matrices, are_rounds_of_one_schedule
+from topokit.building.designer import raise_if_interrupted
+from topokit.building.facts import Facts
+from topokit.building.find_topology import is_name
 from topokit.building.find_weighting import find_weighting, name_of_weighting, takes_seed, with_seed
-from topokit.designer import raise_if_interrupted
+from topokit.building.inputs import Inputs
+from topokit.building.source import Name, ScheduleLike, Source, name_in_words, parameters_in_words, reconcile_sources
 from topokit.errors import GraphError, InputError, ScheduleError, count
-from topokit.facts import Facts
-from topokit.inputs import Inputs
 from topokit.kinds.kind import is_matrix
-from topokit.names import Name, ScheduleLike, Source, is_name, name_in_words, parameters_in_words, reconcile_sources
 from topokit.readers.objects import is_table_or_edge_data
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule

@@ -15,18 +15,18 @@ import topokit
 from topokit import readers, spectral
 from topokit.analysis.metrics import Metrics
 from topokit.building.find_weighting import with_seed
+from topokit.building.inputs import Inputs, Keywords
+from topokit.building.source import ScheduleLike, Source, as_schedule, require_node_count
 from topokit.convergence import ERROR_REDUCTION_FACTOR, averaging
 from topokit.convergence.failures import convergence_under_failures, with_worst_case
 from topokit.convergence.push_sum import as_one_sided_stochastic, worst_case_rounds_for_any_sums
 from topokit.convergence.steps import preserves_mean_only_over_several_rounds
 from topokit.errors import InputError, warn_user
 from topokit.graphs.links import Links
-from topokit.inputs import Inputs, Keywords
 from topokit.kinds import Cyclic, Kind
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import rounds_of
 from topokit.matrix import FloatArray
-from topokit.names import ScheduleLike, Source, as_schedule, require_node_count
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types

@@ -16,14 +16,14 @@ from topokit.analysis.fields import shown_gap
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import MAX_LISTED_NODES, NodeLoss, reweight_remaining_links
 from topokit.analysis.report import Report
+from topokit.building.facts import Facts
 from topokit.building.find_weighting import with_seed
+from topokit.building.source import Name, Source
 from topokit.errors import CheckError, GraphError, InputError, by_name, join_with_and
-from topokit.facts import Facts
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
 from topokit.graphs.provenance import node_names_of
 from topokit.graphs.strays import are_already_removed, find_node_to_remove, split_removals_into_names
-from topokit.names import Name, Source
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds, remove_lost_nodes

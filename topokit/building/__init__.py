@@ -1,1 +1,1 @@
-"""Build schedules from links and from families of topologies, for `topokit.design` and for the searches."""
+"""The way from a name, a function, a file or a graph to a schedule."""

@@ -13,6 +13,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.building.find_weighting import find_weighting, record_weighting
+from topokit.building.inputs import Inputs
 from topokit.building.own_graphs import graphs_of_rounds, warn_of_changes, warn_of_self_loops
 from topokit.building.recipes import with_recipe_of_weights
 from topokit.errors import GraphError, InputError, by_name, count, prefixing_errors, warn_user
@@ -22,7 +23,6 @@ from topokit.graphs.links import Links, as_networkx, relabel_with_attributes
 from topokit.graphs.messages import require_connected
 from topokit.graphs.provenance import graph_provenance
 from topokit.graphs.strays import advice_on_strays
-from topokit.inputs import Inputs
 from topokit.kinds import Cyclic, Kind, Mixing, Trees
 from topokit.kinds.faults import find_property_violation
 from topokit.kinds.kind import rounds_of

@@ -16,8 +16,10 @@ from scipy import sparse
 
 import topokit
 from topokit import readers
+from topokit.building.facts import Facts, read_facts
 from topokit.building.find_topology import InnerTopology, Named, find_topology, name_of, user_function_path
 from topokit.building.find_weighting import find_weighting, record_weighting, with_seed
+from topokit.building.inputs import Inputs
 from topokit.building.links import (
     apply_weights,
     design_links,
@@ -30,11 +32,9 @@ from topokit.building.links import (
 from topokit.building.recipes import with_recipe_of_topology
 from topokit.convergence.self_weights import STABLE_WEIGHTS, unstable_self_weight
 from topokit.errors import InputError, warn_user
-from topokit.facts import Facts, read_facts
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Links, as_networkx
 from topokit.graphs.provenance import graph_provenance, node_order_provenance, position_provenance
-from topokit.inputs import Inputs
 from topokit.kinds import Cyclic, Kind
 from topokit.matrix import Graph, MixingMatrix
 from topokit.network.losses import LossTable, measured_losses

@@ -21,7 +21,7 @@ def pairs_of_own_nodes(pair_ids: Iterable[NamePair], graph: Graph, links: Links)
 
     Examples
     --------
-    >>> from topokit.inputs import Inputs
+    >>> from topokit.building.inputs import Inputs
     >>> graph = nx.grid_2d_graph(1, 2)
     >>> pairs_of_own_nodes([("(0, 0)", "(0, 1)")], graph, Inputs().read(graph))
     [((0, 0), (0, 1))]
@@ -41,7 +41,7 @@ def pairs_of_ids(pairs: Any, graph: Graph, links: Links) -> Any:
 
     Examples
     --------
-    >>> from topokit.inputs import Inputs
+    >>> from topokit.building.inputs import Inputs
     >>> graph = nx.path_graph(3)
     >>> nx.set_node_attributes(graph, {0: 1, 1: 2, 2: 3}, "label")
     >>> pairs_of_ids([(0, 2)], graph, Inputs().read(graph)), pairs_of_ids([(1, 3)], graph, Inputs().read(graph))

@@ -274,7 +274,7 @@ def round_seconds(
 
     Examples
     --------
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> network = Network.uniform(16, "1Gbit/s", "1ms")
     >>> round(round_seconds(design("ring", 16), network, "100MB").seconds, 3)
     1.601
@@ -399,7 +399,7 @@ def bytes_per_node(what: Schedule | MatrixLike, message_bytes: str | float, *, c
 
     Examples
     --------
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> bytes_per_node(design("ring", 16), "100MB")
     BytesPerNode(mean=200000000.0, max=200000000.0)
     """

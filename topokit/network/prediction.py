@@ -115,7 +115,7 @@ def consensus_seconds(
 
     Examples
     --------
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> time = consensus_seconds(design("one-peer-exponential", 16), Network.uniform(16, "1Gbit/s"), "100MB")
     >>> time.worst_rounds, time.worst_seconds
     (4, 3.2)
@@ -143,7 +143,7 @@ def predict(
 
     Examples
     --------
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> found = predict(design("ring", 8), Network.uniform(8, "1Gbit/s"), "100MB", "1s")
     >>> [round(x, 6) for x in (found.iteration_seconds, found.overlapped_seconds, found.allreduce_seconds)]
     [2.6, 1.6, 1.4]

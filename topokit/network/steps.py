@@ -84,7 +84,7 @@ def seconds_per_step(
     --------
     One link of a directed ring is long. The ring pays for it once in three steps, unless receivers ask late:
 
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> from topokit.network import Link
     >>> network = Network(Network.uniform(3, "1Tbit/s").hosts, (Link(None, None, 1e11), Link(0, 1, 1e11, 0.3)))
     >>> ring = design("directed-ring", 3)

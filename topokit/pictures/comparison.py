@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, Unpack
 
 from topokit.analysis.figures import Column
 from topokit.analysis.table import FAILURE_COLUMNS, SWEEP_COLUMNS, Comparison
+from topokit.building.inputs import Keywords
 from topokit.errors import InputError
-from topokit.inputs import Keywords
 from topokit.pictures.bands import Band, band_legend_title, draw_mean_with_band
 from topokit.pictures.consensus import draw_consensus
 from topokit.pictures.figures import (

@@ -13,12 +13,12 @@ import numpy as np
 from topokit.analysis.pairwise import with_acid_variants
 from topokit.analysis.report import Report
 from topokit.analysis.timeline import Timeline
+from topokit.building.inputs import Keywords
 from topokit.convergence.consensus import is_push_sum, push_sum_error, push_sum_initial_state, simulate_consensus
 from topokit.convergence.failures import expected_errors, max_exactly_computed_rounds
 from topokit.convergence.pairwise.clocks import simulate_errors_by_step
 from topokit.convergence.proofs.numerical import spectral_norm
 from topokit.errors import InputError
-from topokit.inputs import Keywords
 from topokit.kinds import Cyclic, Pairwise
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray

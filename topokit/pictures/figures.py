@@ -21,11 +21,12 @@ from topokit.analysis.families import read_item
 from topokit.analysis.report import Report
 from topokit.analysis.single_metrics import are_rounds_of_one_schedule
 from topokit.analysis.table import Comparison
+from topokit.building.find_topology import is_name, name_of
 from topokit.building.find_weighting import as_weighting_list, with_seed
+from topokit.building.inputs import Inputs, Keywords
+from topokit.building.source import ScheduleLike, reconcile_sources
 from topokit.errors import InputError
-from topokit.inputs import Inputs, Keywords
 from topokit.kinds.kind import is_matrix
-from topokit.names import ScheduleLike, is_name, name_of, reconcile_sources
 from topokit.pictures.free_space import has_room_for_legend
 from topokit.pictures.style import COLOURS, DASHES, figure_style, line_styles, new_figure
 from topokit.readers.objects import is_table_or_edge_data

@@ -9,7 +9,7 @@ from typing import Any, Unpack
 
 import numpy as np
 
-from topokit.inputs import Keywords
+from topokit.building.inputs import Keywords
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.node_names import ID_BEFORE_NAME
 from topokit.pictures.figures import (

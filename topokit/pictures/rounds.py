@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 import numpy as np
 
+from topokit.building.inputs import Keywords
 from topokit.errors import InputError, count
 from topokit.graphs.provenance import read_stored_links
-from topokit.inputs import Keywords
 from topokit.kinds import Matchings, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray

@@ -12,11 +12,11 @@ from topokit.analysis.fields import context_of
 from topokit.analysis.pairwise import factor_per_step
 from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT
 from topokit.analysis.report import THEORY_COLUMNS, Report
+from topokit.building.inputs import Keywords
 from topokit.convergence.expectation import expected_eigenvalues
 from topokit.convergence.pairwise.clocks import AcidPairs
 from topokit.convergence.push_sum import reliable_eigenvalues
 from topokit.errors import ConvergenceError, InputError, count
-from topokit.inputs import Keywords
 from topokit.pictures.figures import (
     CAPTIONS,
     MAX_NODES,

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 import networkx as nx
 import numpy as np
 
+from topokit.building.designer import design, design_graph
 from topokit.convergence.disagreement import simulate_disagreement
 from topokit.convergence.messages import max_messages_per_round
-from topokit.designer import design, design_graph
 from topokit.errors import InputError, LinkError
 from topokit.graphs.edge_colouring import decompose_into_matchings
 from topokit.kinds.kind import pair_averages

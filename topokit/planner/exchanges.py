@@ -9,8 +9,8 @@ from math import ceil
 import networkx as nx
 import numpy as np
 
+from topokit.building.designer import design
 from topokit.convergence.messages import measured_round_indices
-from topokit.designer import design
 from topokit.errors import LinkError
 from topokit.kinds.trees import even_trees
 from topokit.matrix import IntArray

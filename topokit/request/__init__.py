@@ -8,15 +8,7 @@ task measures them (`agreement`, `training`, `on_network`, `exact_mean`). Finall
 machines.
 """
 
-from typing import TYPE_CHECKING
+from topokit.system.lazy import attach_exports
 
-from topokit.system.lazy import attach_lazily
-
-if TYPE_CHECKING:
-    from topokit.request.model import Request
-    from topokit.request.recommender import Answer, answer
-else:
-    # The command line imports `caller` without waiting for NumPy.
-    __getattr__, __dir__ = attach_lazily(__name__, {"model": ["Request"], "recommender": ["Answer", "answer"]})
-
-__all__ = ["Answer", "Request", "answer"]
+# The command line imports `caller` without waiting for NumPy.
+__getattr__, __dir__, __all__ = attach_exports(__name__)

@@ -7,10 +7,10 @@ from typing import Any, Unpack
 
 import networkx as nx
 
+from topokit.building.inputs import Inputs, Keywords, check_input_keywords
+from topokit.building.source import ScheduleLike
 from topokit.errors import InputError
 from topokit.graphs.own_nodes import pairs_of_ids, pairs_of_own_nodes
-from topokit.inputs import Inputs, Keywords, check_input_keywords
-from topokit.names import ScheduleLike
 from topokit.registry import WeightsLike
 from topokit.request.allowed_pairs import as_graph_or_pairs
 from topokit.request.caller import Caller

@@ -10,11 +10,11 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
+from topokit.building.inputs import Inputs
 from topokit.errors import InputError, prefixing_errors
 from topokit.graphs.links import Links
 from topokit.graphs.own_nodes import is_pair_of_nodes
 from topokit.graphs.provenance import node_names_of
-from topokit.inputs import Inputs
 from topokit.matrix import Graph, IntArray
 from topokit.network import Network
 from topokit.network.columns import NO_MEASUREMENT_MESSAGE

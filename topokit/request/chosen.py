@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from topokit.building.designer import raise_if_interrupted, warn_if_weights_poor_under_loss
 from topokit.building.find_weighting import with_seed
 from topokit.building.links import design_links
-from topokit.designer import raise_if_interrupted, warn_if_weights_poor_under_loss
 from topokit.errors import InputError
 from topokit.request.judge import Judge
 from topokit.request.links import removed_and_listing_provenance

@@ -12,8 +12,8 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
+from topokit.building.designer import design
 from topokit.convergence.messages import messages_of_busiest_node
-from topokit.designer import design
 from topokit.errors import GraphError, count
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.graphs.messages import require_connected

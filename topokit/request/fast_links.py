@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import networkx as nx
 import numpy as np
 
-from topokit.designer import design, design_graph
+from topokit.building.designer import design, design_graph
 from topokit.errors import GraphError
 from topokit.learned.rounds.search import LEARNED_ROUNDS_NAME
 from topokit.matrix import FloatArray, Graph, IntArray

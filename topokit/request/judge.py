@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from typing import Any
 
-from topokit.designer import raise_if_interrupted
+from topokit.building.designer import raise_if_interrupted
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.provenance import graph_provenance
 from topokit.request.links import removed_and_listing_provenance

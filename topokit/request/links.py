@@ -8,14 +8,15 @@ from typing import Any
 
 import networkx as nx
 
+from topokit.building.find_topology import is_name
+from topokit.building.inputs import Inputs
+from topokit.building.source import as_schedule
 from topokit.errors import InputError, count
 from topokit.graphs.adjacency import sparsity_pattern
 from topokit.graphs.edge_weights import is_weighted
 from topokit.graphs.links import Links
 from topokit.graphs.strays import node_labels_or_numbers
-from topokit.inputs import Inputs
 from topokit.matrix import Graph
-from topokit.names import as_schedule, is_name
 from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
 from topokit.text.columns import LINKS_TABLE_ADVICE

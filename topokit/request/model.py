@@ -11,21 +11,21 @@ from typing import Any, get_args
 
 import networkx as nx
 
-from topokit.building.find_topology import find_topology, user_function_path
+from topokit.building.designer import design
+from topokit.building.facts import Facts, read_facts, with_names_from_counts
+from topokit.building.find_topology import find_topology, is_name, user_function_path
 from topokit.building.find_weighting import find_weighting
+from topokit.building.inputs import Inputs, Keywords
 from topokit.building.links import design_links
 from topokit.building.named import design_named_topology
-from topokit.designer import design
+from topokit.building.source import ScheduleLike, as_schedule
 from topokit.errors import InputError
-from topokit.facts import Facts, read_facts, with_names_from_counts
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import node_names_of
 from topokit.graphs.strays import node_labels_or_numbers
-from topokit.inputs import Inputs, Keywords
 from topokit.kinds.link_losses import LinkLosses
 from topokit.kinds.steps import check_rounds_per_step
 from topokit.matrix import Graph
-from topokit.names import LEARNED, ScheduleLike, as_schedule, is_name
 from topokit.network import parse_seconds
 from topokit.network.cost import require_same_node_count
 from topokit.network.losses import LossTable
@@ -47,6 +47,7 @@ from topokit.request.ranking import Fewest, max_peers_per_round
 from topokit.schedule import Schedule
 from topokit.skew import LabelCountsLike
 from topokit.system import sizes
+from topokit.topologies.learned import LEARNED
 from topokit.topologies.tree_packing import TREE_PACKING
 
 SEARCH_TIME_SHARE = 0.8  # share of the time limit for a search, if optimal weights or a placement follow

@@ -9,7 +9,7 @@ from functools import partial
 import networkx as nx
 import numpy as np
 
-from topokit.designer import design, design_graph
+from topokit.building.designer import design, design_graph
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import graph_of_edges, sorted_edges
 from topokit.graphs.edge_colouring import decompose_greedily, decompose_into_matchings

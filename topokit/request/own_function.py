@@ -9,10 +9,10 @@ from typing import Any
 import networkx as nx
 
 from topokit.building.find_topology import find_topology, user_function_path
+from topokit.building.inputs import Inputs
 from topokit.building.named import require_nodes
 from topokit.graphs.attributes import OWN_ATTRIBUTES
 from topokit.graphs.links import Links
-from topokit.inputs import Inputs
 from topokit.matrix import Graph
 from topokit.registry import TOPOLOGIES
 from topokit.request.links import as_links

@@ -8,9 +8,9 @@ from functools import partial
 from html import escape
 from typing import Any, Literal
 
+from topokit.building.designer import design
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.failures import UnderFailures
-from topokit.designer import design
 from topokit.errors import count, join_with_and
 from topokit.kinds.failing import describe_failures
 from topokit.request.settings import INT8_BYTES_RATIO

@@ -10,15 +10,15 @@ from typing import ParamSpec, Unpack
 
 import numpy as np
 
+from topokit.building.designer import design, was_interrupted
+from topokit.building.facts import add_failures
+from topokit.building.inputs import Reading, check_input_keywords
+from topokit.building.source import ScheduleLike
 from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures
-from topokit.designer import design, was_interrupted
 from topokit.errors import InputError, prefixing_errors
-from topokit.facts import add_failures
 from topokit.graphs.edge_weights import is_weighted
-from topokit.inputs import Reading, check_input_keywords
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned import LearnedGraph
-from topokit.names import ScheduleLike
 from topokit.network import Network
 from topokit.network.losses import LinkFailuresLike
 from topokit.network.steps import Waiting

@@ -87,7 +87,7 @@ def to_node_link(W: MixingMatrix, *, directed: Literal[True] | None = True) -> d
 
     Examples
     --------
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> data = to_node_link(design("ring", 4).round(0))
     >>> data["directed"], len(data["nodes"]), len(data["edges"])
     (True, 4, 12)
@@ -129,7 +129,7 @@ def to_csv(schedule: Schedule, rounds: Iterable[int] | None = None) -> str:
 
     Examples
     --------
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> print(to_csv(design("complete", 2)), end="")
     0.5,0.5
     0.5,0.5
@@ -182,7 +182,7 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
 
     Examples
     --------
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> to_send_receive(design("one-peer-exponential", 4))["rounds"][1]["nodes"][0]
     {'self': 0.5, 'receives': [{'from': 2, 'weight': 0.5}], 'sends': [2]}
     """
@@ -267,7 +267,7 @@ def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
 
     Examples
     --------
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> materialise(design("one-peer-exponential", 8), range(3, 6)).period
     3
     """

@@ -83,7 +83,7 @@ def read_input(
     Parameters
     ----------
     what, directed, header, round_length
-        As in `topokit.as_schedule`. The last two affect only tables; see `topokit.inputs.check_edge_list_options`.
+        As in `topokit.as_schedule`. The last two affect only tables; see `check_edge_list_options`.
     weights : str or function, optional
         The rule that the user asked for. It is not applied here, but it shows that ambiguous input is a graph.
     as_graph : bool

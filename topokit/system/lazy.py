@@ -21,3 +21,20 @@ def attach_lazily(
     modules = [module.name for module in iter_modules(sys.modules[package].__path__)]
     get_attribute, list_attributes, _ = lazy_loader.attach(package, modules, homes)
     return get_attribute, list_attributes
+
+
+def attach_exports(package: str) -> tuple[Callable[[str], Any], Callable[[], list[str]], list[str]]:
+    """Return the ``__getattr__``, ``__dir__`` and ``__all__`` of a package that lists its exports in ``__init__.pyi``.
+
+    Its modules are attributes too, without being listed.
+    """
+    get_export, _, exports = lazy_loader.attach_stub(package, sys.modules[package].__file__)
+    get_module, list_modules = attach_lazily(package)
+
+    def get_attribute(name: str) -> Any:
+        return get_export(name) if name in exports else get_module(name)
+
+    def list_attributes() -> list[str]:
+        return sorted({*exports, *list_modules()})
+
+    return get_attribute, list_attributes, exports

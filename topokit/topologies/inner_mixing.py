@@ -10,10 +10,10 @@ import numpy as np
 
 from topokit.building.find_topology import InnerTopology, find_topology, is_built_in, is_name
 from topokit.building.find_weighting import find_weighting
+from topokit.building.inputs import Inputs
 from topokit.convergence.averaging import one_peer_exponential_contraction
 from topokit.convergence.transient import effective_mixing_time
 from topokit.errors import ConvergenceError
-from topokit.inputs import Inputs
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.topologies.common import rectangle_sides

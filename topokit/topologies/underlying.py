@@ -7,15 +7,15 @@ from typing import Any
 
 import networkx as nx
 
+from topokit.building.facts import Facts, read_facts
 from topokit.building.find_topology import InnerTopology, find_topology, is_name
 from topokit.building.find_weighting import with_seed
+from topokit.building.inputs import Inputs
 from topokit.building.links import design_links
 from topokit.building.named import design_named_topology
 from topokit.errors import GraphError, InputError, ScheduleError
-from topokit.facts import Facts, read_facts
 from topokit.graphs.links import Links, is_zero_weight
 from topokit.graphs.messages import messages_of
-from topokit.inputs import Inputs
 from topokit.matrix import Graph, MixingMatrix
 from topokit.registry import Topology
 from topokit.schedule import Schedule

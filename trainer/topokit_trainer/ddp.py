@@ -11,9 +11,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from topokit.building.find_topology import is_name
+from topokit.building.source import ScheduleLike, as_schedule
 from topokit.errors import InputError
 from topokit.kinds.trees import Trees, even_trees
-from topokit.names import ScheduleLike, as_schedule, is_name
 from topokit.schedule import Schedule
 from topokit.schedule.recipe import hash_of_inputs, with_recipe
 from topokit.topologies.tree_packing import TREE_PACKING

@@ -16,7 +16,7 @@ from topokit.system.sizes import SCHEDULE_NODES_LIMIT, SWEEP_SIZE_LIMIT
 from topokit_cli.printing.output import out
 
 if TYPE_CHECKING:
-    from topokit.inputs import Inputs
+    from topokit.building.inputs import Inputs
 
 
 def argument(text: str, metavar: str | None = None, default: Any = ..., **more: Any) -> Any:
@@ -176,7 +176,7 @@ class TableOptions:
 
     def read(self, label_counts: str | None = None) -> Inputs:
         """Read the files of loss rates and label counts, and print how they were read."""
-        from topokit.inputs import Inputs
+        from topokit.building.inputs import Inputs
 
         headers = [header for header in self.header if not header_for_table("links", [header])]
         keywords = {field.name: getattr(self, field.name) for field in fields(TableOptions)} | {"header": headers}

@@ -28,10 +28,10 @@ from topokit_cli.printing.output import ProgressPrinter, out, spinner
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-    from topokit.facts import Facts
+    from topokit.building.facts import Facts
+    from topokit.building.inputs import Inputs
+    from topokit.building.source import Source
     from topokit.graphs.links import Links
-    from topokit.inputs import Inputs
-    from topokit.names import Source
     from topokit.registry import TopologyRegistry, Weighting
 
 NUMBERS_PATTERN = r"[0-9.,]*[0-9](e-?[0-9]+)?,?"
@@ -39,7 +39,7 @@ NUMBERS_PATTERN = r"[0-9.,]*[0-9](e-?[0-9]+)?,?"
 
 def topology_registry() -> TopologyRegistry:
     """Return the registry of topologies. It is imported lazily, to keep ``--help`` fast."""
-    import topokit.designer  # noqa: F401
+    import topokit.building.designer  # noqa: F401
     from topokit.registry import TOPOLOGIES
 
     return TOPOLOGIES
@@ -47,7 +47,7 @@ def topology_registry() -> TopologyRegistry:
 
 def weighting_registry() -> Mapping[str, Weighting]:
     """Return the registry of weightings."""
-    import topokit.designer  # noqa: F401
+    import topokit.building.designer  # noqa: F401
     from topokit.registry import WEIGHTS
 
     return WEIGHTS
@@ -102,7 +102,7 @@ def is_topology_name(source: str) -> bool:
 
 def read_source(text: str, inputs: Inputs, weights: str | None = None) -> Source:
     """Read a topology name, a file or ``-``."""
-    from topokit.names import Source
+    from topokit.building.source import Source
 
     if is_topology_name(text):
         return Source.read(text, inputs)
@@ -113,7 +113,7 @@ def read_source(text: str, inputs: Inputs, weights: str | None = None) -> Source
 
 def design_source(source: Source, nodes: int | None, weights: str | None, seed: int) -> tuple[topokit.Schedule, Facts]:
     """Call `Source.design`, with usage errors for ``--nodes`` and ``--weights``, and with progress."""
-    from topokit.designer import raise_if_interrupted
+    from topokit.building.designer import raise_if_interrupted
 
     if source.nodes is not None:
         _check_node_count(source.text, source.nodes, nodes)
@@ -146,8 +146,8 @@ def refuse_graph_options_for_names(sources: Sequence[str], directed: bool | None
 
 
 def combine_sources(sources: Sequence[Source]) -> list[Source]:
-    """Check that the options apply to the sources, and combine them with `topokit.names.reconcile_sources`."""
-    from topokit.names import reconcile_sources
+    """Check that the options apply to the sources, and combine them with `reconcile_sources`."""
+    from topokit.building.source import reconcile_sources
 
     refuse_graph_options_for_names(
         [source.text for source in sources], sources[0].inputs.directed, sources[0].inputs.without
@@ -173,7 +173,7 @@ class SourceOptions:
 
     def read(self, inputs: Inputs) -> list[Source]:
         """Read the arguments and ``--graph``."""
-        from topokit.names import Source
+        from topokit.building.source import Source
 
         if not self.sources and self.graph is None:
             refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
@@ -217,7 +217,8 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
 
     For ``-``, read and return the schedule on standard input.
     """
-    from topokit import names
+    from topokit.building.find_topology import is_name
+    from topokit.building.source import Name
 
     if not name:
         raise InputError("the schedule is empty; pass the name of a topology or a file")
@@ -226,8 +227,8 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
         return Path(name)
     if re.fullmatch(NUMBERS_PATTERN, name) and not Path(name).is_file():
         raise InputError(f"{name} is neither a topology nor a file; {_advice_on_bare_number(name)}")
-    if name != "-" and names.is_name(name):
-        names.Name.read(name)  # an unknown name raises an error that suggests similar names
+    if name != "-" and is_name(name):
+        Name.read(name)  # an unknown name raises an error that suggests similar names
         return name
     if colon:
         raise InputError(f"{topology} is a file, and files have no parameters; remove {name[len(topology) :]}")

@@ -9,7 +9,7 @@ import networkx as nx
 import numpy as np
 import torch
 
-from topokit.designer import design, design_graph, design_matrix
+from topokit import design, design_graph, design_matrix
 from topokit.kinds import Drawn, Matchings, Sampled
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule

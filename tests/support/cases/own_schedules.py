@@ -3,7 +3,7 @@
 import networkx as nx
 import numpy as np
 
-from topokit.designer import design, design_graph
+from topokit import design, design_graph
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer.runner.catalog import ALGORITHMS

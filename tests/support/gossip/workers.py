@@ -24,7 +24,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import topokit
-from topokit import building, designer
+from topokit import building, design
 from topokit.errors import TopokitError
 from topokit.schedule import Schedule
 from topokit_trainer.common.parameters.state_dicts import full_state_dict
@@ -38,7 +38,7 @@ from support.processes.ranks import in_turn, run_ranks
 COLUMNS = 40
 ROUNDS = 3
 
-designed = cache(designer.design)  # its proof takes longer than most of what ranks do here
+designed = cache(design)  # its proof takes longer than most of what ranks do here
 mesh_of = cache(init_device_mesh)  # each has process groups of its own, whose threads poll
 
 

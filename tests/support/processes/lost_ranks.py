@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer import train
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.ranks import liveness

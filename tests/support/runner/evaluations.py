@@ -8,7 +8,7 @@ from unittest import mock
 import torch.distributed as dist
 from torch import nn
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.ranks.process_group import open_world
 from topokit_trainer.runner.record.evaluation import Evaluator

@@ -6,7 +6,7 @@ import time
 import numpy as np
 import torch
 
-from topokit.designer import design
+from topokit import design
 from topokit.schedule.survivors import SurvivorRounds
 from topokit_trainer.common.ranks.run_store import open_store
 from topokit_trainer.runner.config import TrainConfig

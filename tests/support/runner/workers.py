@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import random_split
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, Trainer

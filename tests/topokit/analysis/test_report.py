@@ -12,11 +12,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from topokit import Report, ScheduleError, compare, spectral_gap
+from topokit import Report, ScheduleError, compare, design, design_graph, spectral_gap
 from topokit.analysis import analyze, analyzer, comparison, costs, figures, rates
 from topokit.analysis.fields import context_of, notes_so_far
 from topokit.analysis.metrics import Metrics
-from topokit.designer import design, design_graph
 from topokit.errors import ConvergenceError
 from topokit.matrix import MixingMatrix
 from topokit.page import PageEntry, render_page

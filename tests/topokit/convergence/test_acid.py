@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from topokit import design
 from topokit.convergence import acid
 from topokit.convergence.acid import acid_constants, acid_constants_of, effective_resistances, natural_rates
-from topokit.designer import design
 from topokit.errors import ConvergenceError, GraphError, InputError, ScheduleError
 from topokit.kinds import Cyclic, Matchings, Sampled
 from topokit.matrix import MixingMatrix

@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from topokit import design
 from topokit import topologies as graphs
 from topokit.convergence import consensus
 from topokit.convergence.averaging import Witness, one_peer_exponential_contraction, prove_exact_averaging
 from topokit.convergence.consensus import consensus_distance, simulate_consensus, simulated_rounds, worst_case_rounds
 from topokit.convergence.proofs.exact import ExactProducts
 from topokit.convergence.proofs.windows import exact_after, worst_window
-from topokit.designer import design
 from topokit.errors import ConvergenceError, InputError
 from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph, one_peer_exponential, one_peer_hypercube

@@ -6,10 +6,10 @@ import networkx as nx
 import numpy as np
 import pytest
 
+from topokit import design
 from topokit.convergence import expectation
 from topokit.convergence.expectation import expectation_or_reason, expected_contraction
 from topokit.convergence.neighbours import effective_neighbours, neighbours_by_decay
-from topokit.designer import design
 from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
 from topokit.matrix import MixingMatrix

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from scipy.optimize import brentq
 
+from topokit import design
 from topokit.convergence.transient import effective_mixing_time, transient_iterations
-from topokit.designer import design
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 

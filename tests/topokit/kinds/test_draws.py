@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import stats
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError, ScheduleError
 from topokit.kinds import Drawn, Matchings, Pairwise, Sampled, Teleport
 from topokit.kinds.draws import MAX_SEED, Words, check_seed, thresholds

@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit.kinds import Pairwise
 from topokit.learned import keep_links

@@ -8,7 +8,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit.designer import design, design_graph
+from topokit import design, design_graph
 from topokit.errors import InputError
 from topokit.kinds import Sampled
 from topokit.learned.placement.assignment import climb_by_random_swaps

@@ -5,7 +5,7 @@ from math import inf
 
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit.network import Link, Network, Site, allreduce_seconds, round_seconds
 from topokit.trees import pack_trees, prove_trees

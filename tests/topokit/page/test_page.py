@@ -14,9 +14,8 @@ import numpy as np
 import pytest
 from matplotlib.collections import EllipseCollection
 
-from topokit import __version__, add_edges, analyze, as_schedule
+from topokit import __version__, add_edges, analyze, as_schedule, design, design_graph
 from topokit.analysis.report import answer
-from topokit.designer import design, design_graph
 from topokit.errors import InputError
 from topokit.page import PageEntry, render_page, save_page
 from topokit.page.command import design_command

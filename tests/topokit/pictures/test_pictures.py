@@ -15,7 +15,7 @@ from matplotlib.legend import Legend
 from matplotlib.text import Text
 
 import topokit
-from topokit.designer import design, design_graph, design_matrix
+from topokit import design, design_graph, design_matrix
 from topokit.errors import InputError, how_to_install
 from topokit.pictures import PLOTS, caption, plot_comparison, plot_consensus, plot_graph, plot_spectra
 from topokit.pictures.comparison import short_labels

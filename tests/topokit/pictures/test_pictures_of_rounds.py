@@ -9,8 +9,7 @@ from matplotlib.collections import EllipseCollection, LineCollection, PolyCollec
 from matplotlib.colors import to_hex, to_rgb
 from scipy.spatial.distance import cdist, pdist
 
-from topokit import pictures, with_failures
-from topokit.designer import design, design_graph, design_matrix
+from topokit import design, design_graph, design_matrix, pictures, with_failures
 from topokit.errors import InputError, InputWarning
 from topokit.graphs.provenance import graph_provenance
 from topokit.learned.placement.renumbering import renumbered

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from scipy.linalg import solve_discrete_lyapunov
 
+from topokit import design
 from topokit.convergence.disagreement import simulate_disagreement
-from topokit.designer import design
 from topokit.errors import InputError
 from topokit.network import Host, Link, Network, Site
 from topokit.planner import candidates, plan

@@ -16,8 +16,7 @@ from hypothesis import strategies as st
 from scipy import io as scipy_io
 from scipy import sparse
 
-from topokit import as_schedule
-from topokit.designer import design_graph
+from topokit import as_schedule, design_graph
 from topokit.errors import GraphError
 from topokit.readers.files import read_graph, relabel
 from topokit.schedule.export import to_graphml, to_node_link

@@ -6,8 +6,8 @@ from math import ceil, log
 import numpy as np
 import pytest
 
+from topokit import design
 from topokit.analysis.comparison import compare
-from topokit.designer import design
 from topokit.errors import GraphError, InputError, InputWarning
 from topokit.kinds import Drawn
 from topokit.network import Host, Link, Network, allreduce_seconds, round_seconds

@@ -8,10 +8,9 @@ import numpy as np
 import pytest
 from scipy import sparse
 
-from topokit.designer import design, design_graph, design_matrix
+from topokit import as_schedule, design, design_graph, design_matrix
 from topokit.errors import InputError, ScheduleError
 from topokit.kinds import Teleport
-from topokit.names import as_schedule
 from topokit.readers.files import read_graph, relabel
 from topokit.schedule import Schedule
 from topokit.schedule.export import (

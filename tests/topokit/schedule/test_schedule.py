@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import sparse
 
+from topokit import design
 from topokit.analysis import analyze
 from topokit.convergence.averaging import prove_exact_averaging
-from topokit.designer import design
 from topokit.errors import InputError, ScheduleError
 from topokit.kinds import Cyclic, Pairwise, Sampled, Teleport
 from topokit.kinds.faults import FLOAT_TOLERANCE, find_asymmetry, find_wrong_sum

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from pydantic import Field, TypeAdapter
 
 import topokit
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Claims, Place, Schedule, formats

@@ -7,7 +7,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit.graphs.edge_colouring import decompose_into_matchings
 from topokit.learned import Limits, greedy_edges, host_sequence, learn, learn_on_network, learn_sequence, place
 from topokit.learned.placement.renumbering import renumbered

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import ConvergenceError, GraphError, InputError
 from topokit.graphs.edge_colouring import decompose_by_maximum_matchings, decompose_into_matchings
 from topokit.topologies.matcha import activation_probabilities, matcha_rounds, mixing_weight

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
-from topokit.designer import design
+from topokit import design
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.registry import TOPOLOGIES
 from topokit.topologies import random_graphs

@@ -8,7 +8,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit.designer import design_graph
+from topokit import design_graph
 from topokit.errors import GraphError, InputError
 from topokit.network import Host, Link, Network, round_seconds
 from topokit.weights.optimal import network_weights, optimal_weights

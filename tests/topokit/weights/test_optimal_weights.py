@@ -11,7 +11,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit.designer import design, design_graph
+from topokit import design, design_graph
 from topokit.errors import ConvergenceError, GraphError, InputError, ScheduleError, how_to_install
 from topokit.schedule import Schedule
 from topokit.topologies import hypercube_graph, torus_graph

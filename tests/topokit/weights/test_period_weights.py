@@ -6,8 +6,8 @@ import networkx as nx
 import numpy as np
 import pytest
 
+from topokit import design
 from topokit.convergence.averaging import prove_exact_averaging
-from topokit.designer import design
 from topokit.errors import GraphError, InputError
 from topokit.graphs.edge_colouring import decompose_into_matchings
 from topokit.matrix import MixingMatrix

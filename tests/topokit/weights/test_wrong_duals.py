@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from scipy import optimize, sparse
 
-from topokit.designer import design_graph
+from topokit import design_graph
 from topokit.errors import ScheduleError
 from topokit.learned.bounds import _evaluate_orthonormal_polynomials, _SpectrumLinearPrograms
 from topokit.learned.growth import MAX_BOUND_NODES, _EdgeAdditionProblem

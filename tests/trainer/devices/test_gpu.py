@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn, optim
 
-from topokit.designer import design
+from topokit import design
 from topokit_cli.main import main
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.catalog import ALGORITHMS

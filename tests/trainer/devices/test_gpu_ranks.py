@@ -6,7 +6,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.local.models import mlp

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import train

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError, TopokitError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule

@@ -62,7 +62,7 @@ def keep_links(
     --------
     The old ring has its machines in a different order, and the last machine has been removed:
 
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> old = renumbered(design("ring", 6), [0, 2, 4, 1, 3, 5])
     >>> found = keep_links(design("ring", 5), old)
     >>> found.kept, found.links

@@ -164,7 +164,7 @@ def place(
     A ring on two hosts of four nodes, in which all neighbours are on different hosts. With a good placement, only two
     messages cross in each direction:
 
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> network = Network.uniform(8, "1Gbit/s", nodes_per_host=4)
     >>> ring = renumbered(design("ring", 8), [0, 4, 1, 5, 2, 6, 3, 7])
     >>> found = place(ring, network, "100MB")

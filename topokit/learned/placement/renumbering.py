@@ -28,7 +28,7 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
 
     Examples
     --------
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> renumbered(design("path", 3), [1, 0, 2]).round(0).to_dense().round(3).tolist()
     [[0.333, 0.333, 0.333], [0.333, 0.667, 0.0], [0.333, 0.0, 0.667]]
     """

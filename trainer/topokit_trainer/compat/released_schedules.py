@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from topokit.designer import design
-from topokit.facts import add_failures
+from topokit.building.designer import design
+from topokit.building.facts import add_failures
 from topokit.graphs.adjacency import graph_of_edges
 from topokit.graphs.edge_colouring import decompose_into_matchings
 from topokit.kinds import Matchings

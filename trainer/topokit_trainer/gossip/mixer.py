@@ -17,8 +17,9 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from topokit.building.find_topology import is_name
+from topokit.building.source import ScheduleLike
 from topokit.errors import InputError
-from topokit.names import ScheduleLike, is_name
 from topokit_trainer.common.assignment import node_name, node_of_single_rank
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.ranks.default_group import count_ranks

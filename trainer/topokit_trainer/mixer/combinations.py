@@ -8,13 +8,13 @@ from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import Literal, cast
 
-from topokit.building.find_topology import nested_topology_families
+from topokit.building.find_topology import is_name, nested_topology_families
+from topokit.building.source import Name, ScheduleLike, as_schedule
 from topokit.convergence.stability import amplification_warning
 from topokit.convergence.steps import preserves_mean, preserves_mean_only_over_several_rounds, why_mean_changes
 from topokit.errors import GraphError, InputError
 from topokit.kinds import Teleport
 from topokit.kinds.failing import Failing
-from topokit.names import Name, ScheduleLike, as_schedule, is_name
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING

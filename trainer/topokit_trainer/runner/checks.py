@@ -21,7 +21,7 @@ def algorithm_for(schedule: Schedule) -> str:
 
     Examples
     --------
-    >>> from topokit.designer import design
+    >>> from topokit import design
     >>> [algorithm_for(design(name, 6)) for name in ("ring", "ceca-2p", "tree-push-pull", "pairwise")]
     ['dsgd', 'ceca', 'push-pull', 'async-gossip']
     """

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from torch.utils.data import Dataset
 
-from topokit.designer import was_interrupted
+from topokit.building.designer import was_interrupted
 from topokit.errors import InputError, prefixing_errors
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule

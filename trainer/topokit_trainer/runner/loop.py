@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 
 from torch import nn
 
+from topokit.building.source import ScheduleLike
 from topokit.errors import InputError
-from topokit.names import ScheduleLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.survivors import SurvivorRounds

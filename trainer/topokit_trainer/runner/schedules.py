@@ -15,11 +15,11 @@ from topokit_trainer.runner.given_partition import as_partition, partition_of_co
 from topokit_trainer.runner.option_values import PARTITIONS
 
 if TYPE_CHECKING:
+    from topokit.building.facts import Facts
+    from topokit.building.inputs import Inputs
     from topokit.building.named import BuiltTopology
-    from topokit.facts import Facts
-    from topokit.inputs import Inputs
+    from topokit.building.source import Name, Source
     from topokit.matrix import Graph
-    from topokit.names import Name, Source
     from topokit.registry import WeightsLike
     from topokit.schedule import Schedule
 
@@ -51,7 +51,7 @@ class ScheduleCache:
 
     def source(self, options: Mapping[str, Any]) -> Source:
         """Return what the name, the file or the object of a run was read as, with the run's other inputs."""
-        from topokit.inputs import Inputs
+        from topokit.building.inputs import Inputs
 
         key = _cache_key(options, ["schedule", *GRAPH_READING_OPTIONS, *FAILURE_OPTIONS, "label_counts"])
         if key in self._sources:
@@ -70,7 +70,7 @@ class ScheduleCache:
 
     def name(self, options: Mapping[str, Any]) -> Name | None:
         """Return the topology that a run names, or None for a file or an object."""
-        from topokit.names import Name
+        from topokit.building.source import Name
 
         content = self.source(options).content
         return content if isinstance(content, Name) else None
@@ -149,14 +149,14 @@ class ScheduleCache:
         return built.schedule, source.facts or built.facts(source.inputs)
 
     def _read_source(self, options: Mapping[str, Any], inputs: Inputs) -> Source:
-        from topokit.names import Source
+        from topokit.building.source import Source
 
         return Source.read(_strip_label(options["schedule"]), inputs, options.get("weights"))
 
     def _design_source(
         self, source: Source, nodes: int | None, weights: WeightsLike | None, seed: int
     ) -> tuple[Schedule, Facts]:
-        from topokit.names import reconcile_sources
+        from topokit.building.source import reconcile_sources
 
         schedule, facts = reconcile_sources([source])[0].design(nodes, seed, weights)
         if nodes not in (None, schedule.nodes):
@@ -189,7 +189,7 @@ def _cache_key(options: Mapping[str, Any], names: Iterable[str]) -> Hashable:
 
 def with_label_counts(options: Mapping[str, Any]) -> dict[str, Any]:
     """Read ``label_counts``, or a ``partition`` that a header describes. The counts become the run's partition."""
-    from topokit.inputs import Inputs, parse_header_keyword
+    from topokit.building.inputs import Inputs, parse_header_keyword
     from topokit.text.columns import table_kind_from_header
 
     given = options.get("label_counts")
@@ -242,7 +242,7 @@ def _to_pairwise_schedule(source: str, name: Name | None, schedule: Schedule, se
     """Return a schedule that averages random pairs of nodes along the edges of `schedule`."""
     import networkx as nx
 
-    from topokit.designer import design
+    from topokit.building.designer import design
     from topokit.request.links import graph_of_first_round, removed_and_listing_provenance
     from topokit.schedule.recipe import hash_of_inputs, recipe_of, with_recipe
 

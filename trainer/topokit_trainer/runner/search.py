@@ -19,8 +19,8 @@ from dataclasses import asdict, dataclass, fields, replace
 from math import inf
 from typing import Any
 
+from topokit.building.designer import design
 from topokit.building.find_topology import InnerTopology, find_topology, is_built_in
-from topokit.designer import design
 from topokit.errors import InputError, TopokitError
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule

@@ -48,7 +48,7 @@ from topokit_cli.printing.output import ProgressPrinter, out
 
 if TYPE_CHECKING:
     from topokit.analysis.table import Comparison
-    from topokit.inputs import Inputs
+    from topokit.building.inputs import Inputs
     from topokit.network import Network
     from topokit.pictures.bands import Band
 
@@ -255,7 +255,7 @@ def _read_network(
     items: list[Any], sizes: list[int], network: NetworkOptions, rules: list[str] | None, inputs: Inputs
 ) -> Network | None:
     """Read the network for the first value of --nodes, or else for the nodes of the first schedule."""
-    from topokit.names import Source, removed_node_names
+    from topokit.building.source import Source, removed_node_names
 
     sources = []
     if network.given:

@@ -18,8 +18,8 @@ from topokit_cli.printing.output import ProgressPrinter, out
 from topokit_trainer.runner.settings import option_flag
 
 if TYPE_CHECKING:
-    from topokit.facts import Facts
-    from topokit.inputs import Inputs
+    from topokit.building.facts import Facts
+    from topokit.building.inputs import Inputs
     from topokit.request import Request
 
 # These options are text for the command, and objects in a request.
@@ -110,7 +110,7 @@ def _copied_arguments(options: DesignOptions) -> dict[str, Any]:
 
 def _facts_of_own_function(options: DesignOptions, inputs: Inputs) -> Facts | None:
     """Return the facts about the graph of the user's function, if the topology is one."""
-    from topokit.facts import read_facts
+    from topokit.building.facts import read_facts
     from topokit.request.own_function import links_of_own_function
 
     if options.nodes is None:
@@ -139,7 +139,7 @@ def _with_pairs_of_links_file(request: Request, options: DesignOptions) -> Reque
 
 def _read_files(options: DesignOptions) -> tuple[Facts | None, Inputs]:
     """Return the facts about the graph, if there is one, and the other inputs."""
-    from topokit.facts import read_facts
+    from topokit.building.facts import read_facts
 
     for name, values in options.links.failures.items():
         if len(values) > 1:

@@ -20,9 +20,9 @@ from topokit_trainer.runner.sweeps.planning import (
 )
 
 if TYPE_CHECKING:
-    from topokit.facts import Facts
-    from topokit.inputs import Inputs
-    from topokit.names import Source
+    from topokit.building.facts import Facts
+    from topokit.building.inputs import Inputs
+    from topokit.building.source import Source
     from topokit.schedule import Schedule
 
 

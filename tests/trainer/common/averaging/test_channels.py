@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import settings as effort
 from hypothesis import strategies as st
 
-from topokit.designer import design, design_matrix
+from topokit import design, design_matrix
 from topokit.errors import InputError
 from topokit.kinds import Cyclic, Matchings, Sampled, Teleport
 from topokit.matrix import MixingMatrix

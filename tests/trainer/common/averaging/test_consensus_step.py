@@ -5,7 +5,7 @@ import pytest
 import torch
 from torch import nn
 
-from topokit.designer import design, design_matrix
+from topokit import design, design_matrix
 from topokit_trainer import Trainer
 from topokit_trainer.common.averaging.compressed import CANDIDATE_STEP_SIZES, _shrink_shapes, theoretical_consensus_step
 from topokit_trainer.runner.algorithms import compressed

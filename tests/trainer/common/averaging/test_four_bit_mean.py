@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from topokit.designer import design
+from topokit import design
 from topokit.kinds.trees import Tree, Trees, even_trees
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, train

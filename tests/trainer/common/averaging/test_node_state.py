@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer.common.averaging.acid import AcidDynamics, acid_dynamics_of
 from topokit_trainer.common.averaging.node_state import NodeState
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit.trees import Tree
 from topokit.trees.gather import gather_routes

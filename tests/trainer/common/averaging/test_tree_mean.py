@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer.common.parameters.layout import BLOCK_VALUES, Layout, ParameterEntry
 from topokit_trainer.gossip import OuterStep
 from topokit_trainer.runner.algorithms import algorithm_for

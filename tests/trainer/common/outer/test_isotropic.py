@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.common.averaging.engine import RoundEngine

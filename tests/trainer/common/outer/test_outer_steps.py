@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.common.averaging.engine import RoundEngine

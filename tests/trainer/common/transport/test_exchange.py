@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.matrix.traffic import count_traffic

@@ -11,7 +11,7 @@ import torch
 from scipy.linalg import block_diag
 from torch import optim
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit.kinds import Cyclic, Drawn, Pairwise, Teleport
 from topokit.matrix import MixingMatrix

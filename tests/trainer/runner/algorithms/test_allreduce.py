@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from topokit.designer import design
+from topokit import design
 
 from support.cases.problems import settings
 from support.processes.ranks import run_ranks

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit.kinds import Pairwise
 from topokit_trainer.runner.algorithms.pairwise.events import PoissonClocks, group_into_waves

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
+from topokit import design
 from topokit.convergence.acid import acid_constants_of
-from topokit.designer import design
 from topokit_trainer import Trainer
 from topokit_trainer.common.averaging.acid import acid_dynamics_of
 

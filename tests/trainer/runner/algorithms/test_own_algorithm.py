@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from topokit.designer import design, design_matrix
+from topokit import design, design_matrix
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.algorithms import make_algorithm

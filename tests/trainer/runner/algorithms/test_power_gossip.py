@@ -5,7 +5,7 @@ import pytest
 import torch
 from torch import nn
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer import Trainer
 from topokit_trainer.runner.algorithms.power_gossip import HalfStepPlan, ProjectionBlocks
 

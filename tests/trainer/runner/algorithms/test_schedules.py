@@ -6,8 +6,8 @@ import networkx as nx
 import numpy as np
 import pytest
 
+from topokit import design, design_graph, design_matrix
 from topokit.convergence.proofs.push_pull import prove_push_pull
-from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit_trainer import Trainer

@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import Subset, TensorDataset
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.local.data import labels_of

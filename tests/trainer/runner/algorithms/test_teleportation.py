@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from torch import nn
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer import Trainer
 
 from support.cases.algorithms import case_of

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer import TrainConfig
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import make_algorithm

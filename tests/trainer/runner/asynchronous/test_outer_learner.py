@@ -3,7 +3,7 @@
 import numpy as np
 import torch
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble

@@ -6,8 +6,7 @@ import pytest
 import torch
 from torch.distributed import HashStore
 
-from topokit import as_schedule
-from topokit.designer import design
+from topokit import as_schedule, design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.common.checksums import Checksum

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit.network import Link, Network, seconds_per_step
 from topokit_cli.main import main

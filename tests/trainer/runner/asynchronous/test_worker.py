@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.runner.asynchronous.worker import check_real_clock

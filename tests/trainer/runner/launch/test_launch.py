@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 import torch
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError, TopokitError
 from topokit_cli.main import main
 from topokit_trainer.common.ranks.error_file import install_error_hook

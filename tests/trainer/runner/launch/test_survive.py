@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError, TopokitError
 from topokit_cli.main import main
 from topokit_trainer.runner.config import TrainConfig

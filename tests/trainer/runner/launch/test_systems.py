@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.launch.launcher import start_ranks

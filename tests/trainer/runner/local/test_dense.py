@@ -7,7 +7,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_forward_hook
 from torch.utils.data import TensorDataset
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer import Trainer
 from topokit_trainer.runner.local.dense import is_plain_mlp
 

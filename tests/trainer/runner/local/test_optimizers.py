@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy
 from torch.optim import lr_scheduler
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
 from topokit_trainer.runner.local import optimizers

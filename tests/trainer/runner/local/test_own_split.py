@@ -11,10 +11,9 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
-from topokit.designer import design
+from topokit import as_schedule, design
 from topokit.errors import InputError
 from topokit.learned import place_for_data
-from topokit.names import as_schedule
 from topokit.skew.partitions import partition_of_json
 from topokit_trainer import Trainer
 from topokit_trainer.runner.config import TrainConfig

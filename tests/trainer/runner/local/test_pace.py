@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks.world import World

@@ -10,9 +10,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, TensorDataset
 
-from topokit.designer import design
+from topokit import as_schedule, design
 from topokit.errors import InputError
-from topokit.names import as_schedule
 from topokit_trainer import Trainer
 from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.runner.local.data import labels_of

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer, train
 from topokit_trainer.runner.local.data import labels_of, load_data

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from torch import nn, optim
 from torch.optim import lr_scheduler
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.config import config_from_arguments

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer import Trainer
 from topokit_trainer.runner.asynchronous.snapshots import Snapshots
 from topokit_trainer.runner.catalog import ALGORITHMS

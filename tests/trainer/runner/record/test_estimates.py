@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer import TrainConfig, compare_runs, train
 from topokit_trainer.runner.record import estimates
 from topokit_trainer.runner.record.telemetry import format_evaluation_line

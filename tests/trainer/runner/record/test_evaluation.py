@@ -9,7 +9,7 @@ import torch
 from torch import nn, optim
 from torch.utils.data import Dataset, TensorDataset
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.record.evaluation import Evaluator

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import train
 

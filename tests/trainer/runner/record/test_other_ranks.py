@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer import Trainer
 
 from support.cases.problems import blobs, linear, settings

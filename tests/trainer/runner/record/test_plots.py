@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit.network import Network
 from topokit.pictures import caption, plot_comparison

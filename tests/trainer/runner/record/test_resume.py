@@ -13,7 +13,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from topokit.designer import design
+from topokit import design
 from topokit_trainer.runner.launch.forked import start_program
 from topokit_trainer.runner.stored_run import read_metrics
 

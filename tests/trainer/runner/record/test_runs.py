@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer, train
 from topokit_trainer.common.ranks.world import World

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import optim
 
-from topokit.designer import design
+from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
 from topokit_trainer.common.ranks.world import World

@@ -10,10 +10,10 @@ from functools import cache
 
 from scipy.sparse.csgraph import connected_components
 
-from topokit.designer import design
+from topokit.building.designer import design
+from topokit.building.source import as_schedule
 from topokit.errors import GraphError, InputError, LinkError
 from topokit.learned import place
-from topokit.names import as_schedule
 from topokit.network import Network, without_hosts
 from topokit.network.names import node_names, subnetwork
 from topokit.schedule import Schedule

@@ -12,8 +12,9 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Any
 
+from topokit.building.find_topology import is_name
+from topokit.building.source import as_schedule
 from topokit.errors import InputError, InputWarning, TopokitError
-from topokit.names import as_schedule, is_name
 from topokit.network.losses import MEASURED_FAILURES_NOTE
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks import exported

@@ -15,7 +15,7 @@ gc.disable()  # imports create little garbage, and searching for it would take a
 
 import torch._dynamo
 
-import topokit.designer
+import topokit.building.designer
 import topokit.schedule.files
 import topokit_trainer.runner.loop
 from topokit_trainer.common.mixing.operators import preload_mixing_kernels

@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from topokit.analysis.single_metrics import is_list_of_schedules
+from topokit.building.find_topology import is_name, name_of
 from topokit.building.find_weighting import as_weighting_list
 from topokit.errors import InputError, TopokitError, join_with_and
-from topokit.names import is_name, name_of
 from topokit.network.losses import has_per_link_rates
 from topokit.readers.objects import is_table_or_edge_data
 from topokit.text.frames import is_frame

@@ -105,7 +105,7 @@ def _option_in_name(name: str, value: Any) -> str:
 
 
 def _option_in_label(name: str, value: Any) -> str:
-    from topokit.names import name_in_words
+    from topokit.building.source import name_in_words
 
     words = name.replace("_", " ")
     if name == "schedule":
@@ -154,7 +154,7 @@ def _compressor_name(compressor: Any) -> str:
 
 
 def _schedule_name(source: Any) -> str:
-    from topokit.names import is_name
+    from topokit.building.find_topology import is_name
 
     if isinstance(source, Labelled) or is_name(source):
         return str(source)

@@ -8,11 +8,11 @@ from itertools import product
 
 import numpy as np
 
+from topokit.building.inputs import Inputs
 from topokit.errors import InputError, prefixing_errors
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import graph_provenance, node_names_of, read_stored_positions
 from topokit.graphs.strays import are_already_removed, remove_named_nodes
-from topokit.inputs import Inputs
 from topokit.kinds.failing import Failing, check_failure_probability, links_of_round
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import FloatArray, IntArray

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
 
 import networkx as nx
 
-import topokit.topologies  # fills the registry
+import topokit
 from topokit import readers
+from topokit.building.facts import Facts, read_facts
 from topokit.building.find_topology import Named, find_topology, is_name
 from topokit.building.find_weighting import with_seed
+from topokit.building.inputs import Inputs, Keywords
 from topokit.building.links import (
     default_weighting_name,
     design_links,
@@ -23,11 +26,9 @@ from topokit.building.links import (
 from topokit.building.named import Seed, design_named_topology
 from topokit.convergence.failures import slow_convergence_warning
 from topokit.errors import InputError, warn_user
-from topokit.facts import Facts, read_facts
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import node_order_provenance
-from topokit.inputs import Inputs, Keywords
 from topokit.kinds.failing import Failing
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import MatrixLike
@@ -39,7 +40,8 @@ from topokit.text.frames import Frame, frame_node_names, is_frame
 if TYPE_CHECKING:
     import topokit.schedule.given
 
-__all__ = ["design", "design_graph", "design_matrix"]
+# The built-in families are plug-ins like a user's: they import this package, which knows them only from the registry.
+import_module("topokit.topologies")
 
 
 @checks_argument_types
