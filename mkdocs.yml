@@ -84,7 +84,7 @@ plugins:
           options:
             docstring_style: numpy
             docstring_section_style: list
-            extensions: [docs/docstring_links.py]
+            extensions: [docs/docstring_links.py, docs/stub_exports.py]
             filters: ["!^_[^_]", "!^__post_init__$"]
             heading_level: 2
             separate_signature: true
