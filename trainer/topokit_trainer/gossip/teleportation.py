@@ -1,5 +1,7 @@
 """TELEPORTATION on fixed ranks: only the active ranks hold models, and each round moves these to other ranks.
 
+The method is in `topokit_trainer.common.teleportation`. This module connects it to the user's model and optimizer.
+
 A rank that is active neither before nor after a round takes no part in it. It runs ahead through its loop, and waits
 in the round that brings its next model. That model overwrites whatever the rank has done to its own in the meantime.
 """
@@ -9,7 +11,6 @@ from __future__ import annotations
 import pickle
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
 from typing import Any, cast
 
 import numpy as np
@@ -17,16 +18,14 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from topokit.convergence.self_weights import shrink_hub_edges
 from topokit.errors import TopokitError
 from topokit.kinds import Teleport
-from topokit.matrix import IntArray
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging.teleportation import TokenMovePlan
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 from topokit_trainer.common.ranks.world import PeerLostError, World
+from topokit_trainer.common.teleportation import TokenMovePlan, Tokens
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.handover import Handover, ReceivedState
@@ -49,9 +48,7 @@ class TeleportGroup(GossipGroup):
         self, world: World, schedule: Schedule, replica: Replica, optimizers: Sequence[Optimizer], **options: Any
     ) -> None:
         super().__init__(world, schedule, replica, **options)
-        kind = cast(Teleport, schedule.rule)
-        (self._team,) = kind.teams
-        self._cached_holders = lru_cache(2)(kind.holders)
+        self._tokens = Tokens(cast(Teleport, schedule.rule))
         self._transport = RankTransport(world, self.exchange.count)
         self._has_idled = False  # whether this rank has counted a step in which it was not active
         self._is_first_step = True  # since the start, or since a state was loaded
@@ -60,22 +57,16 @@ class TeleportGroup(GossipGroup):
 
     def _switch_schedule(self, schedule: Schedule) -> None:
         super()._switch_schedule(schedule)
-        kind = cast(Teleport, schedule.rule)
-        (self._team,) = kind.teams
-        self._cached_holders = lru_cache(2)(kind.holders)
-
-    def _active_ranks_after(self, round_number: int) -> IntArray:
-        """Return the rank of each model after `round_number` rounds."""
-        return self._cached_holders(round_number)[0]
+        self._tokens = Tokens(cast(Teleport, schedule.rule))
 
     @property
     def active(self) -> bool:
         """Whether this rank holds a model until the next round."""
-        return self.world.rank in self._active_ranks_after(self.rounds)
+        return self.world.rank in self._tokens.holders(self.rounds)
 
     @property
     def _active_count(self) -> int:
-        return self._team.active
+        return len(self._tokens)
 
     # Steps
 
@@ -101,14 +92,12 @@ class TeleportGroup(GossipGroup):
 
     def run_round(self) -> None:
         """Mix the models, and move them to the next active ranks."""
-        before = self._active_ranks_after(self.rounds)
-        after = self._active_ranks_after(self.rounds + 1)
+        before = self._tokens.holders(self.rounds)
+        after = self._tokens.holders(self.rounds + 1)
         self.replaced = False
         shrinks_hubs = self.hubs.is_on()  # idle ranks decide too, because their states record it
         if self.world.rank in before or self.world.rank in after:
-            matrix = self._team.round(self.rounds)
-            if shrinks_hubs:
-                matrix = shrink_hub_edges(matrix)
+            matrix = self._tokens.matrix(self.rounds, shrinks_hubs)
             self._mix_and_move_models(TokenMovePlan(matrix, before, after, self.world.rank))
         else:
             self.coordinator.skip_round(self.rounds + 1)
@@ -143,7 +132,7 @@ class TeleportGroup(GossipGroup):
         is_finite = torch.cat([stack[:, :1] for stack in stacks]).isfinite().all().cpu()
         if self._active_count > 1:
             # the rank that took the step
-            self._finite_guard.rank = int(self._active_ranks_after(self.rounds)[plan.tokens[0]])
+            self._finite_guard.rank = int(self._tokens.holders(self.rounds)[plan.tokens[0]])
             self._finite_guard.begin(is_finite, self.rounds + 1)
         elif not is_finite:
             warn(NO_REPLACEMENT_WARNING)
@@ -196,7 +185,7 @@ class TeleportGroup(GossipGroup):
     @contextmanager
     def _mean_of_all(self, *, exact: bool) -> Iterator[None]:
         # state without a mean is that of the first model
-        self._followed.leader = int(self._active_ranks_after(self.rounds)[0])
+        self._followed.leader = int(self._tokens.holders(self.rounds)[0])
         with super()._mean_of_all(exact=exact):
             yield
 

@@ -17,6 +17,7 @@ import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from math import inf
+from pathlib import Path
 from typing import Any
 
 from topokit.building.designer import design
@@ -36,8 +37,6 @@ from topokit_trainer.runner.own_files import AVERAGED_MODEL_FILE, refuse_foreign
 from topokit_trainer.runner.record.runs import split_metrics_by_team, team_sizes
 from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key, write_json
 from topokit_trainer.runner.stored_run import SCHEDULE_FILE, SEARCH_FILE, StoredRun, kept_choices
-
-__all__ = ["Candidate", "SearchPlan", "SearchResult", "plan_search", "search_active"]
 
 
 class DivergenceError(TopokitError):
@@ -90,6 +89,10 @@ class SearchPlan:
         """The schedule of each run, by the name of its folder."""
         runs = {"together": self.together, "between": self.between, "extra": self.extra, "everyone": self.everyone}
         return {name: schedule for name, schedule in runs.items() if schedule is not None}
+
+    def run_of(self, active: int) -> str:
+        """Return the name of the run that trains a number of active nodes."""
+        return next(name for name, schedule in self.runs.items() if active in team_sizes(schedule))
 
     @property
     def notes(self) -> list[str]:
@@ -281,14 +284,11 @@ def search_active(
     with world.raising_on_all_ranks():
         settings = config_of_search_runs(with_problem(config, parts.get("problem")))
         plan = plan_search(schedule, all_powers=all_powers, seed=config.seed, inner=inner, extra=extra)
-        if config.out and StoredRun(config.out).has_metrics:
-            raise InputError(f"{config.out} already holds a single run; pass a different --out for the search")
+        if config.out:
+            _check_folder(config.out, plan, world)
         if config.out and not config.validate:  # a stored search keeps the data of its first run
             first_run = replace(config, out=StoredRun(config.out).first_run_of_search().folder)
             settings = replace(settings, validate=kept_choices(first_run).defaults.get("validate", settings.validate))
-        if config.out and world.process == 0:
-            for name in ("", *plan.runs):
-                refuse_foreign_files(config.out / name)
     metrics: dict[str, list[Metrics]] = {}
     for name, run_schedule in plan.runs.items():
         sizes = " + ".join(map(str, team_sizes(run_schedule)))
@@ -296,27 +296,46 @@ def search_active(
         folder = config.out / name if config.out else None
         run_config = replace(settings, out=folder)
         metrics[name] = Trainer(run_schedule, run_config, world, report=report, **parts).run().metrics
+    for note in plan.notes:
+        say(f"note: {note}")
+    result = _choose_best_candidate(plan, metrics)
+    if config.out and world.rank == 0:
+        _save_result(config.out, plan, result)
+    return result
+
+
+def _check_folder(out: Path, plan: SearchPlan, world: World) -> None:
+    """Raise `InputError` if the search would replace a single run, or files of the user."""
+    if StoredRun(out).has_metrics:
+        raise InputError(f"{out} already holds a single run; pass a different --out for the search")
+    if world.process == 0:
+        for name in ("", *plan.runs):
+            refuse_foreign_files(out / name)
+
+
+def _choose_best_candidate(plan: SearchPlan, metrics: Mapping[str, list[Metrics]]) -> SearchResult:
+    """Compare the candidates by their last evaluations. `metrics` has the evaluations of each of the plan's runs."""
     finals: dict[int, Metrics] = {}  # the last evaluation of each number of active nodes
     for name, run_schedule in plan.runs.items():
         for active, rows in split_metrics_by_team(run_schedule, metrics[name]).items():
             finals[active] = rows[-1]
     candidates = [_candidate_from_metrics(active, finals[active]) for active in sorted(finals)]
-    for note in plan.notes:
-        say(f"note: {note}")
     best = min(candidates, key=lambda candidate: evaluation_sort_key(finals[candidate.active]))
     if min(evaluation_sort_key(finals[best.active])) == inf:
         raise DivergenceError("no candidate ended with a finite loss: a lower --lr or --clip may help")
-    best_run = next(name for name, part in plan.runs.items() if best.active in team_sizes(part))
-    result = SearchResult(candidates, best, plan.schedule(best.active), metrics[best_run])
-    if config.out and world.rank == 0:
-        result.schedule.save(config.out / SCHEDULE_FILE)
-        if best.diverged:  # it reached its target first, and the saved model is that of another candidate
-            (config.out / AVERAGED_MODEL_FILE).unlink(missing_ok=True)
-        else:
-            shutil.copyfile(config.out / best_run / AVERAGED_MODEL_FILE, config.out / AVERAGED_MODEL_FILE)
-        content = {"nodes": plan.nodes, "inner": plan.inner, "best": best.active}
-        write_json(config.out / SEARCH_FILE, content | {"candidates": [asdict(one) for one in candidates]})
-    return result
+    return SearchResult(candidates, best, plan.schedule(best.active), metrics[plan.run_of(best.active)])
+
+
+def _save_result(out: Path, plan: SearchPlan, result: SearchResult) -> None:
+    """Write the table of candidates, and the schedule and averaged model of the best one."""
+    best = result.best
+    result.schedule.save(out / SCHEDULE_FILE)
+    if best.diverged:  # it reached its target first, and the saved model is that of another candidate
+        (out / AVERAGED_MODEL_FILE).unlink(missing_ok=True)
+    else:
+        shutil.copyfile(out / plan.run_of(best.active) / AVERAGED_MODEL_FILE, out / AVERAGED_MODEL_FILE)
+    content = {"nodes": plan.nodes, "inner": plan.inner, "best": best.active}
+    write_json(out / SEARCH_FILE, content | {"candidates": [asdict(one) for one in result.candidates]})
 
 
 def _candidate_from_metrics(active: int, row: Metrics) -> Candidate:

@@ -13,10 +13,10 @@ from topokit_trainer.common.averaging.acid import AcidDynamics
 from topokit_trainer.common.averaging.channels import ChannelPlans
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.node_state import NodeState
-from topokit_trainer.common.averaging.teleportation import TokenMovePlan
 from topokit_trainer.common.compression import Codec, codec, make_compressor
 from topokit_trainer.common.mixing import consensus, differences
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.teleportation import TokenMovePlan
 from topokit_trainer.common.transport.exchange import Exchange
 
 COLUMNS = 700

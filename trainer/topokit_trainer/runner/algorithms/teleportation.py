@@ -1,44 +1,29 @@
-"""TELEPORTATION: k models (tokens) move among n nodes, train on their holders' data, and mix with each other.
+"""TELEPORTATION on the runner's nodes. The method and its equations are in `topokit_trainer.common.teleportation`.
 
-With a_t(j) the node that holds token j in round t, drawn without replacement by (seed, t), W the matrix of the small
-topology among the tokens, and u(x) the update of the optimizer on the holder's data:
-
-- x_j  <-  x_j - eta u(x_j), computed by node a_t(j), once or `local_steps` times
-- x_j  <-  sum_l W_jl x_l
-- node a_{t+1}(j) takes over token j
-
-The last two steps share one exchange, which `TokenMovePlan` plans.
-
-The optimizer state (momentum, Adam's moments) either moves with the token, unmixed, or is reset at every holder. A node
-uses its next batch each time it is visited. Nodes without a token do nothing: a rank without tokens waits on the run's
-store until a model is sent to it.
-
-Y. Takezawa, S. U. Stich, Scalable decentralized learning with teleportation, ICLR 2025. (The paper leaves open how
-nodes agree on the sample, and what happens to momentum.)
+A rank's parameter rows are the tokens that its nodes hold. The optimizer state (momentum, Adam's moments) either moves
+with the token or is reset at every holder. A node uses its next batch each time it is visited. Nodes without a token do
+nothing: a rank without tokens waits on the run's store until a model is sent to it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
-from math import lcm
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
 import torch
-from scipy import sparse
 from torch import Tensor
 
-from topokit.convergence.self_weights import shrink_hub_edges
 from topokit.errors import InputError
 from topokit.kinds import Teleport
-from topokit.matrix import IntArray, MixingMatrix
+from topokit.matrix import IntArray
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging.teleportation import TokenMovePlan
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.rounds import RoundPlans, off_diagonal_entries
 from topokit_trainer.common.parameters.untrained import Kind
+from topokit_trainer.common.teleportation import TokenMovePlan, Tokens
 from topokit_trainer.runner.algorithms.algorithm import LocalUpdates
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.nodes import Nodes
@@ -74,39 +59,28 @@ class Teleportation(LocalUpdates):
                 f"{self.name} runs teleport schedules; {schedule.name} is a {schedule.kind} schedule (design one with "
                 "--topology teleportation --active K)"
             )
-        self.kind = schedule.rule
-        return min(self.kind.active, len(local))
+        self._tokens = Tokens(schedule.rule)
+        return min(len(self._tokens), len(local))
 
     def activity(self, schedule: Schedule) -> float:
         """Return the fraction of nodes that are active."""
-        return self.kind.active / schedule.nodes
+        return len(self._tokens) / schedule.nodes
 
     def place(self, nodes: Nodes, step: int) -> None:
-        """Determine which node holds each token at `step`, by replaying the random draws of all earlier rounds."""
+        """Give this rank the tokens that its nodes hold at `step`."""
         rounds = step // self.local_steps
         # The number of gradients that each node has computed before this round.
-        self.visits = np.zeros(self.kind.nodes, dtype=np.int64)
-        for t in range(rounds):
-            self.visits[self._draw_holders(t)] += self.local_steps
-        self.holders = self._draw_holders(rounds)  # the node that holds each token, with the teams concatenated
+        self.visits = self._tokens.visits(rounds) * self.local_steps
+        self.holders = self._tokens.holders(rounds)
         nodes.draw = lambda now: nodes.batches.of(*self._holders_and_batch_numbers(nodes, now))
         nodes.data_owners = lambda: self.holders[list(nodes.keys)].tolist()
         self._hold_tokens(nodes, np.flatnonzero(self._ranks_of_holders(nodes, self.holders) == nodes.world.rank))
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Cache the tokens' mixing matrices for one period."""
+        """Plan the rounds among the tokens."""
         self._repair_hubs(nodes, step)
-        self._shrinks_hubs = nodes.shrinks_hubs
-        self._period = lcm(*(len(team.rounds) for team in self.kind.teams))
-        self._matrix = cache(self._token_matrix)
-        self._plans = RoundPlans(self._matrix, self._period, nodes.world)
-
-    def _token_matrix(self, t: int) -> MixingMatrix:
-        rounds = [team.round(t) for team in self.kind.teams]
-        if self._shrinks_hubs:
-            rounds = [shrink_hub_edges(matrix) for matrix in rounds]
-        teams = sparse.block_diag([matrix.to_csr() for matrix in rounds])
-        return MixingMatrix.from_matrix(sparse.csr_array(teams))
+        self._matrix = partial(self._tokens.matrix, shrinks_hubs=nodes.shrinks_hubs)
+        self._plans = RoundPlans(self._matrix, self._tokens.period, nodes.world)
 
     def _take_local_step(self, nodes: Nodes, step: int) -> None:
         if nodes.stacks.rows:
@@ -117,23 +91,11 @@ class Teleportation(LocalUpdates):
 
     def averages(self, nodes: Nodes) -> AveragingWeights:
         """Return one averaged model per team: the weights of the uniform mean over that team's tokens."""
-        result: AveragingWeights = {}
-        first = 0
-        tokens = np.array(nodes.keys)
-        for team in self.kind.teams:
-            name = f"k={team.active}" if len(self.kind.teams) > 1 else ""
-            if name in result:
-                name += f" ({len(result)})"
-            shares = ((first <= tokens) & (tokens < first + team.active)) / team.active
-            result[name] = torch.from_numpy(shares).to(nodes.world.device)
-            first += team.active
-        return result
-
-    def _draw_holders(self, t: int) -> IntArray:
-        return np.concatenate(self.kind.holders(t))
+        averages = self._tokens.team_averages(np.array(nodes.keys))
+        return {name: torch.from_numpy(weights).to(nodes.world.device) for name, weights in averages.items()}
 
     def _ranks_of_holders(self, nodes: Nodes, holders: IntArray) -> IntArray:
-        return nodes.world.split(self.kind.nodes).rank_of[holders]
+        return nodes.world.split(nodes.schedule.nodes).rank_of[holders]
 
     def _holders_and_batch_numbers(self, nodes: Nodes, step: int) -> tuple[list[int], list[int]]:
         """Return the nodes that hold this rank's tokens, and the number of gradients that each has computed so far."""
@@ -146,9 +108,9 @@ class Teleportation(LocalUpdates):
 
     def _communicate(self, nodes: Nodes, t: int) -> None:
         """Mix the tokens, and move them to their next holders."""
-        matrix = self._matrix(t % self._period)
+        matrix = self._matrix(t)
         before = self.holders
-        after = self._draw_holders(t + 1)
+        after = self._tokens.holders(t + 1)
         self.visits[before] += self.local_steps
         self.holders = after
         optimizer = cast(StackedOptimizer, nodes.optimizer)

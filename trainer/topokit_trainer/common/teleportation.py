@@ -1,24 +1,113 @@
-"""A round of TELEPORTATION: k models (tokens) mix with each other, and move to the next active nodes.
+"""TELEPORTATION: k models (tokens) move among n nodes, train on their holders' data, and mix with each other.
 
-With W the matrix of the small topology among the tokens, token j becomes sum_l W_jl x_l. Mixing and moving share one
-exchange: a mixed token is only needed at its next holder, so each holder sends its model directly to the next holders
-of all tokens whose mixing uses that model.
+With a_t(j) the node that holds token j in round t, drawn without replacement by (seed, t), W the matrix of the small
+topology among the tokens, and u(x) the update of the optimizer on the holder's data:
 
-Y. Takezawa, S. U. Stich, Scalable decentralized learning with teleportation, ICLR 2025.
+- x_j  <-  x_j - eta u(x_j), computed by node a_t(j), once or `local_steps` times
+- x_j  <-  sum_l W_jl x_l
+- node a_{t+1}(j) takes over token j
+
+`Tokens` gives a_t and W. The last two steps share one exchange, which `TokenMovePlan` plans and computes: a mixed token
+is only needed at its next holder, so each holder sends its model directly to the next holders of all tokens whose
+mixing uses that model. The optimizer's state moves with its token, and is not mixed.
+
+Two adapters store the tokens and send the messages. In ``runner/algorithms/teleportation.py``, a rank holds any number
+of tokens as rows of its tensors. In ``gossip/teleportation.py``, it holds at most one, in the user's model and
+optimizer. ``runner/search.py`` finds the best k by training.
+
+References
+----------
+Y. Takezawa, S. U. Stich, Scalable decentralized learning with teleportation, ICLR 2025. The paper leaves open how nodes
+agree on the sample, and what happens to momentum.
 """
 
 from __future__ import annotations
 
+from functools import cache, lru_cache
+from math import lcm
+
 import numpy as np
 import torch
+from scipy import sparse
 from torch import Tensor
 
-from topokit.matrix import IntArray, MixingMatrix
+from topokit.convergence.self_weights import shrink_hub_edges
+from topokit.kinds import Teleport
+from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.consensus import cached_blocks
 from topokit_trainer.common.mixing.operators import MixingOperator
 from topokit_trainer.common.mixing.rounds import off_diagonal_entries, route_rows
 from topokit_trainer.common.transport.exchange import append_received_rows
+
+
+class Tokens:
+    """The tokens of a teleport schedule: which nodes hold them in each round, and how they mix.
+
+    Several independent teams of tokens can train on disjoint nodes. Their tokens are numbered one team after another.
+
+    Attributes
+    ----------
+    period : int
+        The number of rounds after which `matrix` repeats.
+
+    Examples
+    --------
+    >>> pair = MixingMatrix.from_matrix(np.full((2, 2), 0.5))
+    >>> tokens = Tokens(Teleport(6, [[pair]], seed=0))
+    >>> [tokens.holders(t).tolist() for t in range(3)]
+    [[5, 4], [0, 2], [2, 1]]
+    >>> tokens.visits(3).tolist()
+    [1, 1, 2, 0, 1, 1]
+    """
+
+    def __init__(self, kind: Teleport) -> None:
+        self._kind = kind
+        self.period = lcm(*(len(team.rounds) for team in kind.teams))
+        self._cached_holders = lru_cache(2)(self._draw_holders)  # a round needs those before and after it
+        self._cached_matrix = cache(self._build_matrix)
+
+    def __len__(self) -> int:
+        """Return the number of tokens, which is the number of active nodes."""
+        return self._kind.active
+
+    def holders(self, t: int) -> IntArray:
+        """Return the node that holds each token after `t` rounds."""
+        return self._cached_holders(t)
+
+    def _draw_holders(self, t: int) -> IntArray:
+        return np.concatenate(self._kind.holders(t))
+
+    def visits(self, rounds: int) -> IntArray:
+        """Count how often each node has held a token in the first `rounds` rounds, by repeating their draws."""
+        visits = np.zeros(self._kind.nodes, dtype=np.int64)
+        for t in range(rounds):
+            visits[self.holders(t)] += 1
+        return visits
+
+    def matrix(self, t: int, shrinks_hubs: bool) -> MixingMatrix:
+        """Return the matrix that mixes the tokens in round `t`. It has one block for each team."""
+        return self._cached_matrix(t % self.period, shrinks_hubs)
+
+    def _build_matrix(self, t: int, shrinks_hubs: bool) -> MixingMatrix:
+        blocks = [team.round(t) for team in self._kind.teams]
+        if shrinks_hubs:
+            blocks = [shrink_hub_edges(block) for block in blocks]
+        teams = sparse.block_diag([block.to_csr() for block in blocks])
+        return MixingMatrix.from_matrix(sparse.csr_array(teams))
+
+    def team_averages(self, tokens: IntArray) -> dict[str, FloatArray]:
+        """Return the weights of `tokens` in each team's averaged model, by its name. A single team has no name."""
+        averages: dict[str, FloatArray] = {}
+        first = 0
+        for team in self._kind.teams:
+            name = f"k={team.active}" if len(self._kind.teams) > 1 else ""
+            if name in averages:
+                name += f" ({len(averages)})"
+            is_in_team = (first <= tokens) & (tokens < first + team.active)
+            averages[name] = is_in_team / team.active
+            first += team.active
+        return averages
 
 
 class TokenMovePlan:
