@@ -173,9 +173,11 @@ def test_a_batch_script_without_srun_is_alone_even_if_a_step_has_submitted_it(ru
 
 
 @pytest.mark.skipif(not shutil.which("script"), reason="needs util-linux's script for a terminal")
-def test_an_interactive_shell_is_alone_and_can_start_tasks(run, tmp_path):
-    (tmp_path / "typed.sh").write_text("python mix.py 0; srun --overlap python mix.py 10; exit\n")
-    run("script --quiet --return --command 'srun -n 2 -w n1 --pty bash --norc' /dev/null < typed.sh")
+def test_an_interactive_shell_of_several_tasks_names_two_commands_that_work(run, tmp_path):
+    commands = ["python mix.py 20", "WORLD_SIZE=1 python mix.py 0", "srun --overlap python mix.py 10", "exit\n"]
+    (tmp_path / "typed.sh").write_text("; ".join(commands))
+    output = run("script --quiet --return --command 'srun -n 2 -w n1 --pty bash --norc' /dev/null < typed.sh")
+    assert "type srun --overlap before the command" in output
     assert results(tmp_path) == [["n1", 1, 0.0], ["n1", 2, 11.0], ["n1", 2, 11.0]]
 
 

@@ -110,24 +110,19 @@ def test_only_a_command_that_is_typed_after_srun_pty_is_alone(has_terminal, is_s
         assert (task_with(variables) is not None) == is_task
 
 
-@pytest.mark.parametrize(
-    ("command", "has_terminal", "stops"),
-    [
-        (["/bin/bash"], True, False),
-        (["-zsh", "-i"], False, False),  # a notebook's kernel, or a command under setsid
-        (["/bin/bash", "train.sh"], True, True),
-        (["bash", "-c", "cd work; python train.py; echo done"], True, True),
-        (["uv", "run", "train.py"], False, True),
-    ],
-)
-def test_under_srun_pty_a_process_that_was_not_typed_stops(monkeypatch, command, has_terminal, stops):
-    monkeypatch.delattr("sys.ps1", raising=False)
+@pytest.mark.parametrize("has_terminal", [True, False])
+@pytest.mark.parametrize("is_prompt", [True, False])
+def test_under_srun_pty_only_pythons_prompt_trains_alone_unasked(monkeypatch, is_prompt, has_terminal):
+    monkeypatch.setattr("sys.ps1", ">>> ", raising=False)
+    if not is_prompt:
+        monkeypatch.delattr("sys.ps1")
     monkeypatch.setattr(ancestors, "has_terminal", lambda _: True)
-    monkeypatch.setattr(ancestors, "command_of", lambda _: command)
     variables = srun(0, 4) | {"SLURM_PTY_PORT": "35063", "SLURM_TASK_PID": str(os.getppid())}
     with mock.patch("os.open", side_effect=None if has_terminal else OSError), mock.patch("os.close"):
         assert task_with(variables) is None
-        assert ("would train alone" in error_of(refuse_separate_tasks)) == stops
+        assert ("would train alone" in error_of(refuse_separate_tasks)) != is_prompt
+        assert task_with(variables | {"WORLD_SIZE": "1"}) is None
+        assert error_of(refuse_separate_tasks) == ""
 
 
 @pytest.mark.parametrize("launcher", LAUNCHERS)

@@ -30,7 +30,6 @@ OTHER_LAUNCHERS = (
     ("PMI_ID", ""),  # MPICH's mpirun -pmi-port
     ("PMIX_RANK", ""),  # jsrun and prun
 )
-SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "csh", "tcsh", "fish")
 APART_ADVICE = "If each task should run by itself, set WORLD_SIZE=1"
 
 
@@ -94,7 +93,7 @@ def refuse_separate_tasks() -> None:
         if "WORLD_SIZE" not in os.environ:
             _refuse_other_launcher()
         return
-    if task.launcher == "srun" and _is_in_interactive_step() and _is_typed():
+    if task.launcher == "srun" and _is_in_interactive_step() and _is_python_prompt():
         return
     if _is_child_of_task():
         raise InputError(
@@ -103,8 +102,9 @@ def refuse_separate_tasks() -> None:
             "the children. If each child should run by itself, set WORLD_SIZE=1 for it"
         )
     raise InputError(
-        "this process would train alone, and not with the other tasks of srun, because another program has started it "
-        f"under --pty. To train one model, omit --pty, or start Python with exec. {APART_ADVICE}"
+        f"this process would train alone, and not on the {task.size} tasks of srun, because a shell or another program "
+        "has started it under --pty. To train one model, type srun --overlap before the command; in a wrapper script, "
+        "start Python with exec. To train alone, set WORLD_SIZE=1"
     )
 
 
@@ -227,6 +227,7 @@ def _are_from_launcher(names: tuple[str, ...]) -> bool:
     """Return whether these variables are set, and not only inherited from a task that has submitted this Slurm job."""
     if not _are_set(names):
         return False
+    # Variables that an mpirun of one task has left behind would make each task of a later srun train alone.
     from_slurm = ancestors.first_environment(_slurm_task_process())
     if any(from_slurm.get(name) != os.environ.get(name) for name in (*names, "PMIX_NAMESPACE")):
         return True
@@ -253,7 +254,7 @@ def _is_in_interactive_step() -> bool:
     """Return whether this process was started from within ``srun --pty``, so that no other task need run it."""
     if "SLURM_PTY_PORT" not in os.environ:
         return False
-    if _slurm_task_process() == os.getpid() and not hasattr(sys, "ps1"):  # Python's own prompt has this attribute
+    if _slurm_task_process() == os.getpid() and not _is_python_prompt():
         return False
     # The tasks of a further srun inherit SLURM_PTY_PORT from the shell, but not its terminal. A notebook's kernel has
     # no terminal of its own.
@@ -264,16 +265,14 @@ def _is_in_interactive_step() -> bool:
     return True
 
 
-def _is_typed() -> bool:
-    """Return whether this process is Python's prompt or a notebook's kernel, or the task is a shell's prompt."""
-    if hasattr(sys, "ps1"):  # IPython sets it too
-        return True
-    program, *arguments = ancestors.command_of(_slurm_task_process()) or [""]
-    return os.path.basename(program).lstrip("-") in SHELLS and all(word.startswith("-") for word in arguments)
+def _is_python_prompt() -> bool:
+    """Return whether this process is Python's prompt, IPython or a notebook's kernel."""
+    return hasattr(sys, "ps1")
 
 
 def _is_in_batch_script() -> bool:
     """Return whether the step's variables are only inherited, from the step in which sbatch was called."""
+    # No variable tells such a script from task 0 of a step, so it would wait for the other tasks until the time-out.
     title = " ".join(ancestors.command_of(ancestors.parent_of(_slurm_task_process())))
     return title.startswith("slurmstepd") and ".batch]" in title  # as in "slurmstepd: [4711.batch]"
 
