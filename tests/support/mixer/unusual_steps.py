@@ -77,24 +77,22 @@ def regression(kind, options, steps, dtype=torch.float32):
         mixer.mix()
 
 
-def clamped(sign, again, dtype=torch.float32):
-    """Fit weights of one `sign` to targets of which many have the other. Return the distance from the optimum."""
+def clamped():
+    """Fit positive weights to targets of which many are negative. Return the distance from the optimum."""
     torch.manual_seed(0)
-    targets = sign * torch.linspace(-1, 1, 200)[torch.randperm(200)].view(10, 20)
-    model = nn.Linear(20, 10, bias=False, dtype=dtype)
-    nn.init.constant_(model.weight, sign)
-    bounds = {"min": 0.001} if sign > 0 else {"max": -0.001}
+    targets = torch.linspace(-1, 1, 200)[torch.randperm(200)].view(10, 20)
+    model = nn.Linear(20, 10, bias=False)
+    nn.init.ones_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), 0.03)
     mixer = GossipMixer(model, every=5, **AUTO)
     torch.manual_seed(100 + rank())
     for _ in range(165):
-        model.weight.grad = (model.weight.detach() - targets + 0.1 * torch.randn(10, 20)).to(dtype)
+        model.weight.grad = model.weight.detach() - targets + 0.1 * torch.randn(10, 20)
         optimizer.step()
-        model.weight.data.clamp_(**bounds)
+        model.weight.data.clamp_(min=0.001)
         mixer.mix()
-        if again:
-            model.weight.data.clamp_(**bounds)
-    return (model.weight - targets.clamp(**bounds)).abs().max().item()
+        model.weight.data.clamp_(min=0.001)
+    return (model.weight - targets.clamp(min=0.001)).abs().max().item()
 
 
 def embedding(kind, rows, options=None):

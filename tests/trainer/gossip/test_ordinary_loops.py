@@ -68,6 +68,6 @@ class TestLongerRuns:
     def test_clamping_after_the_round_reaches_the_constrained_optimum(self, found):
         np.testing.assert_allclose(found["clamped"][0], TARGETS.mean(0).clip(0), atol=0.02)
 
-    def test_the_mixer_warns_if_the_correction_leaves_a_range(self, found):
-        assert any("seems to clamp" in text and lowest < 0 for told, lowest in found[False] for text in told)
+    def test_weights_stay_in_their_range_only_if_they_are_clamped_after_the_round(self, found):
+        assert any(lowest < 0 for _, lowest in found[False])
         assert found[True] == (([], 0),) * RANKS

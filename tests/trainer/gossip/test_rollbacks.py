@@ -24,7 +24,6 @@ def found():
         ("scripted", action): (partial(trained, scripted=True), action) for action in ("nothing", "rollback_once")
     }
     calls |= {("outer", scripted): (resumed_with_outer_steps, scripted) for scripted in BOTH}
-    calls["rest"] = trained, "nothing", False, 260
     calls["store"] = (publishes_after_a_rollback,)
     return run_all(4, calls)
 
@@ -52,10 +51,6 @@ def test_torchscript_models_train_and_load_like_others(found):
 def test_repeated_and_late_rollbacks_warn_once(found, action, text, overlap):
     for told, _ in found[action, overlap]:
         assert sum(text in each for each in told) == 1
-
-
-def test_unchanged_weights_are_not_reported_as_clamped(found):
-    assert not [text for told, _ in found["rest"] for text in told if "seems to clamp" in text]
 
 
 def test_steps_after_a_rollback_do_not_publish_their_counters(found):

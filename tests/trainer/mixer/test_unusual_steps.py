@@ -1,4 +1,4 @@
-"""A loop that rounds would spoil gets one warning, and the advice in it works."""
+"""An optimizer that undoes the rounds is reported, and the reference's advice for other unusual steps works."""
 
 from functools import partial
 
@@ -37,14 +37,10 @@ CASES = {
     "sound in bfloat16": (None, regression, OwnAdam, AUTO | {"every": 2}, 70, torch.bfloat16),
     "proximal": (None, regression, Proximal, {}, 20),
     "only seems undone": ("has undone a round", at_rest, Proximal),
-    "lower bound": ("weight at 0.001", clamped, 1, False),
-    "upper bound": ("weight at -0.001", clamped, -1, False),
-    "bound in bfloat16": ("clamp again after mix()", clamped, 1, False, torch.bfloat16),
-    "clamped again": (None, clamped, 1, True),
-    "rare rows": ("8 of the 5,000 rows", embedding, SparseAdam, 5000, AVERAGE),
+    "clamped again": (None, clamped),
+    "rare rows": (None, embedding, SparseAdam, 5000, AVERAGE),
     "dense Adam": (None, embedding, Adam, 5000, AVERAGE),
     "rare rows with DDP": (None, embedding, SparseAdam, 5000),
-    "frequent rows": (None, embedding, SparseAdam, 4, AVERAGE),
     "SGD": (None, embedding, SGD, 5000, AVERAGE),
     "SGD with DDP": (None, embedding, SGD, 5000),
 }

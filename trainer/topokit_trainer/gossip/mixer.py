@@ -240,8 +240,6 @@ class GossipMixer(Mixer[FixedGroup]):
             world, self.schedule, replica, optimizers, broadcast=broadcast, consensus_step=consensus_step
         )
         super().__init__(replica, group)
-        if replica.settings.correct_drift:  # SGD and Adam do not clamp
-            self._clamped.trust(optimizers)
         self._state_format = StateFormat(replica, self.size)
         self._checkpoints = start_script_checks(group, replica, optimizers, broadcast=broadcast)
 
@@ -376,7 +374,6 @@ class GossipMixer(Mixer[FixedGroup]):
             self._check_resumed_state(has_stepped=False)
             self._group.start()
             self._undone.after_start()
-            self._clamped.stop()
 
     @torch.no_grad()
     def finish(self, *, measure: bool = False) -> Round:

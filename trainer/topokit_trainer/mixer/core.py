@@ -16,7 +16,6 @@ from topokit.errors import InputError
 from topokit.network import strategies
 from topokit_trainer.common.parameters.buffers import restoring_buffers
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, with_separate_tensors, write_state_dict
-from topokit_trainer.mixer.checks.clamped_weights import ClampedWeights
 from topokit_trainer.mixer.checks.undone_rounds import UndoneRounds
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.replica import Replica
@@ -60,9 +59,6 @@ class Mixer(Generic[G]):
         self._group = group
         every_step = replica.settings.steps_per_round == 1
         self._undone = UndoneRounds(replica.mixed_parameters(), replica.training, group.fail, every_step=every_step)
-        is_mean = not (replica.settings.needs_state or replica.settings.correct_drift)
-        may_leave_range = [] if is_mean else replica.mixed_parameters()
-        self._clamped = ClampedWeights(may_leave_range, replica.training, replica.tensors)
         self._holds_average = False
         self._reported_wait = group.waited
         self._reported_bytes = group.exchanged
@@ -142,7 +138,6 @@ class Mixer(Generic[G]):
         self._replica.untrained.after_step()
         is_due = count_step()
         self._undone.after_step()
-        self._clamped.after_step()
         if is_due:
             self._watch_round(run_round)
         self._group.end_step()
@@ -155,13 +150,11 @@ class Mixer(Generic[G]):
     def _watch_round(self, run_round: Callable[[], None]) -> None:
         rounds = self.rounds
         self._undone.before_round()
-        self._clamped.before_round()
         run_round()
         if self._group.replaced and self._replica.outer is None:  # with outer steps, the `Guard` has done so
             self._replica.training.reset_optimizers()
         if self.rounds != rounds:
             self._undone.after_round()
-            self._clamped.after_round()
             self._replica.training.count_round()
 
     def _require_ready(self) -> None:

@@ -5,8 +5,6 @@
 `training`                  `Training`: which optimizers step, and what they train
 `missed_rounds`, `unmixed`  training without rounds; trained tensors that are not mixed
 `undone_rounds`             an optimizer that overwrites the weights
-`clamped_weights`           weights that a round moves out of the range in which the loop keeps them
-`rare_rows`                 sparse embeddings that learn more slowly than with DDP
 `equal_steps`               ranks that stay identical without gossip
 `equal_rates`               learning rates that differ despite the drift correction
 `shared_gpus`               ranks that share a GPU while others are idle

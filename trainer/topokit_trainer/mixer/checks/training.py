@@ -21,7 +21,6 @@ from topokit_trainer.common.parameters.closeness import equal_up_to_rounding
 from topokit_trainer.common.parameters.rows import MasterWeightLookup, sample_parameter_values
 from topokit_trainer.common.torch_private import exclude_from_compile, observe_all_optimizers
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE, MissedRounds
-from topokit_trainer.mixer.checks.rare_rows import report_rare_rows
 from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.checks.unmixed import judge_unmixed
 from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
@@ -85,7 +84,6 @@ class Training:
         self._calls = 0
         self._last_round = 0
         self._warns = False
-        self._has_rare_rows = False
         self._is_superseded = False
         self._gradient_hook: RemovableHandle | None = None
         self._on_next_step: list[WeakHook] = []
@@ -239,8 +237,6 @@ class Training:
                 known = each._with_masters(each._given)
                 outside = [x for x in outside if x not in known]
             self._outside |= {id(x): x for x in outside}
-        if self._warns and not self._has_rare_rows:
-            self._has_rare_rows = report_rare_rows(optimizer, (x for x in held if x in mixed))
         seen.next_inspection = self._calls + seen.pause
         seen.pause = min(2 * seen.pause, LONGEST_PAUSE)
 
