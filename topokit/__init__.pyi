@@ -39,5 +39,5 @@ from .request.recommender import Recommendation as Recommendation
 from .request.recommender import recommend as recommend
 from .schedule import Claims as Claims
 from .schedule import Schedule as Schedule
-from .topologies.active_nodes import optimal_active_nodes as optimal_active_nodes
+from .topologies.teleportation.active_nodes import optimal_active_nodes as optimal_active_nodes
 from .version import __version__ as __version__

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from topokit import Schedule, design
-from topokit.topologies.active_nodes import optimal_active_nodes
+from topokit.topologies.teleportation.active_nodes import optimal_active_nodes
 from topokit_cli.commands.active_nodes.search import Trial, TrialsResult, lowest_losses
 from topokit_trainer.runner.catalog import DIGIT_SAMPLES
 

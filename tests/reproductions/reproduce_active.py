@@ -23,7 +23,7 @@ from results_page import command, documented
 from training_runs import RESULTS_FOLDER, Table, rounded
 
 from topokit import optimal_active_nodes
-from topokit.topologies.active_nodes import ActiveNodes, cheapest_equal_result
+from topokit.topologies.teleportation.active_nodes import ActiveNodes, cheapest_equal_result
 from topokit_cli.commands.active_nodes.command import DEFAULT_BOUND_TOPOLOGIES
 
 RESULTS = RESULTS_FOLDER / "active.jsonl"

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from topokit.errors import InputError
-from topokit.topologies.active_nodes import ActiveNodes
-from topokit.topologies.active_noise import Prediction
+from topokit.topologies.teleportation.active_nodes import ActiveNodes
+from topokit.topologies.teleportation.noise import Prediction
 
 
 class OnlyBound(ActiveNodes):

@@ -39,7 +39,7 @@ MOVED_MODULES = {
     "topokit.inputs": "topokit.building.inputs",
     "topokit.learned.for_training": "topokit.request.training",
     "topokit.metrics.acid": "topokit.convergence.acid",
-    "topokit.metrics.active_nodes": "topokit.topologies.active_nodes",
+    "topokit.metrics.active_nodes": "topokit.topologies.teleportation.active_nodes",
     "topokit.metrics.neighbours": "topokit.convergence.neighbours",
     "topokit.metrics.transient": "topokit.convergence.transient",
     "topokit.names": "topokit.building.source",
@@ -53,6 +53,8 @@ MOVED_MODULES = {
     "topokit.sizes": "topokit.system.sizes",
     "topokit.tables": "topokit.text.tables",
     "topokit.threads": "topokit.system.threads",
+    "topokit.topologies.active_nodes": "topokit.topologies.teleportation.active_nodes",
+    "topokit.topologies.active_noise": "topokit.topologies.teleportation.noise",
     "topokit_trainer.algorithms": "topokit_trainer.runner.algorithms",
     "topokit_trainer.catalog": "topokit_trainer.runner.catalog",
     "topokit_trainer.config": "topokit_trainer.runner.config",
@@ -155,7 +157,8 @@ class _Unpickler(pickle._Unpickler):
             self.stack[-1] = _repaired(type(instance), state)
         build: Callable[[Any], None] = pickle._Unpickler.dispatch[pickle.BUILD[0]]
         build(self)
-        if type(instance).__module__ == "topokit.topologies.active_nodes" and vars(instance).get("predictions") == ():
+        is_active_nodes = type(instance).__module__ == "topokit.topologies.teleportation.active_nodes"
+        if is_active_nodes and vars(instance).get("predictions") == ():
             from topokit.compat.only_bound import OnlyBound
 
             object.__setattr__(instance, "__class__", OnlyBound)

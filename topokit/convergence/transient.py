@@ -149,7 +149,7 @@ def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction:
     if isinstance(kind, Teleport):
         raise InputError(
             "a teleportation schedule has no effective mixing time of its own: pass the schedule that is used among "
-            "the active nodes, or see topokit.topologies.active_nodes for the convergence bound of teleportation"
+            "the active nodes, or use topokit.optimal_active_nodes for the convergence bound of teleportation"
         )
     if kind.copies > 1 or kind.mixing != "doubly-stochastic":
         what = f"{kind.copies} states per node" if kind.copies > 1 else f"{kind.mixing} rounds"

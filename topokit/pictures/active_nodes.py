@@ -9,8 +9,8 @@ from topokit.errors import InputError
 from topokit.pictures.figures import CAPTIONS, add_legend, given_or_new_axes, use_log_scale_if_wide_range
 from topokit.pictures.style import line_styles
 from topokit.text.tables import add_weightings_to_labels
-from topokit.topologies.active_nodes import BOUND_TIE_FACTOR, ActiveNodes
-from topokit.topologies.active_noise import NOISE_TOLERANCE
+from topokit.topologies.teleportation.active_nodes import BOUND_TIE_FACTOR, ActiveNodes
+from topokit.topologies.teleportation.noise import NOISE_TOLERANCE
 
 Curve = Mapping[int, float]  # a value for each number of active nodes
 PANEL_TITLES = ("recommendation", "worst case", "search")

@@ -15,7 +15,7 @@ from topokit.request.model import Request
 from topokit.request.ranking import Candidate, max_peers_per_round
 from topokit.schedule import Schedule
 from topokit.text.commands import command_line
-from topokit.topologies.active_nodes import optimal_active_nodes
+from topokit.topologies.teleportation.active_nodes import optimal_active_nodes
 
 
 def design_chosen_schedule(request: Request) -> Schedule:

@@ -59,7 +59,7 @@ from topokit.topologies.random_rounds import (
     random_groups,
     random_matching,
 )
-from topokit.topologies.teleportation import search_plan, teleportation_topology
+from topokit.topologies.teleportation.topology import search_plan, teleportation_topology
 from topokit.topologies.tree_packing import tree_packing
 from topokit.topologies.two_copies import ceca_1p, ceca_2p, tree_push_pull
 

@@ -8,8 +8,9 @@ import topokit
 import topokit.learned
 from topokit.building.find_topology import InnerTopology, is_built_in, parse_topology_name
 from topokit.errors import InputError
-from topokit.topologies import chebyshev, inner_mixing
-from topokit.topologies.active_nodes import conclusion
+from topokit.topologies import chebyshev
+from topokit.topologies.teleportation import mixing_times
+from topokit.topologies.teleportation.active_nodes import conclusion
 
 from support.cases import own_parts
 
@@ -86,7 +87,7 @@ def test_a_learned_graph_is_searched_for_few_sizes(monkeypatch):
         return topokit.learned.learn(topokit.learned.Limits(nodes), searches=1)  # the complete graph, at once
 
     monkeypatch.setattr("topokit.topologies.learned._cached_graph_search", search)
-    monkeypatch.setattr("topokit.topologies.inner_mixing.MAX_LEARNED_GRAPH_NODES", 8)
+    monkeypatch.setattr("topokit.topologies.teleportation.mixing_times.MAX_LEARNED_GRAPH_NODES", 8)
     found = topokit.optimal_active_nodes(11, "learned:degree=10", iterations=10**6, weights="uniform")
     assert searched == [2, 4, 8]
     assert found.notes == ["7 numbers from 3 to 11 skipped: too expensive to compute; only 1, 2, 4, 8 were compared"]
@@ -136,7 +137,7 @@ def test_sizes_beyond_the_budget_are_not_designed(monkeypatch):
         return best_polynomial(graph, *arguments)
 
     monkeypatch.setattr(chebyshev, "_best_polynomial", recording)
-    monkeypatch.setattr(inner_mixing, "MAX_WORK", 7000)
-    found = inner_mixing._compute_mixing_times(InnerTopology("chebyshev"), 12, seed=0)
+    monkeypatch.setattr(mixing_times, "MAX_WORK", 7000)
+    found = mixing_times._compute_mixing_times(InnerTopology("chebyshev"), 12, seed=0)
     assert set(designed) == {2, 4}
     assert found.skipped == (3, *range(5, 13))

@@ -25,8 +25,8 @@ from topokit.building.find_topology import InnerTopology, find_topology, is_buil
 from topokit.errors import InputError, TopokitError
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
+from topokit.topologies import search_plan
 from topokit.topologies.learned import LEARNED
-from topokit.topologies.teleportation import search_plan
 from topokit.topologies.underlying import inner_topology_size_error, is_size_dependent_error, underlying_rounds
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.world import World

@@ -33,7 +33,7 @@ from topokit_trainer.runner.config_groups import DataSettings, OptimizerSettings
 from topokit_trainer.runner.settings import option_flag
 
 if TYPE_CHECKING:
-    from topokit.topologies.active_nodes import ActiveNodes
+    from topokit.topologies.teleportation.active_nodes import ActiveNodes
 
 DEFAULT_BOUND_TOPOLOGIES = ["ring", "torus", "exponential", "one-peer-exponential", "base-2", "complete"]
 DEFAULT_SEARCH_TOPOLOGIES = ["base-2"]  # TELEPORTATION's default, which exists for any number of active nodes

@@ -11,7 +11,7 @@ from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 
 if TYPE_CHECKING:
-    from topokit.topologies.active_nodes import ActiveNodes
+    from topokit.topologies.teleportation.active_nodes import ActiveNodes
 
 RULE_NOTE = (
     "topokit's rule takes the fewest active nodes that average out almost as much gradient noise as any number does. "
@@ -32,7 +32,7 @@ class PredictionResult(Result):
     @property
     def chosen(self) -> ActiveNodes:
         """The result of the best inner topology."""
-        from topokit.topologies.active_nodes import recommended_inner_result
+        from topokit.topologies.teleportation.active_nodes import recommended_inner_result
 
         return recommended_inner_result(self.optima)
 
@@ -44,7 +44,7 @@ class PredictionResult(Result):
     @property
     def cheapest(self) -> ActiveNodes | None:
         """Another topology with fewer messages, which the rule cannot tell apart. It trains to a higher loss."""
-        from topokit.topologies.active_nodes import cheapest_equal_result
+        from topokit.topologies.teleportation.active_nodes import cheapest_equal_result
 
         return None if self.bound_decides else cheapest_equal_result(self.optima)
 
@@ -86,7 +86,7 @@ class PredictionResult(Result):
 
     def print_report(self) -> None:
         """Print the answer, the details of the bound, and the command."""
-        from topokit.topologies.active_nodes import conclusion
+        from topokit.topologies.teleportation.active_nodes import conclusion
 
         self._print_choice()
         sentence = conclusion(self.optima)
@@ -176,7 +176,7 @@ class PredictionResult(Result):
             out.note("The topology with the lowest noise is chosen. To compare losses, name some, and add --search.")
 
     def _note_bound_caveats(self) -> None:
-        from topokit.topologies.active_nodes import BOUND_TIE_FACTOR
+        from topokit.topologies.teleportation.active_nodes import BOUND_TIE_FACTOR
 
         best = self.chosen
         if best.bounds.min() < best.bound:

@@ -1,7 +1,7 @@
 """TELEPORTATION: how many nodes should be active at once.
 
-The recommendation comes from the rule of `topokit.topologies.active_noise`. If the task's constants are known, the
-paper's bound can raise it. The bound never lowers it: it assumes the worst about mixing, so its k can be far too small.
+The recommendation comes from the rule in the module `noise`. If the task's constants are known, the paper's bound can
+raise it. The bound never lowers it: it assumes the worst about mixing, so its k can be far too small.
 
 With k of n nodes active, mixing by a topology of k nodes whose effective mixing time is h_k, the mean squared gradient
 norm after T iterations is, up to constants, at most
@@ -36,7 +36,8 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.system.integers import converts_numpy_arguments
 from topokit.system.sizes import ACTIVE_NODE_CHOICE_LIMIT
-from topokit.topologies.active_noise import (
+from topokit.topologies.teleportation.mixing_times import mixing_times_by_size
+from topokit.topologies.teleportation.noise import (
     CANDIDATE_COUNTS,
     NOISE_TOLERANCE,
     Prediction,
@@ -44,8 +45,7 @@ from topokit.topologies.active_noise import (
     fewest_with_low_noise,
     predict_noise,
 )
-from topokit.topologies.inner_mixing import mixing_times_by_size
-from topokit.topologies.teleportation import search_plan
+from topokit.topologies.teleportation.topology import search_plan
 from topokit.topologies.underlying import underlying_schedule
 
 __all__ = ["ActiveNodes", "CandidatePlan", "candidate_plan", "conclusion", "optimal_active_nodes"]

@@ -8,8 +8,8 @@ import pytest
 from topokit.building.find_topology import InnerTopology
 from topokit.errors import InputError
 from topokit.registry import TOPOLOGIES
-from topokit.topologies.active_nodes import CandidatePlan, candidate_plan, optimal_active_nodes
-from topokit.topologies.inner_mixing import MIXING_TIME_FORMULAS, mixing_times_by_size
+from topokit.topologies.teleportation.active_nodes import CandidatePlan, candidate_plan, optimal_active_nodes
+from topokit.topologies.teleportation.mixing_times import MIXING_TIME_FORMULAS, mixing_times_by_size
 from topokit.topologies.underlying import underlying_rounds
 
 from support.oracles.fraction_products import dense_norm
@@ -40,14 +40,16 @@ def test_closed_forms_of_larger_sizes(name, size):
 
 
 def test_sizes_beyond_the_work_limit_are_left_out(monkeypatch):
-    monkeypatch.setattr("topokit.topologies.inner_mixing.MAX_WORK", 2e5)
+    monkeypatch.setattr("topokit.topologies.teleportation.mixing_times.MAX_WORK", 2e5)
     times, missing, errors = mixing_times_by_size(
         InnerTopology("star", "metropolis"), 200
     )  # with weights, nothing is cached
     known = np.flatnonzero(np.isfinite(times)) + 1
     assert sorted([*known, *missing]) == list(range(1, 201))
     assert {1, 2, 4, 8, 16, 3, 5} <= set(known.tolist())  # powers of two come first, then the small ones
-    monkeypatch.setattr("topokit.topologies.active_nodes.mixing_times_by_size", lambda *_: (times, missing, errors))
+    monkeypatch.setattr(
+        "topokit.topologies.teleportation.active_nodes.mixing_times_by_size", lambda *_: (times, missing, errors)
+    )
     told = dict(optimal_active_nodes(200, "star", iterations=1000).lines())["note"]
     assert told.startswith(f"{len(missing)} numbers from {missing[0]} to {missing[-1]} skipped")
 

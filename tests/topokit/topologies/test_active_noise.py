@@ -7,7 +7,7 @@ import pytest
 from topokit import design, optimal_active_nodes
 from topokit.errors import InputError
 from topokit.pictures import plot_active_nodes
-from topokit.topologies.active_noise import NOISE_TOLERANCE, noise_decay
+from topokit.topologies.teleportation.noise import NOISE_TOLERANCE, noise_decay
 
 from support.cases import own_parts
 
