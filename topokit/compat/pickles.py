@@ -38,6 +38,7 @@ MOVED_MODULES = {
     "topokit.graphs.traces": "topokit.readers.traces",
     "topokit.inputs": "topokit.building.inputs",
     "topokit.learned.for_training": "topokit.request.training",
+    "topokit.learned.growth": "topokit.learned.fiedler",
     "topokit.metrics.acid": "topokit.convergence.acid",
     "topokit.metrics.active_nodes": "topokit.topologies.teleportation.active_nodes",
     "topokit.metrics.neighbours": "topokit.convergence.neighbours",

@@ -3,14 +3,14 @@
 The module `graphs` minimises one of the `objectives` within `limits`. Each restart (`restarts`) searches graphs with
 symmetry (`lifts`, `symmetry`), or runs a local search (`barrier`) that applies `moves` to a random graph (`starts`).
 `bounds` computes lower bounds for all graphs. `on_network` minimises the time on a network, `for_data` minimises the
-disagreement that the nodes' labels cause, and `added_edges` keeps the edges of a given graph. `growth` adds edges for
+disagreement that the nodes' labels cause, and `added_edges` keeps the edges of a given graph. `fiedler` adds edges for
 the Fiedler value, with a bound. `sequences` learns periodic sequences of rounds, and `placement` assigns nodes to
 machines.
 """
 
+from topokit.learned.fiedler import fiedler_upper_bound, greedy_edges
 from topokit.learned.for_data import learn_for_data
 from topokit.learned.graphs import LearnedGraph, learn
-from topokit.learned.growth import fiedler_upper_bound, greedy_edges
 from topokit.learned.limits import Limits
 from topokit.learned.objectives import OBJECTIVES
 from topokit.learned.on_network import NetworkGraph, learn_on_network

@@ -2,7 +2,7 @@
 
 That search rates its moves by a barrier, which only approximates the objective. With few movable edges, it is
 affordable to compute the objective itself after the best-rated moves, so the best graph is then improved in that way.
-So are the edges of `fiedler_rule`, if they are better.
+So are the edges of the greedy rule in `fiedler`, if they are better.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from heapq import heappop, heappush
@@ -18,8 +19,9 @@ from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
+from topokit.errors import ConvergenceError
 from topokit.learned.barrier import START_SLACK, SpectralBarrier
-from topokit.learned.fiedler_rule import add_edges_greedily
+from topokit.learned.fiedler import greedy_pairs
 from topokit.learned.graphs import learn
 from topokit.learned.limits import Limits
 from topokit.learned.moves import EdgeListGraph, GraphBatch, candidate_moves
@@ -117,10 +119,16 @@ class _Start(NamedTuple):
 
 def _greedy_start(limits: LimitsWithFixedEdges, objective: GraphObjective, search: Search[Choice]) -> _Start:
     """Return the edges of the Fiedler vector's rule. Their cost is infinite if they leave the graph disconnected."""
+    added = []
+    pairs = islice(greedy_pairs(limits, limits.fixed_edges), max(limits.most_edges - len(limits.fixed_edges), 0))
     with limit_blas_threads(limits.nodes):
-        added = add_edges_greedily(limits, limits.fixed_edges, search.final_deadline)
-        cost = objective.cost(EdgeListGraph(limits.nodes, np.concatenate((limits.fixed_edges, added))))
-    return _Start(frozenset((u, v) for u, v in added.tolist()), cost)
+        with suppress(ConvergenceError):  # fewer edges are a start too
+            for pair in pairs:
+                added.append(pair)
+                if time.monotonic() >= search.final_deadline:
+                    break
+        edges = np.array([*limits.fixed_edges.tolist(), *added], dtype=np.int64).reshape(-1, 2)
+        return _Start(frozenset(added), objective.cost(EdgeListGraph(limits.nodes, edges)))
 
 
 def _min_gain(objective: GraphObjective) -> float:

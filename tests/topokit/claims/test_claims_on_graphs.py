@@ -9,7 +9,7 @@ import pytest
 
 from topokit import GraphError, design
 from topokit.learned import Limits, learn, place
-from topokit.learned.growth import fiedler_upper_bound
+from topokit.learned.fiedler import fiedler_upper_bound
 from topokit.learned.placement.renumbering import renumbered
 from topokit.network import round_seconds
 from topokit.trees.proof import prove_trees

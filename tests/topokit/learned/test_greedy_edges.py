@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from topokit.errors import InputError
-from topokit.learned import growth
-from topokit.learned.growth import fiedler_upper_bound, greedy_edges
+from topokit.learned import fiedler
+from topokit.learned.fiedler import fiedler_upper_bound, greedy_edges
 
 from support.oracles.small_graphs import laplacian
 
@@ -82,8 +82,8 @@ def test_the_exhaustive_optimum_lies_between_the_greedy_value_and_the_bound(name
 def test_the_bound_by_column_generation(monkeypatch):
     edges = edges_of(nx.convert_node_labels_to_integers(nx.grid_2d_graph(4, 6)))
     whole = fiedler_upper_bound(edges, 24, 10, max_degree=4, tolerance=1e-5)
-    monkeypatch.setattr(growth, "INITIAL_CANDIDATES", 30)
-    monkeypatch.setattr(growth, "CANDIDATES_PER_ITERATION", 20)
+    monkeypatch.setattr(fiedler, "INITIAL_CANDIDATES", 30)
+    monkeypatch.setattr(fiedler, "CANDIDATES_PER_ITERATION", 20)
     said = []
     parts = fiedler_upper_bound(edges, 24, 10, max_degree=4, tolerance=1e-5, tell=said.append)
     assert parts.value == pytest.approx(whole.value, rel=2e-5)
@@ -91,18 +91,17 @@ def test_the_bound_by_column_generation(monkeypatch):
     assert "no choice of edges" in said[-1].sentence()
 
 
-def test_the_edge_is_the_one_that_lowers_the_trace_most():
-    """With so few nodes, all eigenvectors count, and inverses of whole matrices say the same."""
-    nodes = growth.NUM_EIGENVECTORS
+def test_the_edge_is_the_one_with_the_largest_derivative():
+    nodes = 12
     edges = edges_of(nx.gnm_random_graph(nodes, 18, seed=1))
-    values = np.linalg.eigvalsh(laplacian(nodes, edges))[1:]
-    barrier = values[0] - growth.BARRIER_DISTANCE * min(1, values[-1] - values[0])
-    traces = {}
-    for u, v in open_pairs(edges, nodes).tolist():
-        after = np.linalg.eigvalsh(laplacian(nodes, np.concatenate((edges, [[u, v]]))))[1:]
-        traces[u, v] = (1 / (after - barrier)).sum()
-    chosen = tuple(greedy_edges(edges, nodes, 1).added[0].tolist())
-    assert traces[chosen] == pytest.approx(min(traces.values()), rel=1e-7)
+    weights = [*np.ones(len(edges)), 1e-6]
+    after = {(u, v): mu2(nodes, [*edges, (u, v)], weights) for u, v in open_pairs(edges, nodes).tolist()}
+    assert tuple(greedy_edges(edges, nodes, 1).added[0].tolist()) == max(after, key=after.get)
+
+
+def test_components_are_joined_if_the_largest_has_no_allowed_pair():
+    grown = greedy_edges(np.array([[0, 1], [1, 2], [3, 4]]), 6, 1, allowed=[(0, 2), (4, 5)])
+    assert grown.added.tolist() == [[4, 5]]
 
 
 def test_greedy_edges_keep_limits():
@@ -123,7 +122,7 @@ def test_greedy_edges_keep_limits():
 def test_lanczos_iteration_agrees_with_all_eigenvectors(graph, monkeypatch):
     edges, nodes, k = edges_of(graph), len(graph), 15 + 25 * (graph.number_of_edges() == 0)
     dense = greedy_edges(edges, nodes, k)
-    monkeypatch.setattr(growth, "MAX_DENSE_NODES", 10)
+    monkeypatch.setattr(fiedler, "MAX_DENSE_NODES", 10)
     found = greedy_edges(edges, nodes, k)
     assert found.fiedler > 0.9 * dense.fiedler
     trace = [mu2(nodes, np.concatenate((edges, found.added[:count]))) for count in range(k + 1)]

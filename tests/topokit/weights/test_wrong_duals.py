@@ -13,7 +13,7 @@ from scipy import optimize, sparse
 from topokit import design_graph
 from topokit.errors import ScheduleError
 from topokit.learned.bounds import _evaluate_orthonormal_polynomials, _SpectrumLinearPrograms
-from topokit.learned.growth import MAX_BOUND_NODES, _EdgeAdditionProblem
+from topokit.learned.fiedler import MAX_BOUND_NODES, _EdgeAdditionProblem
 from topokit.network import Network
 from topokit.network.capacities import Capacities
 from topokit.schedule import Schedule

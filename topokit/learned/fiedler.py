@@ -1,5 +1,8 @@
 """Add edges to a graph to maximise its Fiedler value mu_2, and bound the best achievable value.
 
+The greedy rule joins the two nodes that the Fiedler vector puts furthest apart [1]_. It needs only sparse matrices, so
+it also gives the search of `added_edges` a good start on graphs for which that has little time.
+
 Adding k of the candidate edges, at most r_i of them at node i, means choosing each x_e in {0, 1}. Relaxing this to
 0 <= x_e <= 1 gives a semidefinite program [1]_. Each feasible point of the dual program gives a bound. A positive
 semidefinite Z with Z 1 = 0 and trace 1, and one Lagrange multiplier (price) p_i >= 0 per node, prove that
@@ -13,6 +16,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Literal
@@ -20,15 +24,14 @@ from typing import Any, Literal
 import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import breadth_first_tree, connected_components
-from scipy.sparse.linalg import LinearOperator, eigsh, splu
-from scipy.spatial.distance import cdist
 
-from topokit.errors import InputError
+from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges, sorted_edges, weighted_laplacian
 from topokit.kinds.kind import edge_array
 from topokit.learned.limits import Limits
 from topokit.learned.moves import EdgeListGraph
 from topokit.matrix import BoolArray, FloatArray, IntArray
+from topokit.spectral.laplacians import fiedler_value, laplacian_of, rough_fiedler_vector
 from topokit.system.search import Search, Stopped, Tell
 from topokit.system.threads import limit_blas_threads
 from topokit.text.bounds import format_upper_bound
@@ -36,11 +39,8 @@ from topokit.weights.optimal.connectivity import ConnectivityProblem, connectivi
 
 MAX_GREEDY_NODES = 6000  # for `greedy_edges`
 MAX_BOUND_NODES = 2000  # for `fiedler_upper_bound`
-MAX_DENSE_NODES = 300  # up to this many nodes, a dense solver computes all eigenvectors
-NUM_EIGENVECTORS = 12  # number of smallest eigenvalues whose eigenvectors are used to score edges
-BARRIER_DISTANCE = 0.3  # the barrier is this times min(1, spread of the smallest eigenvalues) below mu_2
-DIAGONAL_SHIFT = 1e-3  # added to the diagonal of a Laplacian to make it invertible
-TIE_TOLERANCE = 1e-9  # relative
+MAX_DENSE_NODES = 200  # up to this many nodes, a dense solver computes the Fiedler vector
+VECTOR_TOLERANCE = 1e-6  # a rougher vector often has its ends at other nodes
 ROUNDING_MARGIN = 1e-12  # relative; added to a bound
 INITIAL_CANDIDATES = 800  # the candidate edges with which column generation starts
 CANDIDATES_PER_ITERATION = 400  # the candidates that each iteration adds
@@ -133,12 +133,17 @@ def greedy_edges(
     ------
     InputError
         If an edge is invalid or given twice, a node already exceeds `max_degree`, or there are too many nodes.
+    ConvergenceError
+        If a Fiedler vector takes too long to compute.
+
+    See Also
+    --------
+    topokit.add_edges : Search for the edges with the largest spectral gap, starting from these.
 
     Notes
     -----
     To first order an edge u-v adds (x_u - x_v)^2 to mu_2, where x is the unit eigenvector. This estimate is poor if
-    other eigenvalues are nearly as small. The search therefore chooses the edge that lowers trace (L - s)^-1 most,
-    restricted to the eigenvectors of the smallest eigenvalues, with a barrier s somewhat below mu_2.
+    other eigenvalues are nearly as small, as they are in many trees.
 
     Examples
     --------
@@ -150,14 +155,16 @@ def greedy_edges(
     search: Search[list[float]] = Search(deadline, tell)  # stores the longest history of mu_2 so far
     added: list[tuple[int, int]] = []
     with search.running(nodes):
-        values, vectors = _smallest_eigenpairs(nodes, problem.edges)
-        search.offer([float(values[0])], 0)
-        while len(added) < k and problem.is_addable.any() and not search.timed_out:
-            added.append(_best_edge_to_add(values, vectors, problem.is_addable))
-            problem.add_edge(*added[-1])
-            values, vectors = _smallest_eigenpairs(nodes, np.concatenate((problem.edges, added)))
-            search.offer([*search.best, float(values[0])], -len(added))
-            search.report_progress(f"{len(added):,} of {k:,} edges added, Fiedler value {values[0]:.6g}")
+        search.offer([fiedler_value(adjacency_of_edges(nodes, problem.edges))], 0)
+        pairs = greedy_pairs(problem.limits, problem.edges)
+        while len(added) < k and not search.timed_out:
+            pair = next(pairs, None)
+            if pair is None:
+                break
+            added.append(pair)
+            fiedler = fiedler_value(adjacency_of_edges(nodes, np.concatenate((problem.edges, added))))
+            search.offer([*search.best, fiedler], -len(added))
+            search.report_progress(f"{len(added):,} of {k:,} edges added, Fiedler value {fiedler:.6g}")
     added_edges = np.array(added[: len(search.best) - 1], dtype=np.int64).reshape(-1, 2)
     stopped: Stopped | Literal["full"] = search.stopped
     if search.stopped == "end" and len(added_edges) < k:
@@ -166,37 +173,63 @@ def greedy_edges(
     return GreedyGraph(all_edges, added_edges, search.best[-1], np.array(search.best), stopped)
 
 
-def _smallest_eigenpairs(nodes: int, edges: IntArray) -> tuple[FloatArray, FloatArray]:
-    """Return the smallest Laplacian eigenvalues, except that of the constant vector, and their eigenvectors."""
-    L = weighted_laplacian(nodes, edges, np.ones(len(edges)))
-    if nodes <= MAX_DENSE_NODES:
-        values, vectors = np.linalg.eigh(L.toarray() + 2.0)  # the constant vector comes last, with the eigenvalue 2n
-        others = values[:-1]
-        # Include every copy of a repeated eigenvalue, because a partial eigenspace would depend on the solver.
-        count = int((others <= others[:NUM_EIGENVECTORS][-1] + TIE_TOLERANCE * (1 + others[-1])).sum())
-        return np.maximum(values[:count], 0), vectors[:, :count]
-    options = {"SymmetricMode": True}
-    shifted = sparse.csc_array(L + DIAGONAL_SHIFT * sparse.eye_array(nodes))
-    factors: Any = splu(shifted, permc_spec="MMD_AT_PLUS_A", diag_pivot_thresh=0, options=options)
-    inverse = LinearOperator((nodes, nodes), lambda x: factors.solve(x - x.mean()), dtype=np.float64)
-    start = np.random.default_rng(0).standard_normal(nodes)
-    inverses, vectors = eigsh(inverse, k=NUM_EIGENVECTORS, which="LA", v0=start - start.mean())
-    return np.maximum(1 / inverses[::-1] - DIAGONAL_SHIFT, 0), vectors[:, ::-1]
+def greedy_pairs(limits: Limits, edges: IntArray) -> Iterator[tuple[int, int]]:
+    """Yield the edges that the greedy rule adds, for as long as the allowed pairs and the degrees permit.
 
+    A disconnected graph first gets edges between its components. If a Fiedler vector takes too long to compute, this
+    raises `ConvergenceError`.
 
-def _best_edge_to_add(values: FloatArray, vectors: FloatArray, candidates: BoolArray) -> tuple[int, int]:
-    """Return the pair whose edge lowers the trace of the resolvent most (Sherman-Morrison).
-
-    Ties go to the first pair.
+    Examples
+    --------
+    >>> list(greedy_pairs(Limits(4, max_degree=2), np.array([[0, 1], [1, 2], [2, 3]])))
+    [(0, 3)]
     """
-    barrier_gap = min(BARRIER_DISTANCE, BARRIER_DISTANCE * float(values[-1] - values[0]))
-    distance = values - values[0] + max(barrier_gap, TIE_TOLERANCE * (1 + float(values[-1])))
-    far = vectors / distance
-    near = vectors / np.sqrt(distance)
-    score = cdist(far, far, "sqeuclidean") / (1 + cdist(near, near, "sqeuclidean"))
-    score[~candidates] = -1
-    u, v = divmod(int(np.argmax(score >= score.max() * (1 - TIE_TOLERANCE))), len(score))
-    return min(u, v), max(u, v)
+    is_open = limits.pairs.copy()
+    is_open[*edges.T] = is_open[*edges.T[::-1]] = False
+    while True:
+        has_room = np.bincount(edges.ravel(), minlength=limits.nodes) < limits.degrees
+        pair = _furthest_pair(_fiedler_vector(limits.nodes, edges), is_open, has_room)
+        if pair is None:
+            return
+        yield pair
+        u, v = pair
+        is_open[u, v] = is_open[v, u] = False
+        edges = np.vstack((edges, pair))
+
+
+def _fiedler_vector(nodes: int, edges: IntArray) -> FloatArray:
+    adjacency = adjacency_of_edges(nodes, edges).astype(np.float64)
+    parts, part_of = connected_components(adjacency, directed=False)
+    if parts > 1:  # every vector that is constant on each component is one
+        is_in_largest = part_of == np.bincount(part_of).argmax()
+        return np.asarray(np.where(is_in_largest, parts, part_of), dtype=np.float64)
+    laplacian = laplacian_of(adjacency)
+    if nodes <= MAX_DENSE_NODES:
+        return np.linalg.eigh(laplacian.toarray())[1][:, 1]
+    vector = rough_fiedler_vector(laplacian, VECTOR_TOLERANCE)
+    if vector is None:
+        vector = rough_fiedler_vector(laplacian)
+    if vector is None:
+        raise ConvergenceError(f"the Fiedler vector of this graph of {nodes:,} nodes takes too long to compute")
+    return vector
+
+
+def _furthest_pair(vector: FloatArray, is_open: BoolArray, has_room: BoolArray) -> tuple[int, int] | None:
+    """Return the open pair of nodes with room whose entries differ the most, with the smaller node first."""
+    best = None
+    best_distance = -math.inf
+    highest = vector.max()
+    for u in vector.argsort(kind="stable").tolist():
+        if highest - vector[u] <= best_distance:
+            break
+        if not has_room[u]:
+            continue
+        distances = np.where(is_open[u] & has_room, vector - vector[u], -math.inf)
+        v = int(distances.argmax())
+        if distances[v] > best_distance:
+            best = (min(u, v), max(u, v))
+            best_distance = distances[v]
+    return best
 
 
 def fiedler_upper_bound(
@@ -241,7 +274,8 @@ def fiedler_upper_bound(
             indicator = (component == 0)[:, None].astype(np.float64)
             return problem.bound_from_dual(pairs[:0], np.zeros(0), indicator, np.zeros(nodes))[0]
         if all_fit:
-            fiedler_vector = _smallest_eigenpairs(nodes, np.concatenate((problem.edges, pairs)))[1][:, :1]
+            laplacian = laplacian_of(full_adjacency.astype(np.float64))
+            fiedler_vector = np.linalg.eigh(laplacian.toarray())[1][:, 1:2]
             return problem.bound_from_dual(pairs, np.ones(len(pairs)), fiedler_vector, np.zeros(nodes))[0]
         tree = breadth_first_tree(full_adjacency, 0, directed=False).toarray()
         in_tree = (tree + tree.T)[*pairs.T] > 0  # to keep the nodes connected
@@ -310,29 +344,23 @@ class _EdgeAdditionProblem:
         mask = None if allowed is None else np.asarray(allowed)
         if mask is not None and mask.dtype == np.bool_ and mask.shape == (nodes, nodes):
             mask = mask | mask.T
-        limits = Limits(nodes, max_degree=max_degree, allowed=mask)
+        self.limits = Limits(nodes, max_degree=max_degree, allowed=mask)
         self.nodes = nodes
         self.k = k
         self.edges = edge_array(nodes, np.asarray(edges, dtype=np.int64).reshape(-1, 2).tolist(), "edges")
         degree = np.bincount(self.edges.reshape(-1), minlength=nodes)
-        self.spare_degree = limits.degrees - degree
+        self.spare_degree = self.limits.degrees - degree
         if (self.spare_degree < 0).any():
             i = int(np.argmax(self.spare_degree < 0))
-            raise InputError(f"node {i} already has {degree[i]} edges, more than its max_degree of {limits.degrees[i]}")
-        has_room = self.spare_degree > 0
-        self.is_addable = limits.pairs & ~EdgeListGraph(nodes, self.edges).adjacency & has_room & has_room[:, None]
+            limit = self.limits.degrees[i]
+            raise InputError(f"node {i} already has {degree[i]} edges, more than its max_degree of {limit}")
 
     @cached_property
     def pairs(self) -> IntArray:
         """The candidate pairs, shape (p, 2). There are none if k is 0."""
-        return np.argwhere(np.triu(self.is_addable & (self.k > 0))).astype(np.int64)
-
-    def add_edge(self, u: int, v: int) -> None:
-        """Record the new edge u-v: close this pair, and all pairs of a node that has reached its maximum degree."""
-        self.spare_degree[[u, v]] -= 1
-        self.is_addable[u, v] = self.is_addable[v, u] = False
-        full = [node for node in (u, v) if self.spare_degree[node] <= 0]
-        self.is_addable[full] = self.is_addable[:, full] = False
+        has_room = self.spare_degree > 0
+        is_open = self.limits.pairs & ~EdgeListGraph(self.nodes, self.edges).adjacency
+        return np.argwhere(np.triu(is_open & has_room & has_room[:, None] & (self.k > 0))).astype(np.int64)
 
     def bound_from_dual(
         self, pairs: IntArray, weights: FloatArray, factor: FloatArray, prices: FloatArray
