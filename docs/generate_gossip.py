@@ -3,25 +3,26 @@
 import re
 from pathlib import Path
 
-from topokit_trainer.mixer import refusals
+from topokit_trainer.mixer import combinations
 
 PAGE = Path(__file__).with_name("gossip.md")
 HEAD = "| Option | Combines with | `mesh` | Trees | TELEPORTATION |\n"
 OPTIONS = {
-    "every": refusals.EVERY,
-    "outer": refusals.OUTER,
-    "compressor": refusals.COMPRESSOR,
-    "split_batch": refusals.SPLIT,
-    "trigger": refusals.TRIGGER,
-    "message_dtype": refusals.DTYPE,
-    "momentum_mixing": refusals.MOMENTUM,
-    "correct_drift": refusals.DRIFT,
-    "rounds_per_step": refusals.ROUNDS,
-    "acid": refusals.PAIRWISE,  # it needs such a schedule
+    "every": combinations.EVERY,
+    "outer": combinations.OUTER,
+    "compressor": combinations.COMPRESSOR,
+    "split_batch": combinations.SPLIT,
+    "trigger": combinations.TRIGGER,
+    "message_dtype": combinations.DTYPE,
+    "momentum_mixing": combinations.MOMENTUM,
+    "correct_drift": combinations.DRIFT,
+    "rounds_per_step": combinations.ROUNDS,
+    "acid": combinations.PAIRWISE,  # it needs such a schedule
 }
-COLUMNS = (refusals.MESH, refusals.TREES, refusals.TELEPORT)
-REFUSED = [{option, other} for option, others, _ in refusals.REFUSALS for other in others]
-REFUSED += [{refusals.PAIRWISE, refusals.TREES}, {refusals.PAIRWISE, refusals.TELEPORT}]  # a schedule has one kind
+COLUMNS = (combinations.MESH, combinations.TREES, combinations.TELEPORT)
+REFUSED = [{option, other} for option, others, _ in combinations.REFUSALS for other in others]
+# A schedule has one kind.
+REFUSED += [{combinations.PAIRWISE, combinations.TREES}, {combinations.PAIRWISE, combinations.TELEPORT}]
 
 
 def table() -> str:

@@ -16,12 +16,11 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from topokit_trainer.elastic.connections import width
+from topokit_trainer.elastic.connections import pool
 from topokit_trainer.elastic.connections.endpoint import Endpoint
 from topokit_trainer.elastic.connections.gateway import Gateway
-from topokit_trainer.elastic.connections.invitation import Invitation
+from topokit_trainer.elastic.connections.invitation import Invitation, tls_of
 from topokit_trainer.elastic.connections.routes import Peer
-from topokit_trainer.elastic.connections.tls import tls_of
 from topokit_trainer.elastic.transfers import encoding
 from topokit_trainer.elastic.transfers.fetching import Inflow, Source, fetch
 from topokit_trainer.elastic.transfers.outbox import Outbox
@@ -107,10 +106,10 @@ def on_loopback(megabytes):
 
 @contextmanager
 def one_connection():
-    widths = width.WIDTHS
-    width.WIDTHS = (1,)
+    widths = pool.WIDTHS
+    pool.WIDTHS = (1,)
     yield
-    width.WIDTHS = widths
+    pool.WIDTHS = widths
 
 
 def receive_on_long_link(namespace, host, own_host, rate):

@@ -28,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from topokit_cli.main import main as topokit
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.log import read_log
 from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.runner.local.gpt import GPT

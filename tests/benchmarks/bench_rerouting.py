@@ -20,7 +20,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from topokit.network import Host, Link, Network
 from topokit_cli.main import main as topokit
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.log import read_log
 
 from support.elastic.sites import processes
 from support.processes.hosts import Pair, _call, _enter, network_hosts

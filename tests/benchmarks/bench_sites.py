@@ -27,7 +27,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from topokit.errors import InputError
-from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.log import read_log
 from topokit_trainer.elastic.quorum.roles import Quorum
 
 from support.processes.hosts import INTERFACE, Nat, network_hosts

@@ -13,8 +13,7 @@ from topokit.network import Network
 from topokit_cli.commands import sites as command
 from topokit_cli.main import main
 from topokit_trainer.elastic.quorum import log as log_module
-from topokit_trainer.elastic.quorum.entries import Entry
-from topokit_trainer.elastic.quorum.log import LogFile, LogFollower
+from topokit_trainer.elastic.quorum.log import Entry, LogFile, LogFollower
 from topokit_trainer.elastic.quorum.reports import SiteReport, Transfer
 from topokit_trainer.elastic.routing.schedules import QuorumSchedules
 

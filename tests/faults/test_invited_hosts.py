@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.log import read_log
 
 from support.processes.hosts import Nat, network_hosts
 

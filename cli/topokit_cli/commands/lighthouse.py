@@ -72,7 +72,7 @@ def lighthouse(
 
 def _start_torchft_server(stack: ExitStack, bind: str, heartbeat: float, join: float) -> tuple[str, int]:
     """Start torchft's lighthouse, and return the name of its host and its port."""
-    from topokit_trainer.elastic.connections.torchft_client import coordination
+    from topokit_trainer.elastic.connections.delegation import coordination
     from topokit_trainer.elastic.quorum.lighthouse import host_and_port
 
     start: Any = coordination("topokit lighthouse", NO_TORCHFT_HINT).LighthouseServer
@@ -102,9 +102,8 @@ def _start_with_invitation(
 ) -> str:
     from topokit_trainer.elastic.connections.addresses import interfaces_for, joined_address, split_address
     from topokit_trainer.elastic.connections.gateway import Gateway
-    from topokit_trainer.elastic.connections.invitation import VARIABLE, default_file, kept_invitation
+    from topokit_trainer.elastic.connections.invitation import VARIABLE, default_file, kept_invitation, tls_of
     from topokit_trainer.elastic.connections.listener import allow_open_files
-    from topokit_trainer.elastic.connections.tls import tls_of
 
     host, public_port = split_address(invite, "--invite", 0)
     if host in ("0.0.0.0", "::"):

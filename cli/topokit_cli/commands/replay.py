@@ -25,7 +25,7 @@ def replay(
 
     The script runs once for each site. The exit status is 3 if any parameters differ from the log.
     """
-    from topokit_trainer.elastic.quorum.entries import read_log
+    from topokit_trainer.elastic.quorum.log import read_log
     from topokit_trainer.elastic.quorum.replay import replay as replay_entries
 
     entries = read_log(log)

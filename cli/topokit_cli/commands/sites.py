@@ -42,7 +42,7 @@ def sites(
     written when the run ends.
     """
     from topokit_trainer.elastic.monitoring.overview import Overview
-    from topokit_trainer.elastic.quorum.entries import read_log, read_notes
+    from topokit_trainer.elastic.quorum.log import read_log, read_notes
 
     show = _print_json if as_json else _print_tables
     overview = Overview()
@@ -69,8 +69,7 @@ def sites(
 def _updates(log: Path, *, also_unchanged: bool) -> Iterator[Overview]:
     """Yield the overview whenever the log has grown, until the run ends."""
     from topokit_trainer.elastic.monitoring.overview import Overview
-    from topokit_trainer.elastic.quorum.entries import read_notes
-    from topokit_trainer.elastic.quorum.log import LogFollower
+    from topokit_trainer.elastic.quorum.log import LogFollower, read_notes
 
     follower = LogFollower(log)
     overview = Overview()

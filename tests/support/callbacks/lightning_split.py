@@ -19,7 +19,7 @@ from torchmetrics import SumMetric
 
 from topokit.errors import InputError
 from topokit_trainer.callbacks.lightning import GossipCallback
-from topokit_trainer.elastic.quorum.parts import parse_report
+from topokit_trainer.elastic.quorum.lighthouse import parse_report
 from topokit_trainer.elastic.routing import schedules
 from topokit_trainer.mixer.split import sync
 from topokit_trainer.mixer.split.status import Link

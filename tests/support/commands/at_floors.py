@@ -107,8 +107,7 @@ def run_all(commands, run_command):
 def check_trainer():
     from safetensors.numpy import load_file
 
-    from topokit_trainer.elastic.connections.invitation import Invitation
-    from topokit_trainer.elastic.connections.tls import tls_of
+    from topokit_trainer.elastic.connections.invitation import Invitation, tls_of
 
     Path("samples.svm").write_text("".join(f"{(-1) ** k} 1:{k % 3} 2:{k % 5}\n" for k in range(40)))
     run_all(TRAINING_COMMANDS, run_in_new_process)

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 from topokit_trainer.callbacks import checkpoint_transfer
 from topokit_trainer.callbacks.lightning import GossipCallback
-from topokit_trainer.mixer.split import link
+from topokit_trainer.mixer.split import sync
 
 from support.callbacks.example_script import adapter_of, run_script
 from support.mixer.split import CLOCK
@@ -21,7 +21,7 @@ from support.mixer.split import CLOCK
 
 def run_example(folder: Path, out: Path, precision: str = "no") -> dict:
     os.environ["ACCELERATE_MIXED_PRECISION"] = precision
-    link.COMPRESSED_AT_ONCE = 1 << 12  # timing the codec on more values would keep Triton's interpreter busy for long
+    sync.COMPRESSED_AT_ONCE = 1 << 12  # timing the codec on more values would keep Triton's interpreter busy for long
     trainer, steps = run_script(folder, out)
     return {
         "device": str(trainer.model.device),

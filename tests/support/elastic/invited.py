@@ -8,9 +8,8 @@ from dataclasses import replace
 from topokit_trainer.elastic.connections.connection import in_background
 from topokit_trainer.elastic.connections.endpoint import Endpoint
 from topokit_trainer.elastic.connections.gateway import Gateway
-from topokit_trainer.elastic.connections.invitation import Invitation
+from topokit_trainer.elastic.connections.invitation import Invitation, tls_of
 from topokit_trainer.elastic.connections.routes import Peer
-from topokit_trainer.elastic.connections.tls import tls_of
 from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 
 from support.elastic.sites import FOREVER

@@ -18,8 +18,8 @@ import torch
 from torch import nn
 
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.quorum.entries import read_log
-from topokit_trainer.elastic.quorum.parts import parse_report
+from topokit_trainer.elastic.quorum.lighthouse import parse_report
+from topokit_trainer.elastic.quorum.log import read_log
 from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing import schedules

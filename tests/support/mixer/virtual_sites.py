@@ -24,15 +24,14 @@ from topokit.network.tree_cost import cost_of_trees
 from topokit_trainer.common.averaging.trees import compressed_bytes_per_value
 from topokit_trainer.elastic.data.split import SiteShare
 from topokit_trainer.elastic.site.shares import Shares
-from topokit_trainer.mixer.split import link
-from topokit_trainer.mixer.split.messages import Announcer
-from topokit_trainer.mixer.split.micro_batches import evenly
+from topokit_trainer.mixer.split import sync
+from topokit_trainer.mixer.split.announcement import Announcer
+from topokit_trainer.mixer.split.loading import LONG_MICRO_BATCH
 from topokit_trainer.mixer.split.phases import Rules, next_plan
 from topokit_trainer.mixer.split.plan import SplitPlan
-from topokit_trainer.mixer.split.reader import LONG_MICRO_BATCH
-from topokit_trainer.mixer.split.share import Load
-from topokit_trainer.mixer.split.speed import TimedStep
+from topokit_trainer.mixer.split.share import Load, TimedStep
 from topokit_trainer.mixer.split.status import Status
+from topokit_trainer.mixer.split.step import evenly
 from topokit_trainer.mixer.split.sync import FEWEST_EXCHANGES
 
 NAMES = ("a", "b", "c", "d")
@@ -241,8 +240,8 @@ class VirtualRun:
 
         together = partial(exchange_seconds, self.links, tuple(self._sites), compressed=False)
         alone = partial(exchange_seconds, self.links, NAMES[:1], compressed=True)
-        with mock.patch.object(link, "_Probe", probe):
-            found = link.measure_link(together, alone, VALUES, None)
+        with mock.patch.object(sync, "_Probe", probe):
+            found = sync.measure_link(together, alone, VALUES, None)
         self.spent["probe"] += KERNELS if self.plan.compressor else 0.0
         for site in self._sites.values():
             site.link = found

@@ -15,7 +15,7 @@ from topokit.convergence.drift import largest_gain
 from topokit_trainer import Trainer
 from topokit_trainer.common.compression.codec import draw_segment_seeds
 from topokit_trainer.common.seeding import keyed_generator
-from topokit_trainer.common.triggers import parse_trigger
+from topokit_trainer.common.specs import parse_trigger
 from topokit_trainer.runner.local.data import split_validation
 from topokit_trainer.runner.option_values import parse_outer_step
 

@@ -3,8 +3,7 @@
 import pytest
 
 from topokit.errors import InputError
-from topokit_trainer.common.specs import COMPRESSORS, Stage, parse_compressor
-from topokit_trainer.common.triggers import parse_trigger
+from topokit_trainer.common.specs import COMPRESSORS, Stage, parse_compressor, parse_trigger
 from topokit_trainer.runner.option_values import parse_consensus_step
 
 GOOD = {

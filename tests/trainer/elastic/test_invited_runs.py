@@ -19,13 +19,11 @@ from topokit_cli.main import main
 from topokit_trainer.elastic.connections import routes
 from topokit_trainer.elastic.connections.addresses import joined_address
 from topokit_trainer.elastic.connections.clock import after
-from topokit_trainer.elastic.connections.connection import dial
-from topokit_trainer.elastic.connections.invitation import Invitation
-from topokit_trainer.elastic.connections.messages import Greeting, StreamRequest
+from topokit_trainer.elastic.connections.connection import Greeting, StreamRequest, dial
+from topokit_trainer.elastic.connections.invitation import Invitation, tls_of
 from topokit_trainer.elastic.connections.routes import Peer
-from topokit_trainer.elastic.connections.tls import tls_of
-from topokit_trainer.elastic.quorum.entries import read_log
 from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
+from topokit_trainer.elastic.quorum.log import read_log
 from topokit_trainer.elastic.routing import schedules
 from topokit_trainer.elastic.site import access
 from topokit_trainer.elastic.site.access import Access

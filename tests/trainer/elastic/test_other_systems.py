@@ -14,7 +14,7 @@ from numpy.testing import assert_allclose
 
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.connections.connection import in_background
-from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.log import read_log
 from topokit_trainer.elastic.routing import schedules
 
 from support.devices.played_mps import PlayedMps, on_gpu, to_gpu

@@ -15,8 +15,8 @@ from numpy.testing import assert_allclose
 from topokit.errors import CheckError, InputError, TopokitError
 from topokit_cli.main import main
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.quorum.entries import read_log
 from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
+from topokit_trainer.elastic.quorum.log import read_log
 from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.gossip import OuterStep
 

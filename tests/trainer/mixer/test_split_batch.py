@@ -16,7 +16,7 @@ from topokit.errors import InputError
 from topokit.network.shares import Pace, divide
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.monitoring.overview import Overview
-from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.log import read_log
 from topokit_trainer.gossip import GossipMixer
 
 from support.callbacks.sites import Stream

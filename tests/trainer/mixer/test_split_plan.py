@@ -3,7 +3,7 @@
 import pytest
 
 from topokit.network.shares import Pace
-from topokit_trainer.mixer.split.messages import Announcer
+from topokit_trainer.mixer.split.announcement import Announcer
 from topokit_trainer.mixer.split.phases import Rules, next_plan
 from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.mixer.split.status import Link, Status

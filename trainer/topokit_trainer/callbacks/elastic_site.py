@@ -10,13 +10,12 @@ from torch import Tensor, nn
 
 from topokit.network.strategies import LOCAL
 from topokit.schedule import Schedule
-from topokit_trainer.callbacks.driver import Driver, is_first_rank, warn_on_first_rank
+from topokit_trainer.callbacks.driver import Driver, is_first_rank, site_options, warn_on_first_rank
 from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel
-from topokit_trainer.callbacks.options import site_options
 from topokit_trainer.callbacks.shared_loader import SharedLoader
 from topokit_trainer.common.messages import logger
 from topokit_trainer.elastic.mixer import ElasticMixer
-from topokit_trainer.elastic.quorum.entries import LOG_FOLDER
+from topokit_trainer.elastic.quorum.log import LOG_FOLDER
 
 SLOW = 0.25  # a site with less than this fraction of the largest share skips evaluations
 REPEATS = 2  # one equal hash is no proof, because all batches of an unknown class have the same hash

@@ -20,9 +20,8 @@ from torch.optim import Optimizer
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.callbacks.driver import Driver, is_first_rank, warn_on_first_rank
+from topokit_trainer.callbacks.driver import Driver, fixed_rank_options, is_first_rank, warn_on_first_rank
 from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel, list_tensors
-from topokit_trainer.callbacks.options import fixed_rank_options
 from topokit_trainer.common.parameters.rows import writable_view
 from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
 from topokit_trainer.common.ranks.loopback import groups_on_loopback
@@ -35,7 +34,7 @@ from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.gossip.split import name_of
 from topokit_trainer.mixer.checks.long_waits import reporting_long_waits
 from topokit_trainer.mixer.combinations import ONLY_IN_A_LOOP
-from topokit_trainer.mixer.schedule_free import refuse_schedule_free
+from topokit_trainer.mixer.master_weights import refuse_schedule_free
 from topokit_trainer.mixer.state_keys import unpacked
 
 SAMPLE = 1024  # the number of parameter values that are sampled to estimate the logged consensus error

@@ -20,10 +20,9 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.callbacks import private_names
-from topokit_trainer.callbacks.driver import warn_on_first_rank
+from topokit_trainer.callbacks.driver import check_options, joins_run, warn_on_first_rank
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks, from_all_ranks, ranks_beside
 from topokit_trainer.callbacks.loaded_model import LoadedModel
-from topokit_trainer.callbacks.options import check_options, joins_run
 from topokit_trainer.callbacks.private_names import TRANSFORMERS
 from topokit_trainer.callbacks.trainer_data import TrainerData
 from topokit_trainer.callbacks.trainer_loading import TrainerLoading, hash_of_prompt

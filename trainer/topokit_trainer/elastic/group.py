@@ -39,10 +39,9 @@ from topokit_trainer.elastic.site.description import (
 )
 from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.site.replica import SiteReplica
-from topokit_trainer.elastic.site.schedulers import PlateauWatch
-from topokit_trainer.elastic.site.state import RunState
+from topokit_trainer.elastic.site.state import PlateauWatch, RunState
 from topokit_trainer.mixer.agreement import Description
-from topokit_trainer.mixer.group import Group
+from topokit_trainer.mixer.core import Group
 from topokit_trainer.mixer.master_weights import MasterWeights
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.sampling import RandomStates

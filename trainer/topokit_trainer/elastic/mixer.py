@@ -31,9 +31,8 @@ from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.elastic.site.access import Access
 from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.core import Mixer, Round
-from topokit_trainer.mixer.master_weights import MasterWeights
+from topokit_trainer.mixer.master_weights import MasterWeights, refuse_schedule_free
 from topokit_trainer.mixer.model_tensors import ModelTensors
-from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 from topokit_trainer.mixer.settings import Settings, positive
 from topokit_trainer.mixer.split.loading import SplitSource
 

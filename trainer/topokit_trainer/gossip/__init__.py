@@ -128,8 +128,8 @@ ratio is typically in the tens to hundreds, and a hundred times larger with mome
 `momentum`                                     mixed and quasi-global momentum
 `drift`                                        the drift correction
 `optimizer_state`                              the optimizers' buffers and learning rates
-`scaling`                                      scaling unstable weights in overlapped or corrected rounds
-`state_format`, `saved_schedule`               the keys of a saved state; its schedule
+`scaling`                                      scaling unstable weights in overlapped or corrected rounds, and at hubs
+`state_format`                                 the keys of a saved state, and its schedule
 `triggered`                                    compressed gossip with an event trigger (SQuARM-SGD)
 `teleportation`, `handover`, `packing`         models that move between ranks, with their optimizers' state
 `asynchronous`, `meetings`                     averaging in the background (A²CiD²); collective calls of such ranks
@@ -141,7 +141,7 @@ from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.gossip.hooks import gossip
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.gossip.ranks import init_process_group
-from topokit_trainer.gossip.saved_schedule import schedule_from_state
+from topokit_trainer.gossip.state_format import schedule_from_state
 from topokit_trainer.mixer.core import Round
 
 __all__ = ["GossipMixer", "OuterStep", "Round", "gossip", "init_process_group", "schedule_from_state"]

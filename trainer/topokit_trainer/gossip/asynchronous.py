@@ -50,7 +50,7 @@ from topokit_trainer.gossip.coordinator import Coordinator
 from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.meetings import Meetings, MissingRankError, Purpose, Request
 from topokit_trainer.gossip.ranks import timeout_of
-from topokit_trainer.mixer.checks.equal_steps import EqualSteps
+from topokit_trainer.mixer.checks.across_ranks import EqualSteps
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
 

@@ -16,15 +16,15 @@ from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.compat import formats
-from topokit_trainer.gossip.saved_schedule import (
+from topokit_trainer.gossip.split import RankShare
+from topokit_trainer.gossip.state_format import (
     SCHEDULE_FILE_KEY,
     file_to_save,
     require_saved_schedule,
     schedule_of_state,
 )
-from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.mixer.agreement import plain
-from topokit_trainer.mixer.group import Group
+from topokit_trainer.mixer.core import Group
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
 

@@ -37,12 +37,11 @@ from topokit_trainer.gossip.coordinator import (
 )
 from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.followed import FollowedState
-from topokit_trainer.gossip.hubs import HubRepair
 from topokit_trainer.gossip.ranks import DEFAULT_TIMEOUTS, require_links, sum_over_shards
-from topokit_trainer.gossip.scaling import ScaledRounds
+from topokit_trainer.gossip.scaling import HubRepair, ScaledRounds
 from topokit_trainer.gossip.sites import SiteExchange
 from topokit_trainer.gossip.slow_state import SlowState
-from topokit_trainer.mixer.checks.equal_steps import EqualSteps
+from topokit_trainer.mixer.checks.across_ranks import EqualSteps
 from topokit_trainer.mixer.combinations import require_overlap_with_peers
 from topokit_trainer.mixer.explosions import Update, explosion
 from topokit_trainer.mixer.guard import Guard

@@ -21,9 +21,9 @@ from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.torch_private import mark_as_stepped
 from topokit_trainer.gossip.packing import Header, PackedValue, unpack
 from topokit_trainer.mixer.checks.training import held_by
+from topokit_trainer.mixer.master_weights import refuse_schedule_free
 from topokit_trainer.mixer.model_tensors import innermost_optimizer
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 from topokit_trainer.mixer.untrained import has_nan
 
 # the numbers of a parameter group that training loops change

@@ -22,8 +22,8 @@ from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE
 from topokit_trainer.mixer.checks.training import held_by
 from topokit_trainer.mixer.hooks import never_copied
+from topokit_trainer.mixer.master_weights import refuse_schedule_free
 from topokit_trainer.mixer.model_tensors import calls_step_hooks, innermost_optimizer
-from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 
 
 @contextmanager

@@ -15,10 +15,10 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.sampling import RandomStates
-from topokit_trainer.mixer.split.micro_batches import evenly
 from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder, hash_of
 from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.mixer.split.share import BatchShare, Load
+from topokit_trainer.mixer.split.step import evenly
 from topokit_trainer.mixer.split.sync import GradientSync
 
 ENDLESS = 1 << 62  # steps; more than any run takes, and within int64

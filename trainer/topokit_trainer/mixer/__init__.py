@@ -1,12 +1,10 @@
 """The core of `GossipMixer`, `ElasticMixer` and the callbacks.
 
 ==================================  ====================================================================================
-`core`                              `Mixer`: takes a step, and provides the averaged model
+`core`                              `Mixer`, and the interface `Group`, which `gossip` and `elastic` implement
 `settings`                          `Settings`: how to mix; validated and compared in one place
-`combinations`                      `combine`: which topology, settings and kind of group go together
-`refusals`                          the pairs of options that do not go together
+`combinations`                      `combine`: which topology, settings and group go together; the refused pairs
 `replica`                           `Replica`: the model's side, with its rows, outer state and unfrozen layers
-`group`                             `Group`: the interface of those who mix; `gossip` and `elastic` implement it
 `guard`, `explosions`               discarding an update that is not finite or has exploded
 `agreement`, `description`          comparing the models and settings of sites or ranks
 `loaded_weights`, `master_weights`  weights that are loaded into the model, or that the optimizer keeps
@@ -17,6 +15,5 @@
 `checks`                            the checks of the user's script
 `checkpoints`                       the check that all ranks load the model and optimizer that belong to their mixer
 `untrained`                         the buffers and frozen parameters that change
-`schedule_free`                     the optimizers that cannot be mixed
 ==================================  ====================================================================================
 """

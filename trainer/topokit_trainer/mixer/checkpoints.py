@@ -22,7 +22,7 @@ from topokit_trainer.common.messages import logger
 from topokit_trainer.common.parameters.closeness import equal_up_to_rounding
 from topokit_trainer.common.parameters.rows import SAMPLED_VALUES_PER_TENSOR, local_part, real_values
 from topokit_trainer.common.ranks.waits import format_ranks
-from topokit_trainer.mixer.checks.equal_steps import Notes
+from topokit_trainer.mixer.checks.across_ranks import Notes
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE
 from topokit_trainer.mixer.checks.training import changed_only_by_steps, held_by
 from topokit_trainer.mixer.fingerprints import digest

@@ -2,17 +2,21 @@
 
 Such an optimizer undoes every gossip round, unless its master copies are mixed too. `masters_of` finds the copies for
 `ParameterRows`, and `UndoneRounds` stops the run if the user has not passed them to the mixer.
+
+Schedule-free optimizers are refused, because no mixer averages their second set of weights.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from topokit.errors import InputError
 from topokit_trainer.common.parameters.rows import MasterWeightLookup
+from topokit_trainer.mixer.model_tensors import innermost_optimizer
 
 MasterWeights: TypeAlias = Iterable[Tensor] | Mapping[nn.Parameter, Tensor] | MasterWeightLookup
 
@@ -64,3 +68,15 @@ def _as_function(given: MasterWeights, parameters: Sequence[nn.Parameter]) -> Ma
         f"master_weights has {len(copies)} tensors, but the model trains {len(trained)} parameters; pass one copy for "
         "each, or a dict from parameters to their copies"
     )
+
+
+def refuse_schedule_free(objects: Iterable[Any]) -> None:
+    """Raise `InputError` if one of `objects` is an optimizer that swaps the model's weights in its ``eval()``."""
+    # Accelerate's wrapper always has `eval`, so look at the innermost optimizer.
+    for optimizer in map(innermost_optimizer, objects):
+        if isinstance(optimizer, Optimizer) and hasattr(optimizer, "eval"):
+            raise InputError(
+                f"{type(optimizer).__name__} is a schedule-free optimizer: it keeps a second set of weights, which "
+                "gossip does not average, so the models would drift apart. Use an optimizer such as AdamW, with a "
+                "learning-rate schedule"
+            )

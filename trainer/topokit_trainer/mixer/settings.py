@@ -16,13 +16,14 @@ from topokit.schedule.steps import rounds_per_step_of
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.specs import (
+    Trigger,
     as_compressor_text,
     name_of_function,
     parse_compressor,
     parse_dense_compressor,
     parse_sparsity,
+    parse_trigger,
 )
-from topokit_trainer.common.triggers import Trigger, parse_trigger
 from topokit_trainer.mixer.agreement import plain
 
 LOCAL_STEPS = 30  # the default number of local steps between two outer steps

@@ -7,8 +7,7 @@ from pathlib import Path
 from typing import Literal
 
 from topokit.errors import InputError
-from topokit_trainer.common.specs import name_of_function, parse_compressor
-from topokit_trainer.common.triggers import parse_trigger
+from topokit_trainer.common.specs import name_of_function, parse_compressor, parse_trigger
 from topokit_trainer.runner.catalog import ALGORITHMS, DATASETS, MODELS, OPTIMIZERS
 from topokit_trainer.runner.option_values import (
     check_partition,

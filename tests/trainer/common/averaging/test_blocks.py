@@ -8,13 +8,13 @@ import pytest
 import torch
 
 from topokit import design
-from topokit_trainer.common.averaging import replicas
+from topokit_trainer.common.averaging import node_state, replicas
 from topokit_trainer.common.averaging.acid import AcidDynamics
 from topokit_trainer.common.averaging.channels import ChannelPlans
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.node_state import NodeState
 from topokit_trainer.common.compression import Codec, codec, make_compressor
-from topokit_trainer.common.mixing import consensus, differences
+from topokit_trainer.common.mixing import consensus
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.teleportation import TokenMovePlan
 from topokit_trainer.common.transport.exchange import Exchange
@@ -120,11 +120,11 @@ def test_steps_and_exchanges_interleave_in_two_buffers(dynamics):
 @pytest.mark.integration
 @pytest.mark.parametrize(("out", "copy"), [(0, None), (2, None), (3, None), (0, 1), (2, 1), (3, 1)])
 def test_the_kernel_may_overwrite_its_inputs(out, copy, monkeypatch):
-    monkeypatch.setattr(differences, "_suits_kernel", lambda x: True)
+    monkeypatch.setattr(node_state, "_suits_kernel", lambda x: True)
     rows = randn(4).float()
     expected = rows.clone()
     expected[[out, copy or out]] = rows[0] + 0.3 * (rows[1] - rows[2])
-    differences.add_difference(rows[0], 0.3, rows[1], rows[2], rows[out], copy and rows[copy])
+    node_state.add_difference(rows[0], 0.3, rows[1], rows[2], rows[out], copy and rows[copy])
     assert torch.equal(rows, expected)
 
 

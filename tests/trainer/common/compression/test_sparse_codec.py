@@ -9,7 +9,7 @@ import torch
 
 from topokit.errors import TopokitError
 from topokit.trees import gather, sparse_message_bytes
-from topokit_trainer.common.compression import sparse_codec, tiles
+from topokit_trainer.common.compression import sparse_codec
 from topokit_trainer.common.compression.codec import Piece
 from topokit_trainer.common.compression.sparse_codec import SparseCodec
 from topokit_trainer.common.specs import Sparsity
@@ -85,10 +85,9 @@ def test_random_shapes_and_settings_round_trip(seed):
 @pytest.mark.parametrize("kind", ["normal", "ties", "mostly zeros"])
 @pytest.mark.parametrize("density", [0.05, 1.0])
 def test_the_selection_for_gpus_and_in_small_bands_is_the_same(monkeypatch, kind, density):
-    for module in (tiles, sparse_codec):
-        monkeypatch.setattr(module, "on_cpu", lambda _: False)
-    monkeypatch.setattr(tiles, "MAX_SEARCHED_ENTRIES", 4096)
-    monkeypatch.setattr(sparse_codec, "tiling_of", tiles.tiling_of.__wrapped__)
+    monkeypatch.setattr(sparse_codec, "on_cpu", lambda _: False)
+    monkeypatch.setattr(sparse_codec, "MAX_SEARCHED_ENTRIES", 4096)
+    monkeypatch.setattr(sparse_codec, "tiling_of", sparse_codec.tiling_of.__wrapped__)
     shapes = [(200, 140), (9, 70), (9000,), (9, 70)]
     x = numbers(kind, np.random.default_rng(1), (2, pieces_of(shapes)[1]))
     check_round_trip(shapes, torch.from_numpy(x), density, 2)
@@ -114,7 +113,7 @@ def test_values_that_cancel_in_their_bin_are_not_sent():
 @pytest.mark.parametrize(("density", "position_bits"), [(0.03125, 7.1), (0.015625, 8.1), (0.002, 11.1)])
 def test_sizes_are_near_the_entropy_and_as_the_planner_estimates(shape, density, position_bits):
     size = SparseCodec(pieces_of([shape], torch.float32)[0], density, 2).size
-    slots = tiles.tiling_of(shape, density).capacity
+    slots = sparse_codec.tiling_of(shape, density).capacity
     assert 8 * (size - 19) / slots <= position_bits + 2  # without the levels, and the rounding to whole bytes
     if density > 0.01:  # every tile then holds a whole number of entries, or nearly so
         assert size == pytest.approx(sparse_message_bytes(prod(shape), density), rel=0.002, abs=2)

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 import torch.distributed as dist
 
-from topokit_trainer.common.ranks.wakeups import Wakeups
+from topokit_trainer.common.ranks.run_store import Wakeups
 
 pytestmark = pytest.mark.integration
 

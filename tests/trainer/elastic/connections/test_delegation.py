@@ -12,10 +12,9 @@ from topokit.errors import InputError, TopokitError
 from topokit_cli.main import main
 from topokit_trainer.elastic.connections import delegation, gateway
 from topokit_trainer.elastic.connections.clock import after
-from topokit_trainer.elastic.connections.connection import in_background
-from topokit_trainer.elastic.connections.messages import Greeting, QuorumRequest
-from topokit_trainer.elastic.connections.torchft_client import TorchftClient
-from topokit_trainer.elastic.quorum import lighthouse, parts
+from topokit_trainer.elastic.connections.connection import Greeting, QuorumRequest, in_background
+from topokit_trainer.elastic.connections.delegation import TorchftClient
+from topokit_trainer.elastic.quorum import lighthouse
 from topokit_trainer.elastic.quorum.lighthouse import Lighthouse
 from topokit_trainer.elastic.quorum.reports import SiteReport
 
@@ -55,7 +54,7 @@ def calls(monkeypatch):
 
 
 def test_an_invited_site_gets_the_same_quorum_as_a_client_of_torchft(monkeypatch):
-    monkeypatch.setattr(parts, "FEWEST_SITES", 2)  # so that the long report is sent whole
+    monkeypatch.setattr(lighthouse, "FEWEST_SITES", 2)  # so that the long report is sent whole
     long_text = 'a "line"\né\u2028' * 30_000
     own = SiteReport(site="b", replica="b").model_dump_json()
     with run_of(2) as run:

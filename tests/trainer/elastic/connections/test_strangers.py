@@ -8,8 +8,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from topokit_trainer.elastic.connections import connection, listener, routes
-from topokit_trainer.elastic.connections.invitation import Invitation
-from topokit_trainer.elastic.connections.messages import (
+from topokit_trainer.elastic.connections.connection import (
     ACCEPTED,
     LONGEST_GREETING,
     LONGEST_REQUEST,
@@ -17,7 +16,7 @@ from topokit_trainer.elastic.connections.messages import (
     Greeting,
     StreamRequest,
 )
-from topokit_trainer.elastic.connections.tls import tls_of
+from topokit_trainer.elastic.connections.invitation import Invitation, tls_of
 
 from support.elastic.invited import LOOPBACK, WAIT, Loopback, answer_to, framed, read
 

@@ -12,11 +12,11 @@ from types import SimpleNamespace
 import pytest
 
 from topokit.errors import InputError
-from topokit_trainer.elastic.connections import downloads, meetings, routes, width
-from topokit_trainer.elastic.connections.connection import in_background
+from topokit_trainer.elastic.connections import downloads, meetings, routes
+from topokit_trainer.elastic.connections.connection import ACCEPTED, StreamRequest, in_background
 from topokit_trainer.elastic.connections.invitation import Invitation
 from topokit_trainer.elastic.connections.listener import Listener
-from topokit_trainer.elastic.connections.messages import ACCEPTED, StreamRequest
+from topokit_trainer.elastic.connections.pool import Width
 from topokit_trainer.elastic.connections.routes import Peer
 from topokit_trainer.elastic.connections.uploads import END, FRAME, LARGEST_FRAME
 
@@ -30,7 +30,7 @@ DATA = random.Random(0).randbytes(1 << 20)
 @pytest.fixture
 def run(monkeypatch):
     monkeypatch.setattr(routes, "HEAD_START", WAIT)  # closed ports refuse at once here, so no race decides
-    monkeypatch.setattr(width.Width, "count", lambda *_: None)  # nor does a measured rate
+    monkeypatch.setattr(Width, "count", lambda *_: None)  # nor does a measured rate
     with Loopback() as run:
         run.streams["data"] = [DATA[:5], b"", DATA[5:]]
         yield run
@@ -251,7 +251,7 @@ def test_fuzzed_frames_give_the_right_bytes_or_an_error(run):
 @pytest.mark.parametrize(("share", "connections"), [(1, 1), (0.9, 1), (0.5, 4), (0.1, 16), (0.01, 32)])
 def test_as_many_connections_as_help(share, connections):
     """One connection gets a share of a link of 10 MB/s."""
-    found = width.Width()
+    found = Width()
     found.note_round_trip(0.1)
     for _ in range(3000):
         found.count(found.wanted, 32_000, 32_000 / (1e7 * min(1, share * found.wanted)))
@@ -260,7 +260,7 @@ def test_as_many_connections_as_help(share, connections):
 
 @pytest.mark.parametrize(("round_trip", "connections"), [(0.001, 1), (0.05, 4)])
 def test_connections_are_dropped_if_the_link_is_shorter_than_the_first_request_suggested(round_trip, connections):
-    found = width.Width()
+    found = Width()
     found.note_round_trip(0.06)
     for _ in range(100):
         found.count(found.wanted, 32_000, 32_000 / (125_000 if found.wanted == 1 else 200_000))
@@ -271,7 +271,7 @@ def test_connections_are_dropped_if_the_link_is_shorter_than_the_first_request_s
 
 def test_transfers_do_not_compete_for_a_full_card_with_more_connections():
     """Two transfers share 2 Mbit/s, in proportion to their numbers of connections."""
-    transfers = [width.Width(), width.Width()]
+    transfers = [Width(), Width()]
     used = set()
     for transfer in transfers:
         transfer.note_round_trip(0.005)
@@ -288,8 +288,8 @@ def test_the_number_of_connections_does_not_drift_over_a_day(monkeypatch, share,
     """Each measurement of the rate is off by about 10 %."""
     generator = random.Random(0)
     clock = SimpleNamespace(monotonic=lambda: now)
-    monkeypatch.setattr(width, "time", clock)
-    found = width.Width()
+    monkeypatch.setattr("topokit_trainer.elastic.connections.pool.time", clock)
+    found = Width()
     found.note_round_trip(0.1)
     used = Counter()
     for now in range(0, 86_400, 5):  # noqa: B007

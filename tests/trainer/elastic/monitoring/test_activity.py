@@ -9,7 +9,7 @@ import torch
 
 from topokit.errors import InputError
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.log import read_log
 
 from support.elastic.threads import EVERY, run_sites, two_layers
 

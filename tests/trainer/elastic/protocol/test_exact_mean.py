@@ -16,7 +16,7 @@ from topokit_trainer.common.outer import slow_weights as outer_steps
 from topokit_trainer.common.outer.methods import METHODS
 from topokit_trainer.elastic.connections.downloads import AHEAD
 from topokit_trainer.elastic.protocol import joining, participant, repair
-from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.log import read_log
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.transfers.encoding import PIECE
 from topokit_trainer.elastic.transfers.outbox import Outbox

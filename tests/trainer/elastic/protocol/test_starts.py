@@ -11,7 +11,7 @@ from numpy.testing import assert_array_equal
 
 from topokit_cli.main import main
 from topokit_trainer.elastic.protocol import joining
-from topokit_trainer.elastic.quorum.entries import read_notes
+from topokit_trainer.elastic.quorum.log import read_notes
 
 from support.elastic.threads import (
     EVERY,

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from topokit_trainer.elastic.protocol import joining
-from topokit_trainer.elastic.protocol.templates import Templates
+from topokit_trainer.elastic.protocol.joining import Templates
 from topokit_trainer.elastic.transfers import encoding
 
 from support.elastic.threads import run_sites, two_layers

@@ -9,8 +9,7 @@ import torch
 from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer.elastic.protocol import joining
-from topokit_trainer.elastic.quorum.entries import RECENT_LINES, Entry, read_log
-from topokit_trainer.elastic.quorum.log import LogFile, LogFollower
+from topokit_trainer.elastic.quorum.log import RECENT_LINES, Entry, LogFile, LogFollower, read_log
 from topokit_trainer.elastic.quorum.reports import SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing import rerouting

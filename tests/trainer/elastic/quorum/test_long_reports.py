@@ -10,10 +10,9 @@ import pytest
 from topokit.errors import TopokitError
 from topokit_trainer.elastic.connections.addresses import joined_address
 from topokit_trainer.elastic.connections.connection import in_background
-from topokit_trainer.elastic.connections.torchft_client import TorchftClient
-from topokit_trainer.elastic.quorum import lighthouse, parts
-from topokit_trainer.elastic.quorum.lighthouse import Lighthouse
-from topokit_trainer.elastic.quorum.parts import ReportExchange, ReportPart
+from topokit_trainer.elastic.connections.delegation import TorchftClient
+from topokit_trainer.elastic.quorum import lighthouse
+from topokit_trainer.elastic.quorum.lighthouse import Lighthouse, ReportExchange, ReportPart
 from topokit_trainer.elastic.quorum.reports import PROTOCOL, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.mixer.agreement import Description
@@ -68,7 +67,7 @@ class Sites:
 
 @pytest.fixture
 def small_limit(monkeypatch):
-    monkeypatch.setattr(parts, "ALL_REPORTS", LIMIT)
+    monkeypatch.setattr(lighthouse, "ALL_REPORTS", LIMIT)
 
 
 def test_short_reports_take_one_quorum():

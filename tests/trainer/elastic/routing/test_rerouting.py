@@ -12,7 +12,7 @@ import pytest
 from topokit.network import Host, Link, Network
 from topokit.trees import Tree, even_trees
 from topokit_trainer.elastic.monitoring.activity import Activity
-from topokit_trainer.elastic.quorum.entries import Entry, read_log
+from topokit_trainer.elastic.quorum.log import Entry, read_log
 from topokit_trainer.elastic.quorum.reports import SiteReport, Transfer
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.links import relayed_pairs

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from topokit_trainer.elastic.connections.flow_clock import FlowClock
+from topokit_trainer.elastic.connections.downloads import FlowClock
 from topokit_trainer.elastic.transfers.meter import Meter
 
 pytestmark = pytest.mark.integration

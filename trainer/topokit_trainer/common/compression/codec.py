@@ -1,4 +1,4 @@
-"""Compress whole models: each tensor separately, or each stack as one vector."""
+"""Compress whole models: each tensor separately, each stack as one vector, or all stacks as one vector."""
 
 from __future__ import annotations
 
@@ -176,3 +176,38 @@ def draw_segment_seeds(seed: int, segments: int, *key: int) -> list[int]:
     """Return one seed per segment of a row. All seeds come from one generator, because creating a generator is slow."""
     seeds: list[int] = keyed_generator(seed, "compression", *key).integers(2**63 - 1, size=segments).tolist()
     return seeds
+
+
+class WholeModelCodec(Codec):
+    """Concatenates the `pieces` in their order, and compresses them as one vector for each dtype."""
+
+    def __init__(self, pieces: Sequence[Piece], make: CompressorFactory, seed: int) -> None:
+        self._pieces_by_vector = group_by(pieces, lambda piece: piece.dtype)
+        vectors = []
+        for number, members in enumerate(self._pieces_by_vector):
+            length = sum(piece.shape.numel() for piece in members)
+            vectors.append(Piece(number, slice(0, length), torch.Size([length]), members[0].dtype))
+        super().__init__(vectors, make, seed)
+
+    @torch.no_grad()
+    def encode(
+        self, values: Sequence[Tensor], keys: Sequence[SeedKey], minus: Sequence[Tensor] | None = None
+    ) -> Tensor:
+        """Compress rows of all stacks, or their differences from `minus`."""
+        if minus is not None:
+            values = [x - other for x, other in zip(values, minus, strict=True)]
+        return super().encode([torch.cat(views, dim=1) for views in self._views_by_vector(values)], keys)
+
+    @torch.no_grad()
+    def add_(self, targets: Sequence[Tensor], rows: Tensor | None, packed: Tensor, keys: Sequence[SeedKey]) -> None:
+        """Decompress rows, and add them to the given `rows` of all stacks."""
+        views_by_vector = self._views_by_vector(targets)
+        vectors = [torch.cat(views, dim=1) for views in views_by_vector]
+        super().add_(vectors, rows, packed, keys)
+        for vector, views in zip(vectors, views_by_vector, strict=True):
+            widths = [view.shape[1] for view in views]
+            for view, updated in zip(views, vector.split_with_sizes(widths, dim=1), strict=True):
+                view.copy_(updated)
+
+    def _views_by_vector(self, stacks: Sequence[Tensor]) -> list[list[Tensor]]:
+        return [[stacks[piece.stack][:, piece.columns] for piece in members] for members in self._pieces_by_vector]

@@ -2,17 +2,21 @@
 
 The group wraps a gloo backend that opens each connection on first use. Collectives follow a spanning tree of the
 working links, so topokit, the training script and its libraries can all call collectives as usual.
+
+The module also has an all-reduce along given links that, like the backend's own, runs while the computation continues.
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from threading import Lock
 from typing import Any, NoReturn
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -22,10 +26,12 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.common import torch_private
-from topokit_trainer.common.ranks.firewalls import Reachability
+from topokit_trainer.common.ranks.debug_tools import hidden_from_profiler
+from topokit_trainer.common.ranks.firewalls import Reachability, SendOrReceive
 from topokit_trainer.common.ranks.loopback import GLOO_INTERFACE_VARIABLE, temporary_environment
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.run_store import FAILURE_KEY
+from topokit_trainer.common.ranks.waits import note_progress
 
 ROUTED_BACKEND = "routed_gloo"
 # These message tags differ from the tags of gossip and of the user's script, whose messages may be in flight.
@@ -43,6 +49,9 @@ REDUCE_FUNCTIONS: dict[str, Callable[..., Tensor]] = {
     "BOR": torch.bitwise_or,
     "BXOR": torch.bitwise_xor,
 }
+
+AllReduceFunction = Callable[[Tensor, SendOrReceive, SendOrReceive], None]  # `Routes.reduce_` of one rank
+SUM_TAG = COLLECTIVE_TAG + 1
 
 
 def register_backend(reachability: Reachability, run_store: Store) -> str:
@@ -271,3 +280,62 @@ for _name in dir(dist.ProcessGroup):
     if COLLECTIVE_NAME_PATTERN.search(_name) and _name not in vars(RoutedGroup):
         setattr(RoutedGroup, _name, staticmethod(partial(_raise_unsupported, _name.lstrip("_"))))
 setattr(RoutedGroup, torch_private.ALL_GATHER_INTO_TENSOR, RoutedGroup.all_gather_single)
+
+
+class _SumQueue:
+    """Runs the sums of one group in order. A process finishes them before it exits, because its peers need them."""
+
+    def __init__(self) -> None:
+        self.thread = ThreadPoolExecutor(1, "topokit-sum")
+        self._failure = ""
+
+    def run(self, reduce_: AllReduceFunction, total: Tensor, send: SendOrReceive, receive: SendOrReceive) -> None:
+        if not self._failure:  # otherwise, peers would take these messages for those of the sum that failed
+            try:
+                with torch.inference_mode(), hidden_from_profiler("gloo"):  # `total` may be an inference tensor
+                    return reduce_(total, send, receive)
+            except RuntimeError as error:
+                self._failure = str(error)
+        raise RuntimeError(self._failure)
+
+
+_queues: WeakKeyDictionary[Any, _SumQueue] = WeakKeyDictionary()
+
+
+def start_sum_on_thread(
+    reduce_: AllReduceFunction, total: Tensor, group: Any, peers: Mapping[int, int]
+) -> Callable[[], None]:
+    """Start a sum with gloo, and return a function that waits. `peers` has the neighbours' numbers in the group."""
+
+    def transfer(post: Callable[..., Any], tensor: Tensor, peer: int) -> None:
+        post([as_bytes(tensor)], peers[peer], SUM_TAG).wait()
+        note_progress()
+
+    queue = _queues.get(group) or _queues.setdefault(group, _SumQueue())
+    send = partial(transfer, group.send)
+    receive = partial(transfer, group.recv)
+    return queue.thread.submit(queue.run, reduce_, total, send, receive).result
+
+
+def start_sum_on_stream(
+    reduce_: AllReduceFunction, total: Tensor, group: Any, peers: Mapping[int, int]
+) -> Callable[[], None]:
+    """Start a sum with NCCL on a separate stream, and return a function that makes the current stream wait for it."""
+
+    def transfer(act: Callable[..., Any], tensor: Tensor, peer: int) -> None:
+        operation = dist.P2POp(act, as_bytes(tensor), dist.get_global_rank(group, peers[peer]), group)
+        for work in dist.batch_isend_irecv([operation]):
+            work.wait()
+
+    stream = _side_stream(total.device)
+    stream.wait_stream(torch.cuda.current_stream())
+    total.record_stream(stream)
+    with torch.cuda.stream(stream):
+        reduce_(total, partial(transfer, dist.isend), partial(transfer, dist.irecv))
+    wait: Callable[[], None] = stream.record_event().wait
+    return wait
+
+
+@cache
+def _side_stream(device: torch.device) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device)

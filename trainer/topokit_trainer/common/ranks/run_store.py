@@ -2,6 +2,10 @@
 
 A launcher's store outlives a run, and old keys would mislead the script's next run or the next attempt. So each run
 uses its own prefix, which its ranks agree on at the rendezvous.
+
+A rank can sleep in the store until another rank wakes it. A sleeping rank must still notice signals and lost ranks.
+Short calls of ``store.wait`` would allow that, but PyTorch logs each one that expires. Polling would delay the rank and
+load the store. So a thread makes one long call.
 """
 
 from __future__ import annotations
@@ -13,8 +17,11 @@ import os
 import sys
 import time
 import uuid
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from functools import cache
+from threading import Event, Thread
 from typing import Any
 
 import torch.distributed as dist
@@ -30,6 +37,8 @@ POLL_SECONDS = 0.002  # seconds
 
 # Counts the runs for which this process has opened a store without `agree_on_run_name`.
 _run_counter = itertools.count()
+
+LONGEST_WAIT = timedelta(days=24)  # PyTorch passes the milliseconds to the system as a 32-bit integer
 
 
 def open_store(timeout: float) -> Store:
@@ -144,3 +153,48 @@ def _send_run_name(store: Store, run: str, missing: list[int], timeout: float) -
         if missing and time.monotonic() > until:
             raise TopokitError(f"rank {missing[0]} did not start within {timeout:g} seconds")
         time.sleep(POLL_SECONDS)
+
+
+class Wakeups:
+    """Named notifications among the ranks that share a store. Each one ends one wait."""
+
+    def __init__(self, store: Store) -> None:
+        # A second connection needs the same prefix, but a `PrefixStore` does not tell its own.
+        prefix = store.compare_set("prefix of wake-ups", "", f"topokit {uuid.uuid4().hex}").decode()
+        while isinstance(store, PrefixStore):
+            store = store.underlying_store
+        self._store = PrefixStore(prefix, store)
+        if isinstance(store, TCPStore):  # a wait blocks all other calls on its connection
+            timeout = store.timeout  # type: ignore[attr-defined]
+            store = TCPStore(store.host, store.port, wait_for_workers=False, timeout=timeout)
+        self._store_for_waits = PrefixStore(prefix, store)
+
+    def notify(self, name: str) -> None:
+        """End the present or the next wait for `name`."""
+        self._store.set(name, "")
+
+    def wait(self, name: str, check: Callable[[], None], interval: float) -> None:
+        """Wait for a notification. Every `interval` seconds, call `check`, which may raise an error to end the wait."""
+        errors: list[RuntimeError] = []
+        has_ended = Event()  # after an interrupted `Thread.join`, the next one may not wait
+
+        def wait_in_store() -> None:
+            try:
+                self._store_for_waits.wait([name], LONGEST_WAIT)
+                self._store_for_waits.delete_key(name)
+            except RuntimeError as error:
+                errors.append(error)
+            has_ended.set()
+
+        Thread(target=wait_in_store, name="topokit wait", daemon=True).start()
+        try:
+            while not has_ended.wait(interval):
+                check()
+        except BaseException:
+            # End the thread now. If it returned from PyTorch while Python exits, it would abort the process.
+            with suppress(RuntimeError):
+                self.notify(name)
+            has_ended.wait(interval)
+            raise
+        if errors:
+            raise errors[0]

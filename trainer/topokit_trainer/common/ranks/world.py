@@ -27,11 +27,14 @@ from topokit_trainer.common.ranks.firewalls import Routes
 from topokit_trainer.common.ranks.liveness import Liveness
 from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
-from topokit_trainer.common.ranks.routed_group import RoutedGroup, reachability_of
-from topokit_trainer.common.ranks.routed_sum import start_sum_on_stream, start_sum_on_thread
-from topokit_trainer.common.ranks.run_store import FAILURE_KEY
+from topokit_trainer.common.ranks.routed_group import (
+    RoutedGroup,
+    reachability_of,
+    start_sum_on_stream,
+    start_sum_on_thread,
+)
+from topokit_trainer.common.ranks.run_store import FAILURE_KEY, Wakeups
 from topokit_trainer.common.ranks.waits import waiting
-from topokit_trainer.common.ranks.wakeups import Wakeups
 from topokit_trainer.common.torch_private import is_profiling
 
 RESTART_ADVICE = "start the same command again; it resumes from the last checkpoint, if --out has one"

@@ -6,16 +6,14 @@ from collections.abc import Callable, Collection
 from threading import Lock
 
 from topokit_trainer.elastic.connections.addresses import Address
-from topokit_trainer.elastic.connections.connection import Connection, dial
+from topokit_trainer.elastic.connections.connection import Call, Connection, Greeting, dial
 from topokit_trainer.elastic.connections.downloads import StreamDownload
-from topokit_trainer.elastic.connections.invitation import Invitation
+from topokit_trainer.elastic.connections.invitation import Invitation, tls_of
 from topokit_trainer.elastic.connections.listener import Listener, allow_open_files
 from topokit_trainer.elastic.connections.meetings import Meetings
-from topokit_trainer.elastic.connections.messages import Call, Greeting
 from topokit_trainer.elastic.connections.pool import Pool
 from topokit_trainer.elastic.connections.registration import DIAL_SECONDS, Registration
 from topokit_trainer.elastic.connections.routes import DIRECT, GATEWAY_RELAY, Dialer, Peer
-from topokit_trainer.elastic.connections.tls import tls_of
 from topokit_trainer.elastic.connections.uploads import Pieces, Uploads
 
 OPEN_FILES = 1024  # Linux's usual limit; that of macOS is 256

@@ -8,12 +8,20 @@ from threading import Condition
 
 from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.connections.clock import after, wait_for
-from topokit_trainer.elastic.connections.connection import Connection, dial, in_background, splice
+from topokit_trainer.elastic.connections.connection import (
+    ACCEPTED,
+    GATEWAY_VERSION,
+    Call,
+    Connection,
+    Greeting,
+    dial,
+    in_background,
+    splice,
+)
 from topokit_trainer.elastic.connections.delegation import serve_site
+from topokit_trainer.elastic.connections.invitation import Tls
 from topokit_trainer.elastic.connections.listener import Listener
 from topokit_trainer.elastic.connections.meetings import Meetings
-from topokit_trainer.elastic.connections.messages import ACCEPTED, GATEWAY_VERSION, Call, Greeting
-from topokit_trainer.elastic.connections.tls import Tls
 
 SILENCE = 20.0  # seconds without a message after which the rank or the gateway closes a registration
 RETURN_SECONDS = 3.0  # how long a `Call` waits for its target rank, which may be re-registering after a restart

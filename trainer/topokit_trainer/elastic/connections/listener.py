@@ -10,9 +10,8 @@ from threading import Event, Lock, Thread
 
 from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.connections.clock import after
-from topokit_trainer.elastic.connections.connection import Connection
-from topokit_trainer.elastic.connections.messages import Greeting
-from topokit_trainer.elastic.connections.tls import Tls
+from topokit_trainer.elastic.connections.connection import Connection, Greeting
+from topokit_trainer.elastic.connections.invitation import Tls
 
 GREETING_SECONDS = 10.0  # the time limit for the TLS handshake and the greeting together
 MOST_STRANGERS = 128  # the maximum number of connections that have not completed the handshake and the greeting

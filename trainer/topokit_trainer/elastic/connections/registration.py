@@ -11,10 +11,17 @@ from threading import Condition, Thread
 from topokit.errors import InputError
 from topokit_trainer.elastic.connections.addresses import Address, joined_address
 from topokit_trainer.elastic.connections.clock import after, wait_for
-from topokit_trainer.elastic.connections.connection import Connection, describe_failure, dial, in_background
+from topokit_trainer.elastic.connections.connection import (
+    GATEWAY_VERSION,
+    Call,
+    Connection,
+    Greeting,
+    describe_failure,
+    dial,
+    in_background,
+)
 from topokit_trainer.elastic.connections.gateway import SILENCE
-from topokit_trainer.elastic.connections.messages import GATEWAY_VERSION, Call, Greeting
-from topokit_trainer.elastic.connections.tls import Tls
+from topokit_trainer.elastic.connections.invitation import Tls
 
 DIAL_SECONDS = 5.0
 RETRY_SECONDS = 0.2

@@ -21,11 +21,17 @@ from typing import NamedTuple
 
 from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.connections.clock import TICK, after, now
-from topokit_trainer.elastic.connections.connection import Connection, close_if_connected, dial, in_background
+from topokit_trainer.elastic.connections.connection import (
+    Call,
+    Connection,
+    Greeting,
+    close_if_connected,
+    dial,
+    in_background,
+)
+from topokit_trainer.elastic.connections.invitation import Tls
 from topokit_trainer.elastic.connections.meetings import Meetings
-from topokit_trainer.elastic.connections.messages import Call, Greeting
 from topokit_trainer.elastic.connections.registration import Registration
-from topokit_trainer.elastic.connections.tls import Tls
 
 HEAD_START = 0.25  # seconds during which only the direct route is tried
 GRACE = 1.5  # seconds to wait for a better route once a relayed route works

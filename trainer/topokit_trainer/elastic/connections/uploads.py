@@ -15,8 +15,7 @@ from contextlib import closing, suppress
 from threading import Lock
 from typing import TypeAlias
 
-from topokit_trainer.elastic.connections.connection import Connection
-from topokit_trainer.elastic.connections.messages import ACCEPTED, LONGEST_REQUEST, StreamRequest
+from topokit_trainer.elastic.connections.connection import ACCEPTED, LONGEST_REQUEST, Connection, StreamRequest
 
 # The chunks of a stream. The iterator yields empty chunks while it waits for data. An OSError ends the stream.
 Pieces: TypeAlias = Iterator[bytes | memoryview]

@@ -10,8 +10,8 @@ from topokit_trainer.common.messages import logger
 from topokit_trainer.elastic.data.batches import BatchQueue
 from topokit_trainer.elastic.site.shares import PROBE
 from topokit_trainer.mixer.sampling import RandomStates
-from topokit_trainer.mixer.split.micro_batches import evenly
 from topokit_trainer.mixer.split.share import BatchShare, Load
+from topokit_trainer.mixer.split.step import evenly
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from statistics import median
 from typing import NamedTuple
 
 from topokit.errors import count, join_with_and
-from topokit_trainer.elastic.quorum.entries import Entry, printable
+from topokit_trainer.elastic.quorum.log import Entry, printable
 from topokit_trainer.elastic.quorum.reports import FINISHED, SiteReport, Transfer
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.links import LinkRates, Pair, measures_bandwidth

@@ -1,7 +1,7 @@
 """A site's part in deciding who may train: it describes itself on request, and reports or raises refusals.
 
 A description has a line for each tensor, so reports carry only its digest. If the digests in a quorum differ, the sites
-meet again at once, and one site for each digest sends the description. A long one travels in `quorum.parts`.
+meet again at once, and one site for each digest sends the description. A long one travels in parts.
 """
 
 from __future__ import annotations
@@ -14,8 +14,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.messages import logger
 from topokit_trainer.elastic.connections.clock import now
 from topokit_trainer.elastic.data.batches import OTHER_DATA
-from topokit_trainer.elastic.quorum.entries import Entry, printable
-from topokit_trainer.elastic.quorum.log import LogFile
+from topokit_trainer.elastic.quorum.log import Entry, LogFile, printable
 from topokit_trainer.elastic.quorum.reports import DATA, PROTOCOL, SiteReport
 from topokit_trainer.elastic.quorum.roles import HAS_FINISHED, NAME_TAKEN, Quorum
 from topokit_trainer.mixer.agreement import Description, short_hash

@@ -11,6 +11,10 @@ So does a split batch that averages gradients, whose sites need exactly the same
 In a new run, a site that already has the donor's weights does not download them.
 
 A frozen parameter is downloaded only if its fingerprint differs between the joiner and the donor.
+
+Before it allocates memory, a joiner checks the names, shapes and sizes in its downloads against templates. The contents
+of the user's ``state`` and of the modules' extra state are not checked, because the joiner cannot know them: its own
+optimizer has no state before its first step.
 """
 
 from __future__ import annotations
@@ -27,12 +31,11 @@ from topokit.network.strategies import LOCAL
 from topokit_trainer.common.averaging.gather import RecordedGather, SparseGather
 from topokit_trainer.common.averaging.trees import RecordedTreeMean, TreeMean
 from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.parameters.rows import ALIGNMENT_BYTES, real_values
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.elastic.connections.connection import in_background
-from topokit_trainer.elastic.connections.messages import LONGEST_REQUEST
+from topokit_trainer.elastic.connections.connection import LONGEST_REQUEST, in_background
 from topokit_trainer.elastic.protocol.members import QuorumMembers
-from topokit_trainer.elastic.protocol.templates import Templates
-from topokit_trainer.elastic.quorum.entries import RECENT_LINES, Entry, first_number, quorum_of, run_of
+from topokit_trainer.elastic.quorum.log import RECENT_LINES, Entry, first_number, quorum_of, run_of
 from topokit_trainer.elastic.quorum.reports import Download, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.schedules import trees_as_lists, trees_of_lists
@@ -48,6 +51,9 @@ MOST_INDICES = LONGEST_REQUEST // 10  # of the frozen tensors in one request
 GRACE = 0.2  # the fraction of the time-out for which the other sites wait for a download to finish
 WITHOUT_WEIGHTS = "state-without-weights"  # the snapshot for a site that has the initial weights
 NEVER = "next-quorum"  # an item that is never published, so a request for it ends when the peer enters its next quorum
+
+EXCHANGE_COPIES = 4  # an exchange in progress has at most this many copies of the rows; see `slow_weights.Message`
+MESSAGE_GROWTH = 4  # bounds the size of a message relative to its float32 values; top-k also sends indices
 
 
 def offer_state(members: QuorumMembers, state: RunState) -> None:
@@ -336,3 +342,36 @@ class _Bystander:
         self.world = World(0, nodes, members.world.device)
         self.transport = members.transport
         self.count_bytes = members.count_bytes
+
+
+class Templates:
+    """Templates for `encoding.read`, for a run that has unfrozen the parameters with the indices `unfrozen`."""
+
+    def __init__(self, state: RunState, unfrozen: list[int]) -> None:
+        self._objects = [None] * len(state.objects)
+        self._buffers = state.replica.buffers()
+        values = [real_values(parameter) for parameter in state.replica.mixed_parameters(unfrozen)]
+        self._row_bytes = sum(x.numel() * max(x.element_size(), 4) + 2 * ALIGNMENT_BYTES for x in values)
+        self._model: Any = [*state.replica.stacks(), *self._buffers]
+        self._slow: Any = list(state.outer.slow)
+        self._kept: Any = list(state.outer.kept)
+        if unfrozen != state.replica.unfrozen:  # the rows get their new shapes only when the snapshot is loaded
+            self._model = AtMost(self._row_bytes + sum(buffer.nbytes for buffer in self._buffers))
+            self._slow = self._kept = AtMost(self._row_bytes)
+
+    def snapshot(self) -> dict[str, Any]:
+        """Return the template of the donor's training state."""
+        outer = {"slow": self._slow, "kept": self._kept, "under way": AtMost(EXCHANGE_COPIES * self._row_bytes)}
+        return {"model": self._model, "outer": outer, "state": self._objects, "extra": None}
+
+    def trained(self) -> dict[str, Any]:
+        """Return the template of the model and the user's objects."""
+        return {"model": self._model, "state": self._objects, "extra": None}
+
+    def update(self) -> dict[str, Any]:
+        """Return the template of the update that follows a slow download."""
+        return {"slow": self._slow, "buffers": self._buffers, "state": self._objects, "extra": None}
+
+    def result(self, sites: int) -> dict[str, Any]:
+        """Return the template of a round's result, which has at most one compressed message from each site."""
+        return {"messages": AtMost(sites * MESSAGE_GROWTH * self._row_bytes)}

@@ -27,9 +27,8 @@ from topokit_trainer.elastic.protocol.members import QuorumMembers
 from topokit_trainer.elastic.protocol.repair import repair, segment_fingerprints
 from topokit_trainer.elastic.protocol.site_means import PublishedModel, average_unfrozen
 from topokit_trainer.elastic.protocol.sync import SiteSync
-from topokit_trainer.elastic.quorum.entries import Entry
 from topokit_trainer.elastic.quorum.lighthouse import HEARTBEAT
-from topokit_trainer.elastic.quorum.log import LogFile
+from topokit_trainer.elastic.quorum.log import Entry, LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
 from topokit_trainer.elastic.quorum.reports import DATA, FINISHED, Routes, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum

@@ -23,8 +23,8 @@ from topokit_trainer.common.messages import logger
 from topokit_trainer.elastic.data.split import SiteShare
 from topokit_trainer.elastic.monitoring.activity import Activity
 from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
+from topokit_trainer.elastic.protocol.joining import Templates
 from topokit_trainer.elastic.protocol.members import QuorumMembers
-from topokit_trainer.elastic.protocol.templates import Templates
 from topokit_trainer.elastic.quorum.replay import Replay
 from topokit_trainer.elastic.quorum.reports import FINISHED
 from topokit_trainer.elastic.quorum.roles import Quorum

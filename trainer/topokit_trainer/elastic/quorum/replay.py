@@ -27,7 +27,7 @@ from topokit.errors import CheckError, InputError, TopokitError
 from topokit_trainer.common.addresses import LOOPBACK
 from topokit_trainer.common.ranks.loopback import local_rank_variables, store_at
 from topokit_trainer.compat.formats import advice_on_failed_replay, require_replayable
-from topokit_trainer.elastic.quorum.entries import Entry, read_log
+from topokit_trainer.elastic.quorum.log import Entry, read_log
 from topokit_trainer.elastic.quorum.reports import FINISHED, PROTOCOL, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum, leader_of
 

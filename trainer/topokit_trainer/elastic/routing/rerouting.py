@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from topokit.network import Network
 from topokit.trees import Tree, pack_trees
-from topokit_trainer.elastic.quorum.entries import RECENT_LINES, quorum_of
+from topokit_trainer.elastic.quorum.log import RECENT_LINES, quorum_of
 from topokit_trainer.elastic.quorum.reports import Routes
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.links import LinkRates, relayed_pairs, with_links

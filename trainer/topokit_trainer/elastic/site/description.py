@@ -13,8 +13,7 @@ from topokit.errors import InputError
 from topokit.network import Network
 from topokit_trainer.common.torch_private import private_scheduler_settings
 from topokit_trainer.elastic.site.ranks import SiteRanks
-from topokit_trainer.elastic.site.schedulers import steps_per_call
-from topokit_trainer.elastic.site.state import IMPLEMENTATION, RunState
+from topokit_trainer.elastic.site.state import IMPLEMENTATION, RunState, steps_per_call
 from topokit_trainer.mixer.agreement import Description, first_difference, short_hash
 from topokit_trainer.mixer.description import describe_model, fingerprint_of_all
 from topokit_trainer.mixer.model_tensors import innermost_optimizer

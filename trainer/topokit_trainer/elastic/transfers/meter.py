@@ -1,6 +1,6 @@
 """Counts the bytes that arrive from a peer, and shows the progress of long transfers on stderr.
 
-All durations count only the time in which bytes were in transit, as measured by `connections.flow_clock`.
+All durations count only the time in which bytes were in transit, as measured by `FlowClock`.
 """
 
 from __future__ import annotations

@@ -2,10 +2,13 @@
 
 ``requires_grad`` does not tell: a script may switch it within a step, replace its optimizer, or train other tensors.
 Rounds need to know that of frozen layers, and if they keep state. Only then is the hook installed without the checks.
+
+The hook also finds the trained tensors that no mixer averages.
 """
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from threading import RLock
@@ -17,12 +20,14 @@ from torch import Tensor, nn
 from torch.optim import Adagrad, Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from topokit.errors import join_with_and
+from topokit_trainer.common.messages import logger
 from topokit_trainer.common.parameters.closeness import equal_up_to_rounding
 from topokit_trainer.common.parameters.rows import MasterWeightLookup, sample_parameter_values
+from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS
 from topokit_trainer.common.torch_private import exclude_from_compile, observe_all_optimizers
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE, MissedRounds
 from topokit_trainer.mixer.checks.switch import checks_are_on
-from topokit_trainer.mixer.checks.unmixed import judge_unmixed
 from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.model_tensors import ModelTensors
 
@@ -313,3 +318,25 @@ def _install_hook() -> RemovableHandle:
         (uncompiled if torch.compiler.is_compiling() else notify)(optimizer, has_closure)
 
     return observe_all_optimizers(before_step)
+
+
+def judge_unmixed(unmixed: Sequence[Tensor], mixed: Sequence[Tensor], *, shares_optimizer: bool) -> str:
+    """Return the error for the `unmixed` tensors. If the script seems to leave them out on purpose, only log that."""
+    described = [f"a tensor of shape {tuple(x.shape)}" for x in unmixed]
+    problem = f"an optimizer trains {join_with_and(described, MAX_LISTED_TENSORS)}, which the mixer does not average"
+    # Tensors with an optimizer of their own may belong to an unrelated model, such as a baseline or a probe.
+    if not shares_optimizer or _are_in_one_module({*unmixed, *mixed}):
+        logger.info(problem)
+        return ""
+    return (
+        f"{problem}, so each rank would learn its own values. Leave no trained parameter outside the mixer's model: "
+        "pass, for example, nn.ModuleList([model, loss]). List the parameters that should stay local in that "
+        "module's _ddp_params_and_buffers_to_ignore"
+    )
+
+
+def _are_in_one_module(tensors: set[Tensor]) -> bool:
+    """Return whether the mixer was given a part of a model, which is no mistake. A tensor does not know its module."""
+    # isinstance would evaluate lazy proxies. A module without `training` has not been initialized.
+    modules = (x for x in gc.get_objects() if issubclass(type(x), nn.Module) and "training" in vars(x))
+    return any(tensors.issubset(p for _, p in nn.Module.named_parameters(x)) for x in modules)

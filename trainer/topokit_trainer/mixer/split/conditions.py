@@ -2,20 +2,29 @@
 
 The checks only observe, so plans and replays do not depend on them. Fixed ranks pool their findings between rounds,
 and a site reports its own.
+
+Accelerate steps a prepared scheduler once per process, because it expects fewer steps on more processes.
+`PreparedSchedulers` finds such schedulers.
+
+`other_reductions` recognizes in the autograd graph those of PyTorch's losses that are not a mean over the samples. A
+compiled or a hand-written loss shows nothing there. The attributes ``_saved_*`` are described in PyTorch's notes on
+autograd mechanics.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import ExitStack
-from typing import NamedTuple
+import gc
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from functools import cached_property
+from itertools import islice
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 
 from topokit_trainer.common.messages import logger, warn
-from topokit_trainer.mixer.checks.reductions import other_reductions
-from topokit_trainer.mixer.checks.schedulers import PreparedSchedulers
 from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.checks.training import held_by
 from topokit_trainer.mixer.replica import Replica
@@ -30,6 +39,14 @@ CLAIM = (
     "over the tokens that Hugging Face's Trainer counts)"
 )
 NO_CLAIM = "the result can differ from one machine's, because"
+
+LENGTHS = ("T_max", "total_iters", "total_steps")  # the attributes in which PyTorch's schedulers have their lengths
+DECAYED = 0.01  # a decay has ended at this fraction of the learning rate; not 0, because some end slightly above it
+
+NODES = 200  # a loss is near the root, and a search of a large model's whole graph would be slow
+MEAN = 1  # this and the next are the values of ATen's enum Reduction
+SUM = 2
+NLL_LOSSES = ("NllLossBackward0", "NllLoss2DBackward0")  # the name of a custom function's node has no number
 
 
 class Cause(NamedTuple):
@@ -204,3 +221,72 @@ def _different_setting(findings: Mapping[str, Findings]) -> str:
 def has_batch_norm(model: nn.Module | None) -> bool:
     """Return whether a model normalizes over the samples of a batch."""
     return model is not None and any(isinstance(module, BATCH_NORMS) for module in model.modules())
+
+
+class PreparedSchedulers:
+    """The prepared schedulers of some parameters. They are looked up in the first call of `are_ahead`."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self._parameters = parameters
+
+    def are_ahead(self, last_step: int) -> bool:
+        """Return whether a scheduler has changed a learning rate, and does not seem to allow for its extra steps."""
+        changed = (scheduler for scheduler, rates in self._first_rates if _rates(scheduler) != rates)
+        return not all(_is_stretched(scheduler, last_step) for scheduler in changed)
+
+    @cached_property
+    def _first_rates(self) -> list[tuple[Any, list[float]]]:
+        kind: Any = getattr(sys.modules.get("accelerate.scheduler"), "AcceleratedScheduler", None)
+        if kind is None or not dist.is_initialized() or dist.get_world_size() == 1:
+            return []
+        prepared = [each for each in gc.get_referrers(kind) if type(each) is kind]  # optimizers do not know them
+        fast = [each.scheduler for each in prepared if each.step_with_optimizer and not each.split_batches]
+        return [(each, _rates(each)) for each in fast if set(self._parameters).intersection(held_by(each.optimizer))]
+
+
+def _rates(scheduler: Any) -> list[float]:
+    return [float(group["lr"]) for group in scheduler.optimizer.param_groups]
+
+
+def _is_stretched(scheduler: Any, last_step: int) -> bool:
+    """Return whether a schedule evidently lasts as many steps as Accelerate will take."""
+    end = last_step * dist.get_world_size()
+    with suppress(Exception):  # the script's function may not be defined that far
+        if any(0 <= factor(end) < DECAYED * factor(last_step) for factor in getattr(scheduler, "lr_lambdas", ())):
+            return True
+    return any(0 < end <= getattr(scheduler, name, 0) for name in LENGTHS)
+
+
+def other_reductions(losses: Tensor | Sequence[Any]) -> Iterator[str]:
+    """Describe the reductions in `losses` whose parts cannot be weighted by their numbers of samples.
+
+    Examples
+    --------
+    >>> import torch
+    >>> list(other_reductions(torch.nn.MSELoss(reduction="sum")(torch.ones(2, requires_grad=True), torch.ones(2))))
+    ["a sum (reduction='sum')"]
+    """
+    tensors = losses if isinstance(losses, Sequence) else [losses]
+    roots = [x.grad_fn for x in tensors if isinstance(x, Tensor) and x.grad_fn is not None]
+    # Anywhere else, a sum may be divided by the number of samples afterwards.
+    if any(getattr(node, "_saved_reduction", None) == SUM for node in roots):
+        yield "a sum (reduction='sum')"
+    if any(map(_divides_by_class_weights, islice(_breadth_first(roots), NODES))):
+        yield "divided by the class weights of each machine's own samples"
+
+
+def _divides_by_class_weights(node: Any) -> bool:
+    if node.name() not in NLL_LOSSES or node._saved_reduction != MEAN:
+        return False
+    # Activation offloading may unpack a tensor only once. Older versions of PyTorch do not show its hook.
+    if getattr(node._raw_saved_weight, "unpack_hook", None) is not None:
+        return False
+    weight = node._saved_weight
+    return weight is not None and bool(weight.min() != weight.max())
+
+
+def _breadth_first(roots: Sequence[Any]) -> Iterator[Any]:
+    nodes = list(roots)
+    for node in nodes:
+        yield node
+        nodes += [child for child, _ in node.next_functions if child is not None and child not in nodes]

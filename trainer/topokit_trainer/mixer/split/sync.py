@@ -2,6 +2,8 @@
 
 Such a run consists of rounds of steps. Between two rounds, the machines all-gather their `Status`, and all compute
 the same `SplitPlan`. Within a round, they exchange only gradients.
+
+Before a run commits itself to large messages, it measures with small ones how long an exchange takes.
 """
 
 from __future__ import annotations
@@ -21,10 +23,9 @@ from topokit_trainer.common.averaging.trees import compressed_bytes_per_value
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.parameters.rows import real_values, sample_parameter_values
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.split.announcement import Announcer
 from topokit_trainer.mixer.split.conditions import Conditions, Findings
 from topokit_trainer.mixer.split.gradients import Contribution, GradientMean, scale_gradients_
-from topokit_trainer.mixer.split.link import measure_link
-from topokit_trainer.mixer.split.messages import Announcer
 from topokit_trainer.mixer.split.order import hash_of
 from topokit_trainer.mixer.split.phases import FEWEST_EXCHANGES, Choice, Rules
 from topokit_trainer.mixer.split.plan import SplitPlan
@@ -36,6 +37,13 @@ DRIFT_OF_WEIGHTS = 1e-5  # of their norm is tolerated too, because rounding can 
 SUM_DIGITS = 9  # their rounding is far below `DRIFT_OF_WEIGHTS`
 NO_GRADIENTS = "the loop computes no dense gradients with backward()"
 FIXED_SETTINGS = "the script's settings ask for them"
+
+SMALLEST = 1 << 14  # values of the first probe; 64 KB take half a second even at 1 Mbit/s
+LARGEST = 1 << 23  # 32 MB; a larger probe would measure a fast link better, and need more memory
+GROWTH = 4  # a larger factor needs fewer probes, but the last one can take this many times `ENOUGH`
+ENOUGH = 0.15  # seconds of a transfer beyond the latency; less would measure jitter, and more would delay the start
+COMPRESSED_AT_ONCE = 1 << 18  # values; more would delay the start, and fewer would time mostly the fixed cost
+CODEC_WORK = 1.5  # an estimate: a machine with peers decodes more than one that averages alone
 
 
 class GradientSync:
@@ -275,3 +283,47 @@ def rounded(number: float, digits: int = 4) -> float:
 
 def _are_same(one: Sequence[nn.Parameter], other: Sequence[nn.Parameter]) -> bool:
     return len(one) == len(other) and all(a is b for a, b in zip(one, other, strict=True))
+
+
+def measure_link(together: Averaging, alone: Averaging, values: int, clock: Callable[[], float]) -> Link:
+    """Return the seconds of an exchange of a gradient with so many `values`. All machines call this together.
+
+    Parameters
+    ----------
+    together : Averaging
+        The uncompressed mean over all machines.
+    alone : Averaging
+        The compressed mean over this machine alone, which sends nothing.
+    """
+    tiny = _Probe(together, 1, clock)
+    tiny.run()  # opens the connections, and waits for the last machine
+    latency = tiny.run()
+    size = min(SMALLEST, values)
+    while True:
+        own = _Probe(together, size, clock).run()
+        latency = min(latency, tiny.run(value=own - latency))
+        if tiny.mean >= ENOUGH or size >= min(values, LARGEST):  # all machines get the same mean
+            break
+        size = min(size * GROWTH, values, LARGEST)
+    sample = min(values, COMPRESSED_AT_ONCE)
+    codec = _Probe(alone, sample, clock)
+    codec.run()  # may compile kernels
+    return Link(latency, max(tiny.mean, 0.0) * values / size, CODEC_WORK * codec.run() * values / sample)
+
+
+class _Probe:
+    """The exchange of a gradient of a given size. `mean` is the mean of what the machines have passed to `run`."""
+
+    def __init__(self, averaging: Averaging, size: int, clock: Callable[[], float]) -> None:
+        device = averaging.members.world.device
+        parameter = nn.Parameter(torch.empty(size, dtype=torch.float32, device=device))
+        parameter.grad = torch.ones_like(parameter)
+        self.mean = 0.0
+        self._gradients = GradientMean([parameter], None, device)
+        self._averaging = averaging
+        self._clock = clock
+
+    def run(self, value: float = 0.0) -> float:
+        began = self._clock()
+        self.mean = self._gradients.average_(self._averaging, 0, Contribution(1.0, 1.0, [value])).values[0]
+        return self._clock() - began

@@ -34,12 +34,10 @@ from topokit_trainer.common.averaging.compressed import theoretical_consensus_st
 from topokit_trainer.common.averaging.replicas import Replicas
 from topokit_trainer.common.batches import group_by
 from topokit_trainer.common.compression import Codec, make_compressor
-from topokit_trainer.common.compression.codec import Piece, one_piece_per_stack
+from topokit_trainer.common.compression.codec import Piece, WholeModelCodec, one_piece_per_stack
 from topokit_trainer.common.compression.compressor import CompressorFactory
 from topokit_trainer.common.compression.function import CompressorFunction
-from topokit_trainer.common.compression.whole_model import WholeModelCodec
-from topokit_trainer.common.specs import name_of_function
-from topokit_trainer.common.triggers import parse_trigger
+from topokit_trainer.common.specs import name_of_function, parse_trigger
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
 from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer

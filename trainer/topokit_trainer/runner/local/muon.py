@@ -9,7 +9,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from topokit.errors import InputError
-from topokit_trainer.common.embeddings import embeddings_of
+from topokit_trainer.common.parameters.layout import embeddings_of
 
 
 class MuonWithAdamW(Optimizer):
