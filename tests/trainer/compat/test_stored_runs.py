@@ -9,10 +9,10 @@ import pytest
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from topokit import design
+from topokit import __version__, design
 from topokit.errors import InputError
 from topokit_cli.main import main
-from topokit_trainer import TrainConfig, Trainer, sweep, train
+from topokit_trainer import TrainConfig, Trainer, compare_runs, sweep, train
 from topokit_trainer.runner.local.data import digits, labels_of
 from topokit_trainer.runner.local.own_split import split_by_partition_file
 
@@ -93,3 +93,17 @@ def test_a_run_goes_on_updating_its_frozen_batch_norm(tmp_path, monkeypatch):
         run(steps=2)
     as_older_release(tmp_path)
     assert [run(steps=steps).model[1].num_batches_tracked for steps in (3, 4)] == [3, 4]
+
+
+@pytest.mark.parametrize(("recorded", "shown"), [({"topokit_version": "0.12.0"}, "0.12.0"), ({}, "0.11 or earlier")])
+def test_a_seed_that_is_added_to_an_old_sweep_gets_a_row_of_its_own(tmp_path, recorded, shown):
+    run = partial(sweep, "ring", nodes=3, problem="quadratic", lr=0.001, out=tmp_path)
+    run(seed=[0, 1], steps=2)
+    for file in tmp_path.glob("*/config.json"):
+        settings = json.loads(file.read_text())
+        del settings["topokit_version"]
+        file.write_text(json.dumps(settings | recorded))
+    assert list(run(seed=[0, 1], steps=3).methods) == ["ring"]
+    for table in (run(seed=[0, 1, 2], steps=3), compare_runs(tmp_path)):
+        seeds = {name: [each.config.seed for each in runs] for name, runs in table.methods.items()}
+        assert seeds == {f"ring (topokit {shown})": [0, 1], f"ring (topokit {__version__})": [2]}

@@ -72,6 +72,22 @@ def test_extending_a_run_into_nan_keeps_its_model_but_overwriting_does_not(tmp_p
     assert not (tmp_path / "averaged-model.pt").exists()
 
 
+def test_an_extension_that_explodes_but_stays_finite_keeps_the_finished_model(tmp_path):
+    options = {"out": tmp_path, "problem": "quadratic", "lr": 0.05}
+    train(RING, steps=2, **options)
+    train(RING, steps=2, **options)
+    assert not (tmp_path / "earlier-models").exists()
+    models = {}
+    for former_steps, steps in [(2, 8), (8, 12)]:
+        models[f"step-{former_steps:08d}.pt"] = (tmp_path / "averaged-model.pt").read_bytes()
+        result = train(RING, steps=steps, **options)
+    assert not result.diverged
+    assert result.final["distance_to_optimum"] > 100 * result.metrics[0]["distance_to_optimum"]
+    assert {file.name: file.read_bytes() for file in (tmp_path / "earlier-models").iterdir()} == models
+    train(RING, steps=12, overwrite=True, **options)
+    assert not (tmp_path / "earlier-models").exists()
+
+
 def test_the_advice_after_a_divergence_works(tmp_path, capsys):
     command = [*COMMAND, "--out", str(tmp_path), "--checkpoint-every", "1"]
     for lr in ("1e6", "0.1"):

@@ -27,6 +27,11 @@ def without_unused_slowmo_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
     return dict(stored)
 
 
+def version_of_run(stored: Mapping[str, Any]) -> str:
+    """Return the version that a run's config.json records. Those up to topokit 0.11 recorded none."""
+    return str(stored.get("topokit_version", "0.11 or earlier"))
+
+
 def defaults_of_old_run(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that a run without ``identity.json`` has, if its command leaves them out."""
     settings = todays_settings(stored)

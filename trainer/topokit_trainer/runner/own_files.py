@@ -31,12 +31,14 @@ from topokit_trainer.runner.stored_run import (
 )
 
 AVERAGED_MODEL_FILE = "averaged-model.pt"
+EARLIER_MODELS_FOLDER = "earlier-models"  # those of a finished run, before each of its extensions
 LAUNCHER_LOG = "launcher.jsonl"
 RESULT_FILES = (SUMMARY_FILE, AVERAGED_MODEL_FILE, "plot.png")
 UNFINISHED_CHECKPOINT_PATTERN = r"\.step-\d{8,}\.tmp|\.shared-[0-9a-f]{32}"
 ENTRY_PATTERNS = {
     CHECKPOINTS_FOLDER: rf"step-\d{{8,}}|{UNFINISHED_CHECKPOINT_PATTERN}",
     SNAPSHOTS_FOLDER: r"\d{8,}|stopped|run\.json",
+    EARLIER_MODELS_FOLDER: r"step-\d{8,}\.pt",
     "ranks": r"rank-\d{5,}\.jsonl",
 }
 RUN_NAMES = (
@@ -83,6 +85,25 @@ def _is_taken(path: Path) -> bool:
     if path.name == LAUNCHER_LOG and path.is_file():
         return not re.match(rb'\{"time": [\d.]+, "kind": "started", "rank": ', read_bytes(path))
     return True
+
+
+def keep_model_before_extension(folder: Path, steps: int) -> None:
+    """Copy the model of a finished run that will now continue to `steps`, because its next model may be worse."""
+    stored = StoredRun(folder)
+    model = folder / AVERAGED_MODEL_FILE
+    if not stored.is_finished or not model.exists():
+        return
+    former_steps = stored.salvaged_settings().get("steps", 0)
+    if former_steps >= steps:
+        return
+    if not stored.summary()["finished"]:  # it has diverged, so the model is older, and has been copied already
+        return
+    copy = folder / EARLIER_MODELS_FOLDER / f"step-{former_steps:08d}.pt"
+    try:
+        copy.parent.mkdir(exist_ok=True)
+        shutil.copy(model, copy)
+    except OSError as error:
+        raise InputError(f"cannot write {copy}: {error.strerror}") from error
 
 
 def remove_states_and_results(folder: Path) -> None:

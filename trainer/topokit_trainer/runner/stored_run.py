@@ -16,8 +16,9 @@ from typing import Any
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.text.files import parse_json, read_bytes
+from topokit.version import __version__
 from topokit_trainer.compat.run_headers import trained_frozen_norms
-from topokit_trainer.compat.stored_runs import defaults_of_old_run
+from topokit_trainer.compat.stored_runs import defaults_of_old_run, version_of_run
 from topokit_trainer.compat.stored_splits import split_of_old_run
 from topokit_trainer.runner.config import TrainConfig, changed_settings
 from topokit_trainer.runner.given_network import links_path
@@ -168,6 +169,11 @@ class StoredRun:
             with suppress(ValueError):
                 entries |= parse_json(b"{" + line.rstrip(b", ") + b"}")
         return entries
+
+    def first_version(self) -> str:
+        """Return the version of topokit that began the run, or today's if the folder has no settings."""
+        settings = self.salvaged_settings()
+        return version_of_run(settings) if settings else __version__
 
     def schedule(self) -> Schedule | None:
         """Return the run's schedule, or None if its file is missing. Raise `InputError` if it is damaged."""

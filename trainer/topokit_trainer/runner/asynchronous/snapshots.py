@@ -18,7 +18,7 @@ from topokit.errors import InputError
 from topokit.text.files import open_atomic_write
 from topokit_trainer.common.saved_state import RefusedTypeError
 from topokit_trainer.compat.run_headers import upgrade_snapshots_header
-from topokit_trainer.runner.own_files import remove_states_and_results
+from topokit_trainer.runner.own_files import keep_model_before_extension, remove_states_and_results
 from topokit_trainer.runner.record.checkpoint import read_header, read_node_states_file
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
 from topokit_trainer.runner.stored_run import SNAPSHOTS_FOLDER, StoredRun
@@ -54,6 +54,7 @@ class Snapshots:
         if resumed:
             saved = read_header(self._header, VERSION, upgrade_snapshots_header, "use another --out or --overwrite")
             if saved["trajectory"]["steps"] < trajectory["steps"]:
+                keep_model_before_extension(self.out, trajectory["steps"])
                 (self.out / "summary.json").unlink(missing_ok=True)
         self.folder.mkdir(parents=True, exist_ok=True)
         write_json(self._header, {"version": VERSION, "trajectory": trajectory})

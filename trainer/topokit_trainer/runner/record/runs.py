@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -34,6 +34,7 @@ from topokit.text.tables import (
     to_html,
     to_latex,
 )
+from topokit.version import __version__
 from topokit_trainer.compat.stored_runs import todays_settings
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments
 from topokit_trainer.runner.record.criteria import (
@@ -80,6 +81,8 @@ class Record:
         The method in words, such as "ring, mixed momentum". If it is empty, the name of the row is used.
     criterion : Criterion or None
         What chooses the learning rate, if the sweep has set it.
+    version : str
+        The version of topokit that began the run.
     """
 
     name: str
@@ -95,6 +98,7 @@ class Record:
     active: int | None = None
     label: str = ""
     criterion: Criterion | None = None
+    version: str = __version__
 
     @property
     def is_problem(self) -> bool:
@@ -226,6 +230,7 @@ def read_record(folder: Path, name: str | None = None) -> Record:
         search=row.get("search", ""),
         label=row.get("label", ""),
         criterion=Criterion(**row["criterion"]) if "criterion" in row else None,
+        version=stored.first_version(),
     )
 
 
@@ -266,7 +271,8 @@ class Runs:
     """
 
     def __init__(self, records: Sequence[Record], labels: Sequence[str] = ()) -> None:
-        self.records = [candidate for run in records if run.rows for candidate in run.candidates()]
+        candidates = [candidate for run in records if run.rows for candidate in run.candidates()]
+        self.records = _separate_versions(candidates)
         self.notes = _notes_on_unfinished(records)
         chosen = [self._choose_best_runs(choices) for choices in _group_by_method_and_hyperparameters(self.records)]
         folders = [row.folder for row in chosen]
@@ -491,6 +497,23 @@ def _notes_on_unfinished(records: Sequence[Record]) -> list[str]:
         if run.rows and run.rows[-1].get("estimated") and not run.finished:
             notes.append(f"{run.name} is unfinished, and some of its metrics are estimates")
     return notes
+
+
+def _separate_versions(records: Sequence[Record]) -> list[Record]:
+    """Give a method one row for each version of topokit that began its runs, because the rules of training change."""
+    keys = [run.key_ignoring("seed", "lr", "active") for run in records]
+    versions = defaultdict(set)
+    for key, run in zip(keys, records, strict=True):
+        versions[key].add(run.version)
+    separated = []
+    for key, run in zip(keys, records, strict=True):
+        if len(versions[key]) == 1:
+            separated.append(run)
+            continue
+        method = run.method or RATE_AND_SEED_SUFFIX.sub("", run.name)
+        suffix = f" (topokit {run.version})"
+        separated.append(replace(run, method=method + suffix, label=(run.label or method) + suffix))
+    return separated
 
 
 def _group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[Hyperparameters, list[Record]]]:

@@ -18,6 +18,7 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_file import write_run_settings
 from topokit_trainer.runner.given_network import save_links
 from topokit_trainer.runner.given_partition import save_partition
+from topokit_trainer.runner.own_files import keep_model_before_extension
 from topokit_trainer.runner.stored_run import (
     DESIGNED_FILE,
     IDENTITY_FILE,
@@ -152,8 +153,10 @@ class RunFolder:
         if self.path is None:
             return
         make_folder(self.path)
+        keep_model_before_extension(self.path, config.steps)
         config = config.canonical()
-        settings = config.to_dict() | {"topokit_version": __version__, "engine": engine}
+        version = StoredRun(self.path).first_version() if step else __version__
+        settings = config.to_dict() | {"topokit_version": version, "engine": engine}
         if given:
             settings["given"] = dict(given)
         write_json(self.path / SETTINGS_FILE, settings)

@@ -172,8 +172,11 @@ def resolved_config(run: SweepRun) -> TrainConfig:
 def record_of_run(run: SweepRun, rows: Evaluations) -> Record:
     """Return a finished run in the form that tables and plots read."""
     from topokit_trainer.runner.record.runs import Record
+    from topokit_trainer.runner.stored_run import StoredRun
 
     row: dict[str, Any] = {"method": run.method, "search": run.search, "label": run.label, "criterion": run.criterion}
+    if run.config.out is not None:
+        row["version"] = StoredRun(run.config.out).first_version()
     return Record(run.name, resolved_config(run), run.schedule, rows, **row)
 
 
