@@ -61,8 +61,16 @@ def test_a_saved_schedule_has_the_same_report(run):
 def test_failures_change_the_winner_of_a_ranking(run):
     found = json.loads(run("design", "-n", 25, "--max-degree", 1, "--link-failures", 0.3, "--json").stdout)
     rounds = {row["name"]: row["rounds"] for row in found["ranking"]}
-    assert (found["best"], found["kind"]) == ("one-peer-exponential", "cyclic")
-    assert (rounds["one-peer-exponential"], rounds["euclid"], rounds["base-2"]) == (29, 35, 56)
+    assert (found["best"], found["kind"]) == ("epidemic", "sampled")
+    assert (rounds["one-peer-exponential"], rounds["euclid"], rounds["base-2"]) == (32, 40, 68)
+
+
+def test_a_ranking_counts_the_rounds_that_the_report_counts():
+    ranking = topokit.recommend(9, max_degree=1, link_failures=0.3)
+    measured = [each for each in ranking.candidates if each.ranked and each.period is not None]
+    assert any(each.rounds > each.failures.rounds for each in measured)  # the worst start needs more than random ones
+    for each in measured:
+        assert each.rounds == topokit.analyze(each.schedule, link_failures=0.3).rounds_to_agree
 
 
 @pytest.mark.parametrize("sites", ["aaaabbbb", "abbabaab"])

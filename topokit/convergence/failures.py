@@ -69,8 +69,8 @@ class UnderFailures:
     without_failures
         The rounds by the same measure if nothing fails, where that is cheap. The worst case needs more.
     worst_case, worst_case_without_failures
-        The rounds for the worst initial values, which is the measure of schedules without failures. `topokit.analyze`
-        and `topokit.compare` compute them if that takes only seconds.
+        The rounds for the worst initial values, which is the measure of schedules without failures. Reports and
+        rankings have them if that takes only seconds.
     """
 
     link_failures: float | LinkLosses
@@ -84,6 +84,11 @@ class UnderFailures:
     without_failures: int | None = None
     worst_case: int | None = None
     worst_case_without_failures: int | None = None
+
+    @property
+    def rounds_to_agree(self) -> int | None:
+        """The rounds for the worst initial values if they are known, and otherwise those from random values."""
+        return self.worst_case or self.rounds
 
     @property
     def rounds_text(self) -> str:
@@ -112,7 +117,7 @@ class UnderFailures:
                 rounds = f"about {rounds}"
             reliable_rounds = self.worst_case_without_failures
             start = "in the worst case"
-        if reliable_rounds not in (None, self.worst_case or self.rounds):
+        if reliable_rounds not in (None, self.rounds_to_agree):
             rounds += f" instead of {reliable_rounds}"
         return f"needs {rounds} to reduce the expected consensus error {ERROR_REDUCTION_FACTOR}-fold, {start}"
 

@@ -19,7 +19,7 @@ from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.averaging import worst_case_rounds
 from topokit.convergence.consensus import MAX_APPLIED_ROUNDS
 from topokit.convergence.expectation import is_contraction_tight
-from topokit.convergence.failures import convergence_under_failures
+from topokit.convergence.failures import convergence_under_failures, with_worst_case
 from topokit.convergence.lower_bounds import error_stays_above
 from topokit.convergence.messages import expected_rounds, messages_of_busiest_node
 from topokit.errors import ConvergenceError, LinkError, count
@@ -146,16 +146,18 @@ class AgreementJudge(Judge):
                 leader, self.fewest
             ):  # only a possible winner needs all runs
                 result = convergence_under_failures(rule)
+        result = with_worst_case(rule, result)
         why = result.describe_convergence()
         if result.drift:
             why += f"; {result.drift_sentence()}"
-        if result.rounds is None:
+        rounds = result.rounds_to_agree
+        if rounds is None:
             return replace(unranked, why=why, failures=result)
-        score = messages_of_busiest_node(candidate.schedule.rule, result.rounds)
+        score = messages_of_busiest_node(candidate.schedule.rule, rounds)
         seconds = None
         if candidate.seconds is not None:
-            seconds = candidate.seconds * result.rounds / candidate.rounds
-        return replace(candidate, why=why, failures=result, rounds=result.rounds, score=score, seconds=seconds)
+            seconds = candidate.seconds * rounds / candidate.rounds
+        return replace(candidate, why=why, failures=result, rounds=rounds, score=score, seconds=seconds)
 
     def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key of a candidate in the ranking; smaller is better."""

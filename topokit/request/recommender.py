@@ -128,7 +128,7 @@ def recommend(
         Called with the progress before each family of topologies is evaluated.
     link_failures : float, str, Path, DataFrame or array of shape (n, n), optional
         As in `topokit.with_failures`; by default, the graph's own rates. With failures of links or nodes, the ranking
-        uses the expected squared error from random initial values.
+        uses the expected squared error, and counts its rounds as `topokit.analyze` does.
     node_failures : float, default 0
         The probability that a node fails in a round.
     round_time : callable, optional

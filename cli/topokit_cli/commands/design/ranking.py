@@ -158,9 +158,9 @@ def _table_row(candidate: Candidate) -> dict[str, object]:
         costs["seconds"] = candidate.marked(candidate.seconds)
     failures = candidate.failures
     if failures is not None:
-        rounds = failures.rounds_text if failures.margin else failures.rounds
-        # These rounds count from random values, so those of a ranking without failures are not comparable.
-        costs = {"peers": candidate.max_degree, "no failures": failures.without_failures} | costs
+        rounds = failures.rounds_text if failures.method == "simulated" and failures.margin else candidate.rounds
+        reliable_rounds = failures.worst_case_without_failures if failures.worst_case else failures.without_failures
+        costs = {"peers": candidate.max_degree, "no failures": reliable_rounds} | costs
         return {"topology": candidate.label, **costs, "rounds": rounds, "drift": failures.drift}
     # A schedule that was checked has a contraction. It claims nothing if it is exact only up to rounding.
     exact: bool | str = bool(candidate.exact)
