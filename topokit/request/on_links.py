@@ -22,6 +22,7 @@ from topokit.request.model import Request
 from topokit.request.ranking import Candidate, why_outside_limits
 from topokit.request.settings import amplification_reason
 from topokit.schedule import Schedule
+from topokit.schedule.steps import with_period_as_step
 from topokit.skew.decay_factors import AGREEMENT_DECAY, DEFAULT_DECAY
 from topokit.spectral import DENSE_LIMIT
 from topokit.system.search import NEGLIGIBLE_SECONDS, deadline_of
@@ -200,7 +201,10 @@ def graph_topology_candidates(judge: Judge) -> Iterator[Candidate]:
         build = partial(design, entry.name, request.nodes, graph=_given_graph(judge), seed=request.seed)
         excluded = _exclude_if_too_many_peers(judge, entry.name)
         if excluded is None:
-            yield replace(judge.try_build(entry.name, {}, build), max_degree=request.possible_peers)
+            candidate = judge.try_build(entry.name, {}, build)
+            if entry.name == "chebyshev":  # its single rounds amplify errors, so training with them would diverge
+                candidate = candidate.edited(with_period_as_step)
+            yield replace(candidate, max_degree=request.possible_peers)
         elif request.form.for_training and entry.name == MATCHA:
             budget = float(f"{judge.peer_counts[-1] / request.possible_peers:.2g}")
             baseline = judge.try_build(

@@ -105,6 +105,7 @@ def test_chebyshev_is_ranked_only_for_the_goal_agreement():
     )
     assert offered.ranked
     assert offered.schedule == design("chebyshev", 14, graph=graph)
+    assert offered.schedule.origin.rounds_per_step == offered.schedule.period
     assert not left_out.ranked
     assert "amplify" in left_out.why
 
