@@ -12,7 +12,6 @@ from scipy import sparse
 
 import topokit
 from topokit import design
-from topokit.analysis import rates
 from topokit.network import Network
 from topokit.pictures import caption
 from topokit.registry import TOPOLOGIES, WEIGHTS
@@ -66,8 +65,8 @@ def test_require_exact_passes_exact_schedules_and_gives_a_counterexample_for_oth
 
 
 def test_require_exact_computes_no_further_metrics_to_say_why_it_is_not_known(run, monkeypatch):
-    monkeypatch.setattr(rates, "MAX_PROOF_WORK", 10)
-    monkeypatch.setattr("topokit.analysis.report._compute_all_notes", lambda *_: ("an unrelated note",))
+    monkeypatch.setattr("topokit.analysis.report.MAX_PROOF_WORK", 10)
+    monkeypatch.setattr("topokit.analysis.report.Report.notes", ("an unrelated note",))
     outcome = run("analyze", "base-2", "-n", 6, "--require", "exact")
     assert outcome.status == 3
     assert "exact averaging is not known" in outcome.stderr

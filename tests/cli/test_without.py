@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import NodeLoss
+from topokit.analysis.report import Report
 from topokit.schedule.survivors import remove_lost_nodes
 
 
@@ -106,7 +106,7 @@ def test_a_trace_without_nodes_is_the_trace_without_their_rows(run, tmp_path, he
 
 def test_the_short_answer_is_in_hours_and_computes_no_other_metrics(screen, tmp_path, monkeypatch):
     for metric in ("effective_neighbours", "windows", "rounds", "simulated_rounds", "eigenvalues"):
-        monkeypatch.setattr(getattr(Metrics, metric), "func", lambda _: 1 / 0)
+        monkeypatch.setattr(getattr(Report, metric), "func", lambda _: 1 / 0)
     (tmp_path / "met.csv").write_text("time,source,target\n0,a,b\n3600,b,c\n0,x,y\n")
     text = " ".join(screen("analyze", "met.csv", "--round-length", "1h", "--without", "strays").stdout.split())
     # After the first round, each one halves the error.

@@ -35,7 +35,7 @@ READS_A_REGISTRY = re.compile(r"\b(TOPOLOGIES|WEIGHTS|ALGORITHMS|EQUATIONS|recom
 USE_THE_METRIC = """
 from pathlib import Path
 import topokit
-from topokit.analysis.report import main_lines
+from topokit.analysis.lines import main_lines
 from topokit.network import Network
 from topokit_cli.main import main
 report = topokit.analyze("hypercube", 16)
@@ -45,6 +45,7 @@ table = topokit.compare("hypercube", 16, network=Network.uniform(16, bandwidth=1
 assert [round(row["relaxation_time"], 6) for row in table.rows[:2]] == [2.5, 1]
 main(["analyze", "hypercube", "-n", "16", "--html", "page.html"])
 assert "<dd>The inverse of the spectral gap.</dd>" in Path("page.html").read_text("utf-8")
+assert "1/gap" in topokit.compare("hypercube", 16, columns=["relaxation_time"]).to_latex()
 """
 
 
@@ -116,12 +117,11 @@ def test_the_outer_method_is_sgd_with_momentum(monkeypatch):
 def test_the_metric_reaches_reports_comparisons_and_pages(tmp_path):
     shutil.copytree(ROOT / "topokit", tmp_path / "topokit")
     block = (ROOT / "topokit" / "analysis" / "README.md").read_text(encoding="utf-8").split("```")[1]
-    _, metric, field, line = re.split(r"(?m)^# .*\n", block)
+    _, metric, line = re.split(r"(?m)^# .*\n", block)
     for name, place, code in [
-        ("costs.py", "    @cached_property\n", indent(metric, "    ")),
-        ("fields.py", "    effective_neighbours:", indent(field, "    ")),
-        ("lines.py", '@report_line("resistance")', line),
-        ("report.py", '*("steady distance",', '"relaxation time", '),
+        ("report.py", "    @cached_property\n    def transient(", indent(metric, "    ")),
+        ("lines.py", '@report_line("resistance"', line),
+        ("lines.py", '*("steady distance",', '"relaxation time", '),
         ("baselines.py", '"period": 1,', '"relaxation_time": 1.0, '),
     ]:
         file = tmp_path / "topokit" / "analysis" / name

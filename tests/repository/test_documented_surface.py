@@ -29,7 +29,9 @@ def unannounced_losses(released, today, changelog, version):
     assert heading, f"the changelog has no section for {version}"
     steps = " ".join(re.findall(r"### Upgrading\n(.*?)(?=\n#|\Z)", newer, re.DOTALL))
     named = re.findall(r"[\w-]+", " ".join(re.findall("`([^`]*)`", steps)))
-    return [loss for loss, word in losses(released, today) if word not in named]
+    constructors = re.findall(r"`(\w+)\(\.\.\.\)`", steps)  # `Name(...)` stands for all arguments of that call
+    unnamed = [loss for loss, word in losses(released, today) if word not in named]
+    return [loss for loss in unnamed if not any(re.search(rf"\.{name}: \w+=$", loss) for name in constructors)]
 
 
 def test_only_a_new_upgrade_step_announces_a_loss():

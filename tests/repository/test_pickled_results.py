@@ -90,6 +90,8 @@ def objects_in(result):
 
 
 def cache_names(value):
+    if isinstance(value, topokit.Report):  # its cached properties are the result itself
+        return set()
     return {name for name in dir(type(value)) if isinstance(getattr(type(value), name, None), cached_property)}
 
 
@@ -158,6 +160,12 @@ def test_caches_are_neither_saved_nor_loaded(name):
             assert stale.keys().isdisjoint(vars(twin))
             vars(twin).update(stale)
             assert b"stale" not in pickle.dumps(twin)
+
+
+@pytest.mark.parametrize("columns", [None, ["gap"]])
+def test_a_report_keeps_the_numbers_that_it_stored(columns):
+    report = topokit.compare("ring", 4, columns=columns).compared[0].report.having(gap_per_round=0.125)
+    assert unpickled(pickle.dumps(report)).gap_per_round == 0.125
 
 
 def test_a_schedule_that_was_used_before_it_was_pickled_can_be_analysed():

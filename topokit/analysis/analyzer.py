@@ -13,11 +13,9 @@ import networkx as nx
 
 import topokit
 from topokit.analysis.bottleneck import GraphDetails
-from topokit.analysis.fields import Goal, notes_so_far
 from topokit.analysis.goals import check_goal
-from topokit.analysis.metrics import Metrics
 from topokit.analysis.rates import lower_bound_note, rough_gap_note
-from topokit.analysis.report import Report, compute_full_report, stated_rounds_to_agree
+from topokit.analysis.report import Goal, Report, compute_full_report, shown_gap, stated_rounds_to_agree
 from topokit.analysis.single_metrics import are_matrices
 from topokit.analysis.timeline import Timeline
 from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss
@@ -235,16 +233,19 @@ def lazy_report(
         trees = None
         if schedule.trees is not None:  # other schedules do not load the package
             trees = topokit.trees.prove_trees(schedule)
-    metrics = Metrics(
+    report = Report.of(
         schedule.rule,
+        label_counts=counts,
+        labels=schedule.labels,
+        graph_details=GraphDetails.of(schedule),
+        name=name,
         seed=seed,
         notes=schedule.notes,
-        label_counts=counts,
         memory=memory,
         rounds_per_step=rounds_per_step,
+        optimality=optimality,
+        trees=trees,
     )
-    metrics = metrics.with_values(labels=schedule.labels, graph_details=GraphDetails.of(schedule))
-    report = Report.of(metrics, name=name, optimality=optimality, trees=trees)
     # The disagreement assumes a gradient step before each round.
     if (
         counts is not None
@@ -260,7 +261,7 @@ def lazy_report(
     proof = report.exact_averaging  # read first, because it may add a note
     notes = [
         schedule.origin.warning,
-        *notes_so_far(report),
+        *report.notes_so_far,
         *_notes_on_getting_proof(schedule, proof),
         *memory_notes,
         *notes_on_rounds_per_step([schedule], rounds_per_step),
@@ -374,18 +375,19 @@ def spectral_gap(
     (0.4, 1.0)
     """
     schedule, _ = _design_for_single_metric(matrix, nodes, weights, Inputs.of(keywords))
-    # `analysis/rates.py` selects the formula. For one matrix, the eigenvalues come from `spectral/one_matrix.py`.
-    metrics = Metrics(schedule.rule)
-    if metrics.gap_per_round is None:
+    # `Report.gap_per_round` selects the formula. For one matrix, the eigenvalues come from `spectral/one_matrix.py`.
+    report = Report.of(schedule.rule)
+    if report.gap_per_round is None:
         why = f"its rounds are for {schedule.mixing} methods"
-        if metrics.notes:
-            why = metrics.notes[-1]
+        if report.notes_so_far:
+            why = report.notes_so_far[-1]
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
-    if metrics.is_lower_bound:
-        warnings.warn(f"{schedule.name}: {lower_bound_note(metrics.unknown)}", RuntimeWarning, stacklevel=3)
-    elif isinstance(metrics.shown_gap, About):
-        warnings.warn(f"{schedule.name}: {rough_gap_note(metrics.shown_gap)}", RuntimeWarning, stacklevel=3)
-    return metrics.gap_per_round
+    gap = shown_gap(report)
+    if report.is_lower_bound:
+        warnings.warn(f"{schedule.name}: {lower_bound_note(report.unknown)}", RuntimeWarning, stacklevel=3)
+    elif report.gap_error and isinstance(gap, About):
+        warnings.warn(f"{schedule.name}: {rough_gap_note(gap)}", RuntimeWarning, stacklevel=3)
+    return report.gap_per_round
 
 
 @checks_argument_types

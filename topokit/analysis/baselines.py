@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from topokit.analysis.figures import Cell
+from topokit.analysis.line_registry import Cell
 from topokit.analysis.table import Compared
 from topokit.convergence.transient import Transient, transient_iterations
 from topokit.errors import GraphError, LinkError

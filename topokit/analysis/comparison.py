@@ -18,7 +18,6 @@ from topokit.analysis.conditions import (
     describe_differing_failures,
     with_shared_rates,
 )
-from topokit.analysis.costs import SIMULATED_VECTOR_LENGTH, diverges_with_failures
 from topokit.analysis.families import (
     ComparedItem,
     RowName,
@@ -29,13 +28,19 @@ from topokit.analysis.families import (
     read_compared_items,
     resolve_node_counts,
 )
-from topokit.analysis.fields import Goal, context_of, costs_per_step, shown_gap
-from topokit.analysis.figures import Column, metric_columns, with_distance_heading
 from topokit.analysis.goals import check_goal
-from topokit.analysis.metrics import Metrics
+from topokit.analysis.line_registry import Column, metric_columns, with_distance_heading
 from topokit.analysis.pairwise import acid_variants, check_has_pairs, steps_note
 from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT, lower_bound_note, rough_gap_note
-from topokit.analysis.report import Report, compute_full_report
+from topokit.analysis.report import (
+    SIMULATED_VECTOR_LENGTH,
+    Goal,
+    Report,
+    compute_full_report,
+    costs_per_step,
+    diverges_with_failures,
+    shown_gap,
+)
 from topokit.analysis.table import (
     CONDITIONS_COLUMN,
     COST_PER_ROUND_KEYS,
@@ -484,14 +489,14 @@ class _RowBuilder(NamedTuple):
     def _build_report(self, name: str, schedule: Schedule, counts: LabelCounts | None) -> Report:
         """Return a lazy report if columns were chosen, and otherwise a full one."""
         if self.chosen_columns:
-            metrics = Metrics(
+            return Report.of(
                 schedule.rule,
+                name=name,
                 seed=self.seed,
                 label_counts=counts,
                 memory=self.memory,
                 rounds_per_step=rounds_per_step_of(schedule, self.rounds_per_step),
             )
-            return Report.of(metrics, name=name)
         with limit_blas_threads_for(schedule):
             report = lazy_report(schedule, name, self.seed, counts, self.memory, self.rounds_per_step)
             return compute_full_report(report).having(hash=schedule.content_hash)
@@ -557,9 +562,8 @@ def _notes_on_pairs(rows: Sequence[Compared]) -> list[str]:
     notes = []
     for row in rows:
         if row.report and row.report.kind == "pairwise":
-            context = context_of(row.report)
-            notes.append(steps_note(context.rounds_per_step))
-            notes += [f"{row.name}: {why}" for why in context.unknown.values()]
+            notes.append(steps_note(row.report.rounds_per_step))
+            notes += [f"{row.name}: {why}" for why in row.report.unknown.values()]
     return list(dict.fromkeys(notes))
 
 
@@ -611,13 +615,12 @@ def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[s
     notes = []
     for report in reports:
         gap = shown_gap(report)
-        context = context_of(report)
         if isinstance(gap, About):
             notes.append(f"{report.name}: {rough_gap_note(gap)}")
-        elif context.is_lower_bound:
-            notes.append(f"{report.name}: {lower_bound_note(context.unknown)}")
-        elif PUSH_SUM_RATE_SUBJECT in context.unknown:
-            notes.append(f"{report.name}: {context.unknown[PUSH_SUM_RATE_SUBJECT]}")
+        elif report.is_lower_bound:
+            notes.append(f"{report.name}: {lower_bound_note(report.unknown)}")
+        elif PUSH_SUM_RATE_SUBJECT in report.unknown:
+            notes.append(f"{report.name}: {report.unknown[PUSH_SUM_RATE_SUBJECT]}")
     return list(dict.fromkeys(notes))
 
 
@@ -638,7 +641,7 @@ def _shown_columns(
         shown += SWEEP_COLUMNS
     shown += [column for column in FAILURE_COLUMNS if any(column.key in row.cells for row in rows)]
     shown += chosen
-    rounds_of_rows = {context_of(row.report).rounds_per_step for row in rows if row.report}
+    rounds_of_rows = {row.report.rounds_per_step for row in rows if row.report}
     if len(rounds_of_rows) > 1 and any(column.key == "steady_distance" for column in chosen):
         shown.append(ROUNDS_PER_STEP_COLUMN)
     if weightings_differ(row.weights for row in rows):

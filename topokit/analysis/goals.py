@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import get_args
 
-from topokit.analysis.fields import Goal, ReportFields, context_of, mark_like_rounds
 from topokit.analysis.pairwise import lockstep_cell_in_steps, shown_steps
+from topokit.analysis.report import AMPLIFICATION_REASON, Goal, Report, mark_like_rounds
 from topokit.errors import InputError, join_with_and
 from topokit.skew.decay_factors import append_distance_settings
 from topokit.skew.steady import DISTANCE_TIE_FACTOR, distance_cell
@@ -15,7 +15,6 @@ from topokit.text.answers import CONSENSUS_GOAL_TEXT, describe_best, finite_mean
 from topokit.text.bounds import AtLeast, AtMost, Inexact
 from topokit.text.tables import Mean, format_for_display
 
-AMPLIFICATION_REASON = "single rounds amplify the differences that each step adds"
 LOWER_BOUND_CAVEAT = "From the worst start, another schedule may be faster."
 
 
@@ -25,24 +24,24 @@ def check_goal(goal: Goal | None) -> None:
         raise InputError(f"goal must be 'agreement' or 'training', got {goal!r}")
 
 
-def best_for_goal_sentence(goal: Goal, reports: Mapping[str, Sequence[ReportFields]]) -> str:
+def best_for_goal_sentence(goal: Goal, reports: Mapping[str, Sequence[Report]]) -> str:
     """Name the schedules with the best measure of a goal. Each name has one report per seed."""
     if goal == "training":
         return _best_for_training_sentence(reports)
     return _best_for_agreement_sentence(reports)
 
 
-def _count_to_agree(report: ReportFields, *, in_steps: bool) -> float | None:
+def _count_to_agree(report: Report, *, in_steps: bool) -> float | None:
     """Return the rounds or the steps to agree. A pairwise schedule always counts steps."""
     if report.averagings_per_step:
         return None if report.pairwise is None else shown_steps(report.pairwise)
     rounds = mark_like_rounds(report, report.rounds_to_agree)
-    rounds_per_step = context_of(report).rounds_per_step if in_steps else 1
+    rounds_per_step = report.rounds_per_step if in_steps else 1
     count: float | None = lockstep_cell_in_steps("rounds_to_agree", rounds, rounds_per_step)
     return count
 
 
-def _best_for_agreement_sentence(reports: Mapping[str, Sequence[ReportFields]]) -> str:
+def _best_for_agreement_sentence(reports: Mapping[str, Sequence[Report]]) -> str:
     has_pairs = any(by_seed[0].averagings_per_step for by_seed in reports.values())
     rounds = finite_means(
         {name: [_count_to_agree(report, in_steps=has_pairs) for report in by_seed] for name, by_seed in reports.items()}
@@ -70,7 +69,7 @@ def _best_for_agreement_sentence(reports: Mapping[str, Sequence[ReportFields]]) 
     return sentence
 
 
-def _best_for_training_sentence(reports: Mapping[str, Sequence[ReportFields]]) -> str:
+def _best_for_training_sentence(reports: Mapping[str, Sequence[Report]]) -> str:
     amplifying = [name for name, by_seed in reports.items() if any(report.amplifies for report in by_seed)]
     left_out = ""
     if amplifying:
@@ -83,8 +82,8 @@ def _best_for_training_sentence(reports: Mapping[str, Sequence[ReportFields]]) -
         return f"No schedule has a steady distance in training.{left_out}"
     best = min(distances, key=distances.__getitem__)
     errors = {name: fmean(report.steady_distance_error or 0 for report in suitable[name]) for name in distances}
-    context = context_of(suitable[best][0])
-    measure = append_distance_settings("steady distance in training", context.memory, context.rounds_per_step)
+    report = suitable[best][0]
+    measure = append_distance_settings("steady distance in training", report.memory, report.rounds_per_step)
     text = describe_best(distances, measure, "lowest")
     if isinstance(distance_cell(distances[best], errors[best]), Mean):
         text += f" ± {errors[best]:.2g}"

@@ -1,6 +1,7 @@
 """The text of a report: one function for each line, in the order in which the lines are printed.
 
-A function returns None if its line does not apply. Its docstring is the explanation that users read on the HTML page.
+A function returns None if its line does not apply. Users read its docstring, or that of its ``metric``, as the
+explanation on the HTML page.
 """
 
 # ruff: noqa: D401  # the docstrings are glossary entries
@@ -11,26 +12,50 @@ from dataclasses import replace
 from decimal import Decimal
 from typing import TYPE_CHECKING, Protocol
 
-from topokit.analysis.fields import ReportFields, context_of, costs_per_step, mark_like_rounds, shown_gap
-from topokit.analysis.figures import FIGURES, Column, report_line
+from topokit.analysis.line_registry import REPORT_LINES, Column, format_lines, report_line
 from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.pairwise import qualified, shown_gap_per_step, shown_steps
-from topokit.analysis.rates import MAX_LISTED_ROUNDS, has_long_run_rate
+from topokit.analysis.rates import MAX_LISTED_ROUNDS
+from topokit.analysis.report import (
+    Report,
+    costs_per_step,
+    has_long_run_rate,
+    mark_like_rounds,
+    shown_gap,
+    steady_distance_text,
+)
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.stability import MIXED_MOMENTUM_EIGENVALUE_THRESHOLD
 from topokit.errors import count, factor
-from topokit.skew.decay_factors import append_distance_settings
-from topokit.skew.steady import distance_cell
-from topokit.text.answers import format_count, format_number
+from topokit.text.answers import format_count, format_number, format_spectral_gap
 from topokit.text.bounds import Inexact
-from topokit.text.tables import Mean
 
 if TYPE_CHECKING:
     from topokit.trees.proof import TreeBounds
 
-__all__ = ["FIGURES", "describe_steady_distance"]  # this module fills the list
-
 GAP_TOLERANCE = 1e-5  # smaller differences are not printed; for bounds, it is relative to the spectral gap
+# The lines of the short report.
+LABELS_BEFORE_GAP = (
+    "lost nodes",
+    "added links",
+    "remaining links",
+    "step",
+    "trace",
+    "active nodes",
+    "expected rounds",
+    "drift",
+)
+LABELS_AFTER_GAP = (
+    *("steady distance", "smallest eigenvalue"),
+    *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
+    *("seconds", "per step", "disagreement", "note"),
+)
+# These measures explain a schedule, but no goal ranks by them.
+THEORY_LABELS = (
+    *("spectral gap", "beta", "smallest eigenvalue", "beta of each round", "bounds", "contraction"),
+    *("expected contraction", "effective neighbours", "effective mixing time", "disagreement", "transient iterations"),
+    *("Fiedler value", "resistance", "A2CiD2"),
+)
 
 
 class _HasSentence(Protocol):
@@ -41,52 +66,52 @@ def _sentence_or_none(metric: _HasSentence | None) -> str | None:
     return None if metric is None else metric.sentence()
 
 
-def _repaired_loss(report: ReportFields) -> NodeLoss | None:
+def _repaired_loss(report: Report) -> NodeLoss | None:
     """Return the loss of nodes, if the weights were repaired afterwards as in training."""
     if report.without and report.without.is_repaired:
         return report.without
     return None
 
 
-def _tree_bounds(report: ReportFields) -> TreeBounds | None:
+def _tree_bounds(report: Report) -> TreeBounds | None:
     return None if report.trees is None else report.trees.bounds
 
 
-def _error_target_phrase(report: ReportFields) -> str:
+def _error_target_phrase(report: Report) -> str:
     if report.failures is None or report.failures.worst_case is not None:
         return f"to reduce the error {ERROR_REDUCTION_FACTOR}-fold"
     return f"to reduce the error {ERROR_REDUCTION_FACTOR}-fold from random values"
 
 
 @report_line("lost nodes")
-def _describe_lost_nodes(report: ReportFields) -> str | None:
+def _describe_lost_nodes(report: Report) -> str | None:
     """Whether every surviving node still reaches every other over the links that the schedule had."""
     loss = _repaired_loss(report)
     return None if loss is None else loss.sentence()
 
 
 @report_line("added links")
-def _describe_added_links(report: ReportFields) -> str | None:
+def _describe_added_links(report: Report) -> str | None:
     """Links that the trainer's new weights use to bypass the lost nodes. All metrics assume that they exist."""
     loss = _repaired_loss(report)
     return None if loss is None else loss.links_text()
 
 
 @report_line("remaining links")
-def _describe_remaining_links(report: ReportFields) -> str | None:
+def _describe_remaining_links(report: Report) -> str | None:
     """The spectral gap of the survivors without any added link."""
     loss = _repaired_loss(report)
     return None if loss is None else loss.gap_text()
 
 
 @report_line("nodes")
-def _describe_nodes(report: ReportFields) -> str:
+def _describe_nodes(report: Report) -> str:
     """Number n of workers that mix their parameters."""
     return str(report.nodes)
 
 
 @report_line("active nodes")
-def _describe_active_nodes(report: ReportFields) -> str | None:
+def _describe_active_nodes(report: Report) -> str | None:
     """Number k of nodes that train in a round of TELEPORTATION. They are drawn at random, and only they mix."""
     if report.active_nodes is None:
         return None
@@ -98,7 +123,7 @@ def _describe_active_nodes(report: ReportFields) -> str | None:
 
 
 @report_line("weights", Column("symmetric", "symmetric", "symmetric", last=True))
-def _describe_weights(report: ReportFields) -> str:
+def _describe_weights(report: Report) -> str:
     """W[i, j] is the weight that node i gives to the value from node j. Symmetric means W[i, j] = W[j, i].
 
     Doubly stochastic means that all rows and columns of W sum to one, so mixing preserves the average of the nodes.
@@ -126,7 +151,7 @@ def _describe_weights(report: ReportFields) -> str:
 
 
 @report_line("copies")
-def _describe_copies(report: ReportFields) -> str | None:
+def _describe_copies(report: Report) -> str | None:
     """Number of state vectors that every node keeps and mixes. The first one holds the result."""
     if report.copies > 1:
         return f"{report.copies} states per node"
@@ -134,19 +159,19 @@ def _describe_copies(report: ReportFields) -> str | None:
 
 
 @report_line("peers per node", Column("max_degree", "degree", "degree", "out_degree.max"))
-def _describe_peers(report: ReportFields) -> str:
+def _describe_peers(report: Report) -> str:
     """Largest in-degree and out-degree in a round, without self-loops."""
     return f"at most {report.in_degree.words()} in, {report.out_degree.words()} out"
 
 
 @report_line("period", Column("period", "period", r"$\tau$"))
-def _describe_period(report: ReportFields) -> str | None:
+def _describe_period(report: Report) -> str | None:
     """Number τ of rounds after which the schedule repeats."""
     return None if report.period is None else count(report.period, "round")
 
 
 @report_line("rounds")
-def _describe_random_rounds(report: ReportFields) -> str | None:
+def _describe_random_rounds(report: Report) -> str | None:
     """Rounds are sampled from a seed that all nodes share."""
     if report.period is None:
         return f"random ({report.kind})"
@@ -154,7 +179,7 @@ def _describe_random_rounds(report: ReportFields) -> str | None:
 
 
 @report_line("step")
-def _describe_step_of_pairs(report: ReportFields) -> str | None:
+def _describe_step_of_pairs(report: Report) -> str | None:
     """The time of one gradient, in which each edge of a pairwise schedule fires as often as its rate, on average."""
     if report.averagings_per_step is None:
         return None
@@ -162,7 +187,7 @@ def _describe_step_of_pairs(report: ReportFields) -> str | None:
 
 
 @report_line("trace")
-def _describe_trace(report: ReportFields) -> str | None:
+def _describe_trace(report: Report) -> str | None:
     """The length of the trace of contacts from which the schedule was made."""
     return _sentence_or_none(report.trace)
 
@@ -170,7 +195,7 @@ def _describe_trace(report: ReportFields) -> str | None:
 @report_line(
     "spectral gap", Column("gap_per_round", "gap/round", "gap", title="spectral gap per round", marked="_gap_cell")
 )
-def _describe_gap(report: ReportFields) -> str | None:
+def _describe_gap(report: Report) -> str | None:
     """How fast the nodes agree, from 0 (never) to 1 (exactly, after one or more rounds).
 
     For one matrix W, it is the fraction of the consensus error that a round removes in the long run: 1 - SLEM, where
@@ -199,7 +224,7 @@ def _describe_gap(report: ReportFields) -> str | None:
 
 
 @report_line("beta")
-def _describe_beta(report: ReportFields) -> str | None:
+def _describe_beta(report: Report) -> str | None:
     """||W - J||, the worst-case factor by which one round multiplies the consensus error."""
     if report.beta is None or report.slem is not None:
         return None
@@ -207,7 +232,7 @@ def _describe_beta(report: ReportFields) -> str | None:
 
 
 @report_line("smallest eigenvalue")
-def _describe_smallest_eigenvalue(report: ReportFields) -> str | None:
+def _describe_smallest_eigenvalue(report: Report) -> str | None:
     """The smallest eigenvalue of W. The closer it is to -1, the lower the learning rate must be in training."""
     value = report.smallest_eigenvalue
     if value is None:
@@ -221,7 +246,7 @@ def _describe_smallest_eigenvalue(report: ReportFields) -> str | None:
 
 
 @report_line("beta of each round")
-def _describe_beta_of_each_round(report: ReportFields) -> str | None:
+def _describe_beta_of_each_round(report: Report) -> str | None:
     """||W - J|| of each round of a period."""
     betas = [factor(each.beta) for each in report.rounds if each.beta is not None]
     if report.period == 1 or not betas:
@@ -235,13 +260,13 @@ def _describe_beta_of_each_round(report: ReportFields) -> str | None:
 
 
 @report_line("optimal weights")
-def _describe_optimality(report: ReportFields) -> str | None:
+def _describe_optimality(report: Report) -> str | None:
     """What the certificate in the file proves about the weights. The certificate is verified again here."""
     return None if report.optimality is None else report.optimality.sentence(as_gap=True)
 
 
 @report_line("bounds")
-def _describe_spectrum_bounds(report: ReportFields) -> str | None:
+def _describe_spectrum_bounds(report: Report) -> str | None:
     """Lower and upper bound from an iterative eigensolver."""
     spectrum = report.spectrum
     if spectrum and spectrum.bounds.width > GAP_TOLERANCE * max(1 - spectrum.beta, GAP_TOLERANCE):
@@ -250,7 +275,7 @@ def _describe_spectrum_bounds(report: ReportFields) -> str | None:
 
 
 @report_line("contraction", Column("contraction", "contraction", "contraction"))
-def _describe_contraction(report: ReportFields) -> str | None:
+def _describe_contraction(report: Report) -> str | None:
     """Worst-case factor by which the consensus error is multiplied: 0 means exact averaging, 1 means no progress.
 
     Per period, it is the norm ||W(τ-1) ... W(0) - J||. Per round, it is the τ-th root of that norm.
@@ -267,12 +292,8 @@ def _describe_contraction(report: ReportFields) -> str | None:
     return f"{factor(report.contraction)} per period, {text}"
 
 
-@report_line("expected contraction")
-def _describe_expected_contraction(report: ReportFields) -> str | None:
-    """Largest eigenvalue of E[WᵀW] - J.
-
-    A random round multiplies the expected squared consensus error by at most this factor.
-    """
+@report_line("expected contraction", metric=Report.expectation)
+def _describe_expected_contraction(report: Report) -> str | None:
     return _sentence_or_none(report.expectation)
 
 
@@ -287,20 +308,20 @@ def _describe_expected_contraction(report: ReportFields) -> str | None:
         marked="_expected_rounds_cell",
     ),
     Column("rounds_margin", "margin", "margin", "failures.margin", title="95% margin of the simulated rounds"),
+    metric=Report.failures,
 )
-def _describe_expected_rounds(report: ReportFields) -> str | None:
-    """Rounds until the root of the expected squared error is 1000 times smaller, if links or nodes fail."""
+def _describe_expected_rounds(report: Report) -> str | None:
     return _sentence_or_none(report.failures)
 
 
 @report_line("drift", Column("drift", "drift", "drift of the mean", "failures.drift"))
-def _describe_drift(report: ReportFields) -> str | None:
+def _describe_drift(report: Report) -> str | None:
     """How far lost messages move the mean of the nodes (root mean square). Symmetric rounds preserve it."""
     return None if report.failures is None else report.failures.drift_sentence()
 
 
 @report_line("exact averaging", Column("exact_averaging", "exact", "exact", "_exactness", title="exact averaging"))
-def _describe_exact_averaging(report: ReportFields) -> str | None:
+def _describe_exact_averaging(report: Report) -> str | None:
     """Whether the product of the rounds of one period is J, the matrix whose entries are all 1/n.
 
     If so, every node holds the exact average after each period. "Proved" means verified in exact arithmetic. If the
@@ -316,21 +337,18 @@ def _describe_exact_averaging(report: ReportFields) -> str | None:
     return replace(proof, period=report.exact_after or proof.period).sentence()
 
 
-@report_line("from any start round")
-def _describe_worst_start_round(report: ReportFields) -> str | None:
-    """How well the schedule averages if it starts at any round of the period, not only at round 0."""
+@report_line("from any start round", metric=Report.windows)
+def _describe_worst_start_round(report: Report) -> str | None:
     return _sentence_or_none(report.windows)
 
 
-@report_line("push-pull")
-def _describe_push_pull(report: ReportFields) -> str | None:
-    """Rounds until parameters have spread down the tree (pull) and gradients are summed at its root (push)."""
+@report_line("push-pull", metric=Report.push_pull)
+def _describe_push_pull(report: Report) -> str | None:
     return _sentence_or_none(report.push_pull)
 
 
-@report_line("push-sum weights")
-def _describe_push_sum_weights(report: ReportFields) -> str | None:
-    """Range of the limiting weights that push-sum divides by, at the end of a period."""
+@report_line("push-sum weights", metric=Report.perron)
+def _describe_push_sum_weights(report: Report) -> str | None:
     if report.perron is None:
         return None
     smallest, largest = report.perron
@@ -338,26 +356,26 @@ def _describe_push_sum_weights(report: ReportFields) -> str | None:
 
 
 @report_line("trees")
-def _describe_trees(report: ReportFields) -> str | None:
+def _describe_trees(report: Report) -> str | None:
     """Each spanning tree sums one share of the vector at its root, and sends the sum back to all nodes."""
     return _sentence_or_none(report.trees)
 
 
 @report_line("lower bound")
-def _describe_tree_bound(report: ReportFields) -> str | None:
+def _describe_tree_bound(report: Report) -> str | None:
     """Predicted time on the network that the trees were designed for, and the lower bound that the file proves."""
     return _sentence_or_none(_tree_bounds(report))
 
 
 @report_line("bound from cuts")
-def _describe_cut_bound(report: ReportFields) -> str | None:
+def _describe_cut_bound(report: Report) -> str | None:
     """Time that one vector needs to cross the narrowest network cut that was found."""
     bounds = _tree_bounds(report)
     return None if bounds is None else bounds.cut_sentence()
 
 
 @report_line("bottleneck")
-def _describe_bottleneck(report: ReportFields) -> str | None:
+def _describe_bottleneck(report: Report) -> str | None:
     """In a graph, the split of the nodes with the fewest links per pair of nodes on different sides (sparsest cut).
 
     Links are weighted by their delivery rates if these differ, and by mixing weights that you gave. Above 14 nodes, a
@@ -377,12 +395,9 @@ def _describe_bottleneck(report: ReportFields) -> str | None:
         "effective_neighbours.value",
         title="effective neighbours",
     ),
+    metric=Report.effective_neighbours,
 )
-def _describe_effective_neighbours(report: ReportFields) -> str | None:
-    """The number of nodes over which gradient noise is effectively averaged. Older noise counts less.
-
-    It ranges from 1 (an isolated node) to n (exact averaging in every round).
-    """
+def _describe_effective_neighbours(report: Report) -> str | None:
     return _sentence_or_none(report.effective_neighbours)
 
 
@@ -390,7 +405,7 @@ def _describe_effective_neighbours(report: ReportFields) -> str | None:
     "steady distance",
     Column("steady_distance", "steady distance", "steady distance", last=True, marked="_distance_cell"),
 )
-def describe_steady_distance(report: ReportFields) -> str | None:
+def _describe_steady_distance(report: Report) -> str | None:
     """How far apart the nodes' models stay in training, from 0 (complete graph) to 1 (no communication).
 
     It combines the effects of gradient noise and of different data: the worst differences, or those of the label
@@ -398,21 +413,11 @@ def describe_steady_distance(report: ReportFields) -> str | None:
     A value with ± is an estimate that may be off by more than 5 %. There is none for push-sum, schedules that
     diverge, over 5,000 nodes (1,024 for asynchronous pairs), and very long or dense periods.
     """
-    cell = distance_cell(report.steady_distance, report.steady_distance_error)
-    if cell is None:
-        return None
-    number = str(cell) if isinstance(cell, Mean) else f"{cell:.3g}"
-    context = context_of(report)
-    rounds_per_step = 1 if report.kind == "pairwise" else context.rounds_per_step  # its rates set its rounds
-    return f"{append_distance_settings(number, context.memory, rounds_per_step)} in training (0 is best, 1 never mixes)"
+    return steady_distance_text(report)
 
 
-@report_line("effective mixing time")
-def _describe_mixing_time(report: ReportFields) -> str | None:
-    """The ratio τ/p, where τ rounds multiply the squared consensus error by at most 1 - p.
-
-    This is how the schedule enters the convergence bounds of decentralized SGD.
-    """
+@report_line("effective mixing time", metric=Report.mixing_time)
+def _describe_mixing_time(report: Report) -> str | None:
     if report.mixing_time is None:
         return None
     return report.mixing_time.sentence().removeprefix("effective mixing time ")
@@ -423,7 +428,7 @@ def _describe_mixing_time(report: ReportFields) -> str | None:
     Column("worst_case_rounds", "1000x, worst", "rounds, worst", title="rounds for 1000x less error, worst case"),
     Column("simulated_rounds", "1000x, simulated", "rounds, simulated", title="rounds for 1000x less error, simulated"),
 )
-def _describe_rounds_to_shrink(report: ReportFields) -> str | None:
+def _describe_rounds_to_shrink(report: Report) -> str | None:
     """Rounds needed to reduce the consensus error 1000-fold.
 
     The worst case holds for all initial values; the simulation starts from random values.
@@ -444,7 +449,7 @@ def _describe_rounds_to_shrink(report: ReportFields) -> str | None:
 
 
 @report_line("worst case")
-def _describe_worst_case_with_failures(report: ReportFields) -> str | None:
+def _describe_worst_case_with_failures(report: Report) -> str | None:
     """Rounds that the worst initial values need with failures. Schedules without failures use this measure."""
     if report.failures and report.failures.worst_case:
         return report.failures.describe_convergence()
@@ -452,7 +457,7 @@ def _describe_worst_case_with_failures(report: ReportFields) -> str | None:
 
 
 @report_line("time to agree")
-def _describe_time_to_agree(report: ReportFields) -> str | None:
+def _describe_time_to_agree(report: Report) -> str | None:
     """The rounds that reduce the consensus error 1000-fold, as time and as passes through the trace."""
     return None if report.trace is None else report.trace.time_to_agree_text()
 
@@ -469,7 +474,7 @@ def _describe_time_to_agree(report: ReportFields) -> str | None:
     ),
     Column("bytes_per_node", "bytes/node", "bytes", of_row=True),
 )
-def _describe_messages(report: ReportFields) -> str:
+def _describe_messages(report: Report) -> str:
     """Number of parameter vectors sent from one node to another."""
     text = f"{report.messages_per_round:.6g} per round, {report.messages_per_node_and_round:.4g} per node per round"
     messages = mark_like_rounds(report, report.messages_to_shrink)
@@ -491,7 +496,7 @@ def _describe_messages(report: ReportFields) -> str:
         title="seconds for 1000x less error",
     ),
 )
-def _describe_seconds(report: ReportFields) -> str | None:
+def _describe_seconds(report: Report) -> str | None:
     """Communication time predicted from the network's links: per round, and to reduce the error 1000-fold."""
     if report.prediction is None:
         return None
@@ -505,9 +510,9 @@ def _describe_seconds(report: ReportFields) -> str | None:
 
 
 @report_line("per step")
-def _describe_costs_per_step(report: ReportFields) -> str | None:
+def _describe_costs_per_step(report: Report) -> str | None:
     """The communication of a training step that has several rounds."""
-    if context_of(report).rounds_per_step == 1:
+    if report.rounds_per_step == 1:
         return None
     units = {"rounds_per_step": "rounds", "messages_per_step": "messages per node", "seconds_per_step": "s"}
     parts = [f"{value:.4g} {units[key]}" for key, value in costs_per_step(report).items()]
@@ -515,7 +520,7 @@ def _describe_costs_per_step(report: ReportFields) -> str | None:
 
 
 @report_line("disagreement")
-def _describe_disagreement(report: ReportFields) -> str | None:
+def _describe_disagreement(report: Report) -> str | None:
     """Squared distance between a node's model and the mean at which D-SGD settles, given the nodes' label counts.
 
     It is predicted for a quadratic loss, and divided by the squared learning rate. Use it to rank schedules.
@@ -539,18 +544,14 @@ def _describe_disagreement(report: ReportFields) -> str | None:
         "transient.non_iid",
         title="transient iterations, non-i.i.d. data",
     ),
+    metric=Report.transient,
 )
-def _describe_transient_iterations(report: ReportFields) -> str | None:
-    """Number of iterations of decentralized SGD after which the topology no longer slows convergence.
-
-    This is a theoretical bound with given constants (1 by default), not a prediction. The bound is looser for
-    schedules that are analysed over several rounds (τ > 1), so compare such schedules only with each other.
-    """
+def _describe_transient_iterations(report: Report) -> str | None:
     return _sentence_or_none(report.transient)
 
 
 @report_line("Fiedler value")
-def _describe_fiedler_value(report: ReportFields) -> str | None:
+def _describe_fiedler_value(report: Report) -> str | None:
     """Second smallest Laplacian eigenvalue of the union of all rounds' graphs. Larger means better connected."""
     if report.fiedler_value is None:
         return None
@@ -560,19 +561,50 @@ def _describe_fiedler_value(report: ReportFields) -> str | None:
     return text
 
 
-@report_line("resistance")
-def _describe_resistance(report: ReportFields) -> str | None:
-    """Effective resistance between the two ends of an edge, with every edge a unit resistor. A bridge has 1."""
+@report_line("resistance", metric=Report.resistance)
+def _describe_resistance(report: Report) -> str | None:
     return None if report.resistance is None else report.resistance.sentence
 
 
-@report_line("A2CiD2")
-def _describe_acid_constants(report: ReportFields) -> str | None:
-    """The constants chi1 and chi2, and the resulting parameters of the asynchronous algorithm A²CiD².
-
-    They belong to the Laplacian in which each edge is weighted by its rate of averaging: chi1 is the inverse of its
-    second smallest eigenvalue, and chi2 is half the largest effective resistance of an edge.
-    """
+@report_line("A2CiD2", metric=Report.acid)
+def _describe_acid_constants(report: Report) -> str | None:
     if report.acid is None:
         return None
     return f"with edges weighted by their rates, {report.acid.sentence()}"
+
+
+THEORY_COLUMNS = {column.key: column for each in REPORT_LINES if each.label in THEORY_LABELS for column in each.columns}
+SHORT_REPORT_LINES = [
+    each for each in REPORT_LINES if each.label in ("spectral gap", *LABELS_BEFORE_GAP, *LABELS_AFTER_GAP)
+]
+
+
+def main_lines(report: Report) -> list[tuple[str, str]]:
+    """Return the spectral gap and the few other lines of a report that explain its `answer`, as (label, text)."""
+    lines = format_lines(report, SHORT_REPORT_LINES)
+    ordered = [(label, text) for label, text in lines if label in LABELS_BEFORE_GAP]
+    gap = shown_gap(report)
+    scale = "0 never mixes, 1 is best"
+    if report.pairwise is not None:
+        ordered.append(("spectral gap", f"{format_number(shown_gap_per_step(report.pairwise))} per step ({scale})"))
+    elif gap is not None:
+        if report.gap_per_round == 1 and report.period:
+            scale = "as for every schedule that averages exactly"
+        ordered.append(("spectral gap", f"{format_spectral_gap(gap, report.period)} ({scale})"))
+    if report.slem is not None and report.beta is not None:
+        slem = factor(report.slem)
+        beta = factor(report.beta)
+        if slem != beta:  # papers use both
+            ordered.append(("SLEM", f"{slem} (the error's factor per round in the long run)"))
+            ordered.append(("beta", f"{beta} (||W - J||, its worst factor in one round)"))
+    for next_label in LABELS_AFTER_GAP:
+        ordered += [(label, text) for label, text in lines if label == next_label]
+    return ordered
+
+
+def split_off_theory_lines(report: Report) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
+    """Return the lines of a report that are not theory, and those that are."""
+    lines = report.lines()
+    practice = [(label, text) for label, text in lines if label not in THEORY_LABELS]
+    theory = [(label, text) for label, text in lines if label in THEORY_LABELS]
+    return practice, theory

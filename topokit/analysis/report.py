@@ -1,104 +1,164 @@
-"""The report on a mixing schedule: how it is created, and its output formats.
-
-`metrics` computes the numbers, `fields` holds them, and `lines` turns each into text.
-"""
+"""The report on a mixing schedule. Each metric is a cached property of `Report`, and `lines` turns it into text."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, fields, is_dataclass
-from fractions import Fraction
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
 from html import escape
-from math import inf
-from typing import Any, Self, TypeVar
+from math import ceil, sqrt
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeAlias, TypeVar
 
-from topokit.analysis.costs import diverges_with_failures
-from topokit.analysis.fields import (
-    ReportContext,
-    ReportFields,
-    context_of,
-    costs_per_step,
-    mark_like_rounds,
-    notes_so_far,
-    shown_gap,
+import numpy as np
+from scipy import sparse
+
+import topokit
+from topokit.analysis.bottleneck import Bottleneck, GraphDetails, find_bottleneck
+from topokit.analysis.line_registry import REPORT_LINES, format_lines, key_metrics_as_text
+from topokit.analysis.node_loss import NodeLoss
+from topokit.analysis.pairwise import qualified, shown_gap_per_step, shown_steps
+from topokit.analysis.rates import (
+    GAP_LOWER_BOUND_NOTE,
+    MAX_LISTED_ROUNDS,
+    PUSH_SUM_RATE_SUBJECT,
+    SLEM_SUBJECT,
+    RoundRates,
+    RoundReport,
+    qualify_gap,
+    rates_by_dense_eigensolver,
+    rough_gap_note,
 )
-from topokit.analysis.figures import ReportLine, metric_columns, with_distance_heading
-from topokit.analysis.goals import AMPLIFICATION_REASON
-from topokit.analysis.lines import FIGURES, describe_steady_distance
-from topokit.analysis.metrics import Metrics
-from topokit.analysis.pairwise import heading_with_unit, lockstep_cell_in_steps, shown_gap_per_step, shown_steps
-from topokit.analysis.rates import RoundReport
-from topokit.analysis.structure import Degree
+from topokit.analysis.report_json import figures_as_json
+from topokit.analysis.timeline import Timeline
 from topokit.convergence import ERROR_REDUCTION_FACTOR
-from topokit.errors import factor as format_factor
-from topokit.kinds import Kind
-from topokit.skew.decay_factors import DEFAULT_DECAY
-from topokit.system.lazy_fields import unevaluated_fields
+from topokit.convergence.acid import AcidConstants, Resistances, acid_constants_of, effective_resistances, natural_rates
+from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, simulated_rounds, worst_case_rounds
+from topokit.convergence.consensus import MAX_SIMULATED_ROUNDS
+from topokit.convergence.expectation import Expectation, expectation_or_reason
+from topokit.convergence.failures import UnderFailures, convergence_under_failures, gap_under_failures, with_worst_case
+from topokit.convergence.messages import (
+    NUM_SAMPLED_ROUNDS,
+    Counts,
+    expected_rounds,
+    message_counts_by_round,
+    messages_of_busiest_node,
+)
+from topokit.convergence.neighbours import EffectiveNeighbours, effective_neighbours
+from topokit.convergence.pairwise.agreement import PairwiseAgreement, pairwise_agreement
+from topokit.convergence.pairwise.clocks import AcidPairs
+from topokit.convergence.perron import perron_vector
+from topokit.convergence.proofs.numerical import Contraction, contraction_of, spectral_norm
+from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
+from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
+from topokit.convergence.push_sum import asymptotic_rate, dense_product, rounds_to_agree
+from topokit.convergence.stability import smallest_eigenvalue, step_amplifies_error
+from topokit.convergence.sustained import contraction_per_round_over_periods, sustained_contraction
+from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations
+from topokit.errors import ConvergenceError, GraphError, InputError, ScheduleError
+from topokit.graphs.adjacency import adjacency_of_edges, as_csr
+from topokit.kinds import Cyclic, Kind, Pairwise, Teleport, Trees
+from topokit.kinds.failing import Failing
+from topokit.kinds.faults import EXPECTED_TEXT_BY_PROPERTY, check_connected, find_property_violation
+from topokit.matrix import EPS, FloatArray, IntArray, MixingMatrix
+from topokit.matrix.trace import stored_matrices, union_adjacency
+from topokit.node_names import Name
+from topokit.schedule.claims import PROOF_CACHE, Claims, compute_claims, is_plain_averaging
+from topokit.skew import DataDisagreement, LabelCounts
+from topokit.skew.decay_factors import DEFAULT_DECAY, append_distance_settings
+from topokit.skew.steady import Estimate, distance_cell, estimate_distance
+from topokit.spectral import (
+    DENSE_LIMIT,
+    Spectrum,
+    eigenvalues,
+    fiedler_value,
+    is_normal,
+    is_symmetric,
+    period_product,
+    spectrum,
+)
+from topokit.spectral.groups import translation_group_shape
+from topokit.spectral.not_normal import SlemEstimate, estimate_slem
+from topokit.spectral.one_matrix import spectrum_from_norm
+from topokit.spectral.periods import (
+    MAX_NODES_FOR_DENSE_ARRAYS,
+    common_translation_group,
+    prefers_dense_product,
+    squared_fourier_moduli,
+)
+from topokit.spectral.products import MAX_UNSCALED_ERROR, reversible_eigenvalues
+from topokit.system.sizes import TRAINING_RANKING_NODES_LIMIT
 from topokit.text.answers import (
     describe_rounds_to_consensus,
     describe_spectral_gap,
-    format_number,
-    format_spectral_gap,
 )
-from topokit.text.bounds import format_contraction_bound
-from topokit.text.tables import format_for_display, to_html
+from topokit.text.bounds import About, AtLeast, AtMost, format_contraction_bound
+from topokit.text.tables import Mean, to_html
+from topokit.weights.optimal.recheck import Optimality
 
-__all__ = ["Degree", "Report", "RoundReport", "answer", "main_lines"]
+if TYPE_CHECKING:
+    import topokit.network
+    import topokit.trees.proof
 
-ReportT = TypeVar("ReportT", bound="Report")
+P = ParamSpec("P")
+ValueT = TypeVar("ValueT")
+Goal: TypeAlias = Literal["agreement", "training"]
 
+# Limits for metrics that have no closed form or other shortcut. Beyond these limits, they would take minutes.
+MAX_PROOF_WORK = 2e10  # multiplications
+MAX_SIMULATED_WORK = 5e9  # multiplications
+MAX_ASSUMED_ROUNDS = 20_000  # in the estimate of that work
+MAX_NODES_WITH_TWO_COPIES = 1000  # for the worst case
+# Pairs need at least half of their bound from one round, and random values about half of the worst case.
+MAX_PAIRWISE_BOUND = 10 * MAX_SIMULATED_ROUNDS
+SIMULATED_VECTOR_LENGTH = 64
+
+IMAGINARY_TOLERANCE = 1e-12  # imaginary parts up to this fraction of the SLEM are treated as 0
+NORM_ROUNDING_ERROR = 1e-13  # approximate rounding error of a computed norm near 1
+MIN_RELIABLE_ONE_SIDED_GAP = 1e-11  # a smaller gap from an eigenvalue near 1 has fewer than four correct digits
+
+AMPLIFICATION_REASON = "single rounds amplify the differences that each step adds"
 NO_DISTANCE_REASON = (
     "it is computed for synchronous rounds whose rows sum to 1, with one model per node, up to 5,000 nodes, and "
     "periods that are not very long or dense, and for pairs up to 1,024 nodes"
 )
-# These keys are left out of JSON if they are None.
-OPTIONAL_JSON_KEYS = (
-    *("disagreement", "without", "failures", "trace", "goal", "averagings_per_step", "pairwise", "bottleneck"),
-)
-# The lines of the short report.
-LABELS_BEFORE_GAP = (
-    "lost nodes",
-    "added links",
-    "remaining links",
-    "step",
-    "trace",
-    "active nodes",
-    "expected rounds",
-    "drift",
-)
-LABELS_AFTER_GAP = (
-    *("steady distance", "smallest eigenvalue"),
-    *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
-    *("seconds", "per step", "disagreement", "note"),
-)
-# These measures explain a schedule, but no goal ranks by them.
-THEORY_LABELS = (
-    *("spectral gap", "beta", "smallest eigenvalue", "beta of each round", "bounds", "contraction"),
-    *("expected contraction", "effective neighbours", "effective mixing time", "disagreement", "transient iterations"),
-    *("Fiedler value", "resistance", "A2CiD2"),
-)
-THEORY_COLUMNS = {column.key: column for each in FIGURES if each.label in THEORY_LABELS for column in each.columns}
-
-SHORT_REPORT_LINES = [each for each in FIGURES if each.label in ("spectral gap", *LABELS_BEFORE_GAP, *LABELS_AFTER_GAP)]
+# What a report needs besides its figures: for their text, and to compute those that it lacks.
+CONTEXT_NAMES = ("memory", "rounds_per_step", "is_lower_bound", "unknown", "gap_error")
+SOURCE_NAMES = ("_rule", "_label_counts", "_labels", "_graph_details")
 
 
-@dataclass(frozen=True, kw_only=True)
-class Report(ReportFields):
+@dataclass(frozen=True)
+class Degree:
+    """Number of peers of a node, excluding itself: the maximum and the mean over all nodes and rounds."""
+
+    max: int
+    mean: float
+
+    @classmethod
+    def of(cls, degrees: Sequence[IntArray]) -> Degree:
+        """Summarise the degrees of the nodes in each round."""
+        largest = max(int(of_round.max()) for of_round in degrees)
+        means = [of_round.sum() / of_round.size for of_round in degrees]
+        return cls(largest, float(np.mean(means)))
+
+    def words(self) -> str:
+        """Return the maximum as text, with the mean if it differs."""
+        if self.mean == self.max:
+            return str(self.max)
+        return f"{self.max} (mean {self.mean:.4g})"
+
+
+class Report:
     """The result of `analyze`. A metric is None if it does not exist or was skipped; `notes` gives the reason.
 
-    This is a frozen dataclass. `topokit.analysis.metrics.Metrics` computes and describes the fields that are not listed
-    here.
+    A report from `Report.of` computes each metric when it is first read. The constructor computes nothing: it takes the
+    values by name, as `figures` returns them, and a metric that it does not get is None.
 
     Attributes
     ----------
-    name, nodes, kind, copies, mixing, period, hash
-        As in `Schedule`. A single matrix has period 1 and no hash.
-    symmetric, doubly_stochastic, nonnegative, connected : bool or None
-        Whether every round is symmetric, doubly stochastic and nonnegative (None if that depends on the random draw),
-        and whether the union of all rounds is strongly connected.
-    spectral_gap : float or None
-        The same number as `gap_per_round`, and as `topokit.spectral_gap`.
+    name : str
+        The name that is printed.
+    hash : str or None
+        The schedule's content hash. A single matrix has none.
     weighting : str or None
         The rule that computed the weights, if there is one.
     optimality : Optimality or None
@@ -111,95 +171,915 @@ class Report(ReportFields):
         Predicted seconds, if a network was passed to the command line or to `compare`.
     trees : TreeProof or None
         For a schedule of trees: their number and depth, the lower bounds on their time, and the bottleneck.
-    bottleneck : Bottleneck or None
-        For a fixed undirected graph: the sparsest cut found, with its number of ``links``, their ``pairs`` of nodes,
-        and the ``nodes`` and ``other_nodes`` on its sides. It is ``proved`` up to 14 nodes. For a networkx graph, the
-        pairs are its own nodes, as in `topokit.add_edges`. If labels repeat in a file, they are pairs of ids.
-        Links are weighted by their delivery rates if these differ, and by mixing weights that you gave; ``weighted_by``
-        says which. A complete graph of equal links has no bottleneck, nor has a large graph whose slowest eigenvector
-        would take long beside the other metrics.
     disagreement : DataDisagreement or None
         The predicted disagreement of D-SGD, if label counts were passed.
     without : NodeLoss or None
         With ``analyze --without``: the lost nodes, and the added links on which the metrics depend.
-    averagings_per_step : float or None
-        For a pairwise schedule, whose round is one averaging: the expected rounds in a gradient step.
-    pairwise : PairwiseAgreement or None
-        For a pairwise schedule: the ``rounds`` and ``steps`` to agree, the ``gap_per_step``, and their ``method``.
     trace : Timeline or None
         For a trace of contacts: its length, and the time and the passes through it that the nodes need to agree.
+    memory, rounds_per_step : float and int
+        The settings of the steady distance and of the costs per step.
+    notes_so_far : tuple of str
+        The notes on the metrics that have been read. Unlike `notes`, this computes nothing.
+    unknown : mapping
+        The note on each computation that did not converge, by the subject of the note.
+    is_lower_bound : bool
+        Whether the gap that was computed may be too small.
+    gap_error : float
+        The estimated error of that gap, if it comes from an eigenvalue that is sensitive to rounding.
     """
 
+    memory: float = DEFAULT_DECAY
+    rounds_per_step: int = 1
+    # Computations replace these four, and never modify them, so that each copy of a report has its own.
+    notes_so_far: tuple[str, ...] = ()
+    unknown: Mapping[str, str] = {}
+    is_lower_bound: bool = False
+    gap_error: float = 0.0
+
+    _rule: Kind
+    _label_counts: LabelCounts | None
+    _labels: Sequence[Name] | None
+    _graph_details: GraphDetails | None
+
+    def __init__(self, **figures: Any) -> None:
+        self._set(dict.fromkeys(METRIC_NAMES) | figures)
+
     @classmethod
-    def of(cls, rule: Kind | Metrics, **known: Any) -> Self:
-        """Create a lazy report for a rule, which computes each metric on first access.
+    def of(
+        cls,
+        rule: Kind,
+        *,
+        label_counts: LabelCounts | None = None,
+        labels: Sequence[Name] | None = None,
+        graph_details: GraphDetails | None = None,
+        **known: Any,
+    ) -> Self:
+        """Create a report that computes each metric when it is first read.
 
-        Keyword arguments set fields of the report directly. Reading `notes` computes all metrics.
+        Parameters
+        ----------
+        rule : Kind
+            The ``rule`` of a schedule.
+        label_counts : LabelCounts, optional
+            The counts for the steady distance, in the order of the nodes.
+        labels, graph_details : optional
+            The names of the nodes, and what else the bottleneck needs to know about the schedule.
+        **known
+            Attributes of the report, such as ``name``, ``seed`` and ``memory``.
+
+        Examples
+        --------
+        >>> from topokit import design
+        >>> round(Report.of(design("hypercube", 16).rule).gap_per_round, 12)
+        0.4
         """
-        metrics = rule if isinstance(rule, Metrics) else Metrics(rule, notes=known.pop("notes", ()))
-        inputs = {name: value for name, value in known.items() if metrics.computes(name) or metrics.has_value(name)}
-        metrics = metrics.with_values(**inputs)
+        report = cls.__new__(cls)
+        report._rule = rule
+        report._label_counts = label_counts
+        report._labels = labels
+        report._graph_details = graph_details
+        report._set(known)
+        report._note_if_mean_changes()
+        return report
 
-        names = [each.name for each in fields(cls)]
-        values = {name: value for name, value in known.items() if name in names or name not in inputs}
-        for name in names:
-            if metrics.has_value(name):
-                values[name] = getattr(metrics, name)
-            elif metrics.computes(name):
-                values[name] = partial(getattr, metrics, name)
-        values["notes"] = partial(_compute_all_notes, metrics, names)
-        return _attach_source(cls(**values), metrics)
+    def having(self, **figures: Any) -> Self:
+        """Return a copy with some attributes replaced. This computes nothing; later computations use the new values."""
+        report = type(self).__new__(type(self))
+        vars(report).update(vars(self))
+        report._set(figures)
+        return report
+
+    def _set(self, values: Mapping[str, Any]) -> None:
+        for name, value in values.items():
+            if name == "notes":
+                self.notes_so_far = tuple(value)
+            elif name in FIGURE_NAMES or name in CONTEXT_NAMES:
+                setattr(self, name, value)
+            else:
+                raise TypeError(f"a report has no field {name!r}; see the attributes of Report")
+
+    # The figures, in the order of JSON and of their notes. First, the structure of the rounds.
+
+    name: str = "matrix"
+
+    @cached_property
+    def nodes(self) -> int:
+        """The number of nodes."""
+        return self._rule.nodes
+
+    @cached_property
+    def kind(self) -> str:
+        """The kind of the schedule, as in `Schedule`."""
+        return self._rule.name
+
+    @cached_property
+    def copies(self) -> int:
+        """The number of state vectors that each node keeps and mixes."""
+        return self._rule.copies
+
+    @cached_property
+    def mixing(self) -> str:
+        """Which sums of the weights are 1, as in `Schedule`."""
+        return self._rule.mixing
+
+    @cached_property
+    def period(self) -> int | None:
+        """The number of rounds after which the schedule repeats: 1 for a single matrix, and None for random rounds."""
+        return None if self._is_random else self._rule.period
+
+    hash: str | None = None
+
+    @cached_property
+    def symmetric(self) -> bool | None:
+        """Whether every round is symmetric. None if that depends on the random draw."""
+        return self._holds_in_every_round("symmetric")
+
+    @cached_property
+    def doubly_stochastic(self) -> bool | None:
+        """Whether all rows and columns of every round sum to 1. None if that depends on the random draw."""
+        return self._holds_in_every_round("doubly_stochastic")
+
+    @cached_property
+    def nonnegative(self) -> bool | None:
+        """Whether no round has a negative weight. None if that depends on the random draw."""
+        return self._holds_in_every_round("nonnegative")
+
+    def _holds_in_every_round(self, name: str) -> bool | None:
+        if self._is_random:
+            is_guaranteed: bool | None = getattr(self._claims, name)
+            return is_guaranteed
+        return name not in self.faults
+
+    @cached_property
+    def _claims(self) -> Claims:
+        return compute_claims(self._rule)
+
+    @cached_property
+    def connected(self) -> bool:
+        """Whether the union of all rounds is strongly connected."""
+        return "connected" not in self.faults
+
+    weighting: str | None = None
+    optimality: Optimality | None = None
+    seed: int = 0
+    goal: Goal | None = None
+
+    @cached_property
+    def faults(self) -> Mapping[str, str]:
+        """A description of the first violation of each property that does not hold, by the property's name.
+
+        The properties are ``symmetric``, ``doubly_stochastic``, ``nonnegative`` and ``connected``.
+        """
+        if isinstance(self._rule, Failing):
+            return Report.of(self._rule.base).faults
+        faults = {}
+        for name in EXPECTED_TEXT_BY_PROPERTY:
+            fault = find_property_violation(self._matrices, name)
+            if fault is not None:
+                faults[name] = fault
+        if self._matrices:
+            try:
+                check_connected(self._matrices, self.copies)
+            except ScheduleError as error:
+                faults["connected"] = str(error)
+        return faults
+
+    @cached_property
+    def in_degree(self) -> Degree:
+        """Number of peers that a node receives from. Random schedules are measured on their first 100 rounds."""
+        counts = self._message_counts
+        return Degree(max=int(counts.max_in_degree.max()), mean=float(np.mean(counts.pairs / self.nodes)))
+
+    @cached_property
+    def out_degree(self) -> Degree:
+        """Number of peers that a node sends to."""
+        return Degree(int(self._message_counts.max_out_degree.max()), self.in_degree.mean)
+
+    @cached_property
+    def _message_counts(self) -> Counts:
+        if isinstance(self._rule, Failing) and self._rule.base.period:
+            self._add_note("peers and messages include those of failed links")
+            return message_counts_by_round(self._rule.base)  # only whole periods give the exact mean
+        if self._is_random and self.kind != "pairwise":  # each round of pairs has two messages
+            note = f"peers and messages are counted in rounds 0 to {NUM_SAMPLED_ROUNDS - 1}"
+            if isinstance(self._rule, Failing):
+                note += ", including those of failed links"
+            self._add_note(note)
+        return message_counts_by_round(self._rule)
+
+    @property
+    def _is_random(self) -> bool:
+        return not isinstance(self._rule, Cyclic)
+
+    @cached_property
+    def _matrices(self) -> Sequence[MixingMatrix]:
+        """The rounds of a period. Random schedules have none."""
+        return self._rule.rounds if isinstance(self._rule, Cyclic) else ()
+
+    @cached_property
+    def _is_plain_averaging(self) -> bool:
+        """Whether rounds are x <- W x with doubly stochastic W, as all convergence rates assume."""
+        if self._is_random:
+            return self.mixing == "doubly-stochastic" and self.kind not in ("teleport", "failures")
+        return self.copies == 1 and bool(self.doubly_stochastic)
+
+    @cached_property
+    def _preserves_mean(self) -> bool:
+        """Whether a period preserves the mean, or has two copies per node and averages the first."""
+        if not isinstance(self._rule, Cyclic):
+            return False
+        only_product_matters = self.mixing == "row-stochastic" or self.copies == 2
+        return self._is_plain_averaging or (only_product_matters and is_plain_averaging(self._rule))
+
+    @property
+    def _only_product_preserves_mean(self) -> bool:
+        """Whether single rounds change the mean, but the product of a period preserves it."""
+        return self._preserves_mean and self.copies == 1 and not self._is_plain_averaging
+
+    def _note_if_mean_changes(self) -> None:
+        if self._is_random or self._preserves_mean:
+            return
+        if is_one_sided(self):
+            if self.mixing == "row-stochastic":
+                self._add_note(
+                    "the columns do not sum to 1, so the nodes agree on a weighted mean, and not on the mean"
+                )
+        elif self.mixing != "push-pull":
+            self._add_note(
+                "a row or column does not sum to 1, so the convergence rates of plain averaging do not apply"
+            )
+
+    # How fast the rounds converge.
+
+    @cached_property
+    def slem(self) -> float | None:
+        """Second largest eigenvalue modulus of W, if the period is one round. For longer periods, see `rounds`."""
+        estimate = self._slem_estimate
+        if estimate is None:
+            return None if self.spectrum is None else self.spectrum.slem
+        return estimate.value if estimate.is_accurate else None
+
+    @cached_property
+    def _slem_estimate(self) -> SlemEstimate | None:
+        """The SLEM with its error, if the period is one matrix that is not normal."""
+        if self.period != 1:
+            return None
+        if has_long_run_rate(self):
+            values = reversible_eigenvalues(self._matrices) if self.nodes <= DENSE_LIMIT else None
+            if values is not None:
+                return SlemEstimate(float(np.abs(values[1:]).max()), 0.0, values)
+        elif self.spectrum is None or self.spectrum.normal or not self.connected:
+            return None
+        estimate = estimate_slem(self._matrices[0])
+        if estimate.is_accurate:
+            return estimate
+        if estimate.determines_gap:
+            self._add_note(f"the SLEM and the spectral gap are known only to about four digits: {estimate.reason}")
+        elif estimate.approximates_gap:
+            self._add_note(rough_gap_note(About(1 - estimate.value, estimate.error)))
+        elif self._is_plain_averaging:
+            self._note_unknown(
+                SLEM_SUBJECT,
+                f"{estimate.reason}; the spectral gap may be larger than the number shown, which is the mean rate of "
+                f"the first rounds, at most until the worst error is {ERROR_REDUCTION_FACTOR} times smaller",
+            )
+        else:
+            self._note_unknown(PUSH_SUM_RATE_SUBJECT, estimate.reason)
+        return estimate
+
+    @cached_property
+    def spectral_gap(self) -> float | None:
+        """The same number as `gap_per_round`."""
+        return self.gap_per_round
+
+    @cached_property
+    def beta(self) -> float | None:
+        """||W - J||_2, for a period of one round."""
+        return None if self.spectrum is None else self.spectrum.beta
+
+    @cached_property
+    def smallest_eigenvalue(self) -> float | None:
+        """The smallest real part of an eigenvalue of W, if the period is one round with reliable eigenvalues."""
+        if self.period != 1 or self.kind == "trees":
+            return None
+        if self._is_plain_averaging and self.symmetric:
+            return self._compute_or_note("the smallest eigenvalue", smallest_eigenvalue, self._matrices[0])
+        if self.eigenvalues is None:
+            return None
+        return min(value.real for value in self.eigenvalues)
+
+    @cached_property
+    def spectrum(self) -> Spectrum | None:
+        """The SLEM and beta with their bounds, if the period is one round; otherwise None."""
+        if len(self._matrices) != 1:
+            return None
+        return self._spectrum_of_round(self._matrices[0])
+
+    def _spectrum_of_round(self, W: MixingMatrix) -> Spectrum | None:
+        if not self._is_plain_averaging:
+            return None
+        subject = "the spectrum of a round"
+        if self.period == 1:
+            return self._compute_or_note(subject, spectrum, W)
+        return self._compute_or_note(subject, spectrum_from_norm, W)
+
+    @cached_property
+    def eigenvalues(self) -> tuple[float | complex, ...] | None:
+        """The eigenvalues of the product of a period, starting with 1.
+
+        None above 1,000 nodes, if rounding errors move one of them, or if the product of several rounds is not normal.
+        """
+        if not self._matrices or self.nodes > DENSE_LIMIT:
+            return None
+        if not (self._is_plain_averaging or is_one_sided(self)):
+            return None
+        if self.exact_averaging:
+            return (1.0, *[0.0] * (self.nodes - 1))
+        values = None
+        if self._slem_estimate is not None:
+            values = self._slem_estimate.eigenvalues
+        elif self._is_plain_averaging:
+            values = eigenvalues(self._matrices)
+        if values is None:
+            return None
+        noise = IMAGINARY_TOLERANCE * np.abs(values[1:]).max(initial=0)
+        return tuple(value if abs(value.imag) > noise else value.real for value in values.tolist())
+
+    @cached_property
+    def rounds(self) -> tuple[RoundReport, ...]:
+        """The metrics of each round of the period. Empty for random schedules."""
+        messages, _, max_in, max_out = (counts.tolist() for counts in self._message_counts)
+        return tuple(
+            RoundReport(*self._rates_of_round(t), messages[t], max_in[t], max_out[t])
+            for t in range(len(self._matrices))
+        )
+
+    def _rates_of_round(self, t: int) -> RoundRates:
+        if self.period == 1 and is_one_sided(self) and self.slem is not None:
+            return RoundRates(self.slem, self.gap_per_round)
+        if not self._is_plain_averaging:
+            return RoundRates()
+        if self.symmetric and self.nonnegative and self._message_counts.pairs[t] < 2 * (self.nodes - 1):
+            return RoundRates(slem=1.0, gap=0.0, beta=1.0)  # too few links to connect the nodes
+        W = self._matrices[t]
+        if len(self._matrices) > MAX_LISTED_ROUNDS and self.nodes <= MAX_NODES_FOR_DENSE_ARRAYS:
+            return rates_by_dense_eigensolver(W)
+        round_spectrum = self._spectrum_of_round(W)
+        if round_spectrum is None:
+            return RoundRates()
+        return RoundRates(round_spectrum.slem, round_spectrum.gap, round_spectrum.beta)
+
+    @cached_property
+    def contraction(self) -> float | None:
+        """The worst-case factor by which one period multiplies the consensus error, ||W^(tau-1) ... W^(0) - J||_2.
+
+        For random schedules, it is the square root of `expected_contraction`.
+        """
+        if self.expectation is not None:
+            return sqrt(self.expectation.value)
+        return None if self._period_contraction is None else self._period_contraction.value
+
+    @cached_property
+    def _period_contraction(self) -> Contraction | None:
+        if self.exact_averaging is not None and self.exact_averaging.norm is not None:
+            return self.exact_averaging.norm  # a by-product of the proof
+        if not (self._matrices and self._is_plain_averaging):
+            return None
+        contraction = contraction_of(self._matrices)
+        if contraction is None:
+            self._add_note("the contraction of the period is not known: computing its norm would take too long")
+        return contraction
+
+    @cached_property
+    def contraction_per_round(self) -> float | None:
+        """The geometric mean of the contraction per round, ``contraction ** (1 / period)``.
+
+        If only the columns or only the rows sum to 1, it is the factor in the long run, ``|lambda_2| ** (1 / period)``.
+        """
+        if has_long_run_rate(self):
+            estimate = self._slem_estimate
+            if estimate is not None:
+                return estimate.value if estimate.approximates_gap else None
+            return self._compute_or_note(PUSH_SUM_RATE_SUBJECT, asymptotic_rate, self._matrices)
+        contraction = self._period_contraction
+        if contraction is None:
+            return self.contraction
+        if self.exact_averaging:
+            return contraction.value if self.period == 1 else 0.0  # the root of a rounding error would be meaningless
+        if not contraction.accurate:
+            self._mark_gap_as_lower_bound()
+        return contraction.per_round
+
+    @cached_property
+    def gap_per_round(self) -> float | None:
+        """The spectral gap, which every command and plot shows. For one matrix, it is 1 - SLEM.
+
+        For several, it is 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T), where T is the smallest multiple of the period
+        that reduces the error 1000-fold. If the product of a period is normal, any number of periods gives the same
+        gap. Random rounds, two copies and push-sum have 1 - `contraction_per_round`. Pairs have the mean rate per step.
+        """
+        if isinstance(self._rule, Failing):
+            return self._compute_or_note("the spectral gap", gap_under_failures, self._rule, self._from_random_values)
+        if isinstance(self._rule, Pairwise):
+            if self.pairwise is None:
+                return None
+            self.is_lower_bound = self.pairwise.method == "bound"
+            return self.pairwise.gap_per_step
+        if self.spectrum is not None and self.spectrum.gap is not None:
+            return self._snap_gap_to_0_or_1(self.spectrum.gap)  # more accurate than a subtraction, if it is small
+        estimate = self._slem_estimate
+        if estimate is not None and estimate.approximates_gap:
+            if not estimate.is_accurate:
+                self.gap_error = estimate.error
+            return self._snap_gap_to_0_or_1(1 - estimate.value)
+        if SLEM_SUBJECT in self.unknown:
+            self.is_lower_bound = True  # no power of W - J has a norm below that power of the SLEM
+        rate = self._sustained_contraction_per_round()
+        if rate is None:
+            return None
+        return self._snap_gap_to_0_or_1(1 - rate)
+
+    def _snap_gap_to_0_or_1(self, gap: float) -> float:
+        """Return exactly 0 or 1 for a gap that differs from it only by rounding errors."""
+        is_nearly_one = gap > 1 - NORM_ROUNDING_ERROR
+        if (
+            is_nearly_one
+            and self._preserves_mean
+            and not self.exact_averaging
+            and self._sustained_contraction_per_round()
+        ):
+            return min(gap, 1 - EPS)  # the gap 1 means exact averaging
+        min_reliable_gap = MIN_RELIABLE_ONE_SIDED_GAP if is_one_sided(self) else NORM_ROUNDING_ERROR
+        if abs(gap) < min_reliable_gap and self._is_gap_certainly_positive():
+            self._mark_gap_as_lower_bound()
+            return 0.0
+        if abs(gap - round(gap)) < NORM_ROUNDING_ERROR:
+            return float(round(gap))
+        return gap
+
+    def _is_gap_certainly_positive(self) -> bool:
+        """Return whether the gap is certainly positive, because connected nodes all keep a part of their values."""
+        if not (self._matrices and self.copies == 1 and self.connected and self.nonnegative):
+            return False
+        return all(W.to_csr().diagonal().all() for W in stored_matrices(self._matrices))
+
+    def _sustained_contraction_per_round(self) -> float | None:
+        """Return the contraction per round over the periods that reduce the error 1000-fold."""
+        rounds = self._matrices
+        rate_of_one_period = self.contraction_per_round
+        if not (rounds and self._is_plain_averaging and self.connected):
+            return rate_of_one_period
+        if common_translation_group(rounds) is not None:
+            return rate_of_one_period  # the product is normal
+        if self.contraction is not None and not 1 / ERROR_REDUCTION_FACTOR < self.contraction < MAX_UNSCALED_ERROR:
+            return rate_of_one_period  # one period decides
+        subject = "the contraction of several periods"
+        if not prefers_dense_product(rounds):
+            result = self._compute_or_note(subject, sustained_contraction, rounds, ERROR_REDUCTION_FACTOR)
+            if result is None:
+                self._mark_gap_as_lower_bound()
+                return rate_of_one_period
+            rate, has_reached_target = result
+            if not has_reached_target:
+                self._mark_gap_as_lower_bound()
+            return rate
+        product = period_product(rounds)
+        if is_normal(product) or self.worst_case_rounds is None:
+            return rate_of_one_period
+        periods = ceil(self.worst_case_rounds / len(rounds))
+        norm = spectral_norm(np.linalg.matrix_power(product - 1 / self.nodes, periods))
+        return self._compute_or_note(subject, contraction_per_round_over_periods, rounds, periods, norm)
+
+    def _mark_gap_as_lower_bound(self) -> None:
+        self.is_lower_bound = True
+        self._add_note(GAP_LOWER_BOUND_NOTE)
+
+    @cached_property
+    def expectation(self) -> Expectation | None:
+        """Largest eigenvalue of E[WᵀW] - J.
+
+        A random round multiplies the expected squared consensus error by at most this factor.
+        """
+        if not self._is_random or self.kind == "failures" or isinstance(self._rule, AcidPairs):
+            return None
+        result = expectation_or_reason(self._rule)
+        if isinstance(result, str):
+            self._add_note(f"the expected contraction {result}")
+            return None
+        return result
+
+    @property
+    def expected_contraction(self) -> float | None:
+        """Worst-case factor by which a random round multiplies the expected squared consensus error."""
+        return None if self.expectation is None else self.expectation.value
+
+    @cached_property
+    def failures(self) -> UnderFailures | None:
+        """Rounds until the root of the expected squared error is 1000 times smaller, if links or nodes fail."""
+        if not isinstance(self._rule, Failing):
+            return None
+        return with_worst_case(self._rule, self._from_random_values)
+
+    @cached_property
+    def _from_random_values(self) -> UnderFailures:
+        """`failures` without the worst case, which the gap does not need."""
+        assert isinstance(self._rule, Failing)
+        return convergence_under_failures(self._rule)
+
+    @cached_property
+    def averagings_per_step(self) -> float | None:
+        """For a pairwise schedule, whose round is one averaging: the expected rounds in a gradient step."""
+        return self._rule.averagings_per_step if isinstance(self._rule, Pairwise) else None
+
+    @cached_property
+    def pairwise(self) -> PairwiseAgreement | None:
+        """For a pairwise schedule: the ``rounds`` and ``steps`` to agree, the ``gap_per_step``, and the ``method``."""
+        if not isinstance(self._rule, Pairwise):
+            return None
+        return self._compute_or_note("the number of steps to agree", pairwise_agreement, self._rule)
+
+    @cached_property
+    def exact_averaging(self) -> AveragingProof | None:
+        """The result of checking whether one period averages exactly, that is, whether its product is J."""
+        if self._rule in PROOF_CACHE:
+            return PROOF_CACHE[self._rule]
+        if not self._preserves_mean:
+            return None
+        prove = partial(prove_exact_averaging, self._matrices, copies=self.copies, max_work=MAX_PROOF_WORK)
+        return self._compute_or_note("exact averaging", prove)
+
+    @cached_property
+    def exact_after(self) -> int | None:
+        """Smallest number of rounds, starting at round 0, after which every node provably holds the average."""
+        if not self._preserves_mean or self.exact_averaging is None or self.exact_averaging.status == "numerical":
+            return None
+        search = partial(exact_after, self._matrices, copies=self.copies, max_work=MAX_PROOF_WORK)
+        return self._compute_or_note("exactness before or after a period", search)
+
+    @cached_property
+    def windows(self) -> Windows | None:
+        """How well the schedule averages if it starts at any round of the period, not only at round 0."""
+        if len(self._matrices) < 2 or self.exact_averaging is None:
+            return None
+        return self._compute_or_note("the worst start round", worst_window, self._matrices, copies=self.copies)
+
+    @cached_property
+    def push_pull(self) -> PushPullProof | None:
+        """Rounds until parameters have spread down the tree (pull) and gradients are summed at its root (push)."""
+        if not self._matrices or self.mixing != "push-pull":
+            return None
+        return prove_push_pull(self._matrices)
+
+    @cached_property
+    def perron(self) -> tuple[float, float] | None:
+        """Range of the limiting weights that push-sum divides by, at the end of a period."""
+        if self.mixing != "column-stochastic" or not self._matrices or not self.nonnegative:
+            return None
+        weights = self._compute_or_note("the Perron vector", self._compute_perron_vector)
+        if weights is None:
+            return None
+        return float(self.nodes * weights.min()), float(self.nodes * weights.max())
+
+    def _compute_perron_vector(self) -> FloatArray | None:
+        W = self._matrices[0]
+        if self.period != 1:
+            product = dense_product(self._matrices)
+            W = MixingMatrix.from_matrix(product / product.sum(axis=0))  # the errors of the sums grow with the length
+        if not (W.weight[W.target == W.source] > 0).any():
+            self._add_note("no node has a self-loop, so the push-sum weights may not converge")
+            return None
+        try:
+            return perron_vector(W)
+        except GraphError:  # rounds without self weights can be connected although their product is not
+            self._add_note("the product of the period is not connected, so some push-sum weights may vanish")
+            return None
+
+    # The costs of communication, and what matters for training.
+
+    # With their full names, `typing.get_type_hints` finds these two classes, whose modules load on first use.
+    prediction: topokit.network.Prediction | None = None
+    trees: topokit.trees.proof.TreeProof | None = None
+
+    @cached_property
+    def effective_neighbours(self) -> EffectiveNeighbours | None:
+        """The number of nodes over which gradient noise is effectively averaged. Older noise counts less.
+
+        It ranges from 1 (an isolated node) to n (exact averaging in every round).
+        """
+        if not self._is_plain_averaging or isinstance(self._rule, AcidPairs):
+            return None
+        try:
+            return self._compute_or_note(
+                "the effective number of neighbours", effective_neighbours, self._rule_as_plain_averaging
+            )
+        except InputError:
+            return None  # negative weights leave no stationary variance, or the linear system is too large
+
+    @cached_property
+    def _rule_as_plain_averaging(self) -> Kind:
+        """The rule as plain averaging. Push-sum is plain averaging if its weights happen to be doubly stochastic."""
+        if self._rule.mixing == "doubly-stochastic":
+            return self._rule
+        return Cyclic(self._matrices)
+
+    @cached_property
+    def steady_distance(self) -> float | None:
+        """The value of `topokit.steady_distance`, with the label counts if there are any."""
+        return None if self._distance_estimate is None else self._distance_estimate.value
+
+    @cached_property
+    def steady_distance_error(self) -> float | None:
+        """How far `steady_distance` may be off, with a confidence of about 99 %. It is 0 if nothing was sampled."""
+        return None if self._distance_estimate is None else self._distance_estimate.error
+
+    @cached_property
+    def _distance_estimate(self) -> Estimate | None:
+        # The decay of deviations can hide a slow divergence, but training refuses such a schedule.
+        if self.nodes > TRAINING_RANKING_NODES_LIMIT.most or diverges_with_failures(self):
+            return None
+        try:
+            if self.kind == "pairwise":  # its rates set the rounds of a step
+                return self._compute_or_note(
+                    "the steady distance", estimate_distance, self._rule, self._label_counts, memory=self.memory
+                )
+            return estimate_distance(
+                self._rule, self._label_counts, memory=self.memory, rounds_per_step=self.rounds_per_step
+            )
+        except (InputError, ConvergenceError):
+            return None  # D-SGD cannot use the schedule, or its period is too large
+
+    @cached_property
+    def amplifies(self) -> bool:
+        """Whether the rounds of a step can increase the consensus error, which makes a schedule unfit for training."""
+        return step_amplifies_error(self._rule, self.rounds_per_step)
+
+    @cached_property
+    def mixing_time(self) -> MixingTime | None:
+        """The ratio τ/p, where τ rounds multiply the squared consensus error by at most 1 - p.
+
+        This is how the schedule enters the convergence bounds of decentralized SGD.
+        """
+        if not self._is_plain_averaging or self.contraction is None:
+            return None
+        return self._compute_or_note(
+            "the effective mixing time",
+            effective_mixing_time,
+            self._rule_as_plain_averaging,
+            contraction=self.contraction,
+        )
+
+    @cached_property
+    def worst_case_rounds(self) -> int | None:
+        """Rounds needed to reduce the consensus error 1000-fold in the worst case."""
+        if isinstance(self._rule, Failing):
+            return None if self.failures is None else self.failures.worst_case
+        if self._is_plain_averaging and not self.connected:
+            return None
+        if self._only_product_preserves_mean and self._agrees_only_when_exact():
+            return self.exact_after
+        if is_one_sided(self) or self._only_product_preserves_mean:
+            push_sum = self.mixing == "column-stochastic"
+            return self._compute_or_note(
+                "the worst case", rounds_to_agree, self._matrices, ERROR_REDUCTION_FACTOR, push_sum=push_sum
+            )
+        if not self._preserves_mean:
+            return None
+        if self.copies > 1 and self.nodes > MAX_NODES_WITH_TWO_COPIES:
+            self._add_note(
+                f"the worst case of a schedule with two copies is not computed above {MAX_NODES_WITH_TWO_COPIES} nodes"
+            )
+            return None
+        worst = self._compute_or_note(
+            "the worst case", worst_case_rounds, self._matrices, ERROR_REDUCTION_FACTOR, copies=self.copies
+        )
+        if worst is None and "the worst case" not in self.unknown:
+            self._add_note(
+                f"the worst-case consensus error did not drop {ERROR_REDUCTION_FACTOR}-fold in any number of rounds "
+                "that was tried"
+            )
+        return worst
+
+    def _agrees_only_when_exact(self) -> bool:
+        """Return whether even random values agree only when the mean is exact. This needs no dense product."""
+        return self.exact_after is not None and simulated_rounds(self._rule, ERROR_REDUCTION_FACTOR) == self.exact_after
+
+    @cached_property
+    def simulated_rounds(self) -> int | None:
+        """Rounds needed to reduce the consensus error 1000-fold from random initial values."""
+        if self.failures is not None:
+            return self.failures.rounds
+        if isinstance(self._rule, AcidPairs):
+            return None  # its rounds lack the second copies
+        # Without doubly stochastic weights, there is no shortcut through many rounds.
+        is_fast_one_sided = (
+            is_one_sided(self) and (self.worst_case_rounds or MAX_SIMULATED_ROUNDS) < MAX_SIMULATED_ROUNDS
+        )
+        if not (self._preserves_mean or self._is_random or is_fast_one_sided):
+            return None
+        if self._is_plain_averaging and not self.connected:
+            return None
+        if self.kind == "teleport":
+            self._add_note(
+                "message counts include the hand-overs of models; consensus is simulated among the models of the "
+                "first team of active nodes"
+            )
+        if self._is_too_slow_to_simulate():
+            self._add_note("consensus is not simulated: it would take too many rounds at this size")
+            return None
+        rule = self._rule_as_plain_averaging if self._is_plain_averaging else self._rule
+        return simulated_rounds(rule, ERROR_REDUCTION_FACTOR, dim=SIMULATED_VECTOR_LENGTH, seed=self.seed)
+
+    def _is_too_slow_to_simulate(self) -> bool:
+        """Return whether simulating consensus round by round would exceed the work limit."""
+        if not self._matrices:
+            return self._are_random_rounds_too_slow()
+        rounds = min(self.worst_case_rounds or MAX_ASSUMED_ROUNDS, MAX_ASSUMED_ROUNDS)
+        period = len(self._matrices)
+        if self.exact_averaging is not None and self.exact_averaging.status != "false":
+            rounds = min(rounds, period)
+        # Circulant rounds and small symmetric matrices are simulated through their eigenvalues.
+        if self._is_plain_averaging and squared_fourier_moduli(self._matrices) is not None:
+            return False
+        if period == 1 and self.symmetric and self.nodes <= DENSE_LIMIT:
+            return False
+        nonzeros_per_period = sum(W.nonzeros for W in stored_matrices(self._matrices))
+        return rounds * nonzeros_per_period / period * SIMULATED_VECTOR_LENGTH > MAX_SIMULATED_WORK
+
+    def _are_random_rounds_too_slow(self) -> bool:
+        """Return whether a simulation of random rounds would exceed the work limit, or stop far from agreement."""
+        if self.expectation is None:
+            return False
+        rounds = expected_rounds(self.expectation.value, ERROR_REDUCTION_FACTOR) or MAX_ASSUMED_ROUNDS
+        if self.kind == "pairwise" and rounds > MAX_PAIRWISE_BOUND:
+            return True
+        work_per_round = self._rule.round(0).nonzeros * SIMULATED_VECTOR_LENGTH
+        return min(rounds, MAX_ASSUMED_ROUNDS) * work_per_round > MAX_SIMULATED_WORK
+
+    @property
+    def rounds_to_agree(self) -> int | None:
+        """Rounds that reduce the consensus error 1000-fold: in the worst case, or in expectation if they are random.
+
+        A round of a pairwise schedule is one averaging. For random rounds, the printed report says if this is a bound.
+        """
+        if self.pairwise is not None:
+            return self.pairwise.rounds
+        if self.failures is not None:
+            return self.failures.worst_case or self.failures.rounds
+        if self.period is not None:
+            return self.worst_case_rounds
+        if self.expectation is None:
+            return self.simulated_rounds
+        return expected_rounds(self.expectation.value, ERROR_REDUCTION_FACTOR)
+
+    @cached_property
+    def messages_per_period(self) -> int | None:
+        """Number of point-to-point messages that all nodes send in one period."""
+        if not self._matrices:
+            return None
+        return int(self._message_counts.messages.sum())
+
+    @cached_property
+    def messages_per_round(self) -> float:
+        """Mean number of messages per round, over the period or over the first 100 random rounds."""
+        return float(self._message_counts.messages.mean())
+
+    @cached_property
+    def messages_per_node_and_round(self) -> float:
+        """`messages_per_round` divided by the number of nodes."""
+        return self.messages_per_round / self.nodes
+
+    @cached_property
+    def messages_to_shrink(self) -> float | None:
+        """Messages that the busiest node sends to reduce the error 1000-fold (in expectation, if rounds are random)."""
+        rounds = self.worst_case_rounds if self._preserves_mean else None
+        if self._is_random and self.expectation is not None:
+            rounds = expected_rounds(self.expectation.value, ERROR_REDUCTION_FACTOR)
+        if self.pairwise is not None:
+            rounds = self.pairwise.rounds
+        if self.failures is not None:
+            rounds = self.failures.worst_case or self.failures.rounds
+        return None if rounds is None else messages_of_busiest_node(self._rule, rounds)
+
+    @cached_property
+    def transient(self) -> Transient | None:
+        """Number of iterations of decentralized SGD after which the topology no longer slows convergence.
+
+        This is a theoretical bound with given constants (1 by default), not a prediction. The bound is looser for
+        schedules that are analysed over several rounds (τ > 1), so compare such schedules only with each other.
+        """
+        if self.kind == "pairwise" or self.mixing_time is None:
+            return None  # the bound assumes synchronous rounds, but pairwise averaging has only single events
+        return transient_iterations(self.nodes, self.mixing_time.value)
+
+    @cached_property
+    def fiedler_value(self) -> float | None:
+        """Second smallest Laplacian eigenvalue of the union of all rounds' graphs, unweighted."""
+        n = self.nodes
+        if n < 2 or not self._matrices or self.kind == "trees":
+            return None
+        support = union_adjacency(self._matrices, n)
+        return self._compute_or_note("the Fiedler value", fiedler_value, sparse.csr_array(support + support.T))
+
+    @cached_property
+    def bottleneck(self) -> Bottleneck | None:
+        """The sparsest cut found in a fixed undirected graph, also if its links fail.
+
+        It has its number of ``links``, their ``pairs`` of nodes, and the ``nodes`` and ``other_nodes`` on its sides. It
+        is ``proved`` up to 14 nodes. For a networkx graph, the pairs are its own nodes, as in `topokit.add_edges`. If
+        labels repeat in a file, they are pairs of ids.
+
+        Links are weighted by their delivery rates if these differ, and by mixing weights that you gave; ``weighted_by``
+        says which. A complete graph of equal links has no bottleneck, nor has a large graph whose slowest eigenvector
+        would take long beside the other metrics.
+        """
+        rule = self._rule.base if isinstance(self._rule, Failing) else self._rule
+        if rule.period != 1 or isinstance(rule, Trees) or self.copies > 1 or not self.connected:
+            return None
+        W = rule.round(0)
+        if self.nodes > DENSE_LIMIT and translation_group_shape(as_csr(W)) is not None:
+            return None  # the other metrics of such a graph have formulas, and take less time than an eigenvector
+        link_failures = self._rule.link_failures if isinstance(self._rule, Failing) else 0
+        return find_bottleneck(W, self._labels, self._graph_details, link_failures)
+
+    @cached_property
+    def resistance(self) -> Resistances | None:
+        """Effective resistance between the two ends of an edge, with every edge a unit resistor. A bridge has 1."""
+        if not self._is_one_positive_graph:
+            return None
+        nodes, edges, _ = natural_rates(self._rule)
+        return self._compute_or_note(
+            "the effective resistance", effective_resistances, adjacency_of_edges(nodes, edges)
+        )
+
+    @cached_property
+    def acid(self) -> AcidConstants | None:
+        """The constants chi1 and chi2, and the resulting parameters of the asynchronous algorithm A²CiD².
+
+        They belong to the Laplacian in which each edge is weighted by its rate of averaging: chi1 is the inverse of its
+        second smallest eigenvalue, and chi2 is half the largest effective resistance of an edge.
+        """
+        if not self._is_one_positive_graph:
+            return None
+        return self._compute_or_note("the speed-up of A2CiD2", acid_constants_of, self._rule)
+
+    @cached_property
+    def _is_one_positive_graph(self) -> bool:
+        """Whether there is one symmetric graph whose edges all have positive weights."""
+        if self.kind == "trees":
+            return False  # the complete graph of J is not the graph that carries the messages
+        if self.mixing != "doubly-stochastic":
+            return False  # on a regular graph, push-sum's matrix is symmetric, but its rounds are of another kind
+        if len(self._matrices) != 1:
+            return self._is_plain_averaging and self.kind == "pairwise"
+        (W,) = self._matrices
+        if not (self._is_plain_averaging and self.connected and self.nodes > 1 and is_symmetric(W)):
+            return False
+        edge_weights = W.weight[W.target != W.source]
+        return not (edge_weights < 0).any()
+
+    disagreement: DataDisagreement | None = None
+    without: NodeLoss | None = None
+    trace: Timeline | None = None
+
+    @cached_property
+    def active_nodes(self) -> tuple[int, ...] | None:
+        """For TELEPORTATION, the number of nodes that train in a round, for each team of models that mix together."""
+        if not isinstance(self._rule, Teleport):
+            return None
+        return tuple(team.active for team in self._rule.teams)
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """Why metrics are missing or inexact, and how the input was read. Reading this computes all metrics."""
+        for name in METRIC_NAMES:
+            getattr(self, name)
+        return self.notes_so_far
+
+    def _add_note(self, text: str) -> None:
+        if text not in self.notes_so_far:
+            self.notes_so_far = (*self.notes_so_far, text)
+
+    def _compute_or_note(
+        self, subject: str, compute: Callable[P, ValueT], *args: P.args, **kwargs: P.kwargs
+    ) -> ValueT | None:
+        """Call `compute`. After a `ConvergenceError`, note that `subject` is not known, and return None."""
+        try:
+            return compute(*args, **kwargs)
+        except ConvergenceError as error:
+            self._note_unknown(subject, str(error))
+            return None
+
+    def _note_unknown(self, subject: str, reason: str) -> None:
+        self.unknown = {**self.unknown, subject: f"{subject} is not known: {reason}"}
+        self._add_note(self.unknown[subject])
+
+    # The output formats.
 
     def figures(self) -> dict[str, Any]:
         """Compute all metrics, and return them by name."""
-        return {each.name: getattr(self, each.name) for each in fields(self)}
-
-    def having(self, **figures: Any) -> Self:
-        """Return a copy with some metrics replaced.
-
-        Unlike `dataclasses.replace`, this computes no other metrics, and keeps the memory and the rounds per step.
-        """
-        if unknown := figures.keys() - {each.name for each in fields(self)}:
-            raise TypeError(f"a report has no field {min(unknown)!r}; see the attributes of Report")
-        values = self._known_fields() | figures
-        if isinstance(self._source, Metrics):
-            return self.of(self._source, **values)
-        return _attach_source(type(self)(**values), self._source)
-
-    def _known_fields(self) -> dict[str, Any]:
-        """Return the fields that need no computation, with the notes so far."""
-        values = unevaluated_fields(self) | {"notes": notes_so_far(self)}
-        if isinstance(self._source, Metrics):
-            for name in values:
-                if self._source.has_value(name):  # it may have been computed for another metric
-                    values[name] = getattr(self._source, name)
-        return {name: value for name, value in values.items() if not isinstance(value, partial)}
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Return the known fields, and the context and the rule under private names."""
-        state = self._known_fields()
-        for name, value in context_of(self)._asdict().items():
-            state[f"_{name}"] = value
-        if isinstance(self._source, Metrics):
-            state["_rule"] = self._source.rule
-            state["_label_counts"] = self._source.label_counts
-            state["_labels"] = self._source.labels
-            state["_graph_details"] = self._source.graph_details
-        return state
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        known = {each.name: state[each.name] for each in fields(self) if each.name in state}
-        context = {name: state[f"_{name}"] for name in ReportContext._fields if f"_{name}" in state}
-        source: Metrics | ReportContext = ReportContext(**context)
-        if "_rule" in state:
-            metrics = Metrics(state["_rule"], label_counts=state["_label_counts"]).with_values(**context)
-            metrics = metrics.with_values(labels=state["_labels"], graph_details=state["_graph_details"])
-            lazy = self.of(metrics, **known)
-            known = unevaluated_fields(lazy)
-            source = lazy._source
-        for name, value in known.items():
-            object.__setattr__(self, name, value)
-        _attach_source(self, source)
+        values = {name: getattr(self, name) for name in FIGURE_NAMES}
+        return values | {"notes": self.notes}
 
     def to_dict(self) -> dict[str, Any]:
         """Return the report as a JSON-serializable dict. The keys are stable across versions.
@@ -226,56 +1106,22 @@ class Report(ReportFields):
         >>> analyze(design("hypercube", 16)).to_dict()["rounds_to_shrink"]
         {'factor': 1000, 'worst_case': 14, 'simulated': 13, 'seed': 0}
         """
-        values = self.figures()
-        proof = self.exact_averaging
-        if proof is not None:
-            values["exact_averaging"] = {
-                "status": proof.status,
-                "rounds": proof.period,
-                "sentence": proof.sentence(),
-                "witness": proof.witness,
-                "closed_form": proof.closed_form,
-            }
-        spectrum = self.spectrum
-        if spectrum is not None:
-            values["spectrum"] = {
-                "method": spectrum.method,
-                **asdict(spectrum.bounds),
-                "ends": spectrum.ends,
-                "sentence": spectrum.sentence(),
-            }
-        if self.push_pull is not None:
-            values["push_pull"] = self.push_pull.to_dict()
-        message_keys = [key for key in values if key.startswith("messages_")]
-        values["messages"] = {key.removeprefix("messages_"): values.pop(key) for key in message_keys}
-        values["rounds_to_shrink"] = {
-            "factor": ERROR_REDUCTION_FACTOR,
-            "worst_case": values.pop("worst_case_rounds"),
-            "simulated": values.pop("simulated_rounds"),
-            "seed": values.pop("seed"),
-        }
-        expectation = _to_json_value(values.pop("expectation")) or {}
-        values["expected_contraction"] = expectation.get("value")
-        values["expectation_method"] = expectation.get("method")
-        values |= dict.fromkeys(["expectation_interval", "expectation_confidence"])  # the value is never an estimate
-        prediction = values.pop("prediction")
-        if prediction is not None:
-            values["prediction"] = prediction.to_dict()
-        if self.failures:
-            values["failures"] = self.failures.to_dict()
-        if self.bottleneck is not None:
-            values["bottleneck"] = self.bottleneck.to_dict()
-        if context_of(self).rounds_per_step > 1:
-            values |= costs_per_step(self)
-        memory = context_of(self).memory
-        if memory != DEFAULT_DECAY:
-            values["memory"] = memory
-        for key in OPTIONAL_JSON_KEYS:
-            if values[key] is None:
-                del values[key]
-        for key in ("faults", "notes", "rounds", "eigenvalues"):  # put the long lists last, for readability
-            values[key] = values.pop(key)
-        return {name: _to_json_value(value) for name, value in values.items()}
+        figures = self.figures()
+        settings = costs_per_step(self) if self.rounds_per_step > 1 else {}
+        if self.memory != DEFAULT_DECAY:
+            settings["memory"] = self.memory
+        return figures_as_json(figures, settings)
+
+    def lines(self) -> list[tuple[str, str]]:
+        """Return the lines of the printed report as (label, text) pairs, with the notes last.
+
+        Examples
+        --------
+        >>> from topokit import analyze, design
+        >>> dict(analyze(design("hypercube", 16)).lines())["spectral gap"]
+        '0.4 (SLEM 0.6, beta 0.6)'
+        """
+        return format_lines(self, REPORT_LINES)
 
     def __str__(self) -> str:
         title = answer(self) if self.goal else self.name
@@ -287,54 +1133,135 @@ class Report(ReportFields):
     def _repr_html_(self) -> str:
         return f"<p>{escape(answer(self))}</p>{to_html(['', self.name], list(key_metrics_as_text(self).items()))}"
 
-    def lines(self) -> list[tuple[str, str]]:
-        """Return the lines of the printed report as (label, text) pairs, with the notes last.
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Report) and self.figures() == other.figures()
 
-        Examples
-        --------
-        >>> from topokit import analyze, design
-        >>> dict(analyze(design("hypercube", 16)).lines())["spectral gap"]
-        '0.4 (SLEM 0.6, beta 0.6)'
-        """
-        return _format_lines(self, FIGURES)
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the known figures, and the context and the source under private names."""
+        state = {name: value for name, value in vars(self).items() if name in FIGURE_NAMES or name in SOURCE_NAMES}
+        context = {f"_{name}": getattr(self, name) for name in CONTEXT_NAMES}
+        return state | context | {"notes": self.notes_so_far}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "_rule" in state:
+            vars(self).update({name: state[name] for name in SOURCE_NAMES})
+        else:
+            self._set(dict.fromkeys(METRIC_NAMES))
+        self._set({name: state[name] for name in (*FIGURE_NAMES, "notes") if name in state})
+        self._set({name: state[f"_{name}"] for name in CONTEXT_NAMES if f"_{name}" in state})
+
+    # Columns read the next properties by name.
+
+    @property
+    def _distance_cell(self) -> float | Mean | None:
+        """The steady distance, with its error if that is above 5 %."""
+        return distance_cell(self.steady_distance, self.steady_distance_error)
+
+    @property
+    def _rounds_cell(self) -> float | None:
+        return mark_like_rounds(self, self.rounds_to_agree)
+
+    @property
+    def _expected_rounds(self) -> int | None:
+        return None if self.failures is None else self.rounds_to_agree
+
+    @property
+    def _expected_rounds_cell(self) -> float | None:
+        return mark_like_rounds(self, self._expected_rounds)
+
+    @property
+    def _seconds_cell(self) -> float | None:
+        if self.prediction is None:
+            return None
+        seconds = self.prediction.consensus.seconds
+        if self.failures is None and self.pairwise is None:  # other random rounds are simulated, and give no bound
+            return seconds
+        return mark_like_rounds(self, seconds)
+
+    @property
+    def _messages_cell(self) -> float | None:
+        return mark_like_rounds(self, self.messages_to_shrink)
+
+    @property
+    def _gap_cell(self) -> float | None:
+        return shown_gap(self)
+
+    @property
+    def _eigenvalues_text(self) -> str | None:
+        if self.eigenvalues is None:
+            return None
+        return " ".join(str(value).strip("()") for value in self.eigenvalues)
+
+    @property
+    def _exactness(self) -> str | None:
+        """Whether the schedule averages exactly, in the few words of a table cell."""
+        if self.exact_averaging is not None and self.exact_averaging.status == "false":
+            return "no" if self.exact_after is None else f"after {self.exact_after}"
+        if self.push_pull is not None:
+            return self.push_pull.status
+        return None if self.exact_averaging is None else self.exact_averaging.status
 
 
-def _attach_source(report: ReportT, source: Metrics | ReportContext) -> ReportT:
-    """Finish a new report by giving it its calculator or its context."""
-    if source != ReportContext():
-        object.__setattr__(report, "_source", source)
-    return report
-
-
-def _compute_all_notes(metrics: Metrics, field_names: Iterable[str]) -> tuple[str, ...]:
-    """Compute all metrics, after which no further note can appear, and return the notes."""
-    for name in field_names:
-        if metrics.computes(name):
-            getattr(metrics, name)
-    return metrics.notes
+_PUBLIC_MEMBERS = {name: member for name, member in vars(Report).items() if not name.startswith("_")}
+METRIC_NAMES = [name for name, member in _PUBLIC_MEMBERS.items() if isinstance(member, cached_property)]
+# The metrics, and the attributes that a report is given.
+_GIVEN_NAMES = Report.__annotations__.keys() - {*CONTEXT_NAMES, "notes_so_far"}
+FIGURE_NAMES = [name for name in _PUBLIC_MEMBERS if name in METRIC_NAMES or name in _GIVEN_NAMES]
 
 
 def compute_full_report(report: Report) -> Report:
     """Compute all metrics of a lazy report. The result keeps no mixing matrices in memory."""
-    full_report = type(report)(**report.figures())
-    return _attach_source(full_report, context_of(report))
+    figures = report.figures()  # computing them completes the context
+    context = {name: getattr(report, name) for name in CONTEXT_NAMES}
+    return Report(**figures, **context)
 
 
-def _format_lines(report: Report, figures: Iterable[ReportLine]) -> list[tuple[str, str]]:
-    lines = []
-    for line in figures:
-        text = line.text(report)
-        if text:
-            lines.append((line.label, text))
-    return lines + [("note", note) for note in notes_so_far(report)]
+def is_one_sided(report: Report) -> bool:
+    """Return whether the weights of a period are nonnegative, and only their columns or only their rows sum to 1."""
+    is_declared = report.copies == 1 and report.mixing in ("column-stochastic", "row-stochastic")
+    return bool(is_declared and report.period and report.nonnegative and not report.doubly_stochastic)
 
 
-def split_off_theory_lines(report: Report) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
-    """Return the lines of a report that are not theory, and those that are."""
-    lines = report.lines()
-    practice = [(label, text) for label, text in lines if label not in THEORY_LABELS]
-    theory = [(label, text) for label, text in lines if label in THEORY_LABELS]
-    return practice, theory
+def has_long_run_rate(report: Report) -> bool:
+    """Return whether the rates come from an eigenvalue of the period, because rounds are not doubly stochastic."""
+    return is_one_sided(report) and not report.exact_averaging
+
+
+def diverges_with_failures(report: Report) -> bool:
+    """Return whether failures make the expected error grow."""
+    if report.nonnegative:  # only negative weights can diverge, and they are cheaper to look for
+        return False
+    return report.failures is not None and bool(report.failures.diverges)
+
+
+def shown_gap(report: Report) -> float | None:
+    """Return the gap per round with its qualifier; see `qualify_gap`."""
+    if report.pairwise is not None:
+        return shown_gap_per_step(report.pairwise)
+    gap = report.gap_per_round  # computing it sets the other two
+    return qualify_gap(gap, report.is_lower_bound, report.gap_error)
+
+
+def mark_like_rounds(report: Report, cost: float | None) -> float | None:
+    """Mark a cost of the rounds to agree, if these are only a bound or an estimate."""
+    if cost is None:
+        return None
+    if report.failures is not None:  # without the worst case, these are the rounds from random values
+        return AtLeast(cost) if report.failures.worst_case is None else cost
+    if report.pairwise is not None:
+        return qualified(cost, report.pairwise)
+    if report.expectation is not None and not report.expectation.is_tight:
+        return AtMost(cost)
+    return cost
+
+
+def costs_per_step(report: Report) -> dict[str, Any]:
+    """Return the rounds, a node's mean messages and the predicted seconds of a step."""
+    rounds = report.averagings_per_step or report.rounds_per_step
+    costs = {"rounds_per_step": rounds, "messages_per_step": rounds * report.messages_per_node_and_round}
+    if report.prediction is not None:
+        costs["seconds_per_step"] = rounds * report.prediction.round.seconds
+    return costs
 
 
 def answer(report: Report) -> str:
@@ -374,10 +1301,20 @@ def _training_sentence(report: Report) -> str:
         return f"{report.name} does not suit training: {AMPLIFICATION_REASON}."
     if diverges_with_failures(report):
         return _speed_sentence(report)
-    distance = describe_steady_distance(report)
+    distance = steady_distance_text(report)
     if distance is None:
         return f"{report.name} has no steady distance in training: {NO_DISTANCE_REASON}."
     return f"{report.name} has a steady distance of {distance}."
+
+
+def steady_distance_text(report: Report) -> str | None:
+    """Return the steady distance with its settings and its scale, or None if there is none."""
+    cell = distance_cell(report.steady_distance, report.steady_distance_error)
+    if cell is None:
+        return None
+    number = str(cell) if isinstance(cell, Mean) else f"{cell:.3g}"
+    rounds_per_step = 1 if report.kind == "pairwise" else report.rounds_per_step  # its rates set its rounds
+    return f"{append_distance_settings(number, report.memory, rounds_per_step)} in training (0 is best, 1 never mixes)"
 
 
 def _speed_sentence(report: Report) -> str:
@@ -416,61 +1353,3 @@ def _explain_missing_gap(report: Report) -> str:
     if report.period is None:
         return "its rounds are random"
     return "the convergence rates of plain averaging do not apply to these weights"
-
-
-def main_lines(report: Report) -> list[tuple[str, str]]:
-    """Return the spectral gap and the few other lines of a report that explain its `answer`, as (label, text)."""
-    lines = _format_lines(report, SHORT_REPORT_LINES)
-    ordered = [(label, text) for label, text in lines if label in LABELS_BEFORE_GAP]
-    gap = shown_gap(report)
-    scale = "0 never mixes, 1 is best"
-    if report.pairwise is not None:
-        ordered.append(("spectral gap", f"{format_number(shown_gap_per_step(report.pairwise))} per step ({scale})"))
-    elif gap is not None:
-        if report.gap_per_round == 1 and report.period:
-            scale = "as for every schedule that averages exactly"
-        ordered.append(("spectral gap", f"{format_spectral_gap(gap, report.period)} ({scale})"))
-    if report.slem is not None and report.beta is not None:
-        slem = format_factor(report.slem)
-        beta = format_factor(report.beta)
-        if slem != beta:  # papers use both
-            ordered.append(("SLEM", f"{slem} (the error's factor per round in the long run)"))
-            ordered.append(("beta", f"{beta} (||W - J||, its worst factor in one round)"))
-    for next_label in LABELS_AFTER_GAP:
-        ordered += [(label, text) for label, text in lines if label == next_label]
-    return ordered
-
-
-def key_metrics_as_text(report: Report, *, in_steps: bool = False) -> dict[str, str]:
-    """Return the metrics that a comparison would show, as a dict from label to text. Missing ones are omitted."""
-    context = context_of(report)
-    shown = (
-        with_distance_heading(column, context.memory, context.rounds_per_step)
-        for column in metric_columns()
-        if not column.of_row
-    )
-    cells = {}
-    for column in shown:
-        heading = column.title or column.heading
-        cell = column.shown(report)
-        if in_steps and not report.averagings_per_step:
-            cell = lockstep_cell_in_steps(column.key, cell, context.rounds_per_step, report)
-        if in_steps or report.averagings_per_step:
-            heading = heading_with_unit(column.key, heading, "step")
-        cells[heading] = cell
-    return {heading: format_for_display(value) for heading, value in cells.items() if value is not None}
-
-
-def _to_json_value(value: Any) -> Any:
-    """Convert to JSON values: fractions to text, tuples to lists, complex numbers to pairs, infinity to None."""
-    if isinstance(value, int | float):  # most values of a long period
-        return None if value in (inf, -inf) else value
-    if is_dataclass(value) and not isinstance(value, type):
-        return {each.name: _to_json_value(getattr(value, each.name)) for each in fields(value)}
-    if isinstance(value, Mapping):
-        return {key: _to_json_value(inner) for key, inner in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_to_json_value(inner) for inner in value]
-    if isinstance(value, complex):
-        return [value.real, value.imag]
-    return str(value) if isinstance(value, Fraction) else value

@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike
 
 import topokit
 from topokit import readers, spectral
-from topokit.analysis.metrics import Metrics
+from topokit.analysis.report import Report
 from topokit.building.find_weighting import with_seed
 from topokit.building.inputs import Inputs, Keywords
 from topokit.building.source import ScheduleLike, Source, as_schedule, require_node_count
@@ -347,12 +347,12 @@ def slem(
     rule = as_one_sided_stochastic([W])
     if rule is None:
         return spectral.slem(W)
-    metrics = Metrics(rule)
-    if metrics.contraction_per_round is None:
-        raise InputError(metrics.notes[-1])
-    if metrics.slem is None:
-        warnings.warn(metrics.notes[-1], RuntimeWarning, stacklevel=3)
-    return metrics.contraction_per_round
+    report = Report.of(rule)
+    if report.contraction_per_round is None:
+        raise InputError(report.notes_so_far[-1])
+    if report.slem is None:
+        warnings.warn(report.notes_so_far[-1], RuntimeWarning, stacklevel=3)
+    return report.contraction_per_round
 
 
 @checks_argument_types
@@ -452,11 +452,11 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
             _require_size_of_matrices([graph], nodes)
         return spectral.fiedler_value(align_frames_by_name([numbered])[0])
     schedule = as_schedule(graph, nodes, **keywords)
-    metrics = Metrics(schedule.rule)
-    if metrics.fiedler_value is None:
-        why = metrics.notes[-1] if metrics.notes else "it does not mix along a fixed graph"
+    report = Report.of(schedule.rule)
+    if report.fiedler_value is None:
+        why = report.notes_so_far[-1] if report.notes_so_far else "it does not mix along a fixed graph"
         raise InputError(f"{schedule.name} has no Fiedler value: {why}")
-    return metrics.fiedler_value
+    return report.fiedler_value
 
 
 def _require_size_of_matrices(matrices: Any, nodes: int | None, copies: int = 1) -> None:

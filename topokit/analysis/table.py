@@ -9,10 +9,9 @@ from functools import cached_property
 from html import escape
 from typing import Any
 
-from topokit.analysis.fields import Goal, context_of
-from topokit.analysis.figures import Cell, Column, metric_columns
+from topokit.analysis.line_registry import Cell, Column, metric_columns
 from topokit.analysis.pairwise import COSTS_PER_ROUND, cell_in_steps, heading_with_unit, lockstep_cell_in_steps
-from topokit.analysis.report import Report
+from topokit.analysis.report import Goal, Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.skew.decay_factors import DEFAULT_DECAY
@@ -260,7 +259,7 @@ class Comparison(PickledWithoutCaches):
         cell = row.shown(column)
         # The cells of pairs are in steps already, and an all-reduce runs once per step.
         if self.has_pairs and row.report and not row.report.averagings_per_step:
-            cell = lockstep_cell_in_steps(column.key, cell, context_of(row.report).rounds_per_step, row.report)
+            cell = lockstep_cell_in_steps(column.key, cell, row.report.rounds_per_step, row.report)
         return cell
 
     def heading(self, column: Column, *, latex: bool = False) -> str:
@@ -277,12 +276,12 @@ class Comparison(PickledWithoutCaches):
     @property
     def memory(self) -> float:
         """The memory of the steady distance, which is the same in all rows."""
-        return next((context_of(row.report).memory for row in self.compared if row.report), DEFAULT_DECAY)
+        return next((row.report.memory for row in self.compared if row.report), DEFAULT_DECAY)
 
     @property
     def rounds_per_step(self) -> int:
         """The rounds after each training step, if they are the same in all rows, and otherwise 1."""
-        rounds = {context_of(row.report).rounds_per_step for row in self.compared if row.report}
+        rounds = {row.report.rounds_per_step for row in self.compared if row.report}
         return rounds.pop() if len(rounds) == 1 else 1
 
     def to_csv(self) -> str:

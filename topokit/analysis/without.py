@@ -12,10 +12,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import topokit
-from topokit.analysis.fields import shown_gap
-from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import MAX_LISTED_NODES, NodeLoss, reweight_remaining_links
-from topokit.analysis.report import Report
+from topokit.analysis.report import Report, shown_gap
 from topokit.building.facts import Facts
 from topokit.building.find_weighting import with_seed
 from topokit.building.source import Name, Source
@@ -145,7 +143,7 @@ def _with_remaining_gap(
     if before.kind == "cyclic" and before.nodes <= MAX_NODES_FOR_REMAINING_GAP:
         with suppress(InputError):  # one node is left, or the period exceeds the limits of a trace
             remaining = reweight_remaining_links(before, lost, weights, given)
-            gap = Metrics(remaining.rule).shown_gap
+            gap = shown_gap(Report.of(remaining.rule))
             return replace(loss, remaining_gap=gap, remaining_weights=remaining.origin.weights)
     return loss
 

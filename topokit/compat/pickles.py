@@ -17,6 +17,7 @@ State = dict[str, Any]
 
 # Old modules with their present names. Their submodules have moved with them.
 MOVED_MODULES = {
+    "topokit.analysis.figures": "topokit.analysis.line_registry",
     "topokit.analysis.shortcuts": "topokit.analysis.single_metrics",
     "topokit.answers": "topokit.text.answers",
     "topokit.averaging": "topokit.convergence.averaging",
@@ -68,7 +69,8 @@ MOVED_MODULES = {
 }
 # Old modules and names, with their present places in the notation of `pkgutil.resolve_name`.
 MOVED_NAMES = {
-    ("topokit.analysis.rates", "Degree"): "topokit.analysis.structure:Degree",
+    ("topokit.analysis.rates", "Degree"): "topokit.analysis.report:Degree",
+    ("topokit.analysis.structure", "Degree"): "topokit.analysis.report:Degree",
     ("topokit.analysis.summary", "ResistanceSummary"): "topokit.convergence.acid:Resistances",
     ("topokit.convergence.expectation.closed_form", "Expectation"): "topokit.convergence.expectation:Expectation",
     (
@@ -183,7 +185,9 @@ def _repaired(cls: type, state: State) -> State:
     for base in own_classes:
         if base.__name__ in REPAIRS:
             REPAIRS[base.__name__](state)
-    if is_dataclass(cls) and "_rule" not in state:  # a report with its rule computes the fields that it lacks
+    if any(base.__name__ == "Report" for base in own_classes):  # its cached properties are the stored result
+        return state
+    if is_dataclass(cls):
         for declared in fields(cls):
             if declared.metadata.get("lazy"):  # unlike other fields, these do not fall back on their defaults
                 state.setdefault(declared.name, getattr(cls, declared.name))
@@ -240,7 +244,7 @@ def _repair_candidate(state: State) -> None:
 
 def _repair_column(state: State) -> None:
     """Let a column read the attributes that today's column of its key reads."""
-    from topokit.analysis.figures import metric_columns
+    from topokit.analysis.line_registry import metric_columns
 
     for column in metric_columns():
         if column.key == state["key"]:
@@ -314,12 +318,11 @@ def _count_from_worst_start(state: State) -> None:
 
 def _repair_lazy_report(state: State) -> None:
     """Add the inputs of a report that has its rule, and drop the metrics that it must compute again."""
-    from topokit.analysis.metrics import Metrics
     from topokit.node_names import have_repeats
 
     state.setdefault("_label_counts", None)
     state.setdefault("_labels", None)
-    state.setdefault("_graph_details", Metrics.graph_details)
+    state.setdefault("_graph_details", None)
     bottleneck = state.get("bottleneck")
     if bottleneck is not None and bottleneck.pair_ids == bottleneck.pair_names and have_repeats(state["_labels"] or ()):
         del state["bottleneck"]  # it has only labels, which do not say which nodes are meant

@@ -14,16 +14,10 @@ from string import Template
 from typing import TYPE_CHECKING
 
 from topokit.analysis.comparison import names_with_incomparable_transients
-from topokit.analysis.figures import FIGURES
 from topokit.analysis.goals import best_for_goal_sentence
-from topokit.analysis.report import (
-    THEORY_COLUMNS,
-    Report,
-    answer,
-    key_metrics_as_text,
-    main_lines,
-    split_off_theory_lines,
-)
+from topokit.analysis.line_registry import REPORT_LINES, key_metrics_as_text
+from topokit.analysis.lines import THEORY_COLUMNS, main_lines, split_off_theory_lines
+from topokit.analysis.report import Report, answer
 from topokit.errors import InputError, count, join_with_and
 from topokit.page.command import design_command
 from topokit.page.provenance import provenance_rows
@@ -262,7 +256,7 @@ def _link_to_glossary(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]
     """Escape the lines of a report, and link their labels to the glossary."""
     links = {
         figure.label: f'<a href="#{glossary_anchor(figure.label)}">{escape_html(figure.label)}</a>'
-        for figure in FIGURES
+        for figure in REPORT_LINES
     }
     return [(links.get(label, escape_html(label)), escape_html(words)) for label, words in lines]
 
@@ -347,7 +341,7 @@ def _provenance_html(schedule: Schedule, report: Report) -> str:
 
 
 def _glossary_html(labels: Collection[str]) -> str:
-    meanings = GLOSSARY_TERMS | {figure.label: figure.meaning for figure in FIGURES if figure.label in labels}
+    meanings = GLOSSARY_TERMS | {figure.label: figure.meaning for figure in REPORT_LINES if figure.label in labels}
     return "".join(
         f'<dt id="{glossary_anchor(term)}">{escape_html(term)}</dt><dd>{escape_html(meanings[term])}</dd>\n'
         for term in sorted(meanings, key=str.lower)

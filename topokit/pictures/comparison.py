@@ -8,7 +8,7 @@ from itertools import cycle
 from math import ceil, log
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, Unpack
 
-from topokit.analysis.figures import Column
+from topokit.analysis.line_registry import Column
 from topokit.analysis.table import FAILURE_COLUMNS, SWEEP_COLUMNS, Comparison
 from topokit.building.inputs import Keywords
 from topokit.errors import InputError

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from topokit.analysis.fields import context_of
 from topokit.analysis.table import Comparison
 from topokit.errors import InputError, join_with_and, warn_user
 from topokit.pictures.figures import (
@@ -80,7 +79,7 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
 
 
 def _counts_steps(table: Comparison) -> bool:
-    return table.has_pairs or any(row.report and context_of(row.report).rounds_per_step > 1 for row in table.compared)
+    return table.has_pairs or any(row.report and row.report.rounds_per_step > 1 for row in table.compared)
 
 
 def _points_of_comparison(table: Comparison) -> PointsByLabel:
@@ -93,7 +92,7 @@ def _points_of_comparison(table: Comparison) -> PointsByLabel:
     points = {}
     for label, report in reports:
         if report.steady_distance is not None:
-            rounds_per_step = report.averagings_per_step or context_of(report).rounds_per_step
+            rounds_per_step = report.averagings_per_step or report.rounds_per_step
             points[label] = (rounds_per_step * report.messages_per_node_and_round, report.steady_distance)
     missing = [label for label, _ in reports if label not in points]
     if points and missing:

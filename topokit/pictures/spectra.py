@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
-from topokit.analysis.fields import context_of
+from topokit.analysis.lines import THEORY_COLUMNS
 from topokit.analysis.pairwise import factor_per_step
 from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT
-from topokit.analysis.report import THEORY_COLUMNS, Report
+from topokit.analysis.report import Report
 from topokit.building.inputs import Keywords
 from topokit.convergence.expectation import expected_eigenvalues
 from topokit.convergence.pairwise.clocks import AcidPairs
@@ -220,7 +220,7 @@ def _spectrum_or_reason(schedule: Schedule, report: Report) -> SpectrumOfPeriod 
     is_known, values = spectrum_per_round(rounds)
     if not is_known:
         if report.gap_per_round is None:
-            why = context_of(report).unknown.get(PUSH_SUM_RATE_SUBJECT, "some weights are negative")
+            why = report.unknown.get(PUSH_SUM_RATE_SUBJECT, "some weights are negative")
             return f"has no known gap: {why}; plot its consensus instead"
         with suppress(ConvergenceError):  # the row then shows only the gap, and says so
             values = reliable_eigenvalues(rounds)

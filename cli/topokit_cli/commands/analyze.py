@@ -199,12 +199,12 @@ def _compute_report(
 ) -> topokit.Report:
     """Compute the metrics that will be printed, and show the progress."""
     from topokit.analysis.analyzer import lazy_report, limit_blas_threads_for
-    from topokit.analysis.figures import FIGURES
-    from topokit.analysis.report import SHORT_REPORT_LINES
+    from topokit.analysis.line_registry import REPORT_LINES
+    from topokit.analysis.lines import SHORT_REPORT_LINES
 
     if (schedule.period or 0) * schedule.nodes > MAX_FAST_NODE_ROUNDS and schedule.nodes <= MAX_FAST_ANALYSIS_NODES:
         out.note(f"analysing {schedule.period} rounds of {schedule.nodes} nodes")
-    figures = SHORT_REPORT_LINES if is_short else FIGURES
+    figures = SHORT_REPORT_LINES if is_short else REPORT_LINES
     with limit_blas_threads_for(schedule):
         out.status(f"analysing {label}")
         report = lazy_report(schedule, label, seed, counts, memory, rounds_per_step)
@@ -420,7 +420,8 @@ class ReportsResult(Result):
 
     def print_answer(self, everything: bool) -> None:
         """Print how fast each schedule mixes, and its main metrics."""
-        from topokit.analysis.report import answer, main_lines, split_off_theory_lines
+        from topokit.analysis.lines import main_lines, split_off_theory_lines
+        from topokit.analysis.report import answer
 
         for report, schedule in zip(self.reports, self.schedules, strict=True):
             if report is not self.reports[0]:
@@ -470,7 +471,7 @@ def _unmet_requirements(
     report: topokit.Report, required: list[RequiredProperty], min_gap: float | None, max_contraction: float | None
 ) -> list[str]:
     """Describe each requirement that is not met, with the value found."""
-    from topokit.analysis.fields import shown_gap
+    from topokit.analysis.report import shown_gap
 
     reasons = []
     for wanted in dict.fromkeys(required):
@@ -508,8 +509,6 @@ def _why_property_fails(report: topokit.Report, wanted: RequiredProperty) -> str
 
 def _why_not_exact(report: topokit.Report) -> str | None:
     """Return why a schedule fails ``--require exact``, or None if it passes."""
-    from topokit.analysis.fields import notes_so_far
-
     if report.exact_after is not None:
         return None
     if report.push_pull is not None:
@@ -519,7 +518,7 @@ def _why_not_exact(report: topokit.Report) -> str | None:
     if report.exact_averaging is None:
         if report.period is None:
             return "exact averaging is not known: random rounds have no period"
-        return f"exact averaging is not known: {'; '.join(notes_so_far(report))}"
+        return f"exact averaging is not known: {'; '.join(report.notes_so_far)}"
     if report.exact_averaging.status == "false":
         return report.exact_averaging.sentence()
     return None

@@ -23,12 +23,12 @@ def spectral_gap_or_none(schedule: Schedule | None) -> float | None:
     """Return the spectral gap per round, or None if there is none or the schedule is too large."""
     if schedule is None or schedule.nodes > MAX_FAST_ANALYSIS_NODES:
         return None
-    from topokit.analysis.metrics import Metrics
+    from topokit.analysis.report import Report, shown_gap
 
-    metrics = Metrics(schedule.rule)
-    gap = metrics.shown_gap
+    report = Report.of(schedule.rule)
+    gap = shown_gap(report)
     if gap is not None:
-        out.notes(schedule.name, metrics.notes)  # for example, that only a bound was computed
+        out.notes(schedule.name, report.notes_so_far)  # for example, that only a bound was computed
     return gap
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import topokit
 from topokit import InputError, Report, design
-from topokit.analysis.report import main_lines
+from topokit.analysis.lines import main_lines
 from topokit.spectral import not_normal, spectrum
 
 from support.cases.directed_graphs import with_jordan_block

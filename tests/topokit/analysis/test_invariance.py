@@ -8,7 +8,7 @@ import pytest
 
 import topokit
 from topokit import Schedule, design
-from topokit.analysis.figures import Column
+from topokit.analysis.line_registry import Column
 from topokit.kinds import Cyclic, Matchings, Pairwise, Sampled, Teleport, Tree, Trees
 from topokit.kinds.rounding import undo_rounding
 

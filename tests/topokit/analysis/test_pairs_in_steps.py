@@ -11,7 +11,7 @@ from matplotlib.legend import Legend
 
 import topokit
 from topokit import InputError, analyze, compare
-from topokit.analysis.report import key_metrics_as_text
+from topokit.analysis.line_registry import key_metrics_as_text
 from topokit.convergence import consensus
 from topokit.convergence.pairwise import moments
 from topokit.convergence.pairwise.clocks import AcidPairs

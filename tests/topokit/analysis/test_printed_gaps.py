@@ -8,8 +8,9 @@ import pytest
 
 import topokit
 from topokit import Report, design
-from topokit.analysis.fields import shown_gap
-from topokit.analysis.report import key_metrics_as_text, main_lines
+from topokit.analysis.line_registry import key_metrics_as_text
+from topokit.analysis.lines import main_lines
+from topokit.analysis.report import shown_gap
 from topokit.text.answers import describe_best, format_number
 from topokit.text.bounds import About, AtLeast, AtMost
 

@@ -2,8 +2,6 @@
 
 import json
 import pickle
-from dataclasses import FrozenInstanceError, asdict, dataclass, fields, replace
-from functools import cached_property
 from math import cos, pi
 
 import networkx as nx
@@ -13,17 +11,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topokit import Report, ScheduleError, compare, design, design_graph, spectral_gap
-from topokit.analysis import analyze, analyzer, comparison, costs, figures, rates
-from topokit.analysis.fields import context_of, notes_so_far
-from topokit.analysis.metrics import Metrics
+from topokit.analysis import analyze
+from topokit.analysis.report import METRIC_NAMES
 from topokit.errors import ConvergenceError
 from topokit.matrix import MixingMatrix
-from topokit.page import PageEntry, render_page
 from topokit.schedule import Schedule
-from topokit.system.lazy_fields import lazy_field, with_lazy_fields
 
 from support.cases.directed_graphs import with_jordan_block
-from support.commands.quick_commands import leave_unpainted
 
 CLOSED_FORMS = {
     # topology: (parameters, weights, spectral gap, Fiedler value) at 16 nodes
@@ -155,10 +149,10 @@ def test_a_matrix_that_never_averages_says_so():
 
 
 def test_metrics_over_the_work_limit_are_skipped_with_a_note(monkeypatch):
-    monkeypatch.setattr(costs, "MAX_SIMULATED_WORK", 10)
+    monkeypatch.setattr("topokit.analysis.report.MAX_SIMULATED_WORK", 10)
     schedule = design("base-2", 6)
     with monkeypatch.context() as small:
-        small.setattr(rates, "MAX_PROOF_WORK", 10)
+        small.setattr("topokit.analysis.report.MAX_PROOF_WORK", 10)
         report = analyze(schedule)
     assert (report.exact_averaging, report.simulated_rounds) == (None, None)
     assert report.contraction < 1e-12
@@ -172,7 +166,7 @@ def test_an_eigensolver_that_gives_up_leaves_a_note(monkeypatch):
     def give_up(_):
         raise ConvergenceError("the eigensolver gave up")
 
-    monkeypatch.setattr(rates, "spectrum", give_up)
+    monkeypatch.setattr("topokit.analysis.report.spectrum", give_up)
     report = analyze(design("ring", 8))
     assert report.slem is None
     assert "the spectrum of a round is not known: the eigensolver gave up" in report.notes
@@ -206,17 +200,18 @@ def test_the_json_form_is_stable_and_finite():
 
 
 @pytest.mark.parametrize("name", ["ring", "base-2", "random-matching"])
-def test_a_report_is_a_frozen_dataclass(name):
+def test_a_full_report_is_its_figures(name):
     report = analyze(design(name, 6))
-    values = {each.name: getattr(report, each.name) for each in fields(Report)}
-    assert Report(**values) == pickle.loads(pickle.dumps(report)) == report != replace(report, seed=1)
-    assert (str(replace(report)), replace(report).to_dict()) == (str(report), report.to_dict())
-    assert asdict(report)["in_degree"]["max"] == report.in_degree.max
-    assert vars(report).keys() == values.keys()  # the rounds are neither kept alive nor pickled
-    given = Report(**{key: value for key, value in values.items() if key not in ("rounds", "faults", "contraction")})
-    assert (given.rounds, given.faults, given.contraction) == ((), {}, None)
-    with pytest.raises(FrozenInstanceError):
-        report.slem = 0.0
+    rebuilt = Report(**report.figures())
+    assert rebuilt == pickle.loads(pickle.dumps(report)) == report != report.having(seed=1)
+    assert (str(rebuilt), rebuilt.to_dict()) == (str(report), report.to_dict())
+    assert not [name for name in vars(report) if name.startswith("_")]  # the rounds are not kept alive
+    assert Report(nodes=6).contraction is None
+
+
+def test_the_gap_of_a_sequence_has_one_value_in_python_and_json():
+    report = analyze("one-peer-exponential", 20)
+    assert report.to_dict()["spectral_gap"] == report.spectral_gap == pytest.approx(0.283, abs=1e-3)
 
 
 def test_the_report_of_random_matchings_matches_their_closed_forms():
@@ -257,36 +252,36 @@ def test_push_sum_and_push_pull_are_told_apart():
     assert pulled.simulated_rounds is None
 
 
-def test_every_metric_is_a_lazy_field():
-    computed = {name for name in dir(Metrics) if not name.startswith("_") and Metrics.computes(name)}
-    assert computed == {each.name for each in fields(Report) if each.metadata.get("lazy")} - {"notes"}
+def test_a_metric_is_computed_when_it_is_read():
     lazy = Report.of(design("hypercube", 16).rule)
-    assert not lazy._source.has_value("slem")
+    assert "slem" not in vars(lazy)
     assert lazy.slem == pytest.approx(0.6)
-    assert not lazy._source.has_value("transient")
+    assert "transient" not in vars(lazy)
+
+
+def test_the_api_page_has_a_docstring_for_each_metric():
+    assert all(getattr(Report, name).__doc__ for name in METRIC_NAMES)
 
 
 def with_sensitive_slem():
     return Schedule.cyclic([with_jordan_block(19)])
 
 
-def test_reading_a_metric_changes_neither_the_notes_nor_the_attributes():
+def test_reading_a_metric_does_not_change_the_notes():
     schedule = with_sensitive_slem()
     lazy = Report.of(schedule.rule)
-    attributes = dict(vars(lazy))
     notes = lazy.notes
     assert any("not normal" in note for note in notes)
     assert lazy.slem is None
     assert lazy.figures()["notes"] == lazy.notes == notes == analyze(schedule).notes
-    assert vars(lazy) == attributes
 
 
 def test_having_computes_nothing_and_leaves_the_original_unchanged():
     lazy = Report.of(with_sensitive_slem().rule)
     changed = lazy.having(name="other", gap_per_round=0.25)
-    assert not changed._source.has_value("spectrum")
+    assert "spectrum" not in vars(changed)
     assert (changed.name, changed.spectral_gap, changed.slem) == ("other", 0.25, None)
-    assert (len(notes_so_far(changed)), notes_so_far(lazy)) == (1, ())
+    assert (len(changed.notes_so_far), lazy.notes_so_far) == (1, ())
     assert (lazy.name, lazy.spectral_gap) == ("matrix", analyze(with_sensitive_slem()).spectral_gap)
 
 
@@ -300,45 +295,12 @@ def test_having_refuses_an_unknown_field(create):
 def test_a_pickled_report_keeps_its_context_and_stays_lazy(columns):
     report = compare("ring", 6, columns=columns, memory=0.5).compared[0].report
     loaded = pickle.loads(pickle.dumps(report))
-    assert context_of(loaded).memory == 0.5
+    assert loaded.memory == 0.5
     if columns:
-        assert loaded._source.has_value("gap_per_round")
-        assert not loaded._source.has_value("transient")
+        assert "gap_per_round" in vars(loaded)
+        assert "transient" not in vars(loaded)
     assert loaded == report
     assert str(loaded) == str(report)
-
-
-def test_a_metric_is_added_by_a_property_a_field_and_a_line(request, monkeypatch):
-    class WithDiameter(Metrics):
-        @cached_property
-        def diameter(self) -> int:
-            return nx.diameter(nx.from_numpy_array(self._matrices[0].to_dense()))
-
-    @with_lazy_fields
-    @dataclass(frozen=True, kw_only=True)
-    class Longer(Report):
-        diameter: int | None = lazy_field(default=None)
-
-    @figures.report_line("diameter", figures.Column("diameter", "diameter", "$D$"))
-    def describe_diameter(report):
-        """Longest of the shortest paths."""
-        return str(report.diameter)
-
-    leave_unpainted(monkeypatch)
-    for module in (analyzer, comparison):
-        monkeypatch.setattr(module, "Metrics", WithDiameter)
-        monkeypatch.setattr(module, "Report", Longer)
-    request.addfinalizer(figures.FIGURES.pop)
-    schedule = design("ring", 9)
-    report = analyze(schedule)
-    assert "diameter                4" in str(report)
-    assert report.to_dict()["diameter"] == 4
-    page = render_page([PageEntry(schedule, report)])
-    assert "diameter</a></th><td>4</td>" in page
-    assert "Longest of the shortest paths." in page
-    table = compare("ring", 9, columns=["diameter"])
-    assert table.to_csv().splitlines() == ["name,diameter", "ring-9,4"]
-    assert "$D$" in table.to_latex()
 
 
 @pytest.mark.parametrize(("name", "degree"), [("ring", 2), ("torus", 4)])

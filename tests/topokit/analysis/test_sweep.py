@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit.analysis.figures import metric_columns
+from topokit.analysis.line_registry import metric_columns
 from topokit.convergence.neighbours import effective_neighbours
 from topokit.convergence.transient import effective_mixing_time
 from topokit.errors import GraphError, InputError, InputWarning
@@ -44,7 +44,7 @@ def test_only_the_selected_columns_are_computed(monkeypatch):
     def refuse(*_, **__):
         pytest.fail("nobody asked for this")
 
-    for name in ("rates.worst_case_rounds", "costs.simulated_rounds", "costs.fiedler_value", "rates.eigenvalues"):
+    for name in ("report.worst_case_rounds", "report.simulated_rounds", "report.fiedler_value", "report.eigenvalues"):
         monkeypatch.setattr(f"topokit.analysis.{name}", refuse)
     assert len(topokit.compare("ring", [8, 16]).rows) == 2
     assert topokit.compare("ring", 8, columns=["gap", "symmetric"]).rows[0]["symmetric"] is True

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from topokit import Schedule, analyze, as_schedule, design, with_failures
-from topokit.analysis.report import main_lines
+from topokit.analysis.lines import main_lines
 from topokit.convergence.stability import overlap_scaling, scale_towards_identity, smallest_eigenvalue
 
 

@@ -195,7 +195,7 @@ def test_rounding_hides_no_fault_and_changes_no_name():
         "connected": "node 10.123456 cannot reach node 0",
     }
     schedule = Schedule.cyclic(ring.schedule.rounds, provenance={"shares": [[1 / 3, 2], "0.123456"]})
-    text = Document(page_without_pictures(PageEntry(schedule, replace(ring.report, faults=faults)))).text
+    text = Document(page_without_pictures(PageEntry(schedule, ring.report.having(faults=faults)))).text
     assert "negative weight W[0, 0] is -0.03917 " in text
     assert "sums to 1.000001 " in text
     assert "is 0.33333 and W[1, 0] is 0.33334 " in text

@@ -10,7 +10,7 @@ from topokit_cli.printing.result import TableResult
 from topokit_cli.printing.schedules import COSTS_LEGEND, DISTANCE_LEGEND, note_negative_weights
 
 if TYPE_CHECKING:
-    from topokit.analysis.figures import Column
+    from topokit.analysis.line_registry import Column
     from topokit.analysis.table import Comparison
 
 MAX_LATEX_COLUMNS = 8  # the most columns of a LaTeX table that fit on a page
@@ -72,14 +72,13 @@ class ComparisonResult(TableResult):
         self._print_row_notes()
 
     def _print_row_notes(self) -> None:
-        from topokit.analysis.fields import notes_so_far
 
         if self.is_sweep:
             return
         for row in self.table.compared:
             if row.report is None:
                 continue
-            for note in notes_so_far(row.report):
+            for note in row.report.notes_so_far:
                 is_about_input = row.schedule is not None and note in row.schedule.notes  # the table has those
                 if not is_about_input and f"{row.name}: {note}" not in self.table.left_out:
                     out.note(f"{row.name}: {note}")
@@ -100,7 +99,7 @@ def with_terminal_headings(table: Comparison) -> Comparison:
 
 def _split_off_main_columns(table: Comparison) -> tuple[list[Column], list[Column]]:
     """Return the columns of the short table, and those that --all adds."""
-    from topokit.analysis.figures import Column
+    from topokit.analysis.line_registry import Column
     from topokit.analysis.table import SHORT_HEADINGS
 
     columns = {column.key: column for column in table.columns}
@@ -127,7 +126,7 @@ def _counts_per_step(table: Comparison) -> bool:
 
 def _show_all_columns(table: Comparison) -> None:
     """Print the short table's columns first, and then the others."""
-    from topokit.analysis.report import THEORY_COLUMNS
+    from topokit.analysis.lines import THEORY_COLUMNS
 
     main_columns, other_columns = _split_off_main_columns(table)
     theory = [column for column in other_columns if column.key in THEORY_COLUMNS]

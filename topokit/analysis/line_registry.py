@@ -5,14 +5,14 @@ Text, CSV, LaTeX and HTML output are generated from these entries, in the order 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from math import isfinite
 from typing import Any, NamedTuple, TypeVar
 
-from topokit.analysis.pairwise import cell_in_steps
+from topokit.analysis.pairwise import cell_in_steps, heading_with_unit, lockstep_cell_in_steps
 from topokit.skew.decay_factors import append_distance_settings
-from topokit.text.tables import Mean
+from topokit.text.tables import Mean, format_for_display
 
 Cell = str | int | float | bool | None
 FunctionT = TypeVar("FunctionT", bound=Callable[[Any], str | None])
@@ -77,15 +77,18 @@ class ReportLine(NamedTuple):
     text: Callable[[Any], str | None]  # returns the line for a report, or None if it does not apply
 
 
-FIGURES: list[ReportLine] = []
+REPORT_LINES: list[ReportLine] = []
 
 
-def report_line(label: str, *columns: Column) -> Callable[[FunctionT], FunctionT]:
-    """Return a decorator that registers a function as a line of reports, with its `label` and comparison `columns`."""
+def report_line(label: str, *columns: Column, metric: object = None) -> Callable[[FunctionT], FunctionT]:
+    """Return a decorator that registers a function as a line of reports, with its `label` and comparison `columns`.
+
+    The line's glossary entry is the docstring of `metric`, a property of `Report`, or else that of the function.
+    """
 
     def register(function: FunctionT) -> FunctionT:
-        meaning = " ".join((function.__doc__ or "").split())
-        FIGURES.append(ReportLine(label, meaning, columns, function))
+        meaning = " ".join(((metric or function).__doc__ or "").split())
+        REPORT_LINES.append(ReportLine(label, meaning, columns, function))
         return function
 
     return register
@@ -93,7 +96,7 @@ def report_line(label: str, *columns: Column) -> Callable[[FunctionT], FunctionT
 
 def metric_columns() -> list[Column]:
     """Return the columns of all metrics."""
-    return sorted((column for each in FIGURES for column in each.columns), key=lambda column: column.last)
+    return sorted((column for each in REPORT_LINES for column in each.columns), key=lambda column: column.last)
 
 
 def with_distance_heading(column: Column, memory: float, rounds_per_step: int) -> Column:
@@ -103,3 +106,32 @@ def with_distance_heading(column: Column, memory: float, rounds_per_step: int) -
     heading = append_distance_settings(column.heading, memory, rounds_per_step)
     latex = append_distance_settings(column.latex, memory, rounds_per_step)
     return replace(column, heading=heading, latex=latex)
+
+
+def format_lines(report: Any, lines: Iterable[ReportLine]) -> list[tuple[str, str]]:
+    """Return the label and the text of each of the lines that applies to a report, and then the notes on them."""
+    formatted = []
+    for line in lines:
+        text = line.text(report)
+        if text:
+            formatted.append((line.label, text))
+    return formatted + [("note", note) for note in report.notes_so_far]
+
+
+def key_metrics_as_text(report: Any, *, in_steps: bool = False) -> dict[str, str]:
+    """Return the metrics that a comparison would show, as a dict from label to text. Missing ones are omitted."""
+    shown = (
+        with_distance_heading(column, report.memory, report.rounds_per_step)
+        for column in metric_columns()
+        if not column.of_row
+    )
+    cells = {}
+    for column in shown:
+        heading = column.title or column.heading
+        cell = column.shown(report)
+        if in_steps and not report.averagings_per_step:
+            cell = lockstep_cell_in_steps(column.key, cell, report.rounds_per_step, report)
+        if in_steps or report.averagings_per_step:
+            heading = heading_with_unit(column.key, heading, "step")
+        cells[heading] = cell
+    return {heading: format_for_display(value) for heading, value in cells.items() if value is not None}
