@@ -100,8 +100,8 @@ def _start_unencrypted(stack: ExitStack, bind: str, heartbeat: float, join: floa
 def _start_with_invitation(
     stack: ExitStack, invite: str, bind: str | None, file: Path | None, renew: bool, heartbeat: float, join: float
 ) -> str:
-    from topokit_trainer.elastic.connections.addresses import interfaces_for, joined_address, split_address
     from topokit_trainer.elastic.connections.gateway import Gateway
+    from topokit_trainer.elastic.connections.host_port import interfaces_for, joined_address, split_address
     from topokit_trainer.elastic.connections.invitation import VARIABLE, default_file, kept_invitation, tls_of
     from topokit_trainer.elastic.connections.listener import allow_open_files
 

@@ -175,7 +175,7 @@ def as_site(scripts, folder, sites, machine):
     for name, script in scripts.items():
         entries = dict.fromkeys(sites, 0) | {sites[-1]: script.last_site_joins_at}
         lighthouse = Lighthouse(dist.PrefixStore(name, store), site, entries, entries[site])
-        with mock.patch("topokit_trainer.elastic.group.Lighthouse", return_value=lighthouse):
+        with mock.patch("topokit_trainer.elastic.site_group.Lighthouse", return_value=lighthouse):
             found[name] = fit(script, folder / name / site, machine, site=site, lighthouse="127.0.0.1:9", timeout=100)
     return found
 

@@ -315,7 +315,7 @@ def run_stories(library, folder: Path, stories):
     for name, (of_a, of_b) in stories.items():
         results[name] = []
         lighthouse = Lighthouse(dist.PrefixStore(name, store), site, of_b) if site == "a" or of_b else None
-        with mock.patch("topokit_trainer.elastic.group.Lighthouse", return_value=lighthouse):
+        with mock.patch("topokit_trainer.elastic.site_group.Lighthouse", return_value=lighthouse):
             for job in of_a if site == "a" else of_b.values():
                 if site == "b":
                     prepare_disk(folder / name / site, keep=job.resume > 0)

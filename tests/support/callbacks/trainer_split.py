@@ -193,6 +193,6 @@ def as_sites(folder, cases, sites="abc", replayed=None):
             os.environ.update({REPLAY: str(replayed), "TOPOKIT_SITE": site})
         lighthouse = Lighthouse(dist.PrefixStore(name, store), site, sorted(set(sites)))
         options = {"lighthouse": "127.0.0.1:9", "site": site, "timeout": 100, "log": folder / name / "log"}
-        with mock.patch("topokit_trainer.elastic.group.Lighthouse", return_value=lighthouse):
+        with mock.patch("topokit_trainer.elastic.site_group.Lighthouse", return_value=lighthouse):
             results[name] = train(case, folder / name / site, "abc".index(site), **options)
     return results

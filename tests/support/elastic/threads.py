@@ -206,7 +206,7 @@ def run_sites(names, own=None, failing="", replayed=None, **common):
     """Train, and return the sites by name; those in `failing` must raise an error, which is returned instead."""
     run = Run(own or {}, common, replayed)
     with ExitStack() as stack:
-        stack.enter_context(mock.patch("topokit_trainer.elastic.group.Lighthouse", return_value=run.meeting))
+        stack.enter_context(mock.patch("topokit_trainer.elastic.site_group.Lighthouse", return_value=run.meeting))
         stack.enter_context(mock.patch.object(schedules, "PREPARED", 4))
         stack.enter_context(without_optimizer_hook())
         run.start(names)

@@ -22,7 +22,7 @@ from topokit.network.capacities import Capacities
 from topokit.network.strategies import ALONE, COMPRESSOR, LOCAL
 from topokit.network.tree_cost import cost_of_trees
 from topokit_trainer.common.averaging.trees import compressed_bytes_per_value
-from topokit_trainer.elastic.data.split import SiteShare
+from topokit_trainer.elastic.data.site_share import SiteShare
 from topokit_trainer.elastic.site.shares import Shares
 from topokit_trainer.mixer.split import sync
 from topokit_trainer.mixer.split.announcement import Announcer

@@ -34,7 +34,7 @@ def reports():
         return [report]
 
     with (
-        mock.patch("topokit_trainer.elastic.group.Lighthouse", return_value=mock.Mock(quorum=quorum)),
+        mock.patch("topokit_trainer.elastic.site_group.Lighthouse", return_value=mock.Mock(quorum=quorum)),
         mock.patch.object(schedules, "PREPARED", 1),
     ):
         yield received

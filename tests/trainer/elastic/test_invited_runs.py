@@ -17,9 +17,9 @@ from topokit.errors import InputError
 from topokit_cli.commands import lighthouse as command
 from topokit_cli.main import main
 from topokit_trainer.elastic.connections import routes
-from topokit_trainer.elastic.connections.addresses import joined_address
 from topokit_trainer.elastic.connections.clock import after
 from topokit_trainer.elastic.connections.connection import Greeting, StreamRequest, dial
+from topokit_trainer.elastic.connections.host_port import joined_address
 from topokit_trainer.elastic.connections.invitation import Invitation, tls_of
 from topokit_trainer.elastic.connections.routes import Peer
 from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port

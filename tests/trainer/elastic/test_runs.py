@@ -93,7 +93,7 @@ def test_a_slow_site_a_joiner_and_a_lost_message(lighthouse, tmp_path):
     ids=lambda outer: outer.method,
 )
 def test_on_equal_data_a_joiner_stays_equal_to_a_site_alone(lighthouse, monkeypatch, outer):
-    monkeypatch.setattr("topokit_trainer.elastic.data.batches.samples_of", lambda *_: [0, 1, 2, 3])
+    monkeypatch.setattr("topokit_trainer.elastic.data.batch_queue.samples_of", lambda *_: [0, 1, 2, 3])
     found = together({"a": {}, "b": {}}, steps=15, outer=outer, hook=fall_behind, lighthouse=lighthouse(2))
     assert_allclose(found["b"]["weights"], train("a", 15, outer=outer)["weights"], atol=1e-12)
 

@@ -14,7 +14,7 @@ from torch import nn
 
 from topokit.errors import InputError
 from topokit_cli.main import main
-from topokit_trainer.elastic.protocol.sync import SiteSync
+from topokit_trainer.elastic.protocol.site_sync import SiteSync
 from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 from topokit_trainer.elastic.quorum.log import read_log
 from topokit_trainer.elastic.quorum.roles import Quorum

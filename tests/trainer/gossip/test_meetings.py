@@ -6,7 +6,7 @@ import pytest
 from torch.distributed import DistNetworkError
 
 from topokit_trainer.common.ranks.world import PeerLostError
-from topokit_trainer.gossip.meetings import Meetings
+from topokit_trainer.gossip.asynchronous_meetings import Meetings
 
 
 def test_only_steps_since_the_last_meeting_count_as_progress():

@@ -1,15 +1,6 @@
 """Elastic training: sites join and leave a run, and the sites that are present average their models."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-import lazy_loader
-
-if TYPE_CHECKING:
-    from topokit_trainer.elastic.mixer import ElasticMixer
-
-__all__ = ["ElasticMixer"]
+from topokit.system.lazy import attach_exports
 
 # The command line reads logs without PyTorch.
-__getattr__, __dir__, _ = lazy_loader.attach(__name__, submod_attrs={"mixer": __all__})
+__getattr__, __dir__, __all__ = attach_exports(__name__)

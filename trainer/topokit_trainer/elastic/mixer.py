@@ -26,9 +26,9 @@ from topokit_trainer.elastic.arguments import (
     site_name,
 )
 from topokit_trainer.elastic.data.loaders import Source, source_of
-from topokit_trainer.elastic.group import SiteGroup, SiteOptions
 from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.elastic.site.access import Access
+from topokit_trainer.elastic.site_group import SiteGroup, SiteOptions
 from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.core import Mixer, Round
 from topokit_trainer.mixer.master_weights import MasterWeights, refuse_schedule_free

@@ -117,24 +117,26 @@ ratio is typically in the tens to hundreds, and a hundred times larger with mome
 
 **Modules**
 
-=============================================  =========================================================================
-`mixer`, `hooks`                               `GossipMixer`, called by hand or by the optimizer
-`methods`                                      the group and the checks for each method
-`fixed_group`, `group`, `slow_state`           one rank's steps and rounds; keeping the ranks' outer state consistent
-`ranks`, `sites`, `initial_sync`, `broadcast`  the process group, DDP inside a site, and the initial broadcast
-`coordinator`                                  handling ranks that stop early or are lost
-`advice`                                       what to change if rounds wait too long, or have not begun
-`averaged`, `followed`                         the mean of all models; copying the state that has no mean
-`momentum`                                     mixed and quasi-global momentum
-`drift`                                        the drift correction
-`optimizer_state`                              the optimizers' buffers and learning rates
-`scaling`                                      scaling unstable weights in overlapped or corrected rounds, and at hubs
-`state_format`                                 the keys of a saved state, and its schedule
-`triggered`                                    compressed gossip with an event trigger (SQuARM-SGD)
-`teleportation`, `handover`, `packing`         models that move between ranks, with their optimizers' state
-`asynchronous`, `meetings`                     averaging in the background (A²CiD²); collective calls of such ranks
-`split`, `split_group`                         a rank's share of a split batch; the meetings of such ranks
-=============================================  =========================================================================
+=======================================  ===============================================================================
+`mixer`, `hooks`                         `GossipMixer`, called by hand or by the optimizer
+`group_choice`                           the group and the checks for each method
+`fixed_group`, `group`, `slow_state`     one rank's steps and rounds; keeping the ranks' outer state consistent
+`ranks`, `sites`                         the process group; DDP inside a site
+`initial_sync`, `broadcast`              the comparison of the ranks before the first round, and the initial broadcast
+`coordinator`, `rank_texts`              handling ranks that stop early or are lost
+`common_stop`                            stopping all ranks after the same step
+`advice`                                 what to change if rounds wait too long, or have not begun
+`averaged`, `followed`                   the mean of all models; copying the state that has no mean
+`momentum_group`                         mixed and quasi-global momentum
+`corrected_group`                        the drift correction
+`optimizer_state`                        the optimizers' buffers and learning rates
+`scaling`                                scaling unstable weights in overlapped or corrected rounds, and at hubs
+`state_format`                           the keys of a saved state, and its schedule
+`triggered`                              compressed gossip with an event trigger (SQuARM-SGD)
+`teleportation`, `handover`, `packing`   models that move between ranks, with their optimizers' state
+`asynchronous`, `asynchronous_meetings`  averaging in the background (A²CiD²); collective calls of such ranks
+`split`, `split_group`                   a rank's share of a split batch; the meetings of such ranks
+=======================================  ===============================================================================
 """
 
 from topokit_trainer.common.outer import OuterStep

@@ -45,10 +45,10 @@ from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip import initial_sync
+from topokit_trainer.gossip.asynchronous_meetings import Meetings, MissingRankError, Purpose, Request
 from topokit_trainer.gossip.averaged import averaged
 from topokit_trainer.gossip.coordinator import Coordinator
 from topokit_trainer.gossip.fixed_group import FixedGroup
-from topokit_trainer.gossip.meetings import Meetings, MissingRankError, Purpose, Request
 from topokit_trainer.gossip.ranks import timeout_of
 from topokit_trainer.mixer.checks.across_ranks import EqualSteps
 from topokit_trainer.mixer.replica import Replica

@@ -21,9 +21,9 @@ from topokit_trainer.common.torch_private import exclude_from_compile, observe_a
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE
 from topokit_trainer.mixer.checks.training import held_by
-from topokit_trainer.mixer.hooks import never_copied
 from topokit_trainer.mixer.master_weights import refuse_schedule_free
 from topokit_trainer.mixer.model_tensors import calls_step_hooks, innermost_optimizer
+from topokit_trainer.mixer.weak_hooks import never_copied
 
 
 @contextmanager

@@ -26,9 +26,9 @@ from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.gossip.asynchronous import AsynchronousGroup
 from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.group import GossipGroup
+from topokit_trainer.gossip.group_choice import create_group, start_script_checks
 from topokit_trainer.gossip.handover import optimizers_of
 from topokit_trainer.gossip.initial_sync import verify_and_assign_nodes
-from topokit_trainer.gossip.methods import create_group, start_script_checks
 from topokit_trainer.gossip.ranks import gossip_world, join_launcher, reroute_trees_around_firewalls
 from topokit_trainer.gossip.split import LEFT_OUT, RankShare
 from topokit_trainer.gossip.state_format import OTHER_RANK_ERROR, StateFormat

@@ -12,9 +12,9 @@ from torch.optim import Optimizer
 
 from topokit_trainer.common.parameters.rows import StateRows, real_values
 from topokit_trainer.common.torch_private import copy_each_
-from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.model_tensors import calls_step_hooks
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.weak_hooks import WeakHook, remove_lone_hooks
 
 
 def call_after_loads(owner: object, optimizers: Sequence[Optimizer], method: Callable[[Optimizer], None]) -> None:

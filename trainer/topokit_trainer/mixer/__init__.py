@@ -11,7 +11,7 @@
 `model_tensors`, `fingerprints`     the tensors that are synchronized, and their hashes
 `split`, `sampling`                 a split batch: each rank's share; the order in which a run reads a dataset
 `state_keys`                        the fixed keys that ``torch.distributed.checkpoint`` needs in a state
-`hooks`                             hooks that copies and pickles of the model do not have
+`weak_hooks`                        hooks that copies and pickles of the model do not have
 `checks`                            the checks of the user's script
 `checkpoints`                       the check that all ranks load the model and optimizer that belong to their mixer
 `untrained`                         the buffers and frozen parameters that change

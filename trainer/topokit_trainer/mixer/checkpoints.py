@@ -26,8 +26,8 @@ from topokit_trainer.mixer.checks.across_ranks import Notes
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE
 from topokit_trainer.mixer.checks.training import changed_only_by_steps, held_by
 from topokit_trainer.mixer.fingerprints import digest
-from topokit_trainer.mixer.hooks import WeakHook, register_after_load, remove_lone_hooks
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.weak_hooks import WeakHook, register_after_load, remove_lone_hooks
 
 ROUNDING = 2**-8  # an averaged model may have been saved in bfloat16
 NOT_SAVED = (

@@ -18,7 +18,7 @@ from topokit.system.garbage import release_freed_memory
 from topokit_trainer.common.parameters.closeness import BlockSums
 from topokit_trainer.common.parameters.rows import ParameterRows, ParameterSlot, real_values
 from topokit_trainer.mixer.fingerprints import digest
-from topokit_trainer.mixer.hooks import WeakHook, register_after_load, register_before_load, remove_lone_hooks
+from topokit_trainer.mixer.weak_hooks import WeakHook, register_after_load, register_before_load, remove_lone_hooks
 
 
 class LoadedWeights:

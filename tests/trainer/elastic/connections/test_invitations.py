@@ -8,7 +8,7 @@ import traceback
 import pytest
 
 from topokit.errors import InputError
-from topokit_trainer.elastic.connections.addresses import interfaces_for, split_address
+from topokit_trainer.elastic.connections.host_port import interfaces_for, split_address
 from topokit_trainer.elastic.connections.invitation import Invitation, kept_invitation
 
 pytestmark = pytest.mark.integration

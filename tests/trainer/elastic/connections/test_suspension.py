@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from topokit_trainer.elastic.connections import clock
-from topokit_trainer.elastic.connections.addresses import joined_address
 from topokit_trainer.elastic.connections.connection import Connection, StallError, in_background
+from topokit_trainer.elastic.connections.host_port import joined_address
 from topokit_trainer.elastic.connections.meetings import Meetings
 from topokit_trainer.elastic.protocol.admission import Admission
 from topokit_trainer.elastic.quorum.lighthouse import Lighthouse

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from topokit.errors import TopokitError
-from topokit_trainer.elastic.connections.addresses import joined_address
 from topokit_trainer.elastic.connections.connection import in_background
 from topokit_trainer.elastic.connections.delegation import TorchftClient
+from topokit_trainer.elastic.connections.host_port import joined_address
 from topokit_trainer.elastic.quorum import lighthouse
 from topokit_trainer.elastic.quorum.lighthouse import Lighthouse, ReportExchange, ReportPart
 from topokit_trainer.elastic.quorum.reports import PROTOCOL, SiteReport

@@ -12,8 +12,8 @@ import pytest
 
 from topokit.errors import TopokitError
 from topokit_trainer.elastic.connections import registration
-from topokit_trainer.elastic.connections.addresses import joined_address
 from topokit_trainer.elastic.connections.delegation import TorchftClient
+from topokit_trainer.elastic.connections.host_port import joined_address
 from topokit_trainer.elastic.connections.invitation import Invitation
 from topokit_trainer.elastic.quorum import lighthouse
 from topokit_trainer.elastic.quorum.lighthouse import Lighthouse, coordination, host_and_port

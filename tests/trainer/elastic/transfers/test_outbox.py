@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from topokit_trainer.elastic.site import ranks
-from topokit_trainer.elastic.site.replica import SiteReplica
+from topokit_trainer.elastic.site.site_replica import SiteReplica
 from topokit_trainer.elastic.transfers import encoding
 from topokit_trainer.elastic.transfers import outbox as uploads
 from topokit_trainer.elastic.transfers.outbox import Outbox

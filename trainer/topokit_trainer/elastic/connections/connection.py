@@ -18,8 +18,8 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 from pydantic import BaseModel, Field, ValidationError
 
-from topokit_trainer.elastic.connections.addresses import HOST, LAST_PORT, Address
 from topokit_trainer.elastic.connections.clock import TICK, after, now
+from topokit_trainer.elastic.connections.host_port import HOST, LAST_PORT, Address
 from topokit_trainer.elastic.connections.invitation import Tls
 
 T = TypeVar("T")

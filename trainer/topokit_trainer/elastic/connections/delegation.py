@@ -25,7 +25,6 @@ from typing import Any, Generic
 from pydantic import BaseModel, ValidationError
 
 from topokit.errors import TopokitError, how_to_install
-from topokit_trainer.elastic.connections.addresses import Address, joined_address
 from topokit_trainer.elastic.connections.clock import after, now
 from topokit_trainer.elastic.connections.connection import (
     LONGEST_QUORUM,
@@ -40,6 +39,7 @@ from topokit_trainer.elastic.connections.connection import (
     in_background,
     splice,
 )
+from topokit_trainer.elastic.connections.host_port import Address, joined_address
 from topokit_trainer.elastic.connections.listener import Port
 
 LOOPBACK = "127.0.0.1"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from threading import Lock
 
-from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.connections.connection import Call, Connection, Greeting, dial
 from topokit_trainer.elastic.connections.downloads import StreamDownload
+from topokit_trainer.elastic.connections.host_port import Address
 from topokit_trainer.elastic.connections.invitation import Invitation, tls_of
 from topokit_trainer.elastic.connections.listener import Listener, allow_open_files
 from topokit_trainer.elastic.connections.meetings import Meetings

@@ -6,7 +6,6 @@ from contextlib import suppress
 from queue import SimpleQueue
 from threading import Condition
 
-from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.connections.clock import after, wait_for
 from topokit_trainer.elastic.connections.connection import (
     ACCEPTED,
@@ -19,6 +18,7 @@ from topokit_trainer.elastic.connections.connection import (
     splice,
 )
 from topokit_trainer.elastic.connections.delegation import serve_site
+from topokit_trainer.elastic.connections.host_port import Address
 from topokit_trainer.elastic.connections.invitation import Tls
 from topokit_trainer.elastic.connections.listener import Listener
 from topokit_trainer.elastic.connections.meetings import Meetings

@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 from topokit.errors import InputError, TopokitError, how_to_install
 from topokit.text.files import decode_text
-from topokit_trainer.elastic.connections.addresses import HOST, Address
+from topokit_trainer.elastic.connections.host_port import HOST, Address
 
 VARIABLE = "TOPOKIT_INVITE"
 PREFIX = "topokit-"

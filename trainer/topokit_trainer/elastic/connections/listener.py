@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from threading import Event, Lock, Thread
 
-from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.connections.clock import after
 from topokit_trainer.elastic.connections.connection import Connection, Greeting
+from topokit_trainer.elastic.connections.host_port import Address
 from topokit_trainer.elastic.connections.invitation import Tls
 
 GREETING_SECONDS = 10.0  # the time limit for the TLS handshake and the greeting together

@@ -9,7 +9,6 @@ from functools import partial
 from threading import Condition, Thread
 
 from topokit.errors import InputError
-from topokit_trainer.elastic.connections.addresses import Address, joined_address
 from topokit_trainer.elastic.connections.clock import after, wait_for
 from topokit_trainer.elastic.connections.connection import (
     GATEWAY_VERSION,
@@ -21,6 +20,7 @@ from topokit_trainer.elastic.connections.connection import (
     in_background,
 )
 from topokit_trainer.elastic.connections.gateway import SILENCE
+from topokit_trainer.elastic.connections.host_port import Address, joined_address
 from topokit_trainer.elastic.connections.invitation import Tls
 
 DIAL_SECONDS = 5.0

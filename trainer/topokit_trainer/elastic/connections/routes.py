@@ -19,7 +19,6 @@ from functools import partial
 from secrets import token_hex
 from typing import NamedTuple
 
-from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.connections.clock import TICK, after, now
 from topokit_trainer.elastic.connections.connection import (
     Call,
@@ -29,6 +28,7 @@ from topokit_trainer.elastic.connections.connection import (
     dial,
     in_background,
 )
+from topokit_trainer.elastic.connections.host_port import Address
 from topokit_trainer.elastic.connections.invitation import Tls
 from topokit_trainer.elastic.connections.meetings import Meetings
 from topokit_trainer.elastic.connections.registration import Registration

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from topokit.errors import InputError
-from topokit_trainer.elastic.data.batches import OWN_DATA, BatchQueue
+from topokit_trainer.elastic.data.batch_queue import OWN_DATA, BatchQueue
 from topokit_trainer.elastic.site.shares import samples_of
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.fingerprints import digest

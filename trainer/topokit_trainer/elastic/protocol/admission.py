@@ -13,7 +13,7 @@ from statistics import median_high
 from topokit.errors import InputError
 from topokit_trainer.common.messages import logger
 from topokit_trainer.elastic.connections.clock import now
-from topokit_trainer.elastic.data.batches import OTHER_DATA
+from topokit_trainer.elastic.data.batch_queue import OTHER_DATA
 from topokit_trainer.elastic.quorum.log import Entry, LogFile, printable
 from topokit_trainer.elastic.quorum.reports import DATA, PROTOCOL, SiteReport
 from topokit_trainer.elastic.quorum.roles import HAS_FINISHED, NAME_TAKEN, Quorum

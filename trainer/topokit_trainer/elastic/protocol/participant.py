@@ -15,18 +15,18 @@ from torch import Tensor
 
 from topokit_trainer.common.messages import logger
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
-from topokit_trainer.elastic.data.split import SiteShare
+from topokit_trainer.elastic.data.site_share import SiteShare
 from topokit_trainer.elastic.monitoring.activity import Activity
 from topokit_trainer.elastic.protocol import joining
 from topokit_trainer.elastic.protocol.admission import Admission, awaited_by
 from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
-from topokit_trainer.elastic.protocol.followed import FollowedState
-from topokit_trainer.elastic.protocol.guard import SiteGuard
 from topokit_trainer.elastic.protocol.joining import Joining
 from topokit_trainer.elastic.protocol.members import QuorumMembers
 from topokit_trainer.elastic.protocol.repair import repair, segment_fingerprints
+from topokit_trainer.elastic.protocol.site_followed import FollowedState
+from topokit_trainer.elastic.protocol.site_guard import SiteGuard
 from topokit_trainer.elastic.protocol.site_means import PublishedModel, average_unfrozen
-from topokit_trainer.elastic.protocol.sync import SiteSync
+from topokit_trainer.elastic.protocol.site_sync import SiteSync
 from topokit_trainer.elastic.quorum.lighthouse import HEARTBEAT
 from topokit_trainer.elastic.quorum.log import Entry, LogFile
 from topokit_trainer.elastic.quorum.replay import Replay

@@ -15,10 +15,10 @@ from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.outer.differences import MEAN_BUDGET_IN_ROUNDS, DifferenceCodec, compressor_for_mean
 from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.common.ranks.raw_bytes import fingerprints, ordered_fingerprints
-from topokit_trainer.elastic.protocol.followed import template_of
 from topokit_trainer.elastic.protocol.members import QuorumMembers
+from topokit_trainer.elastic.protocol.site_followed import template_of
 from topokit_trainer.elastic.site.ranks import SiteRanks
-from topokit_trainer.elastic.site.replica import SiteReplica
+from topokit_trainer.elastic.site.site_replica import SiteReplica
 from topokit_trainer.elastic.transfers.encoding import AtMost
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.untrained import UntrainedState, has_nan

@@ -26,7 +26,6 @@ from pydantic import ValidationError
 
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.common.messages import logger
-from topokit_trainer.elastic.connections.addresses import split_address
 from topokit_trainer.elastic.connections.clock import now
 from topokit_trainer.elastic.connections.connection import (
     Greeting,
@@ -37,6 +36,7 @@ from topokit_trainer.elastic.connections.connection import (
     speaks_tls,
 )
 from topokit_trainer.elastic.connections.delegation import GatewayClient, TorchftClient, coordination
+from topokit_trainer.elastic.connections.host_port import split_address
 from topokit_trainer.elastic.connections.registration import Registration
 from topokit_trainer.elastic.quorum.reports import SiteReport
 from topokit_trainer.mixer.agreement import short_hash

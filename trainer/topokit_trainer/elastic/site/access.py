@@ -13,16 +13,16 @@ from topokit.errors import InputError
 from topokit_trainer.common.addresses import is_loopback
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.interfaces import own_host
-from topokit_trainer.elastic.connections.addresses import (
+from topokit_trainer.elastic.connections.clock import now
+from topokit_trainer.elastic.connections.connection import dial, hosts_of
+from topokit_trainer.elastic.connections.endpoint import Endpoint
+from topokit_trainer.elastic.connections.host_port import (
     LAST_PORT,
     Address,
     interfaces_for,
     joined_address,
     split_address,
 )
-from topokit_trainer.elastic.connections.clock import now
-from topokit_trainer.elastic.connections.connection import dial, hosts_of
-from topokit_trainer.elastic.connections.endpoint import Endpoint
 from topokit_trainer.elastic.connections.invitation import VARIABLE, Invitation
 from topokit_trainer.elastic.connections.uploads import Pieces
 from topokit_trainer.elastic.quorum.lighthouse import HEARTBEAT, PATIENCE, PROBE_SECONDS, Outage, host_and_port

@@ -16,9 +16,9 @@ from torch import Tensor
 
 from topokit_trainer.common.ranks.loopback import groups_on_loopback
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
-from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.connections.connection import in_background
 from topokit_trainer.elastic.connections.endpoint import Endpoint
+from topokit_trainer.elastic.connections.host_port import Address
 from topokit_trainer.elastic.connections.routes import Peer
 from topokit_trainer.elastic.quorum.reports import SiteReport
 from topokit_trainer.elastic.site.access import Access

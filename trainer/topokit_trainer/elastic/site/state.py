@@ -24,8 +24,8 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.elastic.quorum.log import Entry, first_number, run_of
 from topokit_trainer.elastic.quorum.roles import Quorum
-from topokit_trainer.elastic.site.replica import SiteReplica
 from topokit_trainer.elastic.site.shares import Shares
+from topokit_trainer.elastic.site.site_replica import SiteReplica
 from topokit_trainer.mixer.split.plan import SplitPlan
 
 IMPLEMENTATION = ("foreach", "fused", "capturable")  # the options of an optimizer that depend on the site's hardware

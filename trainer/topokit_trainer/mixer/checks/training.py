@@ -28,8 +28,8 @@ from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS
 from topokit_trainer.common.torch_private import exclude_from_compile, observe_all_optimizers
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE, MissedRounds
 from topokit_trainer.mixer.checks.switch import checks_are_on
-from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.model_tensors import ModelTensors
+from topokit_trainer.mixer.weak_hooks import WeakHook, remove_lone_hooks
 
 LONGEST_PAUSE = 64  # the most calls of the mixer between two inspections of an optimizer's tensors
 

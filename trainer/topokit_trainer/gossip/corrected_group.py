@@ -34,9 +34,9 @@ from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.optimizer_state import LearningRates, OptimizerBuffers, call_after_loads
 from topokit_trainer.gossip.ranks import DEFAULT_TIMEOUTS
 from topokit_trainer.mixer.checks.across_ranks import EqualRates
-from topokit_trainer.mixer.hooks import WeakHook, register_after_load, remove_lone_hooks
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
+from topokit_trainer.mixer.weak_hooks import WeakHook, register_after_load, remove_lone_hooks
 
 DRIFT_OPTION = "correct_drift=True"
 # so many discards within `DISCARD_WINDOW_STEPS` steps leave the correction too little time to build up

@@ -21,9 +21,9 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import copy_each_, zero_each_
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.optimizer_state import OptimizerBuffers, call_after_loads
-from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
+from topokit_trainer.mixer.weak_hooks import WeakHook, remove_lone_hooks
 
 # with momentum 0.9, a learning rate that rises by this factor repeats a round's change ten times in a step
 MAX_RATE_INCREASE = 100

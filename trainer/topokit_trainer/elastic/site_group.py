@@ -18,27 +18,27 @@ from topokit.network import Network
 from topokit_trainer.common.messages import logger
 from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.compat import flattened, formats
-from topokit_trainer.elastic.data.batches import BatchQueue
-from topokit_trainer.elastic.data.split import SiteShare
+from topokit_trainer.elastic.data.batch_queue import BatchQueue
+from topokit_trainer.elastic.data.site_share import SiteShare
 from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
 from topokit_trainer.elastic.protocol.members import QuorumGossip, QuorumMembers
 from topokit_trainer.elastic.protocol.participant import Participant
 from topokit_trainer.elastic.protocol.site_means import AveragedModel
-from topokit_trainer.elastic.protocol.sync import SiteSync
+from topokit_trainer.elastic.protocol.site_sync import SiteSync
 from topokit_trainer.elastic.quorum.lighthouse import PATIENCE, Lighthouse
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
 from topokit_trainer.elastic.quorum.reports import PROTOCOL, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.access import Access
-from topokit_trainer.elastic.site.description import (
+from topokit_trainer.elastic.site.ranks import SiteRanks
+from topokit_trainer.elastic.site.site_description import (
     describe_checkpoint,
     describe_site,
     mixer_settings,
     require_fitting_checkpoint,
 )
-from topokit_trainer.elastic.site.ranks import SiteRanks
-from topokit_trainer.elastic.site.replica import SiteReplica
+from topokit_trainer.elastic.site.site_replica import SiteReplica
 from topokit_trainer.elastic.site.state import PlateauWatch, RunState
 from topokit_trainer.mixer.agreement import Description
 from topokit_trainer.mixer.core import Group

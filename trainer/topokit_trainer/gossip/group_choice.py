@@ -10,10 +10,10 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.compressed import compressor_for_rows
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.asynchronous import AsynchronousGroup
-from topokit_trainer.gossip.drift import CorrectedGroup, SecondMoments
+from topokit_trainer.gossip.corrected_group import CorrectedGroup, SecondMoments
 from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.group import GossipGroup
-from topokit_trainer.gossip.momentum import MOMENTUM_GROUPS, MomentumBuffers
+from topokit_trainer.gossip.momentum_group import MOMENTUM_GROUPS, MomentumBuffers
 from topokit_trainer.gossip.split_group import SplitGroup
 from topokit_trainer.gossip.teleportation import TeleportGroup
 from topokit_trainer.gossip.triggered import TriggeredGroup, rates_for_trigger

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from topokit.network.shares import Pace
 from topokit_trainer.common.messages import logger
-from topokit_trainer.elastic.data.batches import BatchQueue
+from topokit_trainer.elastic.data.batch_queue import BatchQueue
 from topokit_trainer.elastic.site.shares import PROBE
 from topokit_trainer.mixer.sampling import RandomStates
 from topokit_trainer.mixer.split.share import BatchShare, Load

@@ -1,0 +1,1 @@
+from .mixer import ElasticMixer as ElasticMixer
