@@ -25,11 +25,11 @@ SEARCHED = {}
 
 def learn_once(limits, objective, **options):
     """Search once for the graph of a name such as ``learned:degree=3``, which takes seconds and many tests use."""
-    from topokit.learned import bounds, learn
+    from topokit.learned import cost_bounds, learn
 
     if options["searches"] is None or options["time_limit"] or limits.allowed is not None or limits.hosts is not None:
         return learn(limits, objective, **options)
-    key = (repr(limits), objective, options["searches"], options["seed"], bounds.SMALL_GRAPH_BISECTIONS)
+    key = (repr(limits), objective, options["searches"], options["seed"], cost_bounds.SMALL_GRAPH_BISECTIONS)
     if key not in SEARCHED:
         SEARCHED[key] = learn(limits, objective, **options)
     return SEARCHED[key]
@@ -63,7 +63,7 @@ def run(monkeypatch, capsys, tmp_path):
 @pytest.fixture
 def rough_bounds(monkeypatch):
     """Bisect the lower bound of a learned graph only a few times. Its last digits take longer than the search."""
-    monkeypatch.setattr("topokit.learned.bounds.SMALL_GRAPH_BISECTIONS", 4)
+    monkeypatch.setattr("topokit.learned.cost_bounds.SMALL_GRAPH_BISECTIONS", 4)
 
 
 @pytest.fixture

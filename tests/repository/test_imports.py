@@ -28,7 +28,7 @@ assert (ring.name, ring.content_hash) == (expected.name, expected.content_hash)
 UNUSED_BY_BOTH = [
     *("cvxpy", "matplotlib", "pandas", "sklearn", "scipy.optimize", "scipy.spatial", "scipy.stats"),
     *("topokit.learned", "topokit.pictures", "topokit.planner", "topokit.request", "topokit.trees.packing"),
-    *("topokit.weights.optimal.weights", "topokit_cli.commands.design"),
+    *("topokit.weights.optimal.solve", "topokit_cli.commands.design"),
 ]
 UNUSED_BY_ANALYZE = [
     *("torch", "topokit_trainer", "topokit_cli.commands.train", "topokit.network.model", "topokit.readers.files"),

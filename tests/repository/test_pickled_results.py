@@ -20,7 +20,7 @@ from topokit.compat.only_bound import OnlyBound
 from topokit.compat.pickles import MOVED_MODULES, MOVED_NAMES
 from topokit.learned import Limits, learn
 from topokit.pictures import plot_active_nodes
-from topokit.weights.optimal.weights import optimal_weights
+from topokit.weights.optimal.solve import optimal_weights
 
 from support.released.commits import LAST_RELEASE, ROOT
 from support.released.pickled_results import RESULTS, plain_values

@@ -15,7 +15,7 @@ from topokit.errors import InputError
 
 State = dict[str, Any]
 
-# Old modules with their present names. Their submodules have moved with them.
+# Old modules with their present names. Their submodules have moved with them, unless they are listed before them.
 MOVED_MODULES = {
     "topokit.analysis.figures": "topokit.analysis.line_registry",
     "topokit.analysis.shortcuts": "topokit.analysis.single_metrics",
@@ -38,13 +38,20 @@ MOVED_MODULES = {
     "topokit.graphs.times": "topokit.text.times",
     "topokit.graphs.traces": "topokit.readers.traces",
     "topokit.inputs": "topokit.building.inputs",
+    "topokit.learned.bounds": "topokit.learned.cost_bounds",
+    "topokit.learned.exact_mean.bounds": "topokit.learned.exact_mean.round_bounds",
+    "topokit.learned.for_data": "topokit.learned.graphs_for_data",
     "topokit.learned.for_training": "topokit.request.training",
     "topokit.learned.growth": "topokit.learned.fiedler",
+    "topokit.learned.on_network": "topokit.learned.graphs_on_network",
+    "topokit.learned.placement.for_data": "topokit.learned.placement.by_labels",
     "topokit.metrics.acid": "topokit.convergence.acid",
     "topokit.metrics.active_nodes": "topokit.topologies.teleportation.active_nodes",
     "topokit.metrics.neighbours": "topokit.convergence.neighbours",
     "topokit.metrics.transient": "topokit.convergence.transient",
     "topokit.names": "topokit.building.source",
+    "topokit.optimal.on_network": "topokit.weights.optimal.time_to_consensus",
+    "topokit.optimal.weights": "topokit.weights.optimal.solve",
     "topokit.optimal": "topokit.weights.optimal",
     "topokit.own_code": "topokit.system.own_code",
     "topokit.pipes": "topokit.system.pipes",
@@ -57,6 +64,10 @@ MOVED_MODULES = {
     "topokit.threads": "topokit.system.threads",
     "topokit.topologies.active_nodes": "topokit.topologies.teleportation.active_nodes",
     "topokit.topologies.active_noise": "topokit.topologies.teleportation.noise",
+    "topokit.trees.bottleneck": "topokit.trees.proof",
+    "topokit.trees.bounds": "topokit.trees.time_bounds",
+    "topokit.weights.optimal.on_network": "topokit.weights.optimal.time_to_consensus",
+    "topokit.weights.optimal.weights": "topokit.weights.optimal.solve",
     "topokit_trainer.algorithms": "topokit_trainer.runner.algorithms",
     "topokit_trainer.catalog": "topokit_trainer.runner.catalog",
     "topokit_trainer.config": "topokit_trainer.runner.config",

@@ -15,7 +15,7 @@ from math import prod
 
 import numpy as np
 
-from topokit.constructions.products import cliques_along_digit, hyper_cuboid_rounds, kronecker_with_identities
+from topokit.constructions.kronecker import cliques_along_digit, hyper_cuboid_rounds, kronecker_with_identities
 from topokit.errors import GraphError, prefixing_errors
 from topokit.kinds.kind import EntryBlock, means_within, round_of_parts
 from topokit.matrix import MixingMatrix

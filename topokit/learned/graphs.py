@@ -16,13 +16,13 @@ from scipy import sparse
 from topokit.errors import GraphError, InputError, count
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.learned.barrier import END_SLACK, START_SLACK, LocalSearch, barrier_search
-from topokit.learned.bounds import lower_bound
-from topokit.learned.lifts import search_symmetric_graphs
+from topokit.learned.cost_bounds import lower_bound
 from topokit.learned.limits import Limits
 from topokit.learned.moves import EdgeListGraph
 from topokit.learned.objectives import SLEM_OBJECTIVES, SPECTRAL_OBJECTIVES, GraphObjective, objective_by_name
 from topokit.learned.restarts import RestartResult, Restarts, ResultCallback, round_cost
 from topokit.learned.starts import random_connected_graph
+from topokit.learned.symmetry import search_symmetric_graphs
 from topokit.matrix import IntArray
 from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.recipe import records_recipe

@@ -12,7 +12,7 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.learned.moves import EdgeListGraph, GraphBatch
-from topokit.weights.optimal.weights import optimal_weights
+from topokit.weights.optimal.solve import optimal_weights
 
 SLEM_TOLERANCE = 1e-5  # during the search, the SLEM of optimal weights is computed to this certified accuracy
 # The objectives that are the SLEM with these weights.

@@ -8,7 +8,7 @@ from typing import Any
 from topokit.building.links import design_plain_graph
 from topokit.convergence.self_weights import STABLE_WEIGHTS, unstable_self_weight
 from topokit.learned.graphs import LearnedGraph
-from topokit.learned.on_network import NetworkGraph
+from topokit.learned.graphs_on_network import NetworkGraph
 from topokit.learned.sequences.learned_sequence import LearnedSequence
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule

@@ -18,27 +18,25 @@ from topokit.errors import GraphError, count
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.graphs.messages import require_connected
 from topokit.graphs.products import cartesian_factors
-from topokit.learned.exact_mean.bounds import LowerBound, bound_from_peers, bounds_from_cut_nodes, eccentricities
 from topokit.learned.exact_mean.broadcast import find_broadcast, find_one_way_broadcast
 from topokit.learned.exact_mean.known import (
-    HOPS_NAME,
-    MATRIX_POWERS_NAME,
-    find_hops,
-    find_matrix_powers,
-    uses_only_links,
-)
-from topokit.learned.exact_mean.merging import find_merging_rounds
-from topokit.learned.exact_mean.rounds import (
     ALTERNATING_PAIRS_NAME,
     FACTOR_MEANS_NAME,
+    HOPS_NAME,
+    MATRIX_POWERS_NAME,
     MERGED_GROUPS_NAME,
     TREE_MEAN_NAME,
     alternating_pairs_schedule,
     exact_schedule,
     factor_means_schedule,
+    find_hops,
+    find_matrix_powers,
     is_even_ring,
     tree_mean_schedule,
+    uses_only_links,
 )
+from topokit.learned.exact_mean.merging import find_merging_rounds
+from topokit.learned.exact_mean.round_bounds import LowerBound, bound_from_peers, bounds_from_cut_nodes, eccentricities
 from topokit.matrix import Graph, IntArray, MixingMatrix
 from topokit.network import Network
 from topokit.request.agreement import AgreementJudge

@@ -144,7 +144,7 @@ def _optimal_edge_weights(graph: Graph, edges: IntArray) -> FloatArray | None:
     """Return the weights whose Laplacian has the smallest ratio of eigenvalues, unless they would take long."""
     if len(graph) <= MAX_NODES_TO_OPTIMISE and len(edges) <= MAX_EDGES_TO_OPTIMISE:
         with suppress(ConvergenceError, GraphError):
-            weights = optimal.weights.fdla_for_named_schedule(graph).to_dense()[edges[:, 0], edges[:, 1]]
+            weights = optimal.solve.fdla_for_named_schedule(graph).to_dense()[edges[:, 0], edges[:, 1]]
             return np.asarray((weights / weights.max()).round(3))  # later digits differ between machines
     return None
 

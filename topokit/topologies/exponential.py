@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from topokit.constructions.products import hyper_cuboid_rounds
+from topokit.constructions.kronecker import hyper_cuboid_rounds
 from topokit.matrix import MixingMatrix
 from topokit.matrix.factors import floor_log
 from topokit.registry import Promise, topology

@@ -10,7 +10,7 @@ from math import lcm
 import numpy as np
 
 from topokit.building.find_topology import find_topology
-from topokit.constructions.products import hyper_cuboid_rounds, kronecker_with_identities
+from topokit.constructions.kronecker import hyper_cuboid_rounds, kronecker_with_identities
 from topokit.matrix import MixingMatrix
 from topokit.registry import Promise, topology
 from topokit.topologies.common import rectangle_sides, rectangle_size_error

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 
-from topokit.constructions.products import hyper_cuboid_rounds
+from topokit.constructions.kronecker import hyper_cuboid_rounds
 from topokit.errors import InputError, count
 from topokit.matrix import MixingMatrix
 from topokit.matrix.factors import prime_factors, shortest_factorisation

@@ -9,7 +9,8 @@ import numpy as np
 from pydantic import Field, ValidationError
 
 from topokit.errors import InputError, ScheduleError, prefixing_errors
-from topokit.kinds.trees import Trees, even_trees
+from topokit.kinds.trees import Trees as Trees
+from topokit.kinds.trees import even_trees as even_trees
 from topokit.matrix import FloatArray
 from topokit.network.capacities import Capacities, Direction, Limit, NetworkPart
 from topokit.network.model import Network

@@ -23,7 +23,8 @@ from scipy import sparse
 from scipy.sparse.csgraph import shortest_path
 
 from topokit.errors import InputError, LinkError
-from topokit.kinds.trees import Tree, check_trees
+from topokit.kinds.trees import Tree as Tree
+from topokit.kinds.trees import check_trees
 from topokit.matrix import FloatArray, IntArray
 from topokit.network.capacities import Capacities
 from topokit.network.model import Network

@@ -16,7 +16,6 @@ learning literature divide by the degree plus one.
 For directed graphs, use ``balanced`` (rows and columns sum to 1) or ``push-sum`` (only the columns sum to 1).
 """
 
-from topokit.graphs.messages import require_connected
 from topokit.weights.by_degree import (
     laplacian_weights,
     max_degree_plus_one_weights,
@@ -43,7 +42,6 @@ __all__ = [
     "metropolis_hastings_weights",
     "neighbour_mean_weights",
     "push_sum_weights",
-    "require_connected",
     "sdp_weights",
     "uniform_weights",
 ]

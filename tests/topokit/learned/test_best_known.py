@@ -20,8 +20,7 @@ import pytest
 
 from topokit import design
 from topokit.learned import Limits, learn
-from topokit.learned.lifts import HillClimb
-from topokit.learned.symmetry import SymmetryGroup, candidate_symmetry_groups
+from topokit.learned.symmetry import HillClimb, SymmetryGroup, candidate_symmetry_groups
 from topokit.system.search import Search
 from topokit.weights.optimal import weight_problem
 from topokit.weights.optimal.methods import solver_iterates

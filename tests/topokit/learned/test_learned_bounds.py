@@ -6,7 +6,7 @@ import pytest
 from scipy import optimize
 
 from topokit.learned import Limits
-from topokit.learned.bounds import _solve_by_pivots, _SpectrumLinearPrograms, lower_bound, slem_bound_from_balls
+from topokit.learned.cost_bounds import _solve_by_pivots, _SpectrumLinearPrograms, lower_bound, slem_bound_from_balls
 from topokit.learned.objectives import OBJECTIVES, SPECTRAL_OBJECTIVES, objective_by_name
 from topokit.weights.optimal import optimal_weights
 

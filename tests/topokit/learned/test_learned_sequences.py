@@ -7,7 +7,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit.constructions.products import kronecker_with_identities
+from topokit.constructions.kronecker import kronecker_with_identities
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.errors import InputError
 from topokit.learned.sequences import period_fit

@@ -14,9 +14,9 @@ from topokit.kinds.link_losses import LinkLosses
 from topokit.learned.rounds import objective as objective_module
 from topokit.learned.rounds import search as search_module
 from topokit.learned.rounds.baselines import edge_colouring_links, random_round_links, schedule_with_common_weight
+from topokit.learned.rounds.link_weights import mixing_matrix, optimize_link_weights
 from topokit.learned.rounds.objective import PeriodEvaluation
 from topokit.learned.rounds.search import learn_rounds, steady_distance_objective
-from topokit.learned.rounds.weights import mixing_matrix, optimize_link_weights
 from topokit.skew import as_label_counts, steady_distance
 
 HOUSE = np.array([[0, 1], [0, 2], [1, 3], [2, 3], [2, 4], [3, 4]])
@@ -187,7 +187,9 @@ def test_on_a_ring_with_sorted_labels_the_search_is_as_good_as_an_edge_colouring
 def test_the_optimizer_of_the_weights_gets_the_gradient_of_its_objective(factor, monkeypatch):
     monkeypatch.setattr(objective_module, "NEGLIGIBLE_SQUARED_NORM", 1e-12)
     asked = []
-    monkeypatch.setattr("topokit.learned.rounds.weights.minimize", lambda *problem, **options: asked.extend(problem))
+    monkeypatch.setattr(
+        "topokit.learned.rounds.link_weights.minimize", lambda *problem, **options: asked.extend(problem)
+    )
     start = PeriodEvaluation(steady_distance_objective(5, HOUSE, COUNTS), WEIGHTS)
     optimize_link_weights(start, [np.flatnonzero(row) for row in WEIGHTS], 1, np.inf)
     function, x = asked[0], factor * asked[1]

@@ -25,7 +25,7 @@ def test_up_to_32_nodes_learned_runs_as_many_searches_as_learn(nodes, monkeypatc
 
     counts = []
     monkeypatch.setattr("topokit.learned.restarts.Restarts.run", count_searches)
-    monkeypatch.setattr("topokit.learned.bounds.SMALL_GRAPH_BISECTIONS", 1)
+    monkeypatch.setattr("topokit.learned.cost_bounds.SMALL_GRAPH_BISECTIONS", 1)
     for search in (lambda: topokit.design("learned:edges=40", nodes), lambda: learn(Limits(nodes, edges=40))):
         with pytest.raises(ZeroDivisionError):
             search()

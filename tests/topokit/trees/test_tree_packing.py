@@ -13,8 +13,8 @@ from topokit.errors import LinkError
 from topokit.network import Host, Link, Network, Site
 from topokit.network.capacities import Capacities
 from topokit.trees import Tree, balanced_stars, even_trees, pack_trees, piece_count, tree_seconds
-from topokit.trees.bounds import latency_bound, narrowest_cut
 from topokit.trees.growth import reroot_at_centres
+from topokit.trees.time_bounds import latency_bound, narrowest_cut
 
 from support.oracles.trees import Simulation, hosts_in_a_plane, optimum_over_all_trees, transfer_seconds
 

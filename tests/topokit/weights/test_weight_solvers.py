@@ -263,7 +263,7 @@ def test_a_time_limit_during_the_pruning_steps_is_reported(monkeypatch):
         monkeypatch.setattr("topokit.system.search.Search.timed_out", True)
         return True
 
-    monkeypatch.setattr("topokit.weights.optimal.weights._can_prune_more", run_out_of_time)
+    monkeypatch.setattr("topokit.weights.optimal.solve._can_prune_more", run_out_of_time)
     found = optimal_weights(nx.barbell_graph(4, 1), "fmmc", method="interior-point")
     assert found.stopped == "time"
     assert found.slem - found.lower <= 1e-6 * (1 - found.slem)

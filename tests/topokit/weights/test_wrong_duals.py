@@ -12,12 +12,12 @@ from scipy import optimize, sparse
 
 from topokit import design_graph
 from topokit.errors import ScheduleError
-from topokit.learned.bounds import _evaluate_orthonormal_polynomials, _SpectrumLinearPrograms
+from topokit.learned.cost_bounds import _evaluate_orthonormal_polynomials, _SpectrumLinearPrograms
 from topokit.learned.fiedler import MAX_BOUND_NODES, _EdgeAdditionProblem
 from topokit.network import Network
 from topokit.network.capacities import Capacities
 from topokit.schedule import Schedule
-from topokit.trees.bounds import price_bound
+from topokit.trees.time_bounds import price_bound
 from topokit.weights.optimal import Certificate, optimal_weights
 from topokit.weights.optimal.connectivity import ConnectivityProblem
 from topokit.weights.optimal.recheck import check_optimality

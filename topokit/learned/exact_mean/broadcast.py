@@ -17,7 +17,7 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import dijkstra
 
-from topokit.learned.exact_mean.bounds import eccentricities
+from topokit.learned.exact_mean.round_bounds import eccentricities
 from topokit.matrix import IntArray
 
 MAX_ROOT_EDGES = 24  # the number of central edges from which a broadcast may start

@@ -21,8 +21,8 @@ from topokit.graphs.edge_colouring import decompose_into_matchings
 from topokit.graphs.matchings import approximate_max_weight_matching
 from topokit.kinds.link_losses import LinkLosses, loss_rates
 from topokit.learned.rounds.baselines import edge_colouring_links
+from topokit.learned.rounds.link_weights import connects_all_nodes, mixing_matrix, optimize_link_weights
 from topokit.learned.rounds.objective import EVALUATION_DTYPE, PeriodEvaluation, SteadyDistanceObjective
-from topokit.learned.rounds.weights import connects_all_nodes, mixing_matrix, optimize_link_weights
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts

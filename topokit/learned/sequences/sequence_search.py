@@ -11,7 +11,7 @@ import numpy as np
 
 from topokit.constructions.base_k import base_rounds
 from topokit.constructions.euclid import euclid_rounds
-from topokit.constructions.products import kronecker_with_identities
+from topokit.constructions.kronecker import kronecker_with_identities
 from topokit.errors import ConvergenceError, GraphError
 from topokit.kinds.kind import pair_averages
 from topokit.learned.rounds.baselines import edge_colouring_links

@@ -29,8 +29,8 @@ from topokit.schedule.recipe import records_recipe
 from topokit.spectral import slem
 from topokit.system.search import Search, Tell, deadline_of
 from topokit.weights import laplacian_weights
-from topokit.weights.optimal.on_network import rounds_to_reduce_error
-from topokit.weights.optimal.weights import optimal_weights
+from topokit.weights.optimal.solve import optimal_weights
+from topokit.weights.optimal.time_to_consensus import rounds_to_reduce_error
 
 # Limits to try on the number of messages that the slowest network card sends per round.
 MESSAGES_PER_ROUND_CHOICES = (1, 2, 3, 4, 6, 8)

@@ -7,8 +7,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit.learned.lifts import HillClimb, search_symmetric_graphs
-from topokit.learned.symmetry import SymmetryGroup
+from topokit.learned.symmetry import HillClimb, SymmetryGroup, search_symmetric_graphs
 
 GROUPS = [(7, 1, 1), (12, 1, 1), (4, 2, 3), (7, 3, 2), (9, 6, 4), (6, 2, 1)]
 SHORT = [

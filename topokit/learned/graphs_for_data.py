@@ -23,7 +23,7 @@ from topokit.building.links import apply_weights, design_plain_graph
 from topokit.errors import GraphError, InputError
 from topokit.learned.limits import Limits
 from topokit.learned.moves import GraphBatch, candidate_moves
-from topokit.learned.placement.for_data import place_for_data
+from topokit.learned.placement.by_labels import place_for_data
 from topokit.learned.restarts import RestartResult, Restarts, ResultCallback
 from topokit.learned.starts import random_connected_graph
 from topokit.matrix import BoolArray, FloatArray, IntArray

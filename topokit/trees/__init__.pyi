@@ -1,0 +1,13 @@
+from .certificate import Trees as Trees
+from .certificate import even_trees as even_trees
+from .certificate import stored_design as stored_design
+from .certificate import trees_among as trees_among
+from .gather import Tree as Tree
+from .gather import gather_seconds as gather_seconds
+from .gather import sparse_message_bytes as sparse_message_bytes
+from .packing import Packing as Packing
+from .packing import balanced_stars as balanced_stars
+from .packing import pack_trees as pack_trees
+from .packing import piece_count as piece_count
+from .packing import tree_seconds as tree_seconds
+from .proof import prove_trees as prove_trees

@@ -1,0 +1,13 @@
+from .certificate import Certificate as Certificate
+from .connectivity import Connectivity as Connectivity
+from .connectivity import fastest_mixing_process as fastest_mixing_process
+from .connectivity import optimal_rates as optimal_rates
+from .period import PeriodWeights as PeriodWeights
+from .period import period_weights as period_weights
+from .problem import WeightProblem as WeightProblem
+from .problem import weight_problem as weight_problem
+from .solve import OptimalWeights as OptimalWeights
+from .solve import Progress as Progress
+from .solve import optimal_weights as optimal_weights
+from .time_to_consensus import NetworkWeights as NetworkWeights
+from .time_to_consensus import network_weights as network_weights
