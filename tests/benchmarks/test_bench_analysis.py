@@ -1,5 +1,6 @@
 """The proofs for 10,000 nodes are right, and no method disagrees about a gap."""
 
+import bench_directed
 import bench_proofs
 import bench_spectral
 import bench_traces
@@ -34,3 +35,9 @@ def test_the_trace_of_the_benchmark_has_its_nodes_and_rounds(tmp_path):
     text, *_ = bench_traces.measure([str(tmp_path / "trace.csv")])
     assert "trace-75 needs" in text
     assert "2000 rounds" in text
+
+
+@pytest.mark.filterwarnings("ignore:.*but balanced weights only")
+def test_the_directed_gap_and_neighbours_agree_with_their_references():
+    for name, (_, value), (_, expected) in bench_directed.measure_functions(1200):
+        assert value == pytest.approx(expected, rel=1e-6), name

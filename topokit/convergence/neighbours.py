@@ -40,6 +40,8 @@ DECAY = 0.99
 COVARIANCE_ROUNDING_ERROR = 1e-14
 DOUBLING_TOLERANCE = 1e-12  # the part of the covariance that may be left out
 MAX_DOUBLINGS = 64  # noise that has not decayed after 2^64 periods never does
+DENSE_SPEEDUP = 16  # of a multiplication in a dense product, against one in a sparse product
+ROUND_WORK_PER_NODE = 4  # a round's passes over the covariance cost as much as this many weights per node
 # These limits on the nodes keep the exact method and the simulation within seconds.
 MAX_EXACT_NODES = 1500
 MAX_SIMULATED_NODES = 300
@@ -317,10 +319,14 @@ def _estimate_by_stochastic_trace(
 def _require_stationary(stationary: bool, decay: float) -> None:
     """Raise `InputError` if the rounds amplify differences between nodes faster than the decay shrinks them."""
     if not stationary:
-        raise InputError(
-            f"the random walk with decay {decay:g} has no stationary variance: the rounds amplify differences between "
-            "nodes, so the effective number of neighbours is not defined"
-        )
+        raise _not_stationary(decay)
+
+
+def _not_stationary(decay: float) -> InputError:
+    return InputError(
+        f"the random walk with decay {decay:g} has no stationary variance: the rounds amplify differences between "
+        "nodes, so the effective number of neighbours is not defined"
+    )
 
 
 def _excess_variance_by_modes(squares: FloatArray, decay: float) -> float:
@@ -346,27 +352,53 @@ def _excess_variance_by_doubling(rounds: Sequence[MixingMatrix], decay: float) -
     covariance of one period's noise.
     """
     nodes = rounds[0].nodes
-    centre = np.eye(nodes) - 1 / nodes
-    # If the rounds preserve the mean, the noise never gets one. Leaving it out of A then saves doublings.
-    A = centre if find_property_violation(rounds, "doubly_stochastic") is None else np.eye(nodes)
+    # If the rounds preserve the mean, leaving it out of A saves doublings. Its noise is then counted only in the first
+    # periods, which keeps X positive definite.
+    preserves_mean = find_property_violation(rounds, "doubly_stochastic") is None
+    A = np.eye(nodes) - (1 / nodes if preserves_mean else 0)
     X = np.zeros((nodes, nodes))
+    mean_variance = 0.0  # the multiple of J that X holds
+    # Sparse products sum the first periods in the time of one doubling.
+    work_per_period = sum(W.nonzeros + ROUND_WORK_PER_NODE * nodes for W in rounds)
     with np.errstate(over="ignore", invalid="ignore"):
-        for W in rounds:
-            A = sqrt(decay) * (W.operator @ A)
-            X = decay * _multiply_on_both_sides(W.operator, X) + centre
-        # What is still missing is A X A^T. The loop also ends if A has overflowed.
-        for _ in range(MAX_DOUBLINGS):
-            if not DOUBLING_TOLERANCE < np.vdot(A, A) < np.inf:
-                break
-            X += A @ X @ A.T
-            A = A @ A
-        _require_stationary(bool(np.vdot(A, A) <= DOUBLING_TOLERANCE and np.isfinite(X).all()), decay)
+        for _ in range(max(1, nodes**2 // (DENSE_SPEEDUP * work_per_period))):
+            for W in rounds:
+                A = W.operator @ A
+                A *= sqrt(decay)
+                X = _add_noise(_multiply_on_both_sides(W.operator, X), decay)
+                mean_variance = decay * mean_variance + 1
+        X = _sum_by_doubling(A, X, decay)
+    X -= (mean_variance if preserves_mean else 1 / (1 - decay)) / nodes
     total = np.zeros(nodes)
     for W in rounds:
         after = _multiply_on_both_sides(W.operator, X)
         total += nodes * after.diagonal()
-        X = decay * after + centre
+        X = _add_noise(after, decay) - 1 / nodes
     return total / len(rounds)
+
+
+def _add_noise(covariance: FloatArray, decay: float) -> FloatArray:
+    """Let a covariance decay, and add the identity, in place."""
+    covariance *= decay
+    covariance[np.diag_indices_from(covariance)] += 1
+    return covariance
+
+
+def _sum_by_doubling(A: FloatArray, X: FloatArray, decay: float) -> FloatArray:
+    """Return the sum of A^k X (A^k)^T over all k, for a positive definite X. X may be overwritten."""
+    X = np.asfortranarray(X)
+    for _ in range(MAX_DOUBLINGS):
+        # With X = L L^T, the missing term A X A^T takes half of the work. Only X's lower triangle is kept up to date.
+        L, is_indefinite = scipy.linalg.lapack.dpotrf(X, lower=True, clean=False)
+        size = np.vdot(A, A)
+        if is_indefinite or not np.isfinite(size):  # the sum has exploded
+            break
+        factor = scipy.linalg.blas.dtrmm(1.0, L, A.T, lower=True, trans_a=True)
+        X = scipy.linalg.blas.dsyrk(1.0, factor, beta=1.0, c=X, trans=True, lower=True, overwrite_c=True)
+        if size**2 <= DOUBLING_TOLERANCE and np.isfinite(X).all():  # which bounds the squared norm of A^2
+            return np.tril(X) + np.tril(X, -1).T
+        A = A @ A
+    raise _not_stationary(decay)
 
 
 def _excess_variance_by_lyapunov(expected: CovarianceMap, nodes: int, decay: float) -> FloatArray:

@@ -126,7 +126,7 @@ def _estimates(W: sparse.csr_array, errors: list[float], max_power: int) -> Iter
     if nodes > DENSE_LIMIT:
         rounds = len(errors) - 1
         # The slower the matrix, the closer its largest eigenvalues are, and the higher the power that separates them.
-        power = min(max(MIN_POWER, 6 * isqrt(rounds)), max_power)
+        power = min(max(MIN_POWER, 8 * isqrt(rounds)), max_power)
         yield _estimate_iteratively(W, power, rough_slem=max(errors[-1], EPS) ** (1 / rounds))
 
 
@@ -183,7 +183,9 @@ def _radius_by_arnoldi(W: sparse.csr_array, power: int, scale: float, start: Flo
     Unlike ARPACK, this never restarts. In a cluster of eigenvalues, restarts double the number of products.
     """
     nodes = len(start)
-    scaled = W / scale  # so that the power neither underflows nor overflows
+    # With rows in the order of their lengths, the processor predicts where each ends. That can halve a product's time.
+    order = np.argsort(np.diff(W.indptr), kind="stable")
+    scaled = W[order][:, order] / scale  # the scale keeps the power from underflowing or overflowing
     max_vectors = int(np.clip(MAX_ARNOLDI_VALUES // nodes, MIN_ARNOLDI_VECTORS, MAX_ARNOLDI_VECTORS))
     basis = np.empty((max_vectors + 1, nodes))
     hessenberg = np.zeros((max_vectors + 1, max_vectors))
@@ -191,7 +193,9 @@ def _radius_by_arnoldi(W: sparse.csr_array, power: int, scale: float, start: Flo
     for size in range(1, max_vectors + 1):
         x = basis[size - 1]
         for _ in range(power):
-            x = scaled @ x - x.sum() / (nodes * scale)
+            mean = x.sum() / (nodes * scale)
+            x = scaled @ x
+            x -= mean
         for _ in range(2):  # a second pass restores the orthogonality that rounding has cost
             coefficients = basis[:size] @ x
             x -= coefficients @ basis[:size]

@@ -5,6 +5,7 @@ from itertools import product
 import networkx as nx
 import numpy as np
 import pytest
+from scipy.linalg import solve_discrete_lyapunov
 
 from topokit import design
 from topokit.convergence import expectation
@@ -244,3 +245,16 @@ def test_effective_neighbours_refuse_unsupported_schedules():
         effective_neighbours(np.eye(2), 1.0)
     with pytest.raises(ConvergenceError, match="up to 1500 nodes, got 1501"):
         effective_neighbours(Pairwise(1501, nx.cycle_graph(1501).edges, [1] * 1501, 0))
+
+
+@pytest.mark.parametrize("weights", ["balanced", "neighbour-mean"])
+@pytest.mark.filterwarnings("ignore:.*but balanced weights only")
+def test_neighbours_whose_first_periods_are_summed_one_by_one(weights, monkeypatch):
+    monkeypatch.setattr("topokit.convergence.neighbours.DENSE_SPEEDUP", 1)
+    graph = nx.cycle_graph(60, nx.DiGraph)
+    graph.add_edges_from([(0, 30), (7, 30), (41, 12)])
+    schedule = design(graph, weights=weights)
+    W = np.asarray(schedule)
+    variances = solve_discrete_lyapunov(0.99**0.5 * W, W @ W.T).diagonal()
+    found = effective_neighbours(schedule)
+    assert (found.value, found.worst) == pytest.approx((100 / variances.mean(), 100 / variances.max()), rel=1e-10)
