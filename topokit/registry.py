@@ -98,6 +98,10 @@ class Registry(dict[str, EntryT]):
             raise InputError(f"a {self.what} named {entry.name!r} is already registered")
         self[entry.name] = entry
 
+    def knows(self, name: str) -> bool:
+        """Return whether a name refers to an entry."""
+        return name in self or name in self.short_names
+
     def __missing__(self, name: str) -> EntryT:
         if name in self.short_names:
             return self[self.short_names[name]]
@@ -406,6 +410,8 @@ class Weighting:
         Whether it is a user's function that has not been given a value for its parameter ``seed`` yet.
     seed : int, numpy.random.Generator or None
         The seed that `build` passes to a user's function.
+    spelling : str
+        What the user called it, if that is not its `name`. It is also what `str` returns.
     """
 
     name: str
@@ -420,6 +426,10 @@ class Weighting:
     scope: Literal["edge", "round", "graph"] | None = None
     takes_seed: bool = False
     seed: int | np.random.Generator | None = None
+    spelling: str = field(default="", compare=False)
+
+    def __str__(self) -> str:
+        return self.spelling or self.name
 
 
 # A name, ``package.module:function``, a function of the graph, or what `find_weighting` made of it.

@@ -24,7 +24,7 @@ COLUMNS = ("gap_per_round", "worst_case_rounds", "messages_to_shrink", "steady_d
 def prepare(what, run):
     """Return the argument for a topology or a file, and its number of nodes."""
     if what not in FILES:
-        name = topokit.building.source.Name.read(what + NEEDED_PARAMETERS.get(what, ""))
+        name = topokit.building.named.Name.read(what + NEEDED_PARAMETERS.get(what, ""))
         arguments = name.entry.arguments(name.parameters)
         nodes = next(n for n in range(NODES, 40) if name.entry.obstacle(n, **arguments) is None)
         return what + NEEDED_PARAMETERS.get(what, ""), nodes

@@ -19,7 +19,7 @@ from topokit.analysis.report import Goal, Report, compute_full_report, shown_gap
 from topokit.analysis.single_metrics import are_matrices
 from topokit.analysis.timeline import Timeline
 from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss
-from topokit.building.find_weighting import with_seed
+from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs, Keywords
 from topokit.building.source import ScheduleLike, Source
 from topokit.convergence.averaging import AveragingProof
@@ -192,8 +192,8 @@ def analyze(
         goal = "training"
     is_one_matrix = are_matrices(what) and is_matrix(what)
     inputs = Inputs.of(keywords, label_counts)
+    weights = choose_weighting(weights, seed)
     (source,) = postpone_node_removal([_read_source(what, inputs, weights)])
-    weights = with_seed(weights, seed)
     schedule, facts = source.design(nodes, None, weights)
     schedule = facts.schedules_with_failures(schedule, seed)[0]
     schedule, loss = schedule_after_node_loss(schedule, source, inputs.without, weights=weights, facts=facts)
@@ -475,6 +475,6 @@ def _design_for_single_metric(
     what: ScheduleLike, nodes: int | None, weights: WeightsLike | None, inputs: Inputs
 ) -> tuple[Schedule, LabelCounts | None]:
     """Return the schedule and the counts."""
-    source = _read_source(what, inputs, weights)
-    schedule, facts = source.design(nodes, None, weights)
+    weighting = choose_weighting(weights)
+    schedule, facts = _read_source(what, inputs, weighting).design(nodes, None, weighting)
     return facts.schedules_with_failures(schedule)[0], facts.label_counts

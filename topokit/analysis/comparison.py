@@ -58,7 +58,7 @@ from topokit.analysis.table import (
 )
 from topokit.analysis.winners import best_schedule_sentence
 from topokit.building.facts import Facts
-from topokit.building.find_weighting import as_weighting_list, find_weighting
+from topokit.building.find_weighting import as_weighting_list, choose_weighting
 from topokit.building.inputs import Inputs, Reading
 from topokit.building.named import warn_of_unused_options
 from topokit.building.source import ScheduleLike, removed_node_names
@@ -72,7 +72,7 @@ from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.losses import MEASURED_FAILURES_NOTE, LinkFailuresLike, has_per_link_rates, name_of_losses
 from topokit.network.names import without_removed_hosts
 from topokit.readers.rate_matrices import is_rate_matrix_header
-from topokit.registry import WeightsLike
+from topokit.registry import Weighting, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.notes import labelled_notes
@@ -213,7 +213,7 @@ def compare(
     if goal is None and (counts is not None or asks_for_several_rounds):
         goal = "training"
     sizes = _as_list(nodes, Integral)
-    rules = as_weighting_list(weights)
+    rules = [choose_weighting(each) for each in as_weighting_list(weights)]
     is_sweep = len(sizes) > 1 or seeds > 1
     failure_cells = _failure_cells(inputs)
     chosen_columns = _columns_to_compute(
@@ -309,12 +309,12 @@ def _with_acid_rows(
 
 
 def _warn_of_unused_weights(
-    items: Sequence[ComparedItem], rules: list[WeightsLike | None], weight_options: Mapping[str, Any] | None
+    items: Sequence[ComparedItem], rules: list[Weighting | None], weight_options: Mapping[str, Any] | None
 ) -> None:
     """Warn if no item takes the weightings, or if no weighting takes the options."""
     if rules not in ([None], ["given"]) and not any(item.source.takes_weights for item in items):
         warn_user(UNUSED_WEIGHTS_WARNING)
-    if weight_options and not any(rule is not None and find_weighting(rule).optimise for rule in rules):
+    if weight_options and not any(rule is not None and rule.optimise for rule in rules):
         warn_of_unused_options(weight_options)
 
 

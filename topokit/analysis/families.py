@@ -12,17 +12,18 @@ import networkx as nx
 from scipy import sparse
 
 from topokit.analysis.single_metrics import are_matrices, are_rounds_of_one_schedule
-from topokit.building.designer import raise_if_interrupted
 from topokit.building.facts import Facts
 from topokit.building.find_topology import is_name
-from topokit.building.find_weighting import find_weighting, name_of_weighting, takes_seed, with_seed
+from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs
-from topokit.building.source import Name, ScheduleLike, Source, name_in_words, parameters_in_words, reconcile_sources
+from topokit.building.named import Name
+from topokit.building.source import ScheduleLike, Source, name_in_words, parameters_in_words, reconcile_sources
 from topokit.errors import GraphError, InputError, ScheduleError, count
 from topokit.kinds.kind import is_matrix
 from topokit.readers.objects import is_table_or_edge_data
-from topokit.registry import WeightsLike
+from topokit.registry import Weighting
 from topokit.schedule import Schedule
+from topokit.schedule.notes import raise_if_interrupted
 from topokit.skew import LabelCounts
 from topokit.text.tables import make_labels_unique
 from topokit.topologies.learned import DEFAULT_DEGREE, LEARNED
@@ -46,7 +47,7 @@ class ComparedItem(NamedTuple):
     is_file: bool = False
 
 
-def read_compared_items(what: Any, weights: WeightsLike | None, inputs: Inputs) -> list[ComparedItem]:
+def read_compared_items(what: Any, weights: Weighting | None, inputs: Inputs) -> list[ComparedItem]:
     """Read the first argument of `topokit.compare`."""
     pairs = _as_labelled_items(what)
     if all(is_name(each) for _, each in pairs):  # they have their own direction
@@ -72,7 +73,7 @@ def read_compared_items(what: Any, weights: WeightsLike | None, inputs: Inputs) 
     return items
 
 
-def read_item(given: Any, inputs: Inputs, weights: WeightsLike | None, *, is_listed: bool) -> Source:
+def read_item(given: Any, inputs: Inputs, weights: Weighting | None, *, is_listed: bool) -> Source:
     """Read one schedule. If a matrix that `is_listed` with others is not valid alone, say how to pass a period."""
     try:
         return Source.read(given, inputs, weights)
@@ -127,13 +128,13 @@ class ScheduleFamily(NamedTuple):
     label: str | None  # the user's label for these schedules, if any
     name: str
     source: Source
-    points: Sequence[tuple[int, WeightsLike | None, int]]  # the (nodes, weights, seed) of each schedule
+    points: Sequence[tuple[int, Weighting | None, int]]  # the (nodes, weights, seed) of each schedule
 
 
 def expand_to_family(
     item: ComparedItem,
     sizes: Sequence[int],
-    rules: Sequence[WeightsLike | None],
+    rules: Sequence[Weighting | None],
     seeds: Sequence[int],
     network_options: Mapping[str, Any],
 ) -> ScheduleFamily:
@@ -155,14 +156,14 @@ def expand_to_family(
 
 
 def _list_points(
-    sizes: Sequence[int], rules: Sequence[WeightsLike | None], seeds: Sequence[int], *, is_drawn: bool
-) -> list[tuple[int, WeightsLike | None, int]]:
+    sizes: Sequence[int], rules: Sequence[Weighting | None], seeds: Sequence[int], *, is_drawn: bool
+) -> list[tuple[int, Weighting | None, int]]:
     """Return a family's points. Further seeds count only if the graph `is_drawn`, or if the weights are."""
     points = []
     for nodes, rule, seed in product(sizes, rules, seeds):
-        if is_drawn or seed == seeds[0] or takes_seed(rule):
+        if is_drawn or seed == seeds[0] or (rule is not None and rule.takes_seed):
             graph_seed = seed if is_drawn else seeds[0]
-            points.append((nodes, with_seed(rule, seed, seeds), graph_seed))
+            points.append((nodes, choose_weighting(rule, seed, seeds), graph_seed))
     return points
 
 
@@ -170,7 +171,7 @@ class FamilyMember(NamedTuple):
     """One schedule of a family, without added failures, and the facts about its nodes."""
 
     family: ScheduleFamily
-    rule: WeightsLike | None
+    rule: Weighting | None
     schedule: Schedule
     facts: Facts
 
@@ -211,7 +212,7 @@ class _PlannedRow(NamedTuple):
 
     family: ScheduleFamily
     nodes: int
-    rule: WeightsLike | None
+    rule: Weighting | None
     seed: int
 
     @property
@@ -221,7 +222,7 @@ class _PlannedRow(NamedTuple):
 
     @property
     def optimises(self) -> bool:
-        return self.rule is not None and find_weighting(self.rule).optimise is not None
+        return self.rule is not None and self.rule.optimise is not None
 
 
 def _try_design(row: _PlannedRow, weight_options: Mapping[str, Any] | None) -> FamilyMember | GraphError:
@@ -253,7 +254,7 @@ def name_rows(members: Sequence[FamilyMember], is_sweep: bool, several_rules: bo
         labels.append(family.label or name_in_words(schedule.name.removesuffix(common_suffix)))
         weighting = None
         if several_rules and rule is not None:
-            weighting = name_of_weighting(rule)
+            weighting = str(rule)
         name_qualifiers.append(weighting or family.name)
         label_qualifiers.append(_label_qualifier(family, schedule.name, weighting, members))
     own_labels = [bool(member.family.label) for member in members]

@@ -12,7 +12,6 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
-from topokit.building.find_weighting import find_weighting
 from topokit.building.links import design_links
 from topokit.errors import InputError, count, join_with_and
 from topokit.graphs.links import Links, as_networkx
@@ -20,7 +19,7 @@ from topokit.graphs.strays import remove_nodes
 from topokit.matrix.trace import union_adjacency
 from topokit.matrix.traffic import messages_of_matrix
 from topokit.node_names import describe_node
-from topokit.registry import WEIGHTS, WeightsLike
+from topokit.registry import WEIGHTS, Weighting
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import CONNECTIVITY_SAMPLE_ROUNDS
 from topokit.text.answers import format_number
@@ -163,7 +162,7 @@ def _describe_nodes(names: Sequence[Name], ids: Sequence[Name]) -> list[str]:
 
 
 def reweight_remaining_links(
-    before: Schedule, lost: Sequence[int], weights: WeightsLike | None = None, given: Links | None = None
+    before: Schedule, lost: Sequence[int], weights: Weighting | None = None, given: Links | None = None
 ) -> Schedule:
     """Give new weights to the links of a period that remain: the chosen `weights`, or else the schedule's own.
 
@@ -177,7 +176,7 @@ def reweight_remaining_links(
     True
     """
     union = _link_matrix(before)
-    if given is not None and weights is not None and find_weighting(weights).is_own:
+    if given is not None and weights is not None and weights.is_own:
         links = remove_nodes(replace(given, graph=as_networkx(given.graph)), lost)
     elif before.period == 1:
         living = np.delete(np.arange(before.nodes), lost)
@@ -189,20 +188,20 @@ def reweight_remaining_links(
         rounds = [[(u, v, None) for u, v in zip(each.source, each.target, strict=True)] for each in messages]
         links = remove_nodes(Links(graph, rounds), lost)
     rule = weights or _reusable_weighting(before)
-    if rule not in (None, "given"):  # given weights no longer sum to 1
+    if rule is not None and rule.name != "given":  # given weights no longer sum to 1
         with suppress(InputError):  # as for uniform weights, which need equal degrees
             return design_links(links, rule)
     return design_links(links)
 
 
-def _reusable_weighting(schedule: Schedule) -> str | None:
+def _reusable_weighting(schedule: Schedule) -> Weighting | None:
     """Return the registered rule that gave a schedule its weights, unless applying it again would take long."""
     rule = schedule.origin.weights
     if rule is None or rule not in WEIGHTS:
         return None
     if WEIGHTS[rule].optimise is not None and schedule.nodes > MAX_OPTIMIZED_NODES:
         return None
-    return rule
+    return WEIGHTS[rule]
 
 
 def _link_matrix(schedule: Schedule) -> Any:

@@ -14,9 +14,9 @@ from numpy.typing import ArrayLike
 import topokit
 from topokit import readers, spectral
 from topokit.analysis.report import Report
-from topokit.building.find_weighting import with_seed
+from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs, Keywords
-from topokit.building.source import ScheduleLike, Source, as_schedule, require_node_count
+from topokit.building.source import ScheduleLike, Source, as_schedule, require_node_count, resolve_schedule
 from topokit.convergence import ERROR_REDUCTION_FACTOR, averaging
 from topokit.convergence.failures import convergence_under_failures, with_worst_case
 from topokit.convergence.push_sum import as_one_sided_stochastic, worst_case_rounds_for_any_sums
@@ -130,7 +130,7 @@ def prove_exact_averaging(
     period: Any = rounds  # a proof must be about the user's own matrices, even if they hold only 0 and 1
     facts = None
     if keywords or weights is not None or not are_matrices(rounds):
-        schedule, facts = Source.read_single(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
+        schedule, facts = resolve_schedule(rounds, nodes, choose_weighting(weights), Inputs.of(keywords))
         period, copies = _rounds_and_copies(facts.without_measured_rates().schedules_with_failures(schedule)[0])
     if isinstance(period, Iterator):
         period = list(period)
@@ -202,7 +202,7 @@ def worst_case_rounds(
         matrices: Any = list(rounds) if isinstance(rounds, Iterator) else rounds
         _require_size_of_matrices(matrices, nodes, copies)
         return worst_case_rounds_for_any_sums(matrices, factor, copies)
-    base, facts = Source.read_single(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
+    base, facts = resolve_schedule(rounds, nodes, choose_weighting(weights), Inputs.of(keywords))
     if factor != ERROR_REDUCTION_FACTOR:
         facts.refuse_loss_rates(f"a factor other than {ERROR_REDUCTION_FACTOR}")
         facts = facts.without_measured_rates()
@@ -276,9 +276,7 @@ def simulate_consensus(
     rule: Any = rounds
     if keywords or weights is not None or not (isinstance(rounds, Kind) or _are_raw_mixing_matrices(rounds)):
         given = Schedule(rounds) if isinstance(rounds, Kind) else rounds
-        schedule, facts = Source.read_single(given, Inputs.of(keywords), weights).design(
-            nodes, None, with_seed(weights, seed)
-        )
+        schedule, facts = resolve_schedule(given, nodes, choose_weighting(weights, seed), Inputs.of(keywords))
         failure_seed = seed if isinstance(seed, int) else 0
         rule = facts.schedules_with_failures(schedule, failure_seed)[0].rule
     else:

@@ -15,14 +15,15 @@ import topokit
 from topokit.analysis.node_loss import MAX_LISTED_NODES, NodeLoss, reweight_remaining_links
 from topokit.analysis.report import Report, shown_gap
 from topokit.building.facts import Facts
-from topokit.building.find_weighting import with_seed
-from topokit.building.source import Name, Source
+from topokit.building.find_weighting import choose_weighting
+from topokit.building.named import Name
+from topokit.building.source import Source
 from topokit.errors import CheckError, GraphError, InputError, by_name, join_with_and
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
 from topokit.graphs.provenance import node_names_of
 from topokit.graphs.strays import are_already_removed, find_node_to_remove, split_removals_into_names
-from topokit.registry import WeightsLike
+from topokit.registry import Weighting
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds, remove_lost_nodes
 
@@ -81,7 +82,7 @@ def schedule_after_node_loss(
     source: Source,
     without: Sequence[Hashable],
     must_connect: bool = False,
-    weights: WeightsLike | None = None,
+    weights: Weighting | None = None,
     facts: Facts | None = None,
 ) -> tuple[Schedule, NodeLoss | None]:
     """Return the schedule with which the trainer continues after losing nodes, and how its links differ.
@@ -116,7 +117,7 @@ def schedule_after_node_loss(
     after = replace(after, provenance={"labels": list(remaining.living), **after.provenance})
     loss = NodeLoss.between(schedule, after, remaining.lost)
     given = facts.topology_links if facts else None
-    weights = with_seed(weights, schedule.origin.weights_seed)
+    weights = choose_weighting(weights, schedule.origin.weights_seed)
     return after, _with_remaining_gap(loss, schedule, remaining.lost, weights, given)
 
 
@@ -135,7 +136,7 @@ def _with_ids(loss: NodeLoss, source: Source) -> NodeLoss:
 
 
 def _with_remaining_gap(
-    loss: NodeLoss, before: Schedule, lost: Sequence[int], weights: WeightsLike | None, given: Links | None
+    loss: NodeLoss, before: Schedule, lost: Sequence[int], weights: Weighting | None, given: Links | None
 ) -> NodeLoss:
     """Add the spectral gap of the links that remain."""
     if not loss.connected:

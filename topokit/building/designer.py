@@ -13,8 +13,8 @@ import networkx as nx
 import topokit
 from topokit import readers
 from topokit.building.facts import Facts, read_facts
-from topokit.building.find_topology import Named, find_topology, is_name
-from topokit.building.find_weighting import with_seed
+from topokit.building.find_topology import Named, is_name
+from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs, Keywords
 from topokit.building.links import (
     default_weighting_name,
@@ -23,7 +23,7 @@ from topokit.building.links import (
     make_cyclic_schedule,
     read_links,
 )
-from topokit.building.named import Seed, design_named_topology
+from topokit.building.named import Name, Seed, design_named_topology
 from topokit.convergence.failures import slow_convergence_warning
 from topokit.errors import InputError, warn_user
 from topokit.graphs.adjacency import GraphLike
@@ -32,9 +32,10 @@ from topokit.graphs.provenance import node_order_provenance
 from topokit.kinds.failing import Failing
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import MatrixLike
-from topokit.registry import WEIGHTS, WeightsLike
+from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.notes import warn_if_interrupted, was_interrupted
 from topokit.text.frames import Frame, frame_node_names, is_frame
 
 if TYPE_CHECKING:
@@ -142,32 +143,31 @@ def design(
     >>> design("learned:degree=3", 6).name
     'learned-6'
     """
+    weighting = choose_weighting(weights, seed)
+    name = Name.read(topology) if is_name(topology) else None
     input_keywords = Keywords.__optional_keys__ & set(parameters)
-    if is_name(topology):  # a topology may have a parameter of the same name, such as `directed`
-        entry, _ = find_topology(topology)
-        input_keywords -= set(entry.parameters)
-    inputs = Inputs.of({name: parameters.pop(name) for name in input_keywords})
-    if is_name(topology):
-        built = design_named_topology(topology, nodes, weights, weight_options, seed, parameters, inputs)
+    if name is not None:  # a topology may have a parameter of the same name, such as `directed`
+        input_keywords -= set(name.entry.parameters)
+    inputs = Inputs.of({keyword: parameters.pop(keyword) for keyword in input_keywords})
+    if name is not None:
+        built = design_named_topology(name, nodes, weighting, weight_options, seed, parameters, inputs)
         schedule = built.schedule
         facts = built.facts(inputs)
     else:
-        facts = read_facts(read_links(topology, nodes, weights, inputs), inputs)
+        facts = read_facts(read_links(topology, nodes, weighting, inputs), inputs)
         if parameters:
             raise InputError(f"a graph has no parameters, got {next(iter(parameters))!r}")
-        schedule = design_from_facts(facts, with_seed(weights, seed), weight_options)
+        schedule = design_from_facts(facts, weighting, weight_options)
     failure_seed = seed if isinstance(seed, int) else 0
     warn_if_interrupted(schedule)
     return facts.without_measured_rates().schedules_with_failures(schedule, failure_seed)[0]
 
 
-def design_from_facts(
-    facts: Facts, weights: WeightsLike | None = None, options: Mapping[str, Any] | None = None
-) -> Schedule:
-    """Create the schedule of the user's graph. Warn if the chosen `weights` do not suit its loss rates."""
+def design_from_facts(facts: Facts, weighting: Weighting | None, options: Mapping[str, Any] | None) -> Schedule:
+    """Create the schedule of the user's graph. Warn if the chosen `weighting` does not suit its loss rates."""
     assert facts.links is not None
-    schedule = design_links(facts.links, weights, options)
-    if weights is None:
+    schedule = design_links(facts.links, weighting, options)
+    if weighting is None:
         return schedule
     return warn_if_weights_poor_under_loss(schedule, facts.links, facts.link_failures[-1])
 
@@ -180,7 +180,7 @@ def warn_if_weights_poor_under_loss(schedule: Schedule, links: Links, rates: flo
     default_name = default_weighting_name(links.graph)
     if chosen_name == default_name:
         return schedule
-    default_schedule = design_links(links, default_name)
+    default_schedule = design_links(links, WEIGHTS[default_name])
     chosen = Failing(schedule.rule, rates, 0, 0)
     default = Failing(default_schedule.rule, rates, 0, 0)
     warning = slow_convergence_warning(chosen, default, chosen_name, default_name)
@@ -256,6 +256,7 @@ def design_graph(
     >>> design_graph(triangle, "uniform", name="triangle").claims.exact_averaging
     True
     """
+    weighting = choose_weighting(weights)
     if (
         keywords
         or is_frame(graph)
@@ -263,11 +264,11 @@ def design_graph(
         or (isinstance(graph, nx.Graph) and not topokit.schedule.given.is_clean_graph(graph))
     ):
         inputs = Inputs.of(keywords)
-        links = read_links(graph, None, weights, inputs)
+        links = read_links(graph, None, weighting, inputs)
         facts = read_facts(replace(links, name=name or links.name), inputs)
-        schedule = warn_if_interrupted(design_from_facts(facts, weights, weight_options))
+        schedule = warn_if_interrupted(design_from_facts(facts, weighting, weight_options))
         return facts.without_measured_rates().schedules_with_failures(schedule)[0]
-    schedule = warn_if_interrupted(design_plain_graph(graph, weights, weight_options, name))
+    schedule = warn_if_interrupted(design_plain_graph(graph, weighting, weight_options, name))
     return schedule.recording(**node_order_provenance(graph))
 
 
@@ -309,22 +310,3 @@ def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
     if labels := frame_node_names(matrix):
         provenance["labels"] = labels
     return make_cyclic_schedule([matrix], WEIGHTS["given"], provenance)
-
-
-def was_interrupted(schedule: Schedule) -> bool:
-    """Return whether Ctrl-C interrupted the search or optimisation that produced a schedule."""
-    return schedule.origin.was_stopped_by("interrupt")
-
-
-def warn_if_interrupted(schedule: Schedule) -> Schedule:
-    """Return a schedule, with a warning if Ctrl-C cut its design short."""
-    if was_interrupted(schedule):
-        warn_user(f"the design of {schedule.name} was interrupted; this is the best result so far", every_time=True)
-    return schedule
-
-
-def raise_if_interrupted(schedule: Schedule) -> Schedule:
-    """Return a schedule, or raise `KeyboardInterrupt` if Ctrl-C cut its design short."""
-    if was_interrupted(schedule):
-        raise KeyboardInterrupt
-    return schedule

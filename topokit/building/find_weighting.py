@@ -26,7 +26,6 @@ from topokit.kinds.kind import found_value, is_matrix, rounds_of
 from topokit.kinds.rounding import detect_mixing, undo_rounding
 from topokit.matrix import Graph, MixingMatrix
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
-from topokit.schedule.arguments import is_weighting_name
 from topokit.system.integers import to_python_number
 from topokit.system.own_code import diverting_prints, import_object, is_function
 from topokit.weights.given import matrix_of_edges
@@ -54,7 +53,7 @@ def find_weighting(weights: WeightsLike) -> Weighting:
     if isinstance(weights, Weighting):
         return weights
     if isinstance(weights, str) and ":" not in weights:
-        return WEIGHTS[weights]
+        return _with_spelling(WEIGHTS[weights], weights)
     if isinstance(weights, str):
         if not IMPORT_PATH_PATTERN.fullmatch(weights):
             raise InputError(
@@ -76,7 +75,13 @@ def find_weighting(weights: WeightsLike) -> Weighting:
             f"{type(weights).__name__}{advice}"
         )
     registered = next((entry for entry in WEIGHTS.values() if entry.build is function), None)
-    return registered or _weighting_from_function(name, function)
+    if registered is None:
+        return _weighting_from_function(name, function)
+    return _with_spelling(registered, weights) if isinstance(weights, str) else registered
+
+
+def _with_spelling(rule: Weighting, text: str) -> Weighting:
+    return rule if text == rule.name else replace(rule, spelling=text)
 
 
 def as_weighting_list(weights: WeightsLike | Iterable[WeightsLike | None] | None) -> list[WeightsLike | None]:
@@ -103,36 +108,25 @@ def as_weighting_list(weights: WeightsLike | Iterable[WeightsLike | None] | None
     return [functions.get(id(each), each) for each in given]
 
 
-def name_of_weighting(weights: WeightsLike) -> str:
-    """Return a name as the user typed it, or the name of a function."""
-    if isinstance(weights, str):
-        return weights
-    return find_weighting(weights).name
+def choose_weighting(
+    weights: WeightsLike | None, seed: int | np.random.Generator | None = None, all_seeds: Collection[int] = ()
+) -> Weighting | None:
+    """Turn the argument ``weights`` into the object that is passed on. None stands for the default.
 
-
-def takes_seed(weights: WeightsLike | None) -> bool:
-    """Return whether `weights` is a user's function for which each seed draws other weights."""
-    if weights is None or (isinstance(weights, str) and ":" not in weights):
-        return False
-    return find_weighting(weights).takes_seed
-
-
-def with_seed(
-    weights: WeightsLike | None, seed: int | np.random.Generator | None, all_seeds: Collection[int] = ()
-) -> WeightsLike | None:
-    """Fix the seed of a weighting that `takes_seed`, so that later calls do not change it.
-
-    Callers pass 0 if the user has chosen no seed, so 0 leaves the function's own default. If that default is among
-    `all_seeds` of a comparison, 0 replaces it, or one draw would count twice.
+    A user's function gets the `seed`, which later calls do not change. Callers pass 0 if the user has chosen no seed,
+    so 0 leaves the function's own default. If that default is among `all_seeds` of a comparison, 0 replaces it, or one
+    draw would count twice.
 
     Examples
     --------
-    >>> with_seed(lambda graph, seed: None, 3).seed, with_seed("sdp", 3)
-    (3, 'sdp')
+    >>> choose_weighting(lambda graph, seed: None, 3).seed, choose_weighting("sdp", 3).seed
+    (3, None)
     """
-    if weights is None or seed is None or not takes_seed(weights):
-        return weights
+    if weights is None:
+        return None
     rule = find_weighting(weights)
+    if seed is None or not rule.takes_seed:
+        return rule
     chosen = to_python_number(seed)
     if not chosen and rule.seed not in all_seeds:
         chosen = rule.seed
@@ -152,7 +146,7 @@ def record_weighting(provenance: dict[str, Any], rule: Weighting) -> None:
 def _name_of_function(function: Callable[..., Any]) -> str:
     """Return the name that a schedule records. It differs from all registered names, which imply known weights."""
     name = name_of(function)
-    return f"own {name}" if is_weighting_name(name) else name
+    return f"own {name}" if WEIGHTS.knows(name) else name
 
 
 def _weighting_from_function(name: str, function: Callable[..., Any]) -> Weighting:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 import topokit
+from topokit.building.find_weighting import choose_weighting
 from topokit.errors import InputError, describe_choices, warn_user
 from topokit.graphs.links import Links
 from topokit.graphs.strays import NodesToRemove, normalize_removals
@@ -129,7 +130,7 @@ class Inputs:
         return topokit.schedule.given.read_input(
             what,
             header=header,
-            weights=weights,
+            weighting=choose_weighting(weights),
             as_graph=as_graph,
             directed=self.directed,
             round_length=self.round_length,

@@ -50,13 +50,13 @@ TWO_WAY_GRAPH_NOTE = (
 )
 
 
-def read_links(what: Any, nodes: int | None, weights: WeightsLike | None, inputs: Inputs) -> Links:
+def read_links(what: Any, nodes: int | None, weighting: Weighting | None, inputs: Inputs) -> Links:
     """Read the arguments of `design` if the first one is not a name."""
     links: Links | Schedule | None = None
     if isinstance(what, sparse.sparray | sparse.spmatrix) and is_weighted(what):  # as in `design_graph`
         links = Links(what)
     elif not isinstance(what, int | None):
-        links = inputs.read(what, weights)
+        links = inputs.read(what, weighting)
     if isinstance(links, Schedule) and _is_schedule_file(what):
         path = os.fspath(what)
         raise InputError(
@@ -81,18 +81,18 @@ def _is_schedule_file(what: Any) -> bool:
 
 
 def design_links(
-    links: Links, weights: WeightsLike | None = None, weight_options: Mapping[str, Any] | None = None
+    links: Links, weighting: Weighting | None = None, weight_options: Mapping[str, Any] | None = None
 ) -> Schedule:
     """Give a user's links their weights. The schedule's first note says how they were read, and names the rule."""
-    if weights is not None and (rule := find_weighting(weights)).is_own:
+    if weighting is not None and weighting.is_own:
         links = replace(links, notes=_notes_for_own_weighting(links))
         if links.had_self_loops and not nx.number_of_selfloops(as_networkx(links.graph)):  # others warn later
-            warn_of_self_loops(rule.name)
+            warn_of_self_loops(weighting.name)
     try:
         if links.rounds:
-            schedule = _design_time_varying_links(links, weights, weight_options)
+            schedule = _design_time_varying_links(links, weighting, weight_options)
         else:
-            schedule = design_plain_graph(links.graph, weights, weight_options, links.name)
+            schedule = design_plain_graph(links.graph, weighting, weight_options, links.name)
     except GraphError as error:  # how the input was read may be the cause
         advice = advice_on_strays(links) if links.form else []
         raise GraphError("; ".join([str(error), *advice, *_advice_on_connecting(links), *links.notes])) from None
@@ -127,12 +127,9 @@ def _notes_for_own_weighting(links: Links) -> list[str]:
     return notes
 
 
-def _design_time_varying_links(
-    links: Links, weights: WeightsLike | None, options: Mapping[str, Any] | None
-) -> Schedule:
+def _design_time_varying_links(links: Links, chosen: Weighting | None, options: Mapping[str, Any] | None) -> Schedule:
     """Create the schedule that repeats the rounds of links that change."""
     provenance = {"topology": links.name, **graph_provenance(links.graph), **links.provenance}
-    chosen = None if weights is None else find_weighting(weights)
     optimal_rule = None
     initial_rule = chosen
     if chosen is not None and chosen.name in ("fmmc", "fdla", "auto"):

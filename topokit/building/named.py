@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import isqrt
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -17,8 +17,15 @@ from scipy import sparse
 import topokit
 from topokit import readers
 from topokit.building.facts import Facts, read_facts
-from topokit.building.find_topology import InnerTopology, Named, find_topology, name_of, user_function_path
-from topokit.building.find_weighting import find_weighting, record_weighting, with_seed
+from topokit.building.find_topology import (
+    InnerTopology,
+    Named,
+    find_topology,
+    name_of,
+    parse_topology_name,
+    user_function_path,
+)
+from topokit.building.find_weighting import record_weighting
 from topokit.building.inputs import Inputs
 from topokit.building.links import (
     apply_weights,
@@ -31,17 +38,19 @@ from topokit.building.links import (
 )
 from topokit.building.recipes import with_recipe_of_topology
 from topokit.convergence.self_weights import STABLE_WEIGHTS, unstable_self_weight
-from topokit.errors import InputError, warn_user
+from topokit.errors import GraphError, InputError, warn_user
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Links, as_networkx
 from topokit.graphs.provenance import graph_provenance, node_order_provenance, position_provenance
 from topokit.kinds import Cyclic, Kind
 from topokit.matrix import Graph, MixingMatrix
 from topokit.network.losses import LossTable, measured_losses
-from topokit.registry import TOPOLOGIES, Topology, WeightsLike
+from topokit.registry import TOPOLOGIES, WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
+from topokit.schedule.notes import raise_if_interrupted
 from topokit.schedule.origin import RECIPE_KEY
 from topokit.schedule.recipe import is_part_of_topokit
+from topokit.system.integers import to_python_number
 from topokit.system.own_code import is_function
 from topokit.text.frames import is_frame
 
@@ -49,6 +58,89 @@ if TYPE_CHECKING:
     import topokit.network
 
 Seed = int | np.random.Generator
+
+DETERMINISM_CHECK_CALLS = 4  # a function counts as deterministic if this many calls agree
+
+
+@dataclass(frozen=True)
+class Name:
+    """A topology that was looked up, such as ``random-regular:degree=6``, ``base-3``, ``mine:ladder`` or a function.
+
+    Attributes
+    ----------
+    topology : str
+        The name without its parameters. For a function that was passed as an object, it is only a description.
+    parameters : mapping
+        The parameters that follow the name.
+    entry : Topology
+        The family.
+    preset : mapping
+        The parameters that the name itself fixes, such as ``peers=2`` for ``base-3``.
+    title : str
+        What messages call it.
+    """
+
+    topology: str
+    parameters: Mapping[str, Any]
+    entry: Topology
+    preset: Mapping[str, Any]
+    title: str
+
+    @classmethod
+    def read(cls, what: Named) -> Name:
+        """Parse a name, or take a function. Unknown topologies and parameters raise `InputError`.
+
+        Examples
+        --------
+        >>> name = Name.read("base-3")
+        >>> name.entry.name, name.preset, name.parameters
+        ('base', {'peers': 2}, {})
+        """
+        if isinstance(what, str):
+            topology, parameters = parse_topology_name(what)
+            entry, preset = find_topology(topology)
+            return cls(topology, parameters, entry, preset, topology)
+        entry, _ = find_topology(what)
+        is_registered = TOPOLOGIES.get(entry.name) is entry
+        return cls(entry.name if is_registered else f"function:{entry.name}", {}, entry, {}, name_of(what))
+
+    @property
+    def is_drawn(self) -> bool:
+        """Whether each seed draws its own schedule. A learned graph is a design, which all seeds share."""
+        return "seed" in self.entry.parameters and "seed" not in self.parameters and not self.entry.searches
+
+    def arguments(self, further: Mapping[str, Any], seed: Seed | None) -> dict[str, Any]:
+        """Return all arguments of the family, with their defaults. A seed in the name replaces `seed`."""
+        fixed = dict(self.preset)
+        for given in (self.parameters, further):
+            if duplicates := sorted(fixed.keys() & given.keys()):
+                raise InputError(
+                    f"the name {self.title} already sets {duplicates[0]} = {fixed[duplicates[0]]}: omit the parameter, "
+                    f"or use the topology {self.entry.name}"
+                )
+            fixed |= given
+        return self.entry.arguments(fixed, seed)
+
+    def schedule(self, nodes: int) -> Schedule:
+        """Design the schedule with its default weights."""
+        return raise_if_interrupted(design_named_topology(self, nodes).schedule)
+
+    def require_repeatable(self, nodes: int) -> None:
+        """Refuse a user's function that is random but takes no seed. One draw of it would stand for all seeds."""
+        if user_function_path(self.topology) is None or "seed" in self.entry.parameters:
+            return
+        outcomes = set()
+        for _ in range(DETERMINISM_CHECK_CALLS):
+            try:
+                outcomes.add(self.schedule(nodes).content_hash)
+            except GraphError as error:  # such as a draw that is not connected
+                outcomes.add(str(error))
+        if len(outcomes) > 1:
+            function = self.topology.rpartition(":")[2]
+            raise InputError(
+                f"{self.title} returns another topology on each call, but has no parameter for the seeds; define it "
+                f"as `def {function}(nodes, seed=0)`, and draw its random numbers from that seed"
+            )
 
 
 class BuiltTopology(NamedTuple):
@@ -67,43 +159,39 @@ class BuiltTopology(NamedTuple):
 
 
 def design_named_topology(
-    topology: Named,
+    name: Name,
     nodes: int | None,
-    weights: WeightsLike | None,
-    weight_options: Mapping[str, Any] | None,
-    seed: Seed | None,
-    parameters: Mapping[str, Any],
-    inputs: Inputs,
+    weighting: Weighting | None = None,
+    weight_options: Mapping[str, Any] | None = None,
+    seed: Seed | None = None,
+    parameters: Mapping[str, Any] | None = None,
+    inputs: Inputs | None = None,
 ) -> BuiltTopology:
-    """Build a topology and give it weights. The arguments are those of `topokit.design`."""
-    entry, preset = find_topology(topology)
-    size = require_nodes(topology, nodes)
-    weights = with_seed(weights, seed)
+    """Build a topology and give it weights. The arguments are those of `topokit.design`, as objects."""
+    entry = name.entry
+    size = require_nodes(name, nodes)
+    inputs = inputs or Inputs()
+    parameters = dict(parameters or {})
     if is_part_of_topokit(entry):  # programs pass a provenance back as keywords, and its recipe is no parameter
-        parameters = {name: value for name, value in parameters.items() if name != RECIPE_KEY}
-    if duplicates := sorted(set(preset) & set(parameters)):
-        raise InputError(
-            f"the name {topology} already sets {duplicates[0]} = {preset[duplicates[0]]}: omit the parameter, "
-            f"or use the topology {entry.name}"
-        )
+        parameters.pop(RECIPE_KEY, None)
     # Defaults are included, so that the schedule file records them.
-    arguments = entry.arguments({**preset, **parameters}, seed)
+    arguments = name.arguments(parameters, to_python_number(seed))
     removed: Sequence[int | str] = ()
     listing = node_order_provenance(arguments.get("graph"))
     if entry.takes_graph and _is_users_graph(arguments["graph"]):
         arguments["graph"], removed = _read_graph_parameter(arguments["graph"], size, inputs)
     else:
-        inputs.check_keywords_apply([], name_of(topology))
+        inputs.check_keywords_apply([], name.title)
     entry.require(size, **arguments)
     provenance = _topology_provenance(entry, size, arguments, removed, listing)
-    if entry.passes_weights and weights is not None:
+    if entry.passes_weights and weighting is not None:
         assert entry.nested is not None
-        arguments[entry.nested] = InnerTopology(arguments[entry.nested], weights, weight_options)
-        record_weighting(provenance, find_weighting(weights))
-        weights = None
+        arguments[entry.nested] = InnerTopology(arguments[entry.nested], weighting, weight_options)
+        record_weighting(provenance, weighting)
+        weighting = None
         weight_options = None
     links = None
-    if weights is not None and find_weighting(weights).is_own:
+    if weighting is not None and weighting.is_own:
         built = _build_with_positions(entry, size, arguments)
         if isinstance(built, Links):
             links = built
@@ -111,7 +199,7 @@ def design_named_topology(
             links = Links(built)
     else:
         built = _build(entry, size, arguments)
-    schedule = _schedule_from_builder_result(built, entry, arguments, weights, weight_options, provenance)
+    schedule = _schedule_from_builder_result(built, entry, arguments, weighting, weight_options, provenance)
     schedule = with_recipe_of_topology(schedule, entry, arguments, weight_options)
     return BuiltTopology(schedule, measured_losses(built), links)
 
@@ -161,10 +249,10 @@ def _is_users_graph(graph: object) -> bool:
     return not isinstance(graph, int | None)
 
 
-def require_nodes(topology: Named, nodes: int | None) -> int:
+def require_nodes(name: Name, nodes: int | None) -> int:
     """Return the number of nodes, which every named topology needs."""
     if nodes is None:
-        raise InputError(f"{name_of(topology)} is a topology: specify the number of nodes, for instance nodes=8")
+        raise InputError(f"{name.title} is a topology: specify the number of nodes, for instance nodes=8")
     return operator.index(nodes)
 
 
@@ -172,36 +260,36 @@ def _schedule_from_builder_result(
     built: Any,
     entry: Topology,
     arguments: Mapping[str, Any],
-    weights: WeightsLike | None,
+    weighting: Weighting | None,
     weight_options: Mapping[str, Any] | None,
     provenance: dict[str, Any],
 ) -> Schedule:
     """Create the schedule of what a topology's function returned: links, a graph, matrices or a kind of rounds."""
     if isinstance(built, Links):
-        schedule = design_links(built, weights, weight_options)
+        schedule = design_links(built, weighting, weight_options)
         return schedule.recording(**provenance)
     if isinstance(built, (nx.Graph, sparse.sparray)):
         default = entry.weights or "metropolis-hastings"
         if default == "metropolis-hastings" and isinstance(built, nx.DiGraph):
             default = "balanced"
-        rule = find_weighting(default if weights is None else weights)
-        provenance |= notes_on_weighting(built, rule, is_chosen=weights is not None)
+        rule = weighting or WEIGHTS[default]
+        provenance |= notes_on_weighting(built, rule, is_chosen=weighting is not None)
         if isinstance(built, nx.Graph) and entry.searches:
             provenance |= built.graph["provenance"]
         if isinstance(built, nx.Graph) and entry not in TOPOLOGIES.values():  # the user's own function
             provenance |= position_provenance(built)
         provenance |= _node_label_provenance(built)
         schedule = apply_weights(built, rule, weight_options, dict(provenance))
-        if weights is None and entry.searches and unstable_self_weight(schedule.rule):
-            return apply_weights(built, find_weighting(STABLE_WEIGHTS), weight_options, provenance)
+        if weighting is None and entry.searches and unstable_self_weight(schedule.rule):
+            return apply_weights(built, WEIGHTS[STABLE_WEIGHTS], weight_options, provenance)
         return schedule
     if entry.takes_graph:
         provenance |= notes_on_edge_weights(arguments["graph"], entry.name, is_chosen=False)
     if isinstance(built, MixingMatrix | np.ndarray):
         built = [built]
     kind = built if isinstance(built, Kind) else Cyclic(built)
-    if weights is not None:
-        kind = reweight_period(kind, provenance["topology"], find_weighting(weights), weight_options, provenance)
+    if weighting is not None:
+        kind = reweight_period(kind, provenance["topology"], weighting, weight_options, provenance)
     else:
         warn_of_unused_options(weight_options)
     return Schedule.of(kind, provenance=with_topokit_version({**provenance, **kind.remarks}))
@@ -229,8 +317,8 @@ def _node_label_provenance(built: GraphLike) -> dict[str, Any]:
 def _read_graph_parameter(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph, Sequence[int | str]]:
     """Read the parameter ``graph`` of a topology such as MATCHA. Also return the nodes that were removed."""
     if is_function(what) or isinstance(what, str):
-        entry, parameters = find_topology(what)
-        what = entry.build(nodes, **entry.arguments(parameters))
+        name = Name.read(what)
+        what = name.entry.build(nodes, **name.arguments({}, None))
     if (
         isinstance(what, nx.Graph)
         and set(what) == set(range(len(what)))
@@ -238,7 +326,7 @@ def _read_graph_parameter(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph,
     ):
         return what, ()
     # With a rule, an adjacency matrix may have any values.
-    facts = read_facts(read_links(what, None, "metropolis-hastings", inputs), inputs).without_measured_rates()
+    facts = read_facts(read_links(what, None, WEIGHTS["metropolis-hastings"], inputs), inputs).without_measured_rates()
     links = facts.links
     assert links is not None
     if isinstance(links.graph, nx.Graph):

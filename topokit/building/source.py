@@ -9,31 +9,27 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeAlias, Unpack
 
-from topokit.building.designer import design_from_facts, raise_if_interrupted, warn_if_interrupted
+from topokit.building.designer import design_from_facts
 from topokit.building.facts import Facts, read_facts
 from topokit.building.find_topology import (
     Named,
-    find_topology,
     is_name,
     name_of,
-    parse_topology_name,
-    user_function_path,
 )
-from topokit.building.find_weighting import with_seed
+from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs, Keywords, Reading
-from topokit.building.named import BuiltTopology, design_named_topology
-from topokit.errors import GraphError, InputError
+from topokit.building.named import Name, design_named_topology
+from topokit.errors import InputError
 from topokit.graphs.links import Links
 from topokit.matrix import Graph, MatrixLike
 from topokit.network.losses import LinkFailuresLike
-from topokit.registry import PARAMETER_SEPARATOR, TOPOLOGIES, Topology, WeightsLike
+from topokit.registry import PARAMETER_SEPARATOR, Weighting, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
-from topokit.system.integers import to_python_number
+from topokit.schedule.notes import raise_if_interrupted, warn_if_interrupted
 from topokit.text.frames import Frame
 
 NAME_WITH_PARAMETERS_PATTERN = re.compile(r"([\w.:-]+):([\w-]+=\S+)")
-DETERMINISM_CHECK_CALLS = 4  # a function counts as deterministic if this many calls agree
 
 ScheduleLike: TypeAlias = "Schedule | Named | Path | Graph | MatrixLike | Frame | Collection[Any]"
 
@@ -130,8 +126,9 @@ def as_schedule(
     >>> as_schedule([[0.333] * 3] * 3).claims.exact_averaging
     True
     """
-    source = Source.read_single(what, Inputs.of(keywords), weights)
-    schedule, facts = source.design(nodes, seed, weights)
+    weighting = choose_weighting(weights, seed)
+    source = Source.read_single(what, Inputs.of(keywords), weighting)
+    schedule, facts = source.design(nodes, seed, weighting)
     if schedule is not source.content:
         warn_if_interrupted(schedule)
     return facts.without_measured_rates().schedules_with_failures(schedule, seed or 0)[0]
@@ -214,8 +211,15 @@ def with_failures(
     ['doubly-stochastic', 'row-stochastic']
     """
     inputs = Inputs.of({**reading, "link_failures": link_failures, "node_failures": node_failures})
-    base, facts = Source.read_single(schedule, inputs, weights).design(nodes, None, with_seed(weights, seed))
+    base, facts = resolve_schedule(schedule, nodes, choose_weighting(weights, seed), inputs)
     return facts.schedules_with_failures(base, seed)[0]
+
+
+def resolve_schedule(
+    what: ScheduleLike, nodes: int | None, weighting: Weighting | None, inputs: Inputs
+) -> tuple[Schedule, Facts]:
+    """Read and design the argument of a function that takes one schedule. No failures are added yet."""
+    return Source.read_single(what, inputs, weighting).design(nodes, None, weighting)
 
 
 @dataclass(frozen=True, eq=False)
@@ -282,19 +286,20 @@ class Source:
         weight_options: Mapping[str, Any] | None = None,
     ) -> tuple[Schedule, Facts]:
         """Return the schedule, to which no failures were added yet, and the facts about its nodes."""
-        weights = with_seed(weights, seed)
+        weighting = choose_weighting(weights, seed)
         if isinstance(self.content, Name):
             if nodes is None and self.inputs.label_counts is not None:
                 nodes = self.inputs.label_counts.nodes
             if nodes is None:
                 raise InputError(f"{self.text} is a topology: specify the number of nodes, for instance nodes=8")
-            built = self.content.build(nodes, seed, weights, weight_options)
-            return built.schedule, built.facts(self.inputs)
+            weighting = choose_weighting(weighting, self.content.parameters.get("seed"))
+            built = design_named_topology(self.content, nodes, weighting, weight_options, seed)
+            return raise_if_interrupted(built.schedule), built.facts(self.inputs)
         assert self.facts is not None
         self.require_nodes(nodes)
         if isinstance(self.content, Links):
-            return design_from_facts(self.facts, weights, weight_options), self.facts
-        if weights not in (None, "given"):
+            return design_from_facts(self.facts, weighting, weight_options), self.facts
+        if weighting is not None and weighting.name != "given":
             raise InputError(
                 "weights= applies only to graphs and named topologies; schedules and matrices have their own"
             )
@@ -327,79 +332,6 @@ def reconcile_sources(sources: Sequence[Source]) -> list[Source]:
         return list(sources)
     topology_inputs = replace(first.inputs, without=(), label_counts=first.facts.label_counts)
     return [source if source in given else replace(source, inputs=topology_inputs) for source in sources]
-
-
-@dataclass(frozen=True)
-class Name:
-    """A topology with its parameters, such as ``random-regular:degree=6``, ``learned:degree=3`` or ``mine:ladder``.
-
-    If the user passed a `function`, `topology` only describes it, and cannot be imported.
-    """
-
-    topology: str
-    parameters: Mapping[str, Any]
-    function: Named | None = None
-
-    @classmethod
-    def read(cls, text: Named) -> Name:
-        """Parse a name, or take a function; unknown topologies and parameters raise `InputError`."""
-        if not isinstance(text, str):
-            entry, _ = find_topology(text)
-            is_registered = TOPOLOGIES.get(entry.name) is entry
-            topology = entry.name if is_registered else f"function:{entry.name}"
-            return cls(topology, {}, function=text)
-        return cls(*parse_topology_name(text))
-
-    @property
-    def entry(self) -> Topology:
-        """The registry entry of the topology."""
-        return find_topology(self.function or self.topology)[0]
-
-    @property
-    def is_drawn(self) -> bool:
-        """Whether each seed draws its own schedule. A learned graph is a design, which all seeds share."""
-        return "seed" in self.entry.parameters and "seed" not in self.parameters and not self.entry.searches
-
-    def schedule(
-        self,
-        nodes: int,
-        seed: int | None = None,
-        weights: WeightsLike | None = None,
-        weight_options: Mapping[str, Any] | None = None,
-    ) -> Schedule:
-        """Design the schedule; the arguments are those of `topokit.design`. A seed in the name replaces `seed`."""
-        return self.build(nodes, seed, weights, weight_options).schedule
-
-    def build(
-        self, nodes: int, seed: int | None, weights: WeightsLike | None, weight_options: Mapping[str, Any] | None
-    ) -> BuiltTopology:
-        """Like `schedule`, but also return the loss rates of a function's graph."""
-        parameters = dict(self.parameters)
-        seed = parameters.pop("seed", seed)
-        topology = self.function or self.topology
-        built = design_named_topology(
-            topology, to_python_number(nodes), weights, weight_options, to_python_number(seed), parameters, Inputs()
-        )
-        raise_if_interrupted(built.schedule)
-        return built
-
-    def require_repeatable(self, nodes: int) -> None:
-        """Refuse a user's function that is random but takes no seed. One draw of it would stand for all seeds."""
-        if user_function_path(self.topology) is None or "seed" in self.entry.parameters:
-            return
-        outcomes = set()
-        for _ in range(DETERMINISM_CHECK_CALLS):
-            try:
-                outcomes.add(self.schedule(nodes).content_hash)
-            except GraphError as error:  # such as a draw that is not connected
-                outcomes.add(str(error))
-        if len(outcomes) > 1:
-            function = self.topology.rpartition(":")[2]
-            display_name = function if self.function else self.topology
-            raise InputError(
-                f"{display_name} returns another topology on each call, but has no parameter for the seeds; define it "
-                f"as `def {function}(nodes, seed=0)`, and draw its random numbers from that seed"
-            )
 
 
 def name_in_words(text: str) -> str:

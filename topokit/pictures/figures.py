@@ -22,7 +22,7 @@ from topokit.analysis.report import Report
 from topokit.analysis.single_metrics import are_rounds_of_one_schedule
 from topokit.analysis.table import Comparison
 from topokit.building.find_topology import is_name, name_of
-from topokit.building.find_weighting import as_weighting_list, with_seed
+from topokit.building.find_weighting import as_weighting_list, choose_weighting
 from topokit.building.inputs import Inputs, Keywords
 from topokit.building.source import ScheduleLike, reconcile_sources
 from topokit.errors import InputError
@@ -127,7 +127,7 @@ def schedules_by_label(
     """
     if isinstance(schedules, SchedulesWithReports) and schedules:
         return schedules
-    rules = as_weighting_list(weights)
+    rules = [choose_weighting(each) for each in as_weighting_list(weights)]
     items = _label_item_pairs(schedules)
     inputs = Inputs.of(keywords or {})
     if not (items and rules):
@@ -144,7 +144,7 @@ def schedules_by_label(
     for (label, item), source in zip(items, sources, strict=True):
         own_sizes = sizes if source.nodes is None else [None]  # graphs and schedules have their size
         for size, rule in product(own_sizes, rules):
-            designed.append(source.design(size, None, with_seed(rule, seed)))
+            designed.append(source.design(size, None, choose_weighting(rule, seed)))
             needs_size = label is not None and len(own_sizes) > 1
             labelled_items.append((f"{label} ({size} nodes)" if needs_size else label, item))
     made = [schedule for (schedule,) in apply_failures_for_plot(designed, seed, uses_rates=uses_rates)]

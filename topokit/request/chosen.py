@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from topokit.building.designer import raise_if_interrupted, warn_if_weights_poor_under_loss
-from topokit.building.find_weighting import with_seed
+from topokit.building.designer import warn_if_weights_poor_under_loss
 from topokit.building.links import design_links
 from topokit.errors import InputError
 from topokit.request.judge import Judge
@@ -14,6 +13,7 @@ from topokit.request.links import removed_and_listing_provenance
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, max_peers_per_round
 from topokit.schedule import Schedule
+from topokit.schedule.notes import raise_if_interrupted
 from topokit.text.commands import command_line
 from topokit.topologies.teleportation.active_nodes import optimal_active_nodes
 
@@ -37,7 +37,6 @@ def candidate_of_chosen_schedule(judge: Judge) -> Iterator[Candidate]:
 
 def _design_with_chosen_options(request: Request) -> Schedule:
     links = request.links
-    weights = with_seed(request.weights, request.seed)
     weight_options = request.weight_options
     network_options: dict[str, Any] = {}
     if request.network is not None:
@@ -47,9 +46,9 @@ def _design_with_chosen_options(request: Request) -> Schedule:
     if request.topology is None:
         assert links is not None
         return warn_if_weights_poor_under_loss(
-            design_links(links, weights, weight_options), links, request.link_failures
+            design_links(links, request.weighting, weight_options), links, request.link_failures
         )
-    arguments: dict[str, Any] = {"weights": weights, "weight_options": weight_options}
+    arguments: dict[str, Any] = {"weights": request.weighting, "weight_options": weight_options}
     if links is not None:
         arguments |= {"graph": links.graph, "link_failures": 0}  # the request has the graph's rates
     if request.packs_trees:

@@ -8,13 +8,13 @@ from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from typing import Any
 
-from topokit.building.designer import raise_if_interrupted
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.provenance import graph_provenance
 from topokit.request.links import removed_and_listing_provenance
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, Recommendation
 from topokit.schedule import Schedule
+from topokit.schedule.notes import raise_if_interrupted
 from topokit.system.search import Search, deadline_of
 
 DEFAULT_SEARCH_SECONDS = 60.0  # default time limit of all searches of a ranking together

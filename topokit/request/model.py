@@ -13,11 +13,11 @@ import networkx as nx
 
 from topokit.building.designer import design
 from topokit.building.facts import Facts, read_facts, with_names_from_counts
-from topokit.building.find_topology import find_topology, is_name, user_function_path
-from topokit.building.find_weighting import find_weighting
+from topokit.building.find_topology import is_name, user_function_path
+from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs, Keywords
 from topokit.building.links import design_links
-from topokit.building.named import design_named_topology
+from topokit.building.named import Name, design_named_topology
 from topokit.building.source import ScheduleLike, as_schedule
 from topokit.errors import InputError
 from topokit.graphs.links import Links
@@ -32,7 +32,7 @@ from topokit.network.losses import LossTable
 from topokit.network.names import has_default_host_names, match_nodes_to_network, node_names, without_removed_hosts
 from topokit.network.steps import Waiting
 from topokit.node_names import NodeNames
-from topokit.registry import Topology
+from topokit.registry import Topology, Weighting
 from topokit.request.caller import Caller
 from topokit.request.links import as_links, graph_of_first_round, renumber_links, without_edge_values
 from topokit.request.options import (
@@ -170,16 +170,25 @@ class Request(
 
     def _loss_rates_of_own_function(self) -> LossTable | None:
         """Return the loss rates on the graph that the user's function returns, if it has any."""
-        if self.topology is None or not user_function_path(self.topology):
+        name = self.named_topology
+        if name is None or not user_function_path(name.topology):
             return None
-        return design_named_topology(
-            self.topology, self.nodes, None, None, self.seed, self.given_parameters, Inputs()
-        ).measured
+        return design_named_topology(name, self.nodes, seed=self.seed, parameters=self.given_parameters).measured
+
+    @cached_property
+    def weighting(self) -> Weighting | None:
+        """The rule that `weights` names, with the request's seed."""
+        return choose_weighting(self.weights, self.seed)
+
+    @property
+    def optimises(self) -> bool:
+        """Whether the user chose optimal weights."""
+        return self.weighting is not None and self.weighting.optimise is not None
 
     @property
     def has_own_weighting(self) -> bool:
         """Whether the weights come from a user's function."""
-        return self.weights is not None and find_weighting(self.weights).is_own
+        return self.weighting is not None and self.weighting.is_own
 
     def _merged_links(self) -> Links | None:
         """Return the links. A search or a topology uses those of all rounds."""
@@ -254,12 +263,17 @@ class Request(
             return None
         return list(range(self.nodes))
 
-    @property
-    def entry(self) -> Topology | None:
-        """The family of the named topology. With `learn`, the name "learned" only sets how long the search is."""
+    @cached_property
+    def named_topology(self) -> Name | None:
+        """The topology that was named. With `learn`, the name "learned" only sets how long the search is."""
         if self.topology is None or (self.learn and self.topology == LEARNED):
             return None
-        return find_topology(self.topology)[0]
+        return Name.read(self.topology)
+
+    @property
+    def entry(self) -> Topology | None:
+        """The family of the named topology."""
+        return None if self.named_topology is None else self.named_topology.entry
 
     def named(self, **arguments: Any) -> Schedule:
         """Design the named topology with its parameters."""

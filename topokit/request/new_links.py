@@ -11,7 +11,6 @@ import numpy as np
 
 from topokit.analysis.analyzer import lazy_report
 from topokit.analysis.report import stated_rounds_to_agree
-from topokit.building.find_weighting import find_weighting, with_seed
 from topokit.building.links import design_links
 from topokit.convergence.self_weights import STABLE_WEIGHTS, unstable_self_weight
 from topokit.errors import GraphError, count, join_with_and
@@ -22,6 +21,7 @@ from topokit.learned.added_edges import LimitsWithFixedEdges, learn_added_edges
 from topokit.learned.moves import EdgeListGraph
 from topokit.matrix import Graph, IntArray
 from topokit.node_names import NamePair, describe_links
+from topokit.registry import WEIGHTS
 from topokit.request.allowed_pairs import ALLOWED_PAIRS, read_allowed_pairs
 from topokit.request.links import links_in_schedule
 from topokit.request.model import SEARCH_TIME_SHARE, Request
@@ -120,7 +120,7 @@ def design_added_edges(request: Request) -> AddedEdges:
     is_connected = nx.is_connected(_undirected(links))
     before = _design_with(links, limits.fixed_edges[:0], request) if is_connected else None
 
-    rule = find_weighting(request.weights or DEFAULT_WEIGHTS).name
+    rule = DEFAULT_WEIGHTS if request.weighting is None else request.weighting.name
     objective = OBJECTIVE_BY_WEIGHTS.get(rule, DEFAULT_WEIGHTS)
     added, stopped = _search(limits, objective, request)
     why_fewer = _why_fewer_links(limits, added, request, stopped)
@@ -255,7 +255,7 @@ def _design_with(links: Links, added: IntArray, request: Request) -> Schedule:
     if "time_limit" in options:  # the graphs before and after share the time that the search leaves
         options["time_limit"] *= (1 - SEARCH_TIME_SHARE) / 2
     extended = replace(links, graph=_with_edges(links.as_one_graph(), added))
-    return design_links(extended, with_seed(request.weights, request.seed) or DEFAULT_WEIGHTS, options)
+    return design_links(extended, request.weighting or WEIGHTS[DEFAULT_WEIGHTS], options)
 
 
 def _gap_and_rounds(schedule: Schedule | None) -> tuple[float, int | None]:

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from topokit.building.find_weighting import find_weighting
 from topokit.graphs.links import Links
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import IntArray
@@ -64,11 +63,6 @@ class ChoiceOptions:
     no_self_loops: bool = False
     active: int | str | None = None
     iterations: int | None = None
-
-    @property
-    def optimises(self) -> bool:
-        """Whether the user chose optimal weights."""
-        return self.weights is not None and find_weighting(self.weights).optimise is not None
 
 
 @dataclass(frozen=True, eq=False)

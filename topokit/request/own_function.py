@@ -8,9 +8,9 @@ from typing import Any
 
 import networkx as nx
 
-from topokit.building.find_topology import find_topology, user_function_path
+from topokit.building.find_topology import user_function_path
 from topokit.building.inputs import Inputs
-from topokit.building.named import require_nodes
+from topokit.building.named import Name, require_nodes
 from topokit.graphs.attributes import OWN_ATTRIBUTES
 from topokit.graphs.links import Links
 from topokit.matrix import Graph
@@ -31,13 +31,14 @@ def links_of_own_function(
     """
     if not (is_function(topology) or (isinstance(topology, str) and user_function_path(topology))):
         return None
-    entry, preset = find_topology(topology)
+    name = Name.read(topology)
+    entry = name.entry
     if entry in TOPOLOGIES.values():
         return None
-    given = preset | entry.read_parameters(list(parameters))
+    given = {**name.parameters, **entry.read_parameters(parameters)}
     seed = given.pop("seed", seed)
     arguments = entry.arguments(given, seed)
-    built = entry.build(require_nodes(topology, nodes), **arguments)
+    built = entry.build(require_nodes(name, nodes), **arguments)
     if isinstance(built, nx.Graph):
         _hide_labels_unless_text(built)
         built = Links(built)

@@ -10,7 +10,7 @@ from typing import ParamSpec, Unpack
 
 import numpy as np
 
-from topokit.building.designer import design, was_interrupted
+from topokit.building.designer import design
 from topokit.building.facts import add_failures
 from topokit.building.inputs import Reading, check_input_keywords
 from topokit.building.source import ScheduleLike
@@ -47,6 +47,7 @@ from topokit.request.sources import sources_for
 from topokit.request.training import TrainingJudge
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.notes import was_interrupted
 from topokit.skew import LabelCountsLike
 from topokit.system.search import Tell
 from topokit.system.threads import limit_blas_threads

@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 
-from topokit.building.find_weighting import find_weighting, with_seed
 from topokit.building.own_graphs import warn_of_changes, warn_of_self_loops, with_attributes_of_links
 from topokit.errors import GraphError, InputError, describe_choices
 from topokit.graphs.edge_weights import is_weighted
@@ -30,7 +29,7 @@ from topokit.learned import (
 from topokit.learned.schedules import graph_schedule, sequence_schedule
 from topokit.matrix import Graph, MixingMatrix
 from topokit.network import Network, allreduce_seconds, consensus_seconds
-from topokit.registry import WeightsLike
+from topokit.registry import Weighting
 from topokit.request.caller import RefusedError
 from topokit.request.links import EDGE_VALUES_IGNORED_NOTE, removed_and_listing_provenance
 from topokit.request.model import SEARCH_TIME_SHARE, SEQUENCE_WEIGHTS, Request, Search
@@ -141,8 +140,8 @@ def _learn_one_graph(limits: Limits, request: Request) -> tuple[Schedule, Learne
         limit = SEARCH_TIME_SHARE * limit
     is_named = request.topology is not None  # learned:degree=3 is the same graph here as in every other command
     rule = ""
-    if not is_named and request.weights is not None:
-        rule = find_weighting(request.weights).name
+    if not is_named and request.weighting is not None:
+        rule = request.weighting.name
     learned_graph = learn(
         limits,
         request.objective or OBJECTIVE_BY_WEIGHTS.get(rule, "laplacian"),
@@ -165,12 +164,12 @@ def _learn_one_graph(limits: Limits, request: Request) -> tuple[Schedule, Learne
     return schedule, learned_graph
 
 
-def _weights_of_learned_graph(request: Request) -> WeightsLike | None:
+def _weights_of_learned_graph(request: Request) -> Weighting | None:
     """Return the chosen weighting. A user's function gets the names and attributes, which the search does not keep."""
     links = request.links
-    weights = with_seed(request.weights, request.seed)
-    if links is None or weights is None or not (rule := find_weighting(weights)).is_own:
-        return weights
+    rule = request.weighting
+    if links is None or rule is None or not rule.is_own:
+        return rule
     if links.had_self_loops:
         warn_of_self_loops(rule.name)
 

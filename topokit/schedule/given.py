@@ -48,9 +48,10 @@ from topokit.readers.objects import (
 from topokit.readers.rate_matrices import is_rate_matrix_header, read_rate_matrix
 from topokit.readers.rates import DELIVERY_HEADER_ADVICE, has_loss_rates
 from topokit.readers.traces import links_of_graphs
-from topokit.registry import TOPOLOGIES, WeightsLike
+from topokit.registry import TOPOLOGIES, Weighting
 from topokit.schedule.model import Schedule
 from topokit.schedule.notes import without_reading_notes
+from topokit.schedule.recipe import is_part_of_topokit
 from topokit.system.own_code import is_function
 from topokit.text.cells import Table
 from topokit.text.files import decode_text, read_bytes, read_json
@@ -75,7 +76,7 @@ def read_input(
     directed: bool | None = None,
     header: str | None = None,
     round_length: RoundLength | None = None,
-    weights: WeightsLike | None = None,
+    weighting: Weighting | None = None,
     as_graph: bool = False,
 ) -> Schedule | Links:
     """Read anything but the name of a topology: as a schedule if it has mixing weights, and otherwise as links.
@@ -84,7 +85,7 @@ def read_input(
     ----------
     what, directed, header, round_length
         As in `topokit.as_schedule`. The last two affect only tables; see `check_edge_list_options`.
-    weights : str or function, optional
+    weighting : Weighting, optional
         The rule that the user asked for. It is not applied here, but it shows that ambiguous input is a graph.
     as_graph : bool
         Whether to read only the links of a file, even if it is a mixing matrix.
@@ -94,10 +95,11 @@ def read_input(
     >>> read_input([[0, 1], [1, 0]]).form, read_input([[0.5, 0.5], [0.5, 0.5]]).period
     ('adjacency matrix', 1)
     """
-    is_own_rule = is_function(weights) or ":" in str(weights)  # as in module:function
-    is_graph = as_graph or weights is not None
+    is_own_rule = weighting is not None and not is_part_of_topokit(weighting)
+    is_graph = as_graph or weighting is not None
+    as_weights = weighting is not None and weighting.name == "given"
     reading = ReadOptions(directed, header, round_length, is_graph=is_graph, keeps_attributes=is_own_rule)
-    result = _read_by_type(what, reading, weights, as_graph)
+    result = _read_by_type(what, reading, as_weights, as_graph)
     if directed is False and isinstance(result, Links) and result.directed:
         raise InputError(
             f"{result.name} has one-way links, and only an edge list can be read as undirected; add the reverse links, "
@@ -108,16 +110,16 @@ def read_input(
 
 def read_allowing_disconnected(what: Any) -> Schedule | Links:
     """Like `read_input`, but accept one disconnected doubly stochastic matrix, such as a single round."""
-    return _read_by_type(what, ReadOptions(may_be_apart=True), "given", as_graph=False)
+    return _read_by_type(what, ReadOptions(may_be_apart=True), as_weights=True, as_graph=False)
 
 
-def _read_by_type(what: Any, reading: ReadOptions, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
+def _read_by_type(what: Any, reading: ReadOptions, as_weights: bool, as_graph: bool) -> Schedule | Links:
     if isinstance(what, Schedule | Links):
         return what
     if isinstance(what, nx.Graph):
         return _read_graph(what, reading)
     if isinstance(what, str | os.PathLike):
-        result = _read_file(os.fspath(what), reading, weights, as_graph)
+        result = _read_file(os.fspath(what), reading, as_weights, as_graph)
         if isinstance(result, Links):
             return replace(result, name=_file_stem(os.fspath(what)))
         return result
@@ -125,7 +127,7 @@ def _read_by_type(what: Any, reading: ReadOptions, weights: WeightsLike | None, 
         raise InputError("expected a graph or matrices here, but got a function; call it with the number of nodes")
     if isinstance(what, Iterator):
         what = list(what)
-    return _read_collection(what, reading, weights)
+    return _read_collection(what, reading, as_weights)
 
 
 def _read_graph(graph: Graph, reading: ReadOptions) -> Links:
@@ -143,14 +145,14 @@ def _read_graph(graph: Graph, reading: ReadOptions) -> Links:
     return replace(links, name=str(graph.name or "graph"), provenance={**links.provenance, **listing})
 
 
-def _read_collection(what: Any, reading: ReadOptions, weights: WeightsLike | None) -> Schedule | Links:
+def _read_collection(what: Any, reading: ReadOptions, as_weights: bool) -> Schedule | Links:
     """Read a table, edges, neighbours, a list of graphs, or matrices."""
     if reading.header and is_rate_matrix_header(reading.header):
         return links_of_object(read_rate_matrix(what, reading.header), reading)
     has_roles = reading.header is not None
     if is_table_or_edge_data(what) or (has_roles and (is_frame(what) or is_sequence_of_rows(what))):
         _refuse_pairs_with_schedules(what)
-        return _read_table_or_graph(to_table_or_graph(what, reading.directed, has_roles), reading, weights)
+        return _read_table_or_graph(to_table_or_graph(what, reading.directed, has_roles), reading, as_weights)
     if isinstance(what, Mapping):
         raise InputError(
             "a dictionary must have the form {node: [neighbours]} or {node: {neighbour: weight}}; for that of a "
@@ -164,7 +166,7 @@ def _read_collection(what: Any, reading: ReadOptions, weights: WeightsLike | Non
         return replace(links, provenance=node_order_provenance(links.graph))
     _refuse_non_matrices(items)
     names = next((frame_node_names(item) for item in items if is_frame(item)), None)
-    return _read_matrices(Matrices(items, names), "matrix", reading, weights)
+    return _read_matrices(Matrices(items, names), "matrix", reading, as_weights)
 
 
 def _refuse_non_matrices(items: Sequence[Any]) -> None:
@@ -191,9 +193,9 @@ def _refuse_pairs_with_schedules(what: Any) -> None:
             )
 
 
-def _read_table_or_graph(what: Table | Graph, reading: ReadOptions, weights: WeightsLike | None) -> Schedule | Links:
+def _read_table_or_graph(what: Table | Graph, reading: ReadOptions, as_weights: bool) -> Schedule | Links:
     if isinstance(what, Table) and reading.header is None and is_matrix_table(what):
-        return _read_matrices(matrix_files.matrices_from_table(what), "matrix", reading, weights)
+        return _read_matrices(matrix_files.matrices_from_table(what), "matrix", reading, as_weights)
     return links_of_object(what, reading)
 
 
@@ -215,7 +217,7 @@ def _file_stem(path: str) -> str:
     return Path(path.removesuffix(".gz")).stem
 
 
-def _read_file(path: str, reading: ReadOptions, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
+def _read_file(path: str, reading: ReadOptions, as_weights: bool, as_graph: bool) -> Schedule | Links:
     if Path(path).suffix == ".py":
         module = path if Path(path).parent.parts else Path(path).stem
         raise InputError(f"{path} is a module: name its function, as in {module}:NAME")
@@ -243,9 +245,9 @@ def _read_file(path: str, reading: ReadOptions, weights: WeightsLike | None, as_
     if as_graph and not is_adjacency(matrices.rounds):
         return links_of_file(path, data, reading)
     if as_graph:
-        weights = None
+        as_weights = False
     with prefixing_errors(path, ScheduleError):
-        return _read_matrices(matrices, _file_stem(path), reading, weights, is_file=True)
+        return _read_matrices(matrices, _file_stem(path), reading, as_weights, is_file=True)
 
 
 def is_graph_file(path: str, data: bytes, has_roles: bool = False) -> bool:
@@ -279,11 +281,11 @@ def _holds_json_graph(data: bytes) -> bool:
 
 
 def _read_matrices(
-    matrices: Matrices, name: str, reading: ReadOptions, weights: WeightsLike | None, is_file: bool = False
+    matrices: Matrices, name: str, reading: ReadOptions, as_weights: bool, is_file: bool = False
 ) -> Schedule | Links:
     rounds = rounds_of(matrices.rounds)
     first = matrices.rounds[0]
-    is_links = is_adjacency(rounds, has_rule=reading.is_graph, as_weights=weights == "given")
+    is_links = is_adjacency(rounds, has_rule=reading.is_graph, as_weights=as_weights)
     if isinstance(first, MixingMatrix) or not is_links:
         notes = list(matrices.notes)
         if is_file and len(rounds) > 1:

@@ -1,4 +1,4 @@
-"""Prepare the notes on how a schedule's input was read, for a saved schedule and for several schedules at once."""
+"""Tell the user how a schedule came about: how its input was read, and whether Ctrl-C cut its design short."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from itertools import takewhile
 
-from topokit.errors import join_with_and
+from topokit.errors import join_with_and, warn_user
 from topokit.graphs.links import ONE_WAY_HEADER_NOTE
 from topokit.schedule.model import Schedule
 
@@ -45,3 +45,22 @@ def labelled_notes(schedules: Iterable[tuple[str, Schedule]]) -> list[str]:
         note = template.replace(WEIGHTING_PLACEHOLDER, join_with_and(dict.fromkeys(weightings.values())))
         notes.append(f"{join_with_and(weightings)}: {note}")
     return notes
+
+
+def was_interrupted(schedule: Schedule) -> bool:
+    """Return whether Ctrl-C interrupted the search or optimisation that produced a schedule."""
+    return schedule.origin.was_stopped_by("interrupt")
+
+
+def warn_if_interrupted(schedule: Schedule) -> Schedule:
+    """Return a schedule, with a warning if Ctrl-C cut its design short."""
+    if was_interrupted(schedule):
+        warn_user(f"the design of {schedule.name} was interrupted; this is the best result so far", every_time=True)
+    return schedule
+
+
+def raise_if_interrupted(schedule: Schedule) -> Schedule:
+    """Return a schedule, or raise `KeyboardInterrupt` if Ctrl-C cut its design short."""
+    if was_interrupted(schedule):
+        raise KeyboardInterrupt
+    return schedule

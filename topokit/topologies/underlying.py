@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import networkx as nx
 
 from topokit.building.facts import Facts, read_facts
 from topokit.building.find_topology import InnerTopology, find_topology, is_name
-from topokit.building.find_weighting import with_seed
+from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs
 from topokit.building.links import design_links
-from topokit.building.named import design_named_topology
+from topokit.building.named import Name, design_named_topology
 from topokit.errors import GraphError, InputError, ScheduleError
 from topokit.graphs.links import Links, is_zero_weight
 from topokit.graphs.messages import messages_of
 from topokit.matrix import Graph, MixingMatrix
-from topokit.registry import Topology
+from topokit.registry import Topology, Weighting
 from topokit.schedule import Schedule
 
 
@@ -79,14 +78,15 @@ def inner_topology_size_error(nodes: int, topology: Any) -> str | None:
 def underlying_schedule(nodes: int, topology: Any, seed: int) -> Schedule:
     """Design a topology whose rounds another family repeats. It is anything that `InnerTopology.of` accepts."""
     inner = InnerTopology.of(topology)
+    weighting = choose_weighting(inner.weights, seed)
     inputs = Inputs()
     if is_name(inner.topology):
-        built = design_named_topology(inner.topology, nodes, inner.weights, inner.weight_options, seed, {}, inputs)
+        built = design_named_topology(Name.read(inner.topology), nodes, weighting, inner.weight_options, seed)
         schedule = built.schedule
         if built.measured is not None:  # the rounds run on other links than those that were measured
             _refuse_loss_rates(built.facts(inputs))
     else:
-        schedule = _read_inner_schedule(replace(inner, weights=with_seed(inner.weights, seed)), inputs)
+        schedule = _read_inner_schedule(inner, weighting, inputs)
     if schedule.origin.was_stopped_by("interrupt"):
         raise KeyboardInterrupt
     if schedule.period is None:
@@ -109,13 +109,13 @@ def is_size_dependent_error(error: Exception) -> bool:
     return isinstance(error, GraphError | ScheduleError) or not isinstance(error, InputError)
 
 
-def _read_inner_schedule(inner: InnerTopology, inputs: Inputs) -> Schedule:
+def _read_inner_schedule(inner: InnerTopology, weighting: Weighting | None, inputs: Inputs) -> Schedule:
     """Read a graph, a file or matrices."""
-    content = inputs.read(inner.topology, inner.weights)
+    content = inputs.read(inner.topology, weighting)
     if isinstance(content, Links):
         _refuse_loss_rates(read_facts(content, inputs))
-        return design_links(content, inner.weights, inner.weight_options)
-    if inner.weights not in (None, "given"):
+        return design_links(content, weighting, inner.weight_options)
+    if weighting is not None and weighting.name != "given":
         raise InputError(f"weights apply only to graphs, and {inner.name} already has its own")
     return content
 

@@ -179,7 +179,7 @@ def analyze(
 def _is_users_graph(designed: DesignedSchedule) -> bool:
     """Return whether the links come from the user's file or function, and not from a built-in topology."""
     from topokit.building.find_topology import user_function_path
-    from topokit.building.source import Name
+    from topokit.building.named import Name
 
     content = designed.source.content
     if isinstance(content, Name):
@@ -306,7 +306,7 @@ def _place_on_remaining_hosts(
 def _advise_next_commands(
     reports: list[topokit.Report], variants: list[DesignedSchedule], source_options: SourceOptions, *, has_figures: bool
 ) -> None:
-    from topokit.building.source import Name
+    from topokit.building.named import Name
 
     if not has_figures and "-" not in source_options.sources:
         _advise_plot(reports)
@@ -377,7 +377,7 @@ def _advise_adding_links(report: topokit.Report, designed: DesignedSchedule, sou
 
 def _design_command_for_graph(designed: DesignedSchedule, source_options: SourceOptions) -> list[str]:
     """Return the first words of a design command that reads the same graph."""
-    from topokit.building.source import Name
+    from topokit.building.named import Name
 
     words = ["topokit", "design", designed.source.text]
     if isinstance(designed.source.content, Name):

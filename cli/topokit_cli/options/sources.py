@@ -113,7 +113,7 @@ def read_source(text: str, inputs: Inputs, weights: str | None = None) -> Source
 
 def design_source(source: Source, nodes: int | None, weights: str | None, seed: int) -> tuple[topokit.Schedule, Facts]:
     """Call `Source.design`, with usage errors for ``--nodes`` and ``--weights``, and with progress."""
-    from topokit.building.designer import raise_if_interrupted
+    from topokit.schedule.notes import raise_if_interrupted
 
     if source.nodes is not None:
         _check_node_count(source.text, source.nodes, nodes)
@@ -218,7 +218,7 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
     For ``-``, read and return the schedule on standard input.
     """
     from topokit.building.find_topology import is_name
-    from topokit.building.source import Name
+    from topokit.building.named import Name
 
     if not name:
         raise InputError("the schedule is empty; pass the name of a topology or a file")

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import topokit
+from topokit.building.find_weighting import choose_weighting
 from topokit.building.links import design_links
 from topokit.graphs.links import Links
 from topokit.matrix.trace import Trace
@@ -21,7 +22,8 @@ def contacts(nodes, rounds, mean, seed=0):
 def designed(nodes, rounds, rule=None, graph=nx.Graph):
     edges = [[(u, v, None) for u, v in pairs] for pairs in rounds]
     return design_links(
-        Links(nx.complete_graph(nodes, graph), edges, provenance={"trace": {"round_seconds": 30}}), rule
+        Links(nx.complete_graph(nodes, graph), edges, provenance={"trace": {"round_seconds": 30}}),
+        choose_weighting(rule),
     )
 
 

@@ -9,6 +9,7 @@ import pytest
 
 import topokit
 from topokit import InputError
+from topokit.building.find_weighting import choose_weighting
 from topokit.network import Network
 from topokit.network.losses import read_losses
 from topokit.schedule.given import read_input
@@ -57,7 +58,7 @@ def suggested(read, path, option="--header", **options):
 def test_a_table_of_all_pairs_is_the_ring(file, header, on, off, asks, weights):
     path = file(header, *(f"{u},{v},{on.format(u) if (u, v) in RING else off}" for u, v in PAIRS))
     roles = suggested(read_input, path, weights=weights) if asks else None
-    assert set(read_input(path, header=roles, weights=weights).graph.edges) == RING
+    assert set(read_input(path, header=roles, weighting=choose_weighting(weights)).graph.edges) == RING
 
 
 @pytest.mark.parametrize(

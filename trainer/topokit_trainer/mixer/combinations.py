@@ -12,7 +12,8 @@ from itertools import chain, islice
 from typing import Literal, NamedTuple, cast
 
 from topokit.building.find_topology import is_name, nested_topology_families
-from topokit.building.source import Name, ScheduleLike, as_schedule
+from topokit.building.named import Name
+from topokit.building.source import ScheduleLike, as_schedule
 from topokit.convergence.stability import amplification_warning
 from topokit.convergence.steps import preserves_mean, preserves_mean_only_over_several_rounds, why_mean_changes
 from topokit.errors import GraphError, InputError

@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 from torch.utils.data import Dataset
 
-from topokit.building.designer import was_interrupted
 from topokit.errors import InputError, prefixing_errors
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
+from topokit.schedule.notes import was_interrupted
 from topokit.system.sizes import LABEL_COUNT_CLASSES_LIMIT, LABEL_COUNT_NODES_LIMIT
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig

@@ -17,8 +17,8 @@ from topokit_trainer.runner.option_values import PARTITIONS
 if TYPE_CHECKING:
     from topokit.building.facts import Facts
     from topokit.building.inputs import Inputs
-    from topokit.building.named import BuiltTopology
-    from topokit.building.source import Name, Source
+    from topokit.building.named import BuiltTopology, Name
+    from topokit.building.source import Source
     from topokit.matrix import Graph
     from topokit.registry import WeightsLike
     from topokit.schedule import Schedule
@@ -70,7 +70,7 @@ class ScheduleCache:
 
     def name(self, options: Mapping[str, Any]) -> Name | None:
         """Return the topology that a run names, or None for a file or an object."""
-        from topokit.building.source import Name
+        from topokit.building.named import Name
 
         content = self.source(options).content
         return content if isinstance(content, Name) else None
@@ -80,12 +80,13 @@ class ScheduleCache:
 
         For an asynchronous algorithm, a named graph becomes a pairwise schedule on that graph's edges.
         """
-        from topokit.building.find_weighting import takes_seed
+        from topokit.building.find_weighting import choose_weighting
 
         pairs = options.get("algorithm") in ASYNCHRONOUS and self.source(options).is_graph
         name = self.name(options)
         has_random_rounds = pairs or self.source(options).inputs.has_failures or self.measured_loss_rates(options)
-        is_drawn = (name and name.is_drawn) or takes_seed(options.get("weights"))
+        weighting = choose_weighting(options.get("weights"))
+        is_drawn = (name and name.is_drawn) or (weighting and weighting.takes_seed)
         if not (has_random_rounds or is_drawn):
             seed = 0  # all seeds share one schedule
         key = (pairs, seed, _cache_key(options, SCHEDULE_OPTIONS))
@@ -113,7 +114,7 @@ class ScheduleCache:
         return None
 
     def _build_schedule(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
-        from topokit.building.find_weighting import with_seed
+        from topokit.building.find_weighting import choose_weighting
         from topokit.network.losses import MEASURED_FAILURES_NOTE
 
         if pairs and options.get("weights") is not None:
@@ -121,8 +122,10 @@ class ScheduleCache:
         name = self.name(options)
         label = str(options["schedule"])
         graph_seed = seed if name and name.is_drawn else 0
-        weights = with_seed(options.get("weights"), seed)
-        schedule, facts = self._schedule_without_failures({**options, "weights": weights}, graph_seed)
+        weighting = choose_weighting(options.get("weights"))
+        if weighting and weighting.takes_seed:  # otherwise, all seeds share the entry of the cache
+            options = {**options, "weights": choose_weighting(weighting, seed)}
+        schedule, facts = self._schedule_without_failures(options, graph_seed)
         for note in schedule.notes:
             self._report_note(f"{label}: {note}")
         if facts.measured:

@@ -186,7 +186,7 @@ class DesignOptions:
         text = ":".join([self.topology, *self.param])
         if self.topology.partition(":")[0] == LEARNED and self._accepts_learn_options(text):
             return self._as_learn_options(text)
-        from topokit.building.source import Name
+        from topokit.building.named import Name
         from topokit.registry import PARAMETER_SEPARATOR
 
         name = Name.read(self.topology).topology
@@ -196,7 +196,7 @@ class DesignOptions:
 
     def _accepts_learn_options(self, text: str) -> bool:
         """Return whether the options of --learn apply to a learned name. A ranking uses its graph like any other."""
-        from topokit.building.source import Name
+        from topokit.building.named import Name
 
         ranks = self.goal in ("training", "exact-mean") or self.fewest is not None
         if self.add_edges:
@@ -205,7 +205,7 @@ class DesignOptions:
 
     def _as_learn_options(self, text: str) -> DesignOptions:
         """Convert a name such as ``learned:degree=3`` to --learn with that limit."""
-        from topokit.building.source import Name
+        from topokit.building.named import Name
         from topokit.topologies.learned import degree_limit
 
         name = Name.read(text)

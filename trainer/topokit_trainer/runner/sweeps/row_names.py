@@ -136,10 +136,10 @@ def _option_in_label(name: str, value: Any) -> str:
 
 
 def _weighting_name(weights: Any) -> str:
-    from topokit.building.find_weighting import name_of_weighting
+    from topokit.building.find_weighting import find_weighting
 
-    if weights is not None:
-        weights = name_of_weighting(weights)
+    if not isinstance(weights, str | None):
+        weights = find_weighting(weights).name
     return _format_value(weights)
 
 
