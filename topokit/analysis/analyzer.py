@@ -33,11 +33,11 @@ from topokit.kinds.rounding import undo_rounding
 from topokit.kinds.steps import check_rounds_per_step
 from topokit.registry import TOPOLOGIES, WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import P, checks_argument_types, is_weighting_name
 from topokit.schedule.steps import rounds_per_step_of
 from topokit.skew import LabelCounts, LabelCountsLike, data_disagreement
 from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell, estimate_distance, notes_on_rounds_per_step
+from topokit.system.arguments import P, checks_keywords, require_type
 from topokit.system.threads import limit_blas_threads
 from topokit.text.bounds import About, format_upper_bound
 from topokit.weights.optimal.recheck import check_optimality
@@ -63,7 +63,8 @@ def _refuses_misplaced_name(function: Callable[P, Report]) -> Callable[P, Report
         has_default_weights = named.get("weights") is None and not isinstance(what, Schedule)
         if (
             has_default_weights
-            and is_weighting_name(name)
+            and isinstance(name, str)
+            and WEIGHTS.knows(name)
             and report.weighting not in (None, WEIGHTS[report.name].name)
         ):
             raise InputError(
@@ -75,7 +76,7 @@ def _refuses_misplaced_name(function: Callable[P, Report]) -> Callable[P, Report
     return checked
 
 
-@checks_argument_types
+@checks_keywords
 @_refuses_misplaced_name
 def analyze(
     what: ScheduleLike,
@@ -182,6 +183,7 @@ def analyze(
     >>> report.exact_averaging.status, round(report.contraction, 4), report.worst_case_rounds
     ('false', 0.2091, 19)
     """
+    require_type("name", name, str | int | None, "a string or the number of nodes")
     if name is not None and not isinstance(name, str):
         if nodes is not None:
             raise InputError(f"the number of nodes was given twice, as {name} and as nodes={nodes}")
@@ -311,7 +313,7 @@ def _notes_on_unverified_claims(schedule: Schedule, *, is_certified: bool) -> tu
     return tuple(notes)
 
 
-@checks_argument_types
+@checks_keywords
 def spectral_gap(
     matrix: ScheduleLike, nodes: int | None = None, *, weights: WeightsLike | None = None, **keywords: Unpack[Keywords]
 ) -> float:
@@ -390,7 +392,7 @@ def spectral_gap(
     return report.gap_per_round
 
 
-@checks_argument_types
+@checks_keywords
 def steady_distance(
     what: ScheduleLike,
     nodes: int | None = None,

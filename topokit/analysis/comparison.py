@@ -7,7 +7,6 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, product, zip_longest
 from math import ceil, log, sqrt
-from numbers import Integral
 from typing import Any, NamedTuple, Unpack, cast
 
 from topokit.analysis.analyzer import lazy_report, limit_blas_threads_for
@@ -26,6 +25,7 @@ from topokit.analysis.families import (
     expand_to_family,
     name_rows,
     read_compared_items,
+    read_sizes,
     resolve_node_counts,
 )
 from topokit.analysis.goals import check_goal
@@ -70,16 +70,17 @@ from topokit.kinds.failing import Failing
 from topokit.kinds.steps import check_rounds_per_step
 from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.losses import MEASURED_FAILURES_NOTE, LinkFailuresLike, has_per_link_rates, name_of_losses
+from topokit.network.model import require_network
 from topokit.network.names import without_removed_hosts
 from topokit.readers.rate_matrices import is_rate_matrix_header
 from topokit.registry import Weighting, WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.notes import labelled_notes
 from topokit.schedule.steps import rounds_per_step_of
 from topokit.skew import LabelCounts, LabelCountsLike
 from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell, notes_on_rounds_per_step
+from topokit.system.arguments import checks_keywords
 from topokit.system.search import Search, Tell
 from topokit.text.bounds import About
 from topokit.text.columns import header_has_rate_role
@@ -97,7 +98,7 @@ LOWER_BOUND_NOTE = (
 )
 
 
-@checks_argument_types
+@checks_keywords
 def compare(
     what: ScheduleLike | Iterable[ScheduleLike] | Mapping[str, ScheduleLike],
     nodes: int | Iterable[int] | None = None,
@@ -206,13 +207,15 @@ def compare(
     >>> len(table.rows)
     12
     """
+    if network is not None:
+        require_network(network)
     check_goal(goal)
     inputs = _read_inputs({**reading, "link_failures": link_failures, "node_failures": node_failures}, label_counts)
     counts = inputs.label_counts
     asks_for_several_rounds = rounds_per_step is not None and check_rounds_per_step(rounds_per_step) > 1
     if goal is None and (counts is not None or asks_for_several_rounds):
         goal = "training"
-    sizes = _as_list(nodes, Integral)
+    sizes = read_sizes(nodes)
     rules = [choose_weighting(each) for each in as_weighting_list(weights)]
     is_sweep = len(sizes) > 1 or seeds > 1
     failure_cells = _failure_cells(inputs)
@@ -349,15 +352,6 @@ def _columns_to_compute(
     if goal == "agreement":
         return (*named, ROUNDS_TO_AGREE_COLUMN, *columns_named(seconds))
     return named or columns_named(["gap_per_round"])
-
-
-def _as_list(given: Any, kind: type) -> list[Any]:
-    """Convert None, a single value of type `kind`, or an iterable to a list."""
-    if given is None:
-        return []
-    if isinstance(given, kind):
-        return [given]
-    return list(given)
 
 
 def _failure_cells(inputs: Inputs) -> list[dict[str, Any]]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import networkx as nx
+import numpy as np
 from scipy import sparse
 
 from topokit.analysis.single_metrics import are_matrices, are_rounds_of_one_schedule
@@ -25,6 +26,7 @@ from topokit.registry import Weighting
 from topokit.schedule import Schedule
 from topokit.schedule.notes import raise_if_interrupted
 from topokit.skew import LabelCounts
+from topokit.system.arguments import describe_value
 from topokit.text.tables import make_labels_unique
 from topokit.topologies.learned import DEFAULT_DEGREE, LEARNED
 from topokit.topologies.tree_packing import TREE_PACKING
@@ -105,6 +107,19 @@ def _as_labelled_items(what: Any) -> list[tuple[str | None, ScheduleLike]]:
     if is_matrix(what):
         return [(None, what)]
     return [(None, item) for item in what]
+
+
+def read_sizes(nodes: int | Iterable[int] | None) -> list[int]:
+    """Return the numbers of nodes of a comparison or a plot."""
+    if nodes is None:
+        return []
+    sizes = list(nodes) if isinstance(nodes, Iterable) and not isinstance(nodes, str | nx.Graph) else [nodes]
+    if not all(isinstance(size, int | np.integer) for size in sizes):
+        raise InputError(
+            f"nodes must be one or several integers, got {describe_value(nodes)}; pass several schedules as a list, "
+            "as in [a, b]"
+        )
+    return [int(cast(int, size)) for size in sizes]
 
 
 def resolve_node_counts(items: Sequence[ComparedItem], sizes: list[int], counts: LabelCounts | None) -> list[int]:

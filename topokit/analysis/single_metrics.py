@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator
+from numbers import Real
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
@@ -16,7 +17,8 @@ from topokit import readers, spectral
 from topokit.analysis.report import Report
 from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs, Keywords
-from topokit.building.source import ScheduleLike, Source, as_schedule, require_node_count, resolve_schedule
+from topokit.building.links import require_node_count
+from topokit.building.source import ScheduleLike, Source, as_schedule, resolve_schedule
 from topokit.convergence import ERROR_REDUCTION_FACTOR, averaging
 from topokit.convergence.failures import convergence_under_failures, with_worst_case
 from topokit.convergence.push_sum import as_one_sided_stochastic, worst_case_rounds_for_any_sums
@@ -29,8 +31,7 @@ from topokit.kinds.kind import rounds_of
 from topokit.matrix import FloatArray
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
-from topokit.system.own_code import is_function
+from topokit.system.arguments import checks_keywords, require_integer, require_type
 from topokit.text.frames import align_frames_by_name
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
 
 def are_matrices(what: object) -> bool:
     """Return whether `what` is none of the other forms of a schedule."""
-    if isinstance(what, Schedule | str | PathLike | nx.Graph) or is_function(what):
+    if isinstance(what, Schedule | str | PathLike | nx.Graph) or not topokit.schedule.given.is_collection(what):
         return False
     return not (topokit.schedule.given.is_list_of_graphs(what) or readers.objects.is_table_or_edge_data(what))
 
@@ -65,7 +66,7 @@ def _are_raw_mixing_matrices(what: Any) -> bool:
     return isinstance(what, Iterator) or not topokit.schedule.given.is_adjacency(what, as_weights=True)
 
 
-@checks_argument_types
+@checks_keywords
 def prove_exact_averaging(
     rounds: ScheduleLike,
     nodes: int | None = None,
@@ -143,7 +144,7 @@ def prove_exact_averaging(
     return proof
 
 
-@checks_argument_types
+@checks_keywords
 def worst_case_rounds(
     rounds: ScheduleLike,
     factor: float = 1000,
@@ -198,6 +199,7 @@ def worst_case_rounds(
     >>> worst_case_rounds("ring", nodes=12)
     74
     """
+    require_type("factor", factor, Real, "a number")
     if not keywords and weights is None and _are_raw_mixing_matrices(rounds):
         matrices: Any = list(rounds) if isinstance(rounds, Iterator) else rounds
         _require_size_of_matrices(matrices, nodes, copies)
@@ -217,7 +219,7 @@ def worst_case_rounds(
     return worst_case_rounds_for_any_sums(period, factor, copies)
 
 
-@checks_argument_types
+@checks_keywords
 def simulate_consensus(
     rounds: ScheduleLike | Kind,
     steps: int,
@@ -273,6 +275,7 @@ def simulate_consensus(
     >>> simulate_consensus("complete", 1, nodes=2, start=[1, 3]).tolist()
     [1.0, 0.0]
     """
+    require_integer("steps", steps)
     rule: Any = rounds
     if keywords or weights is not None or not (isinstance(rounds, Kind) or _are_raw_mixing_matrices(rounds)):
         given = Schedule(rounds) if isinstance(rounds, Kind) else rounds
@@ -287,7 +290,7 @@ def simulate_consensus(
     return averaging.simulate_consensus(rule, steps, dim=dim, seed=seed, start=start)
 
 
-@checks_argument_types
+@checks_keywords
 def slem(
     matrix: ScheduleLike, nodes: int | None = None, *, weights: WeightsLike | None = None, **keywords: Unpack[Keywords]
 ) -> float:
@@ -353,7 +356,7 @@ def slem(
     return report.contraction_per_round
 
 
-@checks_argument_types
+@checks_keywords
 def beta(
     matrix: ScheduleLike, nodes: int | None = None, *, weights: WeightsLike | None = None, **keywords: Unpack[Keywords]
 ) -> float:
@@ -403,7 +406,7 @@ def beta(
     return spectral.beta(W)
 
 
-@checks_argument_types
+@checks_keywords
 def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keywords]) -> float:
     """Return the algebraic connectivity of the unweighted graph, or of the union of a schedule's rounds.
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
@@ -15,7 +14,7 @@ from topokit import readers
 from topokit.building.facts import Facts, read_facts
 from topokit.building.find_topology import Named, is_name
 from topokit.building.find_weighting import choose_weighting
-from topokit.building.inputs import Inputs, Keywords
+from topokit.building.inputs import Inputs, Keywords, check_input_keywords
 from topokit.building.links import (
     default_weighting_name,
     design_links,
@@ -34,8 +33,8 @@ from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import MatrixLike
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.notes import warn_if_interrupted, was_interrupted
+from topokit.system.arguments import checks_keywords
 from topokit.text.frames import Frame, frame_node_names, is_frame
 
 if TYPE_CHECKING:
@@ -45,7 +44,7 @@ if TYPE_CHECKING:
 import_module("topokit.topologies")
 
 
-@checks_argument_types
+@checks_keywords
 def design(
     topology: Named | Path | GraphLike | MatrixLike | Frame | Collection[Any],
     nodes: int | None = None,
@@ -190,7 +189,7 @@ def warn_if_weights_poor_under_loss(schedule: Schedule, links: Links, rates: flo
     return schedule.recording(warning=warning)
 
 
-@checks_argument_types
+@checks_keywords
 def design_graph(
     graph: GraphLike,
     weights: WeightsLike | None = None,
@@ -256,23 +255,23 @@ def design_graph(
     >>> design_graph(triangle, "uniform", name="triangle").claims.exact_averaging
     True
     """
-    weighting = choose_weighting(weights)
-    if (
-        keywords
-        or is_frame(graph)
-        or readers.objects.is_table_or_edge_data(graph)
-        or (isinstance(graph, nx.Graph) and not topokit.schedule.given.is_clean_graph(graph))
-    ):
-        inputs = Inputs.of(keywords)
-        links = read_links(graph, None, weighting, inputs)
-        facts = read_facts(replace(links, name=name or links.name), inputs)
-        schedule = warn_if_interrupted(design_from_facts(facts, weighting, weight_options))
-        return facts.without_measured_rates().schedules_with_failures(schedule)[0]
-    schedule = warn_if_interrupted(design_plain_graph(graph, weighting, weight_options, name))
-    return schedule.recording(**node_order_provenance(graph))
+    if isinstance(graph, str):
+        raise InputError(f"graph must be a graph, got {graph!r}; topokit.design takes names and files")
+    if not keywords and _needs_no_reading(graph):  # reading would add 40 % to the time
+        schedule = warn_if_interrupted(design_plain_graph(graph, weights, weight_options, name))
+        return schedule.recording(**node_order_provenance(graph))
+    schedule = design(graph, weights=weights, weight_options=weight_options, **check_input_keywords(keywords))
+    return schedule.recording(topology=name) if name else schedule
 
 
-@checks_argument_types
+def _needs_no_reading(graph: Any) -> bool:
+    """Return whether `graph` is an adjacency matrix, or a networkx graph with nothing to merge, drop or convert."""
+    if isinstance(graph, nx.Graph):
+        return topokit.schedule.given.is_clean_graph(graph)
+    return hasattr(graph, "shape") and not (is_frame(graph) or readers.objects.is_table_or_edge_data(graph))
+
+
+@checks_keywords
 def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
     """Create a schedule that repeats a mixing matrix of your own.
 

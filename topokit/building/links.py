@@ -34,6 +34,7 @@ from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.origin import Origin
 from topokit.schedule.recipe import hash_of_inputs, with_recipe, without_defaults
+from topokit.system.arguments import require_integer
 from topokit.system.garbage import garbage_collector_paused
 from topokit.system.search import make_value_reporter
 from topokit.system.sizes import TRACE_NODE_ROUNDS_LIMIT
@@ -68,9 +69,16 @@ def read_links(what: Any, nodes: int | None, weighting: Weighting | None, inputs
             "topokit.as_schedule converts mixing matrices and their files, and topokit.recommend chooses a topology"
         )
     inputs.check_keywords_apply([links])
-    if nodes not in (None, links.nodes):
-        raise InputError(f"the graph has {links.nodes} nodes, but the argument nodes is {nodes!r}; omit it")
+    require_node_count("the graph", links.nodes, nodes)
     return links
+
+
+def require_node_count(name: str, size: int, nodes: int | None) -> None:
+    """Raise `InputError` if the argument `nodes` contradicts the size of a graph, a schedule or a matrix."""
+    if nodes is not None:
+        require_integer("the number of nodes", nodes)
+    if nodes not in (None, size):
+        raise InputError(f"{name} has {size} nodes, but nodes={nodes} was passed; omit it, or pass {size}")
 
 
 def _is_schedule_file(what: Any) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -50,6 +49,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.notes import raise_if_interrupted
 from topokit.schedule.origin import RECIPE_KEY
 from topokit.schedule.recipe import is_part_of_topokit
+from topokit.system.arguments import require_integer
 from topokit.system.integers import to_python_number
 from topokit.system.own_code import is_function
 from topokit.text.frames import is_frame
@@ -253,7 +253,7 @@ def require_nodes(name: Name, nodes: int | None) -> int:
     """Return the number of nodes, which every named topology needs."""
     if nodes is None:
         raise InputError(f"{name.title} is a topology: specify the number of nodes, for instance nodes=8")
-    return operator.index(nodes)
+    return require_integer("the number of nodes", nodes)
 
 
 def _schedule_from_builder_result(

@@ -18,6 +18,7 @@ from topokit.building.find_topology import (
 )
 from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs, Keywords, Reading
+from topokit.building.links import require_node_count
 from topokit.building.named import Name, design_named_topology
 from topokit.errors import InputError
 from topokit.graphs.links import Links
@@ -25,8 +26,8 @@ from topokit.matrix import Graph, MatrixLike
 from topokit.network.losses import LinkFailuresLike
 from topokit.registry import PARAMETER_SEPARATOR, Weighting, WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.notes import raise_if_interrupted, warn_if_interrupted
+from topokit.system.arguments import checks_keywords, require_integer
 from topokit.text.frames import Frame
 
 NAME_WITH_PARAMETERS_PATTERN = re.compile(r"([\w.:-]+):([\w-]+=\S+)")
@@ -34,7 +35,7 @@ NAME_WITH_PARAMETERS_PATTERN = re.compile(r"([\w.:-]+):([\w-]+=\S+)")
 ScheduleLike: TypeAlias = "Schedule | Named | Path | Graph | MatrixLike | Frame | Collection[Any]"
 
 
-@checks_argument_types
+@checks_keywords
 def as_schedule(
     what: ScheduleLike,
     nodes: int | None = None,
@@ -134,7 +135,7 @@ def as_schedule(
     return facts.without_measured_rates().schedules_with_failures(schedule, seed or 0)[0]
 
 
-@checks_argument_types
+@checks_keywords
 def with_failures(
     schedule: ScheduleLike,
     nodes: int | None = None,
@@ -275,7 +276,9 @@ class Source:
 
     def require_nodes(self, nodes: int | None) -> None:
         """Refuse a number of nodes that the input contradicts. It may count the nodes of ``without``, or not."""
-        if not isinstance(self.content, Name) and nodes != self.nodes:
+        if isinstance(self.content, Name) or nodes is None:
+            return
+        if require_integer("the number of nodes", nodes) != self.nodes:
             require_node_count(self.text, self.content.nodes, nodes)
 
     def design(
@@ -304,12 +307,6 @@ class Source:
                 "weights= applies only to graphs and named topologies; schedules and matrices have their own"
             )
         return self.content, self.facts
-
-
-def require_node_count(name: str, size: int, nodes: int | None) -> None:
-    """Raise `InputError` if the argument `nodes` contradicts the size of a graph, a schedule or a matrix."""
-    if nodes not in (None, size):
-        raise InputError(f"{name} has {size} nodes, but nodes={nodes} was passed; omit it, or pass {size}")
 
 
 def removed_node_names(sources: Iterable[Source]) -> list[int | str]:

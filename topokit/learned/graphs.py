@@ -24,8 +24,8 @@ from topokit.learned.restarts import RestartResult, Restarts, ResultCallback, ro
 from topokit.learned.starts import random_connected_graph
 from topokit.learned.symmetry import search_symmetric_graphs
 from topokit.matrix import IntArray
-from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.recipe import records_recipe
+from topokit.system.arguments import checks_keywords
 from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.search import STOP_REASON_SUFFIXES, ProgressMessage, Stopped, Tell, deadline_of
 from topokit.text.bounds import format_lower_bound, format_upper_bound
@@ -164,7 +164,7 @@ def default_num_restarts(nodes: int) -> int:
     return next(searches for max_nodes, searches in RESTARTS_BY_SIZE if nodes <= max_nodes)
 
 
-@checks_argument_types
+@checks_keywords
 @records_recipe
 def learn(
     limits: Limits,

@@ -29,11 +29,11 @@ from topokit.learned.starts import random_connected_graph
 from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.recipe import records_recipe
 from topokit.skew import LabelCountsLike, as_label_counts
 from topokit.skew.decay_factors import DATA_DECAY
 from topokit.skew.disagreement import bias_gram_matrix
+from topokit.system.arguments import checks_keywords
 from topokit.system.search import STOP_REASON_SUFFIXES, ProgressMessage, Tell, deadline_of
 
 RESTARTS_BY_SIZE = ((12, 4), (24, 2), (math.inf, 1))  # pairs of (maximum number of nodes, number of restarts)
@@ -48,7 +48,7 @@ START_TEMPERATURE = 0.15  # in units of the disagreement divided by the nodes
 END_TEMPERATURE = 0.002
 
 
-@checks_argument_types
+@checks_keywords
 @records_recipe
 def learn_for_data(
     limits: Limits,

@@ -22,11 +22,11 @@ from topokit.learned.graphs import LearnedGraph, learn
 from topokit.learned.limits import Limits
 from topokit.matrix import FloatArray
 from topokit.network.cost import duplex_card_rates, exchange_seconds, message_seconds, require_same_node_count
-from topokit.network.model import Network
+from topokit.network.model import Network, require_network
 from topokit.network.quantities import parse_size
-from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.recipe import records_recipe
 from topokit.spectral import slem
+from topokit.system.arguments import checks_keywords
 from topokit.system.search import Search, Tell, deadline_of
 from topokit.weights import laplacian_weights
 from topokit.weights.optimal.solve import optimal_weights
@@ -67,7 +67,7 @@ class NetworkGraph:
         )
 
 
-@checks_argument_types
+@checks_keywords
 @records_recipe
 def learn_on_network(
     network: Network,
@@ -119,6 +119,7 @@ def learn_on_network(
     >>> int(found.graph.degree[2]), round(found.round_seconds, 3)
     (2, 0.2)
     """
+    require_network(network)
     search = Search(deadline_of(time_limit), progress, on_better)
     size = parse_size(message_bytes, "the size of a message")
     user_limits = Limits(network.nodes) if limits is None else limits

@@ -10,15 +10,15 @@ import numpy as np
 
 from topokit.errors import InputError, LinkError
 from topokit.network.cost import message_seconds
-from topokit.network.model import Network
+from topokit.network.model import Network, require_network
 from topokit.network.quantities import parse_size
-from topokit.schedule.arguments import checks_argument_types
+from topokit.system.arguments import checks_keywords
 
 Algorithm = Literal["ring", "tree"]
 SEGMENT_COUNTS_TO_TRY = (1, 4, 16, 64, 256)  # the numbers of segments that are tried for a pipelined tree
 
 
-@checks_argument_types
+@checks_keywords
 def allreduce_seconds(
     network: Network,
     message_bytes: str | float,
@@ -50,6 +50,7 @@ def allreduce_seconds(
     >>> round(allreduce_seconds(network, "100MB"), 4), round(allreduce_seconds(network, "100MB", "tree"), 4)
     (1.414, 7.206)
     """
+    require_network(network)
     size = parse_size(message_bytes, "the size of the vector")
     n = network.nodes
     if algorithm not in ("ring", "tree"):

@@ -25,13 +25,13 @@ from topokit.kinds import Pairwise, Trees
 from topokit.matrix import BoolArray, FloatArray, IntArray, MatrixLike, MixingMatrix
 from topokit.matrix.traffic import MessageList, messages_of_matrix
 from topokit.network.capacities import Capacities
-from topokit.network.model import Network
+from topokit.network.model import Network, require_network
 from topokit.network.names import node_display_name, reorder_network_by_names
 from topokit.network.parts import Host, Site
 from topokit.network.quantities import parse_size
 from topokit.network.tree_cost import cost_of_trees
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
+from topokit.system.arguments import checks_keywords
 
 
 @dataclass(frozen=True)
@@ -240,7 +240,7 @@ def exchange_seconds(network: Network, message_bytes: float, allowed: BoolArray 
     return np.where(is_usable, seconds, np.inf)
 
 
-@checks_argument_types
+@checks_keywords
 def round_seconds(
     what: Schedule | MatrixLike, network: Network, message_bytes: str | float, *, copies: int = 1
 ) -> RoundCost:
@@ -279,6 +279,7 @@ def round_seconds(
     >>> round(round_seconds(design("ring", 16), network, "100MB").seconds, 3)
     1.601
     """
+    require_network(network)
     size = parse_size(message_bytes, "the size of a message")
     nodes, rounds = _phases_by_round(what, copies)
     require_same_node_count(nodes, network)

@@ -26,6 +26,7 @@ from topokit.network.parts import (
     group_index_per_node,
 )
 from topokit.network.quantities import parse_rate, parse_seconds
+from topokit.system.arguments import NETWORK_ADVICE, require_type
 from topokit.system.integers import converts_numpy_arguments
 from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.sizes import NETWORK_NODES_LIMIT
@@ -381,3 +382,8 @@ def _check_hosts(hosts: Sequence[Host]) -> None:
         )
     if not seen:
         raise InputError("a network needs at least one node, but no host has any")
+
+
+def require_network(network: object) -> None:
+    """Raise `InputError` unless an argument is a `Network`."""
+    require_type("network", network, Network, f"a Network, {NETWORK_ADVICE}")

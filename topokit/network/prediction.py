@@ -17,8 +17,9 @@ from topokit.network.model import Network
 from topokit.network.quantities import parse_seconds, parse_size
 from topokit.network.steps import seconds_per_step
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.claims import is_plain_averaging
+from topokit.schedule.model import require_schedule
+from topokit.system.arguments import checks_keywords
 
 
 class HasRoundCounts(Protocol):
@@ -95,7 +96,7 @@ class Prediction:
         return {**asdict(self), "bytes_per_node": self.bytes_per_node._asdict()}
 
 
-@checks_argument_types
+@checks_keywords
 def consensus_seconds(
     schedule: Schedule,
     network: Network,
@@ -120,10 +121,11 @@ def consensus_seconds(
     >>> time.worst_rounds, time.worst_seconds
     (4, 3.2)
     """
+    require_schedule(schedule)
     return _consensus_time(schedule, round_seconds(schedule, network, message_bytes).seconds, factor, report)
 
 
-@checks_argument_types
+@checks_keywords
 def predict(
     schedule: Schedule,
     network: Network,
@@ -148,6 +150,7 @@ def predict(
     >>> [round(x, 6) for x in (found.iteration_seconds, found.overlapped_seconds, found.allreduce_seconds)]
     [2.6, 1.6, 1.4]
     """
+    require_schedule(schedule)
     size = parse_size(message_bytes, "the size of a message")
     step = parse_seconds(step_seconds, "the time of a step")
     cost = round_seconds(schedule, network, size)

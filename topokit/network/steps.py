@@ -22,10 +22,11 @@ from topokit.kinds.trees import Tree
 from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.traffic import MessageList
 from topokit.network.cost import network_in_schedule_order, round_seconds, transfer_seconds
-from topokit.network.model import Network
+from topokit.network.model import Network, require_network
 from topokit.network.quantities import parse_seconds, parse_size
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.model import require_schedule
+from topokit.system.arguments import checks_keywords
 
 Waiting = Literal["mixer", "warm", "published"]
 
@@ -38,7 +39,7 @@ EARLY_REQUEST_MAX_BYTES = 1 << 26  # as far as their buffers fit into this many 
 EARLY_TRIPS = 6, 1.5  # and while rounds last fewer round trips than this, with fixed and with changing peers
 
 
-@checks_argument_types
+@checks_keywords
 def seconds_per_step(
     schedule: Schedule,
     network: Network,
@@ -91,6 +92,8 @@ def seconds_per_step(
     >>> [round(seconds_per_step(ring, network, "1kB", "1s", early=early), 2) for early in (True, False)]
     [1.1, 1.3]
     """
+    require_schedule(schedule)
+    require_network(network)
     if waiting not in get_args(Waiting):
         raise InputError(f"waiting is {waiting!r}; expected 'mixer', 'warm' or 'published'")
     if check_rounds_per_step(rounds_per_step) > 1 and overlap:

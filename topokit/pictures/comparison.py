@@ -30,7 +30,7 @@ from topokit.pictures.figures import (
 from topokit.pictures.spectra import draw_spectra, spectra_height, spectra_of
 from topokit.pictures.style import DASHES, figure_style, new_figure
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
+from topokit.system.arguments import checks_keywords, require_type
 from topokit.text.bounds import AtLeast, AtMost
 from topokit.text.tables import Mean, add_weightings_to_labels, is_number
 
@@ -53,7 +53,7 @@ class SweepLine(NamedTuple):
 SweepValues: TypeAlias = dict[SweepLine, dict[Any, list[float]]]
 
 
-@checks_argument_types
+@checks_keywords
 def plot_comparison(
     schedules: Schedules,
     nodes: int | Iterable[int] | None = None,
@@ -150,7 +150,7 @@ def short_labels(schedules: Mapping[str, Schedule]) -> tuple[str, dict[str, Sche
     return title, dict(zip(labels, schedules.values(), strict=True))
 
 
-@checks_argument_types
+@checks_keywords
 def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "range", ax: Any = None) -> Any:
     """Plot the columns of a comparison against the number of nodes, or else the probability of failures.
 
@@ -188,6 +188,7 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
     >>> len(figure.axes)
     1
     """
+    require_type("comparison", comparison, Comparison, "the result of topokit.compare")
     x_column, line_of_row = _sweep_x_column_and_lines(comparison)
     values_by_column = _values_by_column(comparison, x_column, line_of_row)
     if not values_by_column:

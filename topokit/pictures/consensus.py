@@ -36,9 +36,9 @@ from topokit.pictures.figures import (
 )
 from topokit.pictures.style import MUTED_COLOUR
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
 from topokit.spectral.periods import apply_rounds, squared_fourier_moduli
 from topokit.spectral.products import sums_are_one
+from topokit.system.arguments import checks_keywords
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -77,7 +77,7 @@ PAIRWISE_RATE_CURVE = PredictedCurve(
 STEP_AXIS_LABEL = "step (pairs on Poisson clocks)"
 
 
-@checks_argument_types
+@checks_keywords
 def plot_consensus(
     schedules: Schedules,
     nodes: int | Iterable[int] | None = None,

@@ -17,7 +17,7 @@ from zlib import crc32
 import numpy as np
 
 from topokit.analysis.conditions import apply_failures_for_plot
-from topokit.analysis.families import read_item
+from topokit.analysis.families import read_item, read_sizes
 from topokit.analysis.report import Report
 from topokit.analysis.single_metrics import are_rounds_of_one_schedule
 from topokit.analysis.table import Comparison
@@ -135,7 +135,7 @@ def schedules_by_label(
     sources = reconcile_sources(
         [read_item(item, inputs, rules[0], is_listed=label is None and len(items) > 1) for label, item in items]
     )
-    sizes = _as_size_list(nodes)
+    sizes: Sequence[int | None] = list(dict.fromkeys(read_sizes(nodes))) or [None]
     if all(source.nodes is not None for source in sources):  # without a topology, the sizes can mean only these
         for source, size in product(sources, sizes):
             source.require_nodes(size)
@@ -175,17 +175,6 @@ def _has_own_labels(schedules: Schedules, items: Sequence[tuple[str | None, Sche
     if isinstance(schedules, Comparison) and not any(row.has_own_label for row in schedules.compared):
         return False  # the labels are the names of its rows
     return any(label is not None for label, _ in items)
-
-
-def _as_size_list(nodes: int | Iterable[int] | None) -> Sequence[int | None]:
-    if not isinstance(nodes, Iterable):
-        return [nodes]
-    sizes = list(nodes)
-    if not sizes or not all(isinstance(size, int | np.integer) for size in sizes):
-        raise InputError(
-            f"nodes must be one or several integers, got {sizes!r:.60}; pass several schedules as a list, as in [a, b]"
-        )
-    return list(dict.fromkeys(sizes))
 
 
 def with_weightings_in_labels(named: Mapping[str, Schedule]) -> dict[str, Schedule]:

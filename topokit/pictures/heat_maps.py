@@ -24,7 +24,7 @@ from topokit.pictures.figures import (
 from topokit.pictures.round_panels import RoundPanel, round_panels, rounds_to_draw
 from topokit.pictures.style import COLOURS, INK_COLOUR
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
+from topokit.system.arguments import checks_keywords
 
 CELLS_PER_INCH = 60  # smaller cells would vanish between the pixels, so they are merged
 MIN_CELL_INCHES_FOR_NUMBER = 0.28  # inches per cell at which its weight is printed
@@ -33,7 +33,7 @@ ZERO_WEIGHT_TOLERANCE = 1e-9  # a solver can return a weight of 0 with this erro
 TINY_WEIGHT_COLOUR = "#E3E9EE"  # the colour of tiny weights, which must differ from the white of a missing link
 
 
-@checks_argument_types
+@checks_keywords
 def plot_weights(
     schedules: Schedules,
     nodes: int | Iterable[int] | None = None,

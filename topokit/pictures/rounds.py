@@ -31,7 +31,7 @@ from topokit.pictures.layouts import GraphLayout, compute_layout, union_edges
 from topokit.pictures.round_panels import RoundPanel, is_long_trace, round_panels, rounds_to_draw
 from topokit.pictures.trees import TREES_CAPTION, TreePanel, draw_trees, network_layout, tree_panels
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
+from topokit.system.arguments import checks_keywords
 
 if TYPE_CHECKING:
     from topokit.analysis.report import Report
@@ -76,7 +76,7 @@ def _subtract_edges(pairs: IntArray, others: IntArray) -> IntArray:
     return np.asarray(pairs[~np.isin(keys, other_keys)])
 
 
-@checks_argument_types
+@checks_keywords
 def plot_graph(
     schedules: Schedules,
     nodes: int | Iterable[int] | None = None,

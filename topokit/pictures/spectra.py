@@ -35,8 +35,8 @@ from topokit.pictures.figures import (
 )
 from topokit.pictures.style import FAINT_COLOUR, MUTED_COLOUR
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
 from topokit.spectral.products import spectrum_per_round
+from topokit.system.arguments import checks_keywords
 from topokit.text.answers import format_number
 from topokit.text.tables import is_number
 
@@ -109,7 +109,7 @@ class HorizontalLayout(NamedTuple):
 Spectra = Mapping[str, SpectrumRow]
 
 
-@checks_argument_types
+@checks_keywords
 def plot_spectra(
     schedules: Schedules,
     nodes: int | Iterable[int] | None = None,

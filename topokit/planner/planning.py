@@ -16,6 +16,7 @@ import networkx as nx
 from topokit.errors import InputError, LinkError
 from topokit.matrix import FloatArray
 from topokit.network import Network, format_size, parse_size
+from topokit.network.model import require_network
 from topokit.network.names import node_display_name
 from topokit.planner.candidates import MOST_PAIRS, Cluster, GossipLimits, checked_speeds, checked_workload
 from topokit.planner.machines import (
@@ -34,7 +35,7 @@ from topokit.planner.plans import SHOWN, Plans
 from topokit.planner.sites import elastic_plans, split_plans
 from topokit.planner.steps import MOST_SPLIT_SITES, MOST_STEPS, NOISE_SCALE, Task
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
+from topokit.system.arguments import checks_keywords, require_integer
 from topokit.system.sizes import PLAN_NODES_LIMIT
 
 # One family for each way of mixing; other topologies cost more for the same effect.
@@ -50,7 +51,7 @@ FAMILIES = (
 )
 
 
-@checks_argument_types
+@checks_keywords
 def plan(
     nodes: int,
     *,
@@ -175,6 +176,8 @@ def plan(
     >>> found.best is found.all_reduce, found.speedup(found.best) > 2
     (False, True)
     """
+    require_integer("the number of nodes", nodes)
+    require_network(network)
     if nodes < 2:
         raise InputError(f"a plan needs at least 2 nodes, got {nodes}")
     PLAN_NODES_LIMIT.check(nodes)

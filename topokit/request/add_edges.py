@@ -19,7 +19,7 @@ from topokit.request.model import Request
 from topokit.request.new_links import AddedEdges, with_allowed_pairs
 from topokit.request.own_function import links_of_own_function
 from topokit.request.recommender import answer
-from topokit.schedule.arguments import checks_argument_types
+from topokit.system.arguments import checks_keywords, require_integer
 from topokit.system.search import Tell
 
 
@@ -30,7 +30,7 @@ class _AddEdgesCaller(Caller):
         return super().name("count" if option == "add_edges" and value else option, value)
 
 
-@checks_argument_types
+@checks_keywords
 def add_edges(
     graph: ScheduleLike,
     count: int,
@@ -112,6 +112,7 @@ def add_edges(
     >>> result.added, result.rounds_before, result.rounds_after
     ([('a', 'e')], 33, 9)
     """
+    require_integer("count", count)
     if count < 1:
         raise InputError(f"count must be at least 1, got {count}")
     # The seed is also that of a named topology, but a function that is passed as an object keeps its own.

@@ -10,6 +10,7 @@ import networkx as nx
 
 from topokit.building.find_topology import is_name
 from topokit.building.inputs import Inputs
+from topokit.building.links import require_node_count
 from topokit.building.source import as_schedule
 from topokit.errors import InputError, count
 from topokit.graphs.adjacency import sparsity_pattern
@@ -33,8 +34,7 @@ def as_links(what: Any, nodes: int | None, inputs: Inputs) -> Links:
     content = inputs.read(what, as_graph=True)
     if isinstance(content, Schedule):
         content = links_in_schedule(content)
-    if nodes not in (None, content.nodes):
-        raise InputError(f"the graph has {content.nodes} nodes, but the argument nodes is {nodes!r}; omit it")
+    require_node_count("the graph", content.nodes, nodes)
     if isinstance(content.graph, nx.Graph):
         return content
     graph_class: Any = nx.DiGraph if content.directed else nx.Graph

@@ -29,6 +29,7 @@ from topokit.matrix import Graph
 from topokit.network import parse_seconds
 from topokit.network.cost import require_same_node_count
 from topokit.network.losses import LossTable
+from topokit.network.model import require_network
 from topokit.network.names import has_default_host_names, match_nodes_to_network, node_names, without_removed_hosts
 from topokit.network.steps import Waiting
 from topokit.node_names import NodeNames
@@ -47,6 +48,7 @@ from topokit.request.ranking import Fewest, max_peers_per_round
 from topokit.schedule import Schedule
 from topokit.skew import LabelCountsLike
 from topokit.system import sizes
+from topokit.system.arguments import require_integer
 from topokit.topologies.learned import LEARNED
 from topokit.topologies.tree_packing import TREE_PACKING
 
@@ -96,6 +98,10 @@ class Request(
         `what` is a number of nodes, the name of a topology, or any graph that `topokit.as_schedule` reads. The
         `options` include that function's keywords for the input.
         """
+        if nodes is not None:
+            require_integer("the number of nodes", nodes)
+        if options.get("network") is not None:
+            require_network(options["network"])
         input_keywords = {name: options.pop(name) for name in Keywords.__optional_keys__ & set(options)}
         inputs = Inputs.of(input_keywords, label_counts)
         links = None

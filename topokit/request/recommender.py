@@ -46,9 +46,9 @@ from topokit.request.searches import learn_schedule
 from topokit.request.sources import sources_for
 from topokit.request.training import TrainingJudge
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.notes import was_interrupted
 from topokit.skew import LabelCountsLike
+from topokit.system.arguments import checks_keywords
 from topokit.system.search import Tell
 from topokit.system.threads import limit_blas_threads
 
@@ -77,7 +77,7 @@ def _accepts_nodes_as_size(function: Callable[P, Recommendation]) -> Callable[P,
 
 
 @_accepts_nodes_as_size
-@checks_argument_types
+@checks_keywords
 def recommend(
     nodes: int | ScheduleLike | None = None,
     size: int | None = None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -52,6 +52,7 @@ from topokit.registry import TOPOLOGIES, Weighting
 from topokit.schedule.model import Schedule
 from topokit.schedule.notes import without_reading_notes
 from topokit.schedule.recipe import is_part_of_topokit
+from topokit.system.arguments import describe_value
 from topokit.system.own_code import is_function
 from topokit.text.cells import Table
 from topokit.text.files import decode_text, read_bytes, read_json
@@ -125,6 +126,10 @@ def _read_by_type(what: Any, reading: ReadOptions, as_weights: bool, as_graph: b
         return result
     if is_function(what):
         raise InputError("expected a graph or matrices here, but got a function; call it with the number of nodes")
+    if not is_collection(what):
+        raise InputError(
+            f"expected a schedule, a graph, matrices, a file or the name of a topology, got {describe_value(what)}"
+        )
     if isinstance(what, Iterator):
         what = list(what)
     return _read_collection(what, reading, as_weights)
@@ -206,6 +211,11 @@ def is_clean_graph(graph: Graph) -> bool:
     if any(u != v and is_zero_weight(data.get("weight")) for u, v, data in graph.edges(data=True)):
         return False
     return all("weight" in data for *_, data in nx.selfloop_edges(graph, data=True))
+
+
+def is_collection(what: object) -> bool:
+    """Return whether `what` can hold matrices, edges or graphs."""
+    return isinstance(what, Iterable | MixingMatrix) or hasattr(what, "__array__") or sparse.issparse(what)
 
 
 def is_list_of_graphs(what: object) -> bool:

@@ -34,6 +34,7 @@ from topokit.node_names import NodeNames
 from topokit.schedule.claims import Claims, check_claims, compute_claims
 from topokit.schedule.compat import is_hash_of
 from topokit.schedule.origin import Origin
+from topokit.system.arguments import require_type
 from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.sizes import DENSE_ARRAY_NODES_LIMIT
 from topokit.text.bounds import format_contraction_bound
@@ -553,3 +554,8 @@ def _check_placement(places: Iterable[Place], nodes: int) -> None:
                 f"placement[{k}] is for node {place.node}, which is already placed; expected one entry per node"
             )
         seen.add(place.node)
+
+
+def require_schedule(schedule: object, name: str = "schedule") -> None:
+    """Raise `InputError` unless an argument is a `Schedule`."""
+    require_type(name, schedule, Schedule, "a Schedule, from topokit.design or topokit.as_schedule")

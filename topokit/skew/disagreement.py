@@ -23,9 +23,10 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.model import require_schedule
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.skew.decay_factors import DATA_DECAY
+from topokit.system.arguments import checks_keywords
 from topokit.system.threads import limit_blas_threads
 
 # The squared length of a node's own bias; the label bias of a node with one class has nearly 1.
@@ -58,7 +59,7 @@ class DataDisagreement:
         return f"{self.value:.4g} for these label counts ({self.shuffled:.4g} if the nodes are numbered at random)"
 
 
-@checks_argument_types
+@checks_keywords
 def data_disagreement(schedule: Schedule, label_counts: LabelCountsLike) -> DataDisagreement:
     """Predict the disagreement at which D-SGD settles, if the nodes hold data with the given labels.
 
@@ -85,6 +86,7 @@ def data_disagreement(schedule: Schedule, label_counts: LabelCountsLike) -> Data
     >>> round(data_disagreement(design("ring", 4), [cats, dogs, cats, dogs]).value, 3)
     0.034
     """
+    require_schedule(schedule)
     counts = as_label_counts(label_counts).of_nodes(schedule.nodes, schedule.names)
     form = disagreement_quadratic_form(schedule)
     products = bias_gram_matrix(counts)

@@ -25,7 +25,7 @@ from topokit.errors import ConvergenceError, GraphError, LinkError
 from topokit.kinds.trees import Tree, even_trees
 from topokit.matrix import FloatArray, IntArray
 from topokit.network.capacities import Capacities, Limit
-from topokit.network.model import Network
+from topokit.network.model import Network, require_network
 from topokit.network.quantities import parse_size
 from topokit.network.tree_cost import (
     CPU_SECONDS_PER_PIECE,
@@ -37,7 +37,7 @@ from topokit.network.tree_cost import (
 )
 from topokit.network.tree_cost import piece_count as piece_count  # the package exports these two
 from topokit.network.tree_cost import tree_seconds as tree_seconds
-from topokit.schedule.arguments import checks_argument_types
+from topokit.system.arguments import checks_keywords
 from topokit.trees.growth import grow_load_balanced_trees, grow_prim_trees, reroot_at_centres, shortest_path_trees
 from topokit.trees.time_bounds import latency_bound, narrowest_cut, price_bound
 
@@ -86,7 +86,7 @@ class _TimedTrees(NamedTuple):
     depth: int
 
 
-@checks_argument_types
+@checks_keywords
 def pack_trees(network: Network, message_bytes: str | float) -> Packing:
     """Choose the trees and shares that minimise the time until all nodes have the exact mean.
 
@@ -113,6 +113,7 @@ def pack_trees(network: Network, message_bytes: str | float) -> Packing:
     >>> len(packing.trees), round(packing.seconds), round(packing.bound)
     (1, 101, 100)
     """
+    require_network(network)
     size = parse_size(message_bytes, "the size of a message")
     if network.nodes > MAX_NODES:
         raise GraphError(

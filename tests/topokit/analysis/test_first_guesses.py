@@ -81,7 +81,7 @@ def test_every_schedule_of_a_plot_gets_its_own_label():
         (lambda: topokit.plot_spectra(RING, STAR), "as a list"),
         (lambda: topokit.plot_spectra([]), "nothing to plot"),
         (lambda: analyze([RING, STAR]), "topokit.compare"),
-        (lambda: analyze(RING, STAR), "topokit.compare"),
+        (lambda: analyze(RING, STAR), "name must be a string"),
         (lambda: analyze("ring", 8, nodes=9), "given twice"),
         (lambda: topokit.slem("base-2", 8), "topokit.spectral_gap"),
         (lambda: topokit.prove_exact_averaging("random-matching", 8), "random rounds"),

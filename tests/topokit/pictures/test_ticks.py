@@ -56,7 +56,7 @@ def test_each_size_gets_a_curve(what, labels):
     assert [text.get_text() for text in legend.get_texts()] == [*labels, "worst case"]
 
 
-@pytest.mark.parametrize("nodes", [[], ["star"], "star"])
+@pytest.mark.parametrize("nodes", [["star"], "star", 8.5])
 def test_other_values_than_sizes_are_refused(nodes):
     with pytest.raises(topokit.InputError, match="pass several schedules as a list") as error:
         topokit.plot_consensus("ring", nodes)

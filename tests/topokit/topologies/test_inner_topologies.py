@@ -100,7 +100,7 @@ def test_no_growth_law_is_reported_if_parameters_change_it():
 
 
 def test_iterations_passed_by_position_are_refused():
-    with pytest.raises(InputError, match="pass iterations=1000"):
+    with pytest.raises(TypeError, match="required keyword-only argument: 'iterations'"):
         topokit.optimal_active_nodes(100, 1000)
 
 

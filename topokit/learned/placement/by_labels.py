@@ -12,17 +12,18 @@ from topokit.learned.placement.renumbering import renumbered, require_renumberab
 from topokit.learned.restarts import COST_SIGNIFICANT_DIGITS
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.model import require_schedule
 from topokit.schedule.recipe import records_recipe
 from topokit.skew import LabelCountsLike, as_label_counts
 from topokit.skew.disagreement import bias_gram_matrix, disagreement_quadratic_form
+from topokit.system.arguments import checks_keywords
 from topokit.system.search import STOP_REASON_SUFFIXES, Search, Tell, deadline_of, make_value_reporter
 
 MAX_RESTARTS = 200
 MAX_OPERATIONS = 2**27  # restarts times nodes^3, since a descent takes about n swaps of n^2 operations
 
 
-@checks_argument_types
+@checks_keywords
 @records_recipe
 def place_for_data(
     schedule: Schedule,
@@ -67,6 +68,7 @@ def place_for_data(
     >>> placed.round(0).to_dense()[0].round(2).tolist()  # the first node with cats mixes with both nodes with dogs
     [0.33, 0.0, 0.33, 0.33]
     """
+    require_schedule(schedule)
     deadline = deadline_of(time_limit)
     counts = as_label_counts(label_counts).of_free_nodes(schedule.names)
     pinned_nodes = validate_pinned_nodes(pinned, schedule.nodes)

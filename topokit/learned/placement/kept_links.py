@@ -14,11 +14,13 @@ from topokit.learned.placement.renumbering import renumbered, require_renumberab
 from topokit.matrix import BoolArray, IntArray
 from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network
+from topokit.network.model import require_network
 from topokit.network.names import node_names_from_hosts
 from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.model import require_schedule
 from topokit.schedule.recipe import hash_of_inputs, with_further_requests
+from topokit.system.arguments import checks_keywords
 from topokit.system.search import Search
 
 MAX_NODES = 512  # at this size, the search takes seconds
@@ -33,7 +35,7 @@ class KeptLinks(NamedTuple):
     links: int
 
 
-@checks_argument_types
+@checks_keywords
 def keep_links(
     schedule: Schedule, old: Schedule, *, network: Network | None = None, pinned: Iterable[int] = (), seed: int = 0
 ) -> KeptLinks:
@@ -68,6 +70,10 @@ def keep_links(
     >>> found.kept, found.links
     (4, 6)
     """
+    require_schedule(schedule)
+    require_schedule(old, "old")
+    if network is not None:
+        require_network(network)
     n = schedule.nodes
     require_renumberable(schedule)
     pinned_nodes = validate_pinned_nodes(pinned, n)

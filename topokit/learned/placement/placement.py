@@ -23,9 +23,11 @@ from topokit.network.cost import (
     resource_busy_seconds,
     round_seconds_lower_bound,
 )
+from topokit.network.model import require_network
 from topokit.schedule import Place, Schedule
-from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.model import require_schedule
 from topokit.schedule.recipe import records_recipe
+from topokit.system.arguments import checks_keywords
 from topokit.system.search import Search, Tell
 from topokit.system.sizes import PLACEMENT_NODES_LIMIT
 from topokit.text.bounds import format_lower_bound
@@ -118,7 +120,7 @@ class Placement:
         return f"placed: {self.seconds:.3g} s per round (before: {before}; lower bound: {lower} s)"
 
 
-@checks_argument_types
+@checks_keywords
 @records_recipe
 def place(
     schedule: Schedule,
@@ -173,6 +175,8 @@ def place(
     >>> [place.host for place in found.relabelled(ring).placement]
     ['host0', 'host0', 'host0', 'host0', 'host1', 'host1', 'host1', 'host1']
     """
+    require_schedule(schedule)
+    require_network(network)
     size = parse_size(message_bytes, "the size of a message")
     PLACEMENT_NODES_LIMIT.check(schedule.nodes)
     require_same_node_count(schedule.nodes, network)

@@ -41,10 +41,10 @@ from topokit.learned.sequences.period_fit import Exchange, matrix_from_exchanges
 from topokit.learned.sequences.sequence_search import SequenceSearch, edge_colouring_rounds
 from topokit.matrix import BoolArray, IntArray, MixingMatrix
 from topokit.network.cost import duplex_card_rates, exchange_seconds, message_seconds, round_seconds
-from topokit.network.model import Network
+from topokit.network.model import Network, require_network
 from topokit.network.quantities import parse_size
-from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.recipe import records_further_request
+from topokit.system.arguments import checks_keywords
 from topokit.system.search import Tell
 from topokit.weights.optimal.period import period_norm
 
@@ -54,7 +54,7 @@ MAX_SEARCHED_HOSTS = 16  # if links are missing, a sequence search runs on netwo
 MIN_ERROR_REDUCTION = 1e-6  # a period that reduces the error by less than this fraction counts as not converging
 
 
-@checks_argument_types
+@checks_keywords
 @records_further_request
 def host_sequence(
     network: Network,
@@ -114,6 +114,7 @@ def host_sequence(
     >>> found.exact, [W.messages for W in found.rounds], round(found.seconds, 2)
     (True, [24, 2, 24], 0.96)
     """
+    require_network(network)
     best = BestSequenceTracker(deadline, tell, on_better)
     size = parse_size(message_bytes, "the size of a message")
     max_peers = network.nodes - 1 if degree is None else degree

@@ -33,7 +33,7 @@ from topokit.errors import InputError, count
 from topokit.matrix import FloatArray, IntArray
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
+from topokit.system.arguments import checks_keywords, require_integer
 from topokit.system.integers import converts_numpy_arguments
 from topokit.system.sizes import ACTIVE_NODE_CHOICE_LIMIT
 from topokit.topologies.teleportation.mixing_times import mixing_times_by_size
@@ -310,7 +310,7 @@ def candidate_plan(nodes: int) -> CandidatePlan:
     return CandidatePlan(search_plan(nodes), nodes)
 
 
-@checks_argument_types
+@checks_keywords
 def optimal_active_nodes(
     nodes: int,
     inner: Any = "ring",
@@ -393,6 +393,7 @@ def optimal_active_nodes(
     >>> found.bound_active, found.closed_form, found.growth
     (18, 26, 'T^(1/7)')
     """
+    require_integer("the number of nodes", nodes)
     constants = (smoothness, initial_gap, noise, heterogeneity)
     smoothness, initial_gap, noise, heterogeneity = (1.0 if value is None else value for value in constants)
     must_be_positive = {

@@ -17,10 +17,10 @@ import numpy as np
 from topokit.errors import ConvergenceError, GraphError, InputError, describe_choices
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
-from topokit.schedule.arguments import checks_argument_types
 from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.skew.steady import WORST_BIAS_EXPONENT
 from topokit.spectral import beta
+from topokit.system.arguments import checks_keywords
 from topokit.system.search import Progress as Progress
 from topokit.system.search import ProgressMessage, Search, Tell, deadline_of
 from topokit.system.threads import limit_blas_threads
@@ -140,7 +140,7 @@ class OptimalWeights:
         return {**figures, "width": self.certificate_width, "certificate": self.certificate.to_dict()}
 
 
-@checks_argument_types
+@checks_keywords
 def optimal_weights(
     graph: GraphLike | WeightProblem,
     objective: Literal["fdla", "fmmc"] = "fdla",

@@ -23,10 +23,10 @@ from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, reachable_ma
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.matrix.traffic import MessageList
 from topokit.network.cost import RoundCost, message_seconds, resource_busy_seconds
-from topokit.network.model import Network
+from topokit.network.model import Network, require_network
 from topokit.network.quantities import parse_size
-from topokit.schedule.arguments import checks_argument_types
 from topokit.spectral import DENSE_LIMIT, beta
+from topokit.system.arguments import checks_keywords
 from topokit.system.search import STOP_REASON_SUFFIXES, Search, Stopped, ValueCallback, deadline_of
 from topokit.text.bounds import format_lower_bound
 from topokit.weights.optimal.certificate import MIN_USED_WEIGHT, Certificate
@@ -105,7 +105,7 @@ class NetworkWeights:
         )
 
 
-@checks_argument_types
+@checks_keywords
 def network_weights(
     graph: GraphLike | None,
     network: Network,
@@ -156,6 +156,7 @@ def network_weights(
     >>> len(found.edges), round(found.seconds, 1), round(found.optimal_seconds, 1)
     (9, 57.0, 129.0)
     """
+    require_network(network)
     size = parse_size(message_bytes, "the size of a message")
     if not (math.isfinite(factor) and factor > 1):
         raise InputError(f"the error reduction factor must be a number above 1, got {factor}")

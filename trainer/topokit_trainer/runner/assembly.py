@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
+from topokit.system.arguments import require_type
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
 from topokit_trainer.common.ranks.world import World
@@ -108,6 +109,7 @@ def split_train_keywords(
     config: TrainConfig | None, keywords: Mapping[str, Any], schedule: Any = None
 ) -> tuple[TrainConfig, Keywords, Keywords]:
     """Split the keyword arguments of `train` into its settings, the options of its schedule, and the script's parts."""
+    require_type("config", config, TrainConfig | None, "a TrainConfig")
     for name in keywords:
         require_known_option(
             "train", name, [*SETTING_TYPES, *SCHEDULE_OPTIONS, *OVERRIDE_NAMES, "report"], see="TrainConfig"

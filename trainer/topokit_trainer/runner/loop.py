@@ -15,8 +15,8 @@ from torch import nn
 from topokit.building.source import ScheduleLike
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_argument_types
 from topokit.schedule.survivors import SurvivorRounds
+from topokit.system.arguments import checks_keywords
 from topokit_trainer.common.assignment import Claim, agree_on_schedule, assign_nodes_to_ranks
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.mixing.operators import preload_mixing_kernels
@@ -100,7 +100,7 @@ from topokit_trainer.runner.stored_run import (
 Result = TypeVar("Result")
 
 
-@checks_argument_types
+@checks_keywords
 def train(
     schedule: ScheduleLike, config: TrainConfig | None = None, *, nodes: int | None = None, **options: Any
 ) -> RunResult:

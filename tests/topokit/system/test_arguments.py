@@ -1,4 +1,4 @@
-"""An argument in the wrong place gets an error that shows the right call."""
+"""An argument of the wrong type, or with a command's name, gets an error that says what is expected."""
 
 import inspect
 
@@ -20,28 +20,42 @@ FUNCTIONS = [name for name in topokit.__all__ if inspect.isfunction(getattr(topo
 
 @pytest.mark.parametrize("name", sorted(set(FUNCTIONS) - {"design_graph", "read_graph", "optimal_active_nodes"}))
 def test_a_weighting_as_second_positional_argument_is_refused(name):
-    with pytest.raises((InputError, TypeError), match="weights='laplacian'"):
+    with pytest.raises((InputError, TypeError), match=r"'laplacian'|positional argument"):
         getattr(topokit, name)(GRAPH, "laplacian")
+
+
+@pytest.mark.parametrize("name", sorted(set(FUNCTIONS) - {"read_graph"}))
+@pytest.mark.parametrize("first", [0.5, NETWORK], ids=["number", "network"])
+def test_a_first_argument_of_the_wrong_type_is_refused(name, first):
+    required = {
+        "add_edges": {"count": 1},
+        "simulate_consensus": {"steps": 1},
+        "optimal_active_nodes": {"iterations": 10},
+        "plan": {"network": NETWORK, "message_bytes": "1MB", "step_seconds": 1},
+    }
+    with pytest.raises(InputError, match=r"got|expected"):
+        getattr(topokit, name)(first, **required.get(name, {}))
 
 
 @pytest.mark.parametrize(
     ("function", "arguments", "message"),
     [
-        (topokit.design, (8, "ring"), r"design\(topology, nodes\).*nodes=8"),
-        (topokit.analyze, (8, "ring"), "nodes=8"),
-        (topokit.analyze, (RING, RING), "topokit.compare"),
+        (topokit.design, (8, "ring"), r"as in design\('ring', 8\), got int"),
+        (topokit.analyze, (8, "ring"), "or the name of a topology, got 8"),
+        (topokit.analyze, (RING, RING), "name must be a string or the number of nodes, got Schedule"),
         (topokit.compare, ("ring", "torus"), "as a list"),
-        (topokit.fiedler_value, (np.eye(2), "fdla"), "weights='fdla' to topokit.as_schedule"),
+        (topokit.fiedler_value, (np.eye(2), "fdla"), "the number of nodes must be an integer, got 'fdla'"),
         (topokit.design_graph, ("ring", 8), "graph must be a graph"),
-        (topokit.with_failures, (RING, 0.1), "link_failures=0.1"),
-        (topokit.recommend, (8, GRAPH), "size must be an integer, got Graph"),
-        (predict, (NETWORK, RING, "1MB"), r"predict\(schedule, network"),
-        (place, (GRAPH, NETWORK, "1MB"), "convert it with topokit.as_schedule"),
+        (topokit.with_failures, (RING, 0.1), "the number of nodes must be an integer, got 0.1"),
+        (topokit.recommend, (8, GRAPH), "the number of nodes must be an integer, got Graph"),
+        (predict, (NETWORK, RING, "1MB"), "schedule must be a Schedule"),
+        (predict, (RING, "links.csv", "1MB"), "Network.load or Network.uniform, got 'links.csv'"),
+        (place, (GRAPH, NETWORK, "1MB"), "topokit.as_schedule, got Graph"),
         (pack_trees, ("1MB", NETWORK), "network must be a Network"),
-        (learn, (16, 3), "limits must be a Limits"),
+        (learn, (16, 3), "limits must be a topokit.learned.Limits"),
     ],
 )
-def test_the_error_shows_the_right_call(function, arguments, message):
+def test_the_error_says_what_the_argument_must_be(function, arguments, message):
     with pytest.raises(InputError, match=message):
         function(*arguments)
 
