@@ -14,7 +14,7 @@ import networkx as nx
 import topokit
 from topokit.analysis.bottleneck import GraphDetails
 from topokit.analysis.goals import check_goal
-from topokit.analysis.rates import lower_bound_note, rough_gap_note
+from topokit.analysis.rates import MAX_GAP_UNCERTAINTY, lower_bound_note, rough_gap_note, upper_bound_on_gap
 from topokit.analysis.report import Goal, Report, compute_full_report, shown_gap, stated_rounds_to_agree
 from topokit.analysis.single_metrics import are_matrices
 from topokit.analysis.timeline import Timeline
@@ -25,7 +25,7 @@ from topokit.building.source import ScheduleLike, Source
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures
 from topokit.convergence.steps import preserves_mean_only_over_several_rounds
-from topokit.errors import InputError, ScheduleError, prefixing_errors, warn_user
+from topokit.errors import ConvergenceError, InputError, ScheduleError, prefixing_errors, warn_user
 from topokit.graphs.links import Links
 from topokit.graphs.own_nodes import pairs_of_own_nodes
 from topokit.kinds.kind import is_matrix
@@ -39,7 +39,7 @@ from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell, estimate_distance, notes_on_rounds_per_step
 from topokit.system.arguments import P, checks_keywords, require_type
 from topokit.system.threads import limit_blas_threads
-from topokit.text.bounds import About, format_upper_bound
+from topokit.text.bounds import SHOWN_DIGITS, About, format_lower_bound, format_upper_bound
 from topokit.weights.optimal.recheck import check_optimality
 
 if TYPE_CHECKING:
@@ -324,7 +324,7 @@ def spectral_gap(
     that reduces the error 1000-fold. The gap is therefore 1 for every schedule that averages exactly, although a single
     round may remove nothing. The long-run rate can be higher, so the sequence ``[W, W]`` can have a smaller gap than a
     directed matrix W; compare their rounds instead. If the SLEM of a doubly stochastic matrix cannot be computed even
-    roughly, the mean rate is returned with a warning, because it is a lower bound on 1 - SLEM.
+    roughly, this raises an error, and `analyze` shows a lower bound.
 
     If links or nodes fail, the gap is 1 - ||E[P^T (I - J) P]||_2^(1/(2T)), where P is the product of T rounds, and T
     is the smallest multiple of the period that reduces the expected error 1000-fold from random values.
@@ -357,12 +357,14 @@ def spectral_gap(
     ------
     InputError
         If `analyze` would raise it, or its report would have no gap.
+    ConvergenceError
+        If the gap of one matrix is uncertain by more than a tenth. The message gives the interval.
 
     Warns
     -----
     RuntimeWarning
-        If the result is only a lower bound, because the schedule is large and slow, or its SLEM is not known.
-        Also if fewer than four of its digits are known.
+        If the result is only a lower bound, because a sequence is large and slow, or if fewer than four of its digits
+        are known.
 
     See Also
     --------
@@ -386,10 +388,23 @@ def spectral_gap(
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
     gap = shown_gap(report)
     if report.is_lower_bound:
+        if schedule.period == 1:
+            _require_narrow_interval(schedule, report.gap_per_round, report)
         warnings.warn(f"{schedule.name}: {lower_bound_note(report.unknown)}", RuntimeWarning, stacklevel=3)
     elif report.gap_error and isinstance(gap, About):
         warnings.warn(f"{schedule.name}: {rough_gap_note(gap)}", RuntimeWarning, stacklevel=3)
     return report.gap_per_round
+
+
+def _require_narrow_interval(schedule: Schedule, lower: float, report: Report) -> None:
+    """Raise `ConvergenceError` if the gap of one matrix may exceed its lower bound by more than a tenth."""
+    upper = upper_bound_on_gap(schedule.rounds[0], report.spectrum)
+    if upper - lower > MAX_GAP_UNCERTAINTY * abs(lower):
+        interval = f"{format_lower_bound(lower, SHOWN_DIGITS)} and {format_upper_bound(upper, SHOWN_DIGITS)}"
+        raise ConvergenceError(
+            f"{schedule.name}: the spectral gap is only known to lie between {interval}; topokit.analyze reports the "
+            "lower bound, and its notes say why"
+        )
 
 
 @checks_keywords

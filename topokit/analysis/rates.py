@@ -9,12 +9,15 @@ from typing import NamedTuple
 import numpy as np
 
 from topokit.matrix import MixingMatrix
+from topokit.spectral import Spectrum
 from topokit.spectral.one_matrix import SYMMETRY_TOLERANCE
 from topokit.text.bounds import SHOWN_DIGITS, About, AtLeast
 
 MAX_LISTED_ROUNDS = 8  # maximum number of rounds whose values are printed one by one
 PUSH_SUM_RATE_SUBJECT = "the rate"  # the gap of push-sum, in a note that it is not known
 SLEM_SUBJECT = "the SLEM"
+SPECTRUM_SUBJECT = "the spectrum of a round"
+MAX_GAP_UNCERTAINTY = 0.1  # of one matrix, relative to the gap; beyond it, only a bound is known
 GAP_LOWER_BOUND_NOTE = (
     "the spectral gap may be larger: following the error far enough, with enough digits, takes too long"
 )
@@ -52,6 +55,21 @@ def rates_by_dense_eigensolver(W: MixingMatrix) -> RoundRates:
     if is_normal:
         return RoundRates(slem=beta, gap=1 - beta, beta=beta)
     return RoundRates(beta=beta)
+
+
+def is_slem_uncertain(spectrum: Spectrum) -> bool:
+    """Return whether an iteration on a normal matrix has stopped before it knew the gap to a tenth."""
+    has_stopped_early = spectrum.normal and spectrum.reason is not None
+    return has_stopped_early and spectrum.relative_width > MAX_GAP_UNCERTAINTY
+
+
+def upper_bound_on_gap(W: MixingMatrix, spectrum: Spectrum | None) -> float:
+    """Return a number that the gap of one matrix cannot exceed."""
+    if spectrum is not None and spectrum.normal:
+        return 1 - spectrum.bounds.lower
+    # Without the eigenvalue 1, the eigenvalues sum to the trace minus 1, and their mean is at most the SLEM.
+    trace = float(W.to_csr().diagonal().sum())
+    return 1 - abs(trace - 1) / (W.nodes - 1)
 
 
 def qualify_gap(gap: float | None, is_lower_bound: bool, error: float) -> float | None:

@@ -22,8 +22,10 @@ from topokit.analysis.rates import (
     MAX_LISTED_ROUNDS,
     PUSH_SUM_RATE_SUBJECT,
     SLEM_SUBJECT,
+    SPECTRUM_SUBJECT,
     RoundRates,
     RoundReport,
+    is_slem_uncertain,
     qualify_gap,
     rates_by_dense_eigensolver,
     rough_gap_note,
@@ -415,10 +417,23 @@ class Report:
     @cached_property
     def slem(self) -> float | None:
         """Second largest eigenvalue modulus of W, if the period is one round. For longer periods, see `rounds`."""
+        if self._rough_spectrum is not None:
+            return None
         estimate = self._slem_estimate
         if estimate is None:
             return None if self.spectrum is None else self.spectrum.slem
         return estimate.value if estimate.is_accurate else None
+
+    @cached_property
+    def _rough_spectrum(self) -> Spectrum | None:
+        """The spectrum, if the period is one normal matrix and only wide bounds on its SLEM are known."""
+        if self.period != 1 or not self._is_plain_averaging:
+            return None
+        result = self._compute_or_note(SPECTRUM_SUBJECT, spectrum_from_norm, self._matrices[0])
+        if result is None or not is_slem_uncertain(result):
+            return None
+        self._note_unknown(SLEM_SUBJECT, f"{result.reason}; the rates and rounds that follow from it are left out")
+        return result
 
     @cached_property
     def _slem_estimate(self) -> SlemEstimate | None:
@@ -456,7 +471,9 @@ class Report:
     @cached_property
     def beta(self) -> float | None:
         """||W - J||_2, for a period of one round."""
-        return None if self.spectrum is None else self.spectrum.beta
+        if self.spectrum is None or self._rough_spectrum is not None:
+            return None
+        return self.spectrum.beta
 
     @cached_property
     def smallest_eigenvalue(self) -> float | None:
@@ -479,10 +496,9 @@ class Report:
     def _spectrum_of_round(self, W: MixingMatrix) -> Spectrum | None:
         if not self._is_plain_averaging:
             return None
-        subject = "the spectrum of a round"
         if self.period == 1:
-            return self._compute_or_note(subject, spectrum, W)
-        return self._compute_or_note(subject, spectrum_from_norm, W)
+            return self._compute_or_note(SPECTRUM_SUBJECT, spectrum, W)
+        return self._compute_or_note(SPECTRUM_SUBJECT, spectrum_from_norm, W)
 
     @cached_property
     def eigenvalues(self) -> tuple[float | complex, ...] | None:
@@ -518,7 +534,7 @@ class Report:
     def _rates_of_round(self, t: int) -> RoundRates:
         if self.period == 1 and is_one_sided(self) and self.slem is not None:
             return RoundRates(self.slem, self.gap_per_round)
-        if not self._is_plain_averaging:
+        if not self._is_plain_averaging or self._rough_spectrum is not None:
             return RoundRates()
         if self.symmetric and self.nonnegative and self._message_counts.pairs[t] < 2 * (self.nodes - 1):
             return RoundRates(slem=1.0, gap=0.0, beta=1.0)  # too few links to connect the nodes
@@ -542,6 +558,8 @@ class Report:
 
     @cached_property
     def _period_contraction(self) -> Contraction | None:
+        if self._rough_spectrum is not None:
+            return None
         if self.exact_averaging is not None and self.exact_averaging.norm is not None:
             return self.exact_averaging.norm  # a by-product of the proof
         if not (self._matrices and self._is_plain_averaging):
@@ -586,6 +604,10 @@ class Report:
                 return None
             self.is_lower_bound = self.pairwise.method == "bound"
             return self.pairwise.gap_per_step
+        if self._rough_spectrum is not None:
+            self.is_lower_bound = True
+            smallest_gap = 1 - self._rough_spectrum.bounds.upper
+            return max(smallest_gap, 0.0) if self.nonnegative else smallest_gap
         if self.spectrum is not None and self.spectrum.gap is not None:
             return self._snap_gap_to_0_or_1(self.spectrum.gap)  # more accurate than a subtraction, if it is small
         estimate = self._slem_estimate
@@ -593,7 +615,7 @@ class Report:
             if not estimate.is_accurate:
                 self.gap_error = estimate.error
             return self._snap_gap_to_0_or_1(1 - estimate.value)
-        if SLEM_SUBJECT in self.unknown:
+        if self.period == 1 and (SLEM_SUBJECT in self.unknown or SPECTRUM_SUBJECT in self.unknown):
             self.is_lower_bound = True  # no power of W - J has a norm below that power of the SLEM
         rate = self._sustained_contraction_per_round()
         if rate is None:
@@ -834,6 +856,8 @@ class Report:
         """Rounds needed to reduce the consensus error 1000-fold in the worst case."""
         if isinstance(self._rule, Failing):
             return None if self.failures is None else self.failures.worst_case
+        if self._rough_spectrum is not None:
+            return None
         if self._is_plain_averaging and not self.connected:
             return None
         if self._only_product_preserves_mean and self._agrees_only_when_exact():

@@ -1,5 +1,6 @@
 """The gap of one directed matrix is 1 - SLEM, or a note says what is shown instead."""
 
+import re
 from collections import Counter
 from decimal import Decimal, localcontext
 
@@ -106,8 +107,11 @@ def test_a_sensitive_slem_is_declined_and_the_other_rate_is_named():
     assert (report.slem, report.spectral_gap) == (None, pytest.approx(1 - rate))
     assert "mean rate of the first rounds" in report.notes[0]
     assert report.notes[0] in topokit.compare([W], columns=["gap"]).left_out[0]
-    with pytest.warns(RuntimeWarning, match="mean rate of the first rounds"):
-        assert topokit.spectral_gap(W) < 2 / 3
+    with pytest.raises(topokit.ConvergenceError, match="only known to lie between") as error:
+        topokit.spectral_gap(W)
+    lower, upper = map(float, re.findall(r"between (\S+) and (\S+);", str(error.value))[0])
+    assert lower == pytest.approx(1 - rate, abs=1e-4)
+    assert lower < 2 / 3 <= upper
     with pytest.raises(InputError, match="rounding errors may move"):
         topokit.slem(W)
 

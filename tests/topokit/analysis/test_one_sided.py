@@ -142,8 +142,9 @@ def test_a_gap_below_rounding_errors_has_its_note(half):
     right = np.repeat([1 / 16, 1 / 2], half)  # values drift to both ends of a path, and hardly ever cross it
     W = np.diag(right, -1) + np.diag(right[::-1] * np.where(np.arange(2 * half) == half - 1, 0.5, 1), 1)
     schedule = Schedule.cyclic([W + np.diag(1 - W.sum(axis=0))], mixing="column-stochastic")
-    with pytest.warns(RuntimeWarning, match=GAP_LOWER_BOUND_NOTE):
-        assert topokit.spectral_gap(schedule) == 0
+    with pytest.raises(topokit.ConvergenceError, match="only known to lie between 0 and"):
+        topokit.spectral_gap(schedule)
+    assert GAP_LOWER_BOUND_NOTE in topokit.analyze(schedule).notes
     table = topokit.compare([schedule], columns=["gap"])
     assert "at least" in str(table)
     assert "at least" in table.to_latex()

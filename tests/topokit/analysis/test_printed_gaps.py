@@ -1,8 +1,10 @@
 """A printed gap is right in all its digits, or it is marked as a bound that holds."""
 
 import pickle
+import re
 from decimal import Decimal
 
+import networkx as nx
 import numpy as np
 import pytest
 
@@ -10,7 +12,8 @@ import topokit
 from topokit import Report, design
 from topokit.analysis.line_registry import key_metrics_as_text
 from topokit.analysis.lines import main_lines
-from topokit.analysis.report import shown_gap
+from topokit.analysis.report import answer, shown_gap
+from topokit.spectral import spectrum
 from topokit.text.answers import describe_best, format_number
 from topokit.text.bounds import About, AtLeast, AtMost
 
@@ -96,8 +99,31 @@ def test_every_sentence_and_table_has_the_qualifier(length, words):
     assert all(words in text for text in texts), texts
     assert words not in table.to_csv()
     assert "not normal" in table.left_out[0]
+
+
+def test_a_gap_with_few_digits_is_returned_with_a_warning():
+    W = with_jordan_block(5)
     with pytest.warns(RuntimeWarning, match="not normal"):
-        assert topokit.spectral_gap(W) == table.rows[0]["gap_per_round"]
+        assert topokit.spectral_gap(W) == topokit.analyze(W).spectral_gap
+
+
+def test_wide_bounds_of_a_symmetric_matrix_are_shown_as_a_bound(monkeypatch):
+    schedule = design(nx.random_regular_graph(3, 1200, seed=0))
+    true_gap = 1 - np.abs(np.linalg.eigvalsh(schedule.round(0).to_dense() - 1 / 1200)).max()
+    stopped = spectrum(schedule.round(0), max_seconds=0)
+    assert stopped.relative_width > 0.1
+    monkeypatch.setattr("topokit.analysis.report.spectrum", lambda _: stopped)
+    monkeypatch.setattr("topokit.analysis.report.spectrum_from_norm", lambda _: stopped)
+
+    report = Report.of(schedule.rule)
+    assert 0 <= report.spectral_gap <= true_gap
+    assert (report.slem, report.beta, report.contraction, report.worst_case_rounds) == (None,) * 4
+    texts = [answer(report), dict(main_lines(report))["spectral gap"], report._repr_html_()]
+    texts += [str(topokit.compare([schedule], columns=["gap"]))]
+    assert all("at least" in text for text in texts), texts
+    with pytest.raises(topokit.ConvergenceError, match="only known to lie between") as error:
+        topokit.spectral_gap(schedule)
+    assert float(re.findall(r" and (\S+);", str(error.value))[0]) >= true_gap
 
 
 @pytest.mark.parametrize(
