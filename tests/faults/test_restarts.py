@@ -13,8 +13,8 @@ import pytest
 
 from topokit import design
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.loop import train
 from topokit_trainer.runner.stored_run import read_metrics
+from topokit_trainer.runner.train import train
 
 from support.processes.launched import environment, options_of, rank_pids
 

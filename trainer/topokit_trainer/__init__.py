@@ -16,62 +16,10 @@
   is slower.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-import lazy_loader
-
-if TYPE_CHECKING:
-    from topokit_trainer.common.outer import OuterStep
-    from topokit_trainer.elastic.mixer import ElasticMixer
-    from topokit_trainer.gossip.mixer import GossipMixer
-    from topokit_trainer.runner.config import TrainConfig
-    from topokit_trainer.runner.local.data import Data
-    from topokit_trainer.runner.loop import Trainer, train
-    from topokit_trainer.runner.problems.problem import Problem
-    from topokit_trainer.runner.record.comparison import SweepResult, compare_runs
-    from topokit_trainer.runner.record.plots import plot_runs
-    from topokit_trainer.runner.record.predicted import with_predicted_seconds
-    from topokit_trainer.runner.record.runs import Runs
-    from topokit_trainer.runner.record.telemetry import RunResult
-    from topokit_trainer.runner.sweeps.api import sweep
-
-__all__ = [
-    "Data",
-    "ElasticMixer",
-    "GossipMixer",
-    "OuterStep",
-    "Problem",
-    "RunResult",
-    "Runs",
-    "SweepResult",
-    "TrainConfig",
-    "Trainer",
-    "compare_runs",
-    "plot_runs",
-    "sweep",
-    "train",
-    "with_predicted_seconds",
-]
+from topokit.system.lazy import attach_exports
 
 # Names are imported on first use, so the mixers do not load the runner, and the command line does not load PyTorch.
-_HOMES = {
-    "common.outer": ["OuterStep"],
-    "elastic.mixer": ["ElasticMixer"],
-    "gossip.mixer": ["GossipMixer"],
-    "runner.config": ["TrainConfig"],
-    "runner.local.data": ["Data"],
-    "runner.loop": ["Trainer", "train"],
-    "runner.problems.problem": ["Problem"],
-    "runner.record.comparison": ["SweepResult", "compare_runs"],
-    "runner.record.plots": ["plot_runs"],
-    "runner.record.predicted": ["with_predicted_seconds"],
-    "runner.record.runs": ["Runs"],
-    "runner.record.telemetry": ["RunResult"],
-    "runner.sweeps.api": ["sweep"],
-}
-__getattr__, _, _ = lazy_loader.attach(__name__, ["ddp"], _HOMES)
+__getattr__, _, __all__ = attach_exports(__name__)
 
 
 def __dir__() -> list[str]:

@@ -12,8 +12,8 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.common.ranks.run_store import open_store
-from topokit_trainer.runner.loop import RunResult
 from topokit_trainer.runner.ranks.process_group import open_world
+from topokit_trainer.runner.record.telemetry import RunResult
 
 from support.cases.problems import blobs, linear
 from support.runner.breaking import without_time

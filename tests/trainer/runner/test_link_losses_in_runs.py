@@ -6,7 +6,7 @@ import pytest
 import topokit
 from topokit.kinds import Matchings
 from topokit_trainer import TrainConfig, sweep, train
-from topokit_trainer.runner.failing_links import check_failures
+from topokit_trainer.runner.checks import check_failures
 from topokit_trainer.runner.launch.command import main
 
 LOSS = np.array([[0, 0, 0.45], [0, 0, 0.45], [0.45, 0.45, 0]])

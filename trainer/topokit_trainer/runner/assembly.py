@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from itertools import chain
@@ -14,7 +14,6 @@ from torch.optim import Optimizer
 
 from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
-from topokit.system.arguments import require_type
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
 from topokit_trainer.common.ranks.world import World
@@ -27,10 +26,8 @@ from topokit_trainer.common.torch_private import (
 )
 from topokit_trainer.compat.stored_runs import averaged_local_layers
 from topokit_trainer.runner.algorithms import Algorithm
-from topokit_trainer.runner.checks import require_known_optimum
-from topokit_trainer.runner.config import ASYNCHRONOUS, SETTING_TYPES, TrainConfig
-from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, passed_objects, require_known_option
-from topokit_trainer.runner.failing_links import check_failures
+from topokit_trainer.runner.checks import check_failures, require_known_optimum
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.for_data import design_schedule_for_data
 from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.data import Data, NodeBatches, as_data, load_data, split_validation
@@ -75,10 +72,8 @@ from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
 from topokit_trainer.runner.record.identity import DataAndModel
 from topokit_trainer.runner.record.telemetry import EvaluationCallback
-from topokit_trainer.runner.schedules import with_label_counts
 from topokit_trainer.runner.stored_run import StoredRun, kept_choices
 
-Keywords = dict[str, Any]
 AVERAGED_LOCAL_LAYERS_NOTE = (
     f"the stored run averages the layers in {DDP_IGNORED_NAMES_ATTRIBUTE}; to keep them local, pass --overwrite"
 )
@@ -103,30 +98,6 @@ class Overrides:
 
 
 OVERRIDE_NAMES = tuple(f.name for f in fields(Overrides))
-
-
-def split_train_keywords(
-    config: TrainConfig | None, keywords: Mapping[str, Any], schedule: Any = None
-) -> tuple[TrainConfig, Keywords, Keywords]:
-    """Split the keyword arguments of `train` into its settings, the options of its schedule, and the script's parts."""
-    require_type("config", config, TrainConfig | None, "a TrainConfig")
-    for name in keywords:
-        require_known_option(
-            "train", name, [*SETTING_TYPES, *SCHEDULE_OPTIONS, *OVERRIDE_NAMES, "report"], see="TrainConfig"
-        )
-    keywords = with_label_counts({**keywords, "schedule": schedule})
-    parts = passed_objects(keywords, [*OVERRIDE_NAMES, "report"])
-    # None is a value only for a setting. For anything else, it means that the argument was left out.
-    accepts_none = SETTING_TYPES.keys() - OVERRIDE_NAMES
-    others = {name: value for name, value in keywords.items() if name not in parts}
-    given = {name: value for name, value in others.items() if value is not None or name in accepts_none}
-    settings = {name: value for name, value in given.items() if name in SETTING_TYPES}
-    if "problem" in parts:
-        settings["problem"] = USER_PROBLEM_NAME
-    if "batch_size" in settings:
-        settings["_default_batch"] = None  # if it equals the default, whichever size `config` has
-    options = {name: value for name, value in given.items() if name in SCHEDULE_OPTIONS}
-    return replace(config or TrainConfig(), **settings), options, parts
 
 
 @dataclass(frozen=True)

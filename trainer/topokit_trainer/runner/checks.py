@@ -1,16 +1,18 @@
-"""Choose a schedule's algorithm, and refuse settings that fit no model. This does not import PyTorch."""
+"""Choose a run's algorithm and clock, and refuse settings that fit no model. This does not import PyTorch."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
+from pathlib import Path
 
+from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures
 from topokit.errors import InputError
+from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
 from topokit.schedule.steps import rounds_per_step_of
 from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
-from topokit_trainer.runner.failing_links import require_failure_support
+from topokit_trainer.runner.config import ASYNCHRONOUS, NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.given_network import as_links, load_network
 from topokit_trainer.runner.option_values import parse_algorithm
 from topokit_trainer.runner.settings import DefaultRounds
@@ -93,6 +95,41 @@ def resolve_timed_clock(config: TrainConfig, schedule: Schedule) -> TrainConfig:
     return replace(config, clock="timed", step_time=f"{config.step_seconds}s", links=as_links(network))
 
 
+def uses_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool:
+    """Return whether a run is asynchronous on a real clock, with one node per rank."""
+    if config.algorithm == "auto":
+        name = algorithm_for(schedule)
+    else:
+        name = config.algorithm
+    if name not in ASYNCHRONOUS:
+        return False
+    if config.clock == "auto":
+        is_timed = config.step_time is not None and ranks < schedule.nodes
+        return ranks > 1 and not config.problem and not is_timed
+    return config.clock == "real"
+
+
+def check_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> Path:
+    """Raise `InputError` if the run cannot use a real clock. Return the run's folder."""
+    if config.step_time is not None:
+        raise InputError("with one process per node, the clock is real; omit --step-time, or pass --clock timed")
+    if config.target_loss is not None:
+        raise InputError("--target-loss needs all nodes at the same step; pass --clock simulated")
+    if ranks != schedule.nodes:
+        are = "is 1 process" if ranks == 1 else f"are {ranks} processes"
+        raise InputError(
+            f"a real clock needs one process per node: the schedule has {schedule.nodes} nodes, but there {are}; "
+            f"start it with --processes {schedule.nodes}, or use --clock simulated"
+        )
+    if config.backend == "nccl":
+        raise InputError(
+            "a real clock needs --backend gloo, because pairwise exchanges must be able to fail individually"
+        )
+    if config.out is None:
+        raise InputError("a real clock needs --out, a folder that all ranks share")
+    return config.out
+
+
 def check_settings(schedule: Schedule, config: TrainConfig, parts: Collection[str] = ()) -> None:
     """Raise `InputError` if a run cannot start, whatever its model is. `parts` names the script's own objects."""
     if config.search_active:
@@ -108,3 +145,35 @@ def require_known_optimum(config: TrainConfig) -> None:
     """Raise `InputError` if a model is trained to a distance from the optimum."""
     if config.target_distance is not None and not config.problem:
         raise InputError("--target-distance needs a --problem, whose optimum is known; for a model, use --target-loss")
+
+
+def require_failure_support(schedule: Schedule, config: TrainConfig) -> None:
+    """Raise `InputError` if the run cannot use the schedule's failures."""
+    if not isinstance(schedule.rule, Failing):
+        return
+    facts = ALGORITHMS.get(config.algorithm)
+    if facts is not None and facts.averaging != "round":
+        raise InputError(
+            f"{config.algorithm} needs every message to compute the exact mean, so it cannot train on {schedule.name}; "
+            "omit the failures (--link-failures 0), or use a gossip algorithm such as dsgd or gossip-diloco"
+        )
+    if config.for_data != "no":
+        raise InputError(
+            "--for-data cannot redesign a schedule with failures; design it first with `topokit design "
+            "--label-counts`, and train on that file"
+        )
+
+
+def check_failures(schedule: Schedule, config: TrainConfig) -> list[str]:
+    """Raise `InputError` if the run cannot use the schedule's failures. Return notes on what they do not affect."""
+    if not isinstance(schedule.rule, Failing):
+        return []
+    require_failure_support(schedule, config)
+    notes = []
+    if config.outer_every:
+        notes.append("links and nodes fail only in gossip rounds, and never in the all-reduce of --outer-every")
+    if diverges_under_failures(schedule.rule):
+        notes.append(DIVERGENCE_MESSAGE)
+    elif schedule.claims.nonnegative is False:
+        notes.append("with failures, negative weights can make the nodes diverge; check this with `topokit analyze`")
+    return notes

@@ -192,7 +192,7 @@ def _trial_sort_key(trial: Trial) -> tuple[int, float]:
 
 def _default_learning_rate(nodes: int, config: TrainConfig) -> float:
     """Return the rate that a problem gets by default, so that the table can show it."""
-    from topokit_trainer.runner.problems.default_rate import with_default_lr
+    from topokit_trainer.runner.defaults import with_default_lr
 
     config, notes = with_default_lr(config, topokit.design("no-communication", nodes))
     for note in notes:
@@ -202,8 +202,8 @@ def _default_learning_rate(nodes: int, config: TrainConfig) -> float:
 
 def _reduced_batch_option(nodes: int, config: TrainConfig) -> dict[str, int]:
     """Return the option that reduces the default batch to a node's samples, if the nodes have fewer."""
+    from topokit_trainer.runner.defaults import with_default_batch
     from topokit_trainer.runner.local.data import load_data, split_validation
-    from topokit_trainer.runner.local.default_batch import with_default_batch
 
     samples = len(cast(Sized, split_validation(load_data(config)).train))
     samples_per_node = samples // nodes

@@ -254,7 +254,7 @@ class QuietTrainer:
 
     def train(self, run: SweepRun) -> Evaluations:
         """Train a run. It draws no figure of its own, which would take longer than a short run."""
-        from topokit_trainer.runner.loop import train
+        from topokit_trainer.runner.train import train
 
         def show(step: int) -> None:
             out.status(f"{self._title}, step {step}")

@@ -20,8 +20,8 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.launch import command
 from topokit_trainer.runner.launch.command import main as run_rank
 from topokit_trainer.runner.launch.rank_processes import RankProcesses
-from topokit_trainer.runner.loop import train
 from topokit_trainer.runner.record.telemetry import RunFolder, how_to_resume
+from topokit_trainer.runner.train import train
 
 from support.processes.forked_commands import said_by
 from support.processes.launched import TORCHRUN, launched, options_of, python

@@ -27,12 +27,13 @@ from topokit_trainer.common.saved_state import load_saved_state
 from topokit_trainer.compat.node_states import upgrade_node_state
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.own_files import AVERAGED_MODEL_FILE
 from topokit_trainer.runner.record.criteria import BOOKKEEPING_METRICS
 from topokit_trainer.runner.record.estimates import SampleSizes
 from topokit_trainer.runner.record.evaluation import MEASURED_METRICS, Evaluator, summarize_metrics
 from topokit_trainer.runner.record.identity import IdentityCheck, RankInputs
 from topokit_trainer.runner.record.telemetry import DIVERGED, Metrics, RunFolder, append_line, why_diverged, write_json
-from topokit_trainer.runner.stored_run import StoredRun, read_lines, read_metrics
+from topokit_trainer.runner.stored_run import SUMMARY_FILE, StoredRun, read_lines, read_metrics
 
 EVENT_MESSAGES = {
     "lost": "was lost after {gradients} gradients",
@@ -228,7 +229,7 @@ class Recorder:
         if self._averaged_step != step:
             self._average_snapshots(step, ranks)
         self.evaluator.stacks.warn_of_misfit()
-        write_state_dict(self.out / "averaged-model.pt", full_state_dict(self.evaluator.average))
+        write_state_dict(self.out / AVERAGED_MODEL_FILE, full_state_dict(self.evaluator.average))
         newest = (self.snapshots.at(rank, step) for rank in range(size))
         left_out = [rank for rank in range(size) if rank not in self._averaged_ranks]
         summary = {
@@ -239,7 +240,7 @@ class Recorder:
             "left_out": left_out,
             "events": merge_rank_logs(self.out, window=2 * self.config.lost_after),
         }
-        write_json(self.out / "summary.json", self.rows()[-1] | summary)
+        write_json(self.out / SUMMARY_FILE, self.rows()[-1] | summary)
         return left_out
 
     def finish_as_diverged(self, step: int, message: str, engine: str) -> None:
@@ -253,14 +254,14 @@ class Recorder:
             results = row.keys() - set(BOOKKEEPING_METRICS)  # they describe the snapshots, which are older
             self.folder.take_over(self.out)
             self.folder.add(row | dict.fromkeys(results) | {"ranks": len(ranks), DIVERGED: message})
-        write_json(self.out / "summary.json", self.rows()[-1] | {"finished": False, "engine": engine})
+        write_json(self.out / SUMMARY_FILE, self.rows()[-1] | {"finished": False, "engine": engine})
 
     def load_average(self) -> None:
         """Load the averaged model that the run has saved, or if it has diverged, the mean of its last snapshots."""
         if self.has_diverged:
             self._average_snapshots(self.config.steps, range(self.schedule.nodes))
             return
-        state = load_saved_state(self.out / "averaged-model.pt")
+        state = load_saved_state(self.out / AVERAGED_MODEL_FILE)
         self.evaluator.average.load_state_dict(state)
 
     def log(self, by: int, kind: str, rank: int, **details: int) -> str:

@@ -16,12 +16,12 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
-from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.assignment import Claim, assign_nodes_to_ranks, exchange_schedule
+from topokit_trainer.common.assignment import Claim, exchange_schedule
 from topokit_trainer.common.averaging.acid import mixing_interval
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
 from topokit_trainer.common.messages import NoteLogger
@@ -29,74 +29,35 @@ from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.run_store import gather
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator
-from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
-from topokit_trainer.runner.assembly import Overrides, assemble, perturb_initial_parameters
+from topokit_trainer.runner.assembly import Overrides, perturb_initial_parameters
 from topokit_trainer.runner.asynchronous.evaluations import Evaluations, is_leader, living_ranks
 from topokit_trainer.runner.asynchronous.learner import Learner
 from topokit_trainer.runner.asynchronous.recorder import Recorder
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
-from topokit_trainer.runner.checks import algorithm_for, resolve_auto_algorithm
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.checks import check_real_clock
+from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.divergence import advice_on_divergence, are_finite, describe_divergence
-from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.ranks.folder_lock import locking_folder
-from topokit_trainer.runner.ranks.process_group import describe_device
 from topokit_trainer.runner.ranks.signals import StoppedBySignal, deferring_signals, report_stop
 from topokit_trainer.runner.ranks.stalls import StallLimit
-from topokit_trainer.runner.record.identity import IdentityCheck
 from topokit_trainer.runner.record.loadable import LoadableStateCheck, require_loadable_model
-from topokit_trainer.runner.record.seed_draws import notes_on_kept_schedule, schedule_to_resume
 from topokit_trainer.runner.record.telemetry import (
     Reporter,
     RunResult,
     advice_after_interruption,
     evaluation_callbacks,
 )
-from topokit_trainer.runner.stored_run import FolderInUseError, with_kept_defaults
+from topokit_trainer.runner.run_setup import RunSetup, agree_on_run, describe_start
+from topokit_trainer.runner.stored_run import FolderInUseError
 
 POLL_SECONDS = 0.2  # seconds between checks on the other ranks while idle
 LOCK_RETRY_SECONDS = 1.0
 RENUMBERED_RANKS_NOTE = "each rank plays its own node; the log and the files of this run call the rank of node k rank k"
 
 
-def uses_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool:
-    """Return whether a run is asynchronous on a real clock, with one node per rank."""
-    if config.algorithm == "auto":
-        name = algorithm_for(schedule)
-    else:
-        name = config.algorithm
-    if name not in ASYNCHRONOUS:
-        return False
-    if config.clock == "auto":
-        is_timed = config.step_time is not None and ranks < schedule.nodes
-        return ranks > 1 and not config.problem and not is_timed
-    return config.clock == "real"
-
-
-def check_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> Path:
-    """Raise `InputError` if the run cannot use a real clock. Return the run's folder."""
-    if config.step_time is not None:
-        raise InputError("with one process per node, the clock is real; omit --step-time, or pass --clock timed")
-    if config.target_loss is not None:
-        raise InputError("--target-loss needs all nodes at the same step; pass --clock simulated")
-    if ranks != schedule.nodes:
-        are = "is 1 process" if ranks == 1 else f"are {ranks} processes"
-        raise InputError(
-            f"a real clock needs one process per node: the schedule has {schedule.nodes} nodes, but there {are}; "
-            f"start it with --processes {schedule.nodes}, or use --clock simulated"
-        )
-    if config.backend == "nccl":
-        raise InputError(
-            "a real clock needs --backend gloo, because pairwise exchanges must be able to fail individually"
-        )
-    if config.out is None:
-        raise InputError("a real clock needs --out, a folder that all ranks share")
-    return config.out
-
-
-def _agree_through_store(schedule: Schedule, config: TrainConfig, world: World) -> tuple[Schedule, list[Claim]]:
+def _agree_through_store(world: World, schedule: Schedule, claim: Claim) -> tuple[Schedule, list[Claim]]:
     """Return the schedule and the claims of ranks without a process group; see `agree_on_schedule`."""
     keys = iter(("claim", "schedule", "agreed claim"))  # they stay in the store, for ranks that restart
 
@@ -104,7 +65,7 @@ def _agree_through_store(schedule: Schedule, config: TrainConfig, world: World) 
         assert world.store is not None
         return gather(world.store, next(keys), world.rank, world.size, value)
 
-    claims = [Claim(*claim) for claim in gather_next(Claim.of(schedule, config.node))]
+    claims = [Claim(*each) for each in gather_next(claim)]
     # Even ranks that agree write all keys. Otherwise, one that restarts with another schedule would wait for them.
     return exchange_schedule(schedule, claims, world.rank, gather_next)
 
@@ -118,26 +79,23 @@ class AsyncWorker:
     def __init__(
         self, schedule: Schedule, config: TrainConfig, world: World, given: Overrides, report: Reporter | None
     ) -> None:
-        config = with_kept_defaults(config)
         self.out = check_real_clock(schedule, config, world.size)
         self.observers = evaluation_callbacks(config, given.on_evaluation)
-        config, notes = with_default_batch(resolve_auto_algorithm(config, schedule), schedule, given.data)
-        kept = schedule_to_resume(schedule, config)
-        notes = [*notes, *notes_on_kept_schedule(kept, schedule)]
-        schedule, claims = _agree_through_store(kept, config, world)
-        world, note = assign_nodes_to_ranks(world, schedule, claims)
+        agreed = agree_on_run(schedule, config, world, given, partial(_agree_through_store, world))
+        schedule = agreed.schedule
+        world = agreed.world
+        setup = RunSetup(schedule, agreed.config, world, given, writes=world.rank == 0)
+        config = setup.config
+        algorithm = cast(AsyncGossip, setup.algorithm)
+        assembly = self._assembly = setup.build_nodes()
         self.schedule = schedule
-        self.config = config
+        self.config = assembly.config
         self.world = world
         self.report = report or NoteLogger()
         self.rank = world.rank
         self.total_gradients = config.steps * schedule.nodes
-        self._identity = IdentityCheck(config, schedule, vars(given), writes=world.rank == 0)
-        algorithm = cast(AsyncGossip, make_algorithm(config))
-        assembly = self._assembly = assemble(schedule, config, world, given, algorithm)
-        self.config = assembly.config
-        self._identity.complete(assembly.checksums)
-        assembly.notes.extend(filter(None, [*notes, note]))
+        self._identity = setup.identity
+        assembly.notes.extend(agreed.notes)
         if world.order:
             assembly.notes.append(RENUMBERED_RANKS_NOTE)
         assembly.nodes.pace = slowdown_for_rank(config, schedule.nodes, world)
@@ -223,10 +181,8 @@ class AsyncWorker:
         elif self.rank == 0:
             for note in self._assembly.notes:
                 self.report(f"note: {note}")
-            for line in describe_device(config, self.world, self.schedule.nodes):
+            for line in describe_start(self._assembly, self.engine):
                 self.report(line)
-            self.report(f"gradients: {self.engine}")
-            self.report(f"loss: {self.learner.evaluator.loss.name}")
             if resumed:
                 self.report(f"resuming after step {max(self.step, 0)}")
         self._started = time.perf_counter()

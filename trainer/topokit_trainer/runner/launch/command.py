@@ -42,12 +42,11 @@ def run_schedule(
     """Train with a schedule or a schedule file, and return the evaluations. The environment sets the rank."""
     from topokit_trainer.common.ranks.default_group import count_ranks
     from topokit_trainer.runner.assembly import Overrides
-    from topokit_trainer.runner.asynchronous.worker import AsyncWorker, uses_real_clock
+    from topokit_trainer.runner.checks import uses_real_clock
     from topokit_trainer.runner.divergence import DIVERGENCE_PREFIX
     from topokit_trainer.runner.loop import Trainer
     from topokit_trainer.runner.ranks.process_group import open_world
     from topokit_trainer.runner.record.progress import ProgressLine
-    from topokit_trainer.runner.search import search_active
 
     preloaded: Schedule | None = None
     with suppress(TopokitError):  # the schedule is loaded again below, where all ranks raise the error together
@@ -59,6 +58,7 @@ def run_schedule(
                 progress.say(line)
 
         if preloaded is not None and uses_real_clock(preloaded, config, count_ranks()):
+            from topokit_trainer.runner.asynchronous.worker import AsyncWorker
             from topokit_trainer.runner.record.plots import plot_run
 
             with open_world(config, grouped=False) as world:
@@ -68,6 +68,8 @@ def run_schedule(
             with world.raising_on_all_ranks():
                 schedule = preloaded or as_schedule(source)
             if config.search_active:
+                from topokit_trainer.runner.search import search_active
+
                 metrics = search_active(schedule, config, world, progress.say, on_step=progress.show).metrics
             else:
                 trainer = Trainer(schedule, config, world, on_step=progress.show, report=say)

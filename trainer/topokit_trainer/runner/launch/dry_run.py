@@ -9,17 +9,14 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.specs import name_of_function
-from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.algorithms.compressed import compressor_for_nodes
-from topokit_trainer.runner.assembly import AVERAGED_LOCAL_LAYERS_NOTE, Overrides, assemble
+from topokit_trainer.runner.assembly import AVERAGED_LOCAL_LAYERS_NOTE, Overrides
 from topokit_trainer.runner.checks import resolve_auto_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
-from topokit_trainer.runner.held_out import with_validation_for_teams
 from topokit_trainer.runner.launch.launcher import check_launch
-from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.pace import slowdown_for_rank
-from topokit_trainer.runner.record.identity import IdentityCheck
 from topokit_trainer.runner.record.telemetry import evaluation_callbacks
+from topokit_trainer.runner.run_setup import RunSetup
 
 
 def check_run(
@@ -29,21 +26,20 @@ def check_run(
 
     Return the batch size of the training DataLoader, if it replaces the default.
     """
-    config = with_validation_for_teams(resolve_auto_algorithm(config, schedule), schedule)
-    config, _ = with_default_batch(config, schedule, parts.get("data"))
+    config = resolve_auto_algorithm(config, schedule)
     check_launch(schedule, config, processes, survive, restarts)
     evaluation_callbacks(config, None)
     if config.algorithm not in ASYNCHRONOUS:
         slowdown_for_rank(config, schedule.nodes, World(size=processes))
-    identity = IdentityCheck(config, schedule, parts, writes=True)
+    setup = RunSetup(schedule, config, World(), Overrides(**parts), writes=True)
+    identity = setup.identity
     with identity.code.ignoring_own_changes(), warnings.catch_warnings(action="ignore"):  # the run itself will warn
-        assembly = assemble(schedule, config, World(), Overrides(**parts), make_algorithm(config), engine="loop")
+        assembly = setup.build_nodes(engine="loop")
         assembly.close()
         if name_of_function(config.compressor):
             compressor_for_nodes(config.compressor, assembly.nodes, config.compress_by)
-    identity.complete(assembly.checksums)
     identity.require_same_data_and_model()
     if AVERAGED_LOCAL_LAYERS_NOTE in assembly.notes:  # a sweep does not start a finished run, which would say so
         warn(AVERAGED_LOCAL_LAYERS_NOTE)
     size = assembly.config.batch_size
-    return None if size == config.batch_size else size
+    return None if size == setup.config.batch_size else size

@@ -18,8 +18,7 @@ from topokit.errors import InputError, TopokitError, join_with_and
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.runner.asynchronous.snapshots import Snapshots
-from topokit_trainer.runner.asynchronous.worker import check_real_clock, uses_real_clock
-from topokit_trainer.runner.checks import algorithm_for
+from topokit_trainer.runner.checks import algorithm_for, check_real_clock, uses_real_clock
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option, arguments_from_config
 from topokit_trainer.runner.launch.command import FAILED, INTERRUPTED, REFUSED
 from topokit_trainer.runner.launch.rank_processes import POLL_SECONDS, RankExit, RankProcesses

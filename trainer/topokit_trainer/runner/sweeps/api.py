@@ -27,7 +27,6 @@ from topokit_trainer.runner.given_algorithm import as_given_algorithm
 from topokit_trainer.runner.given_network import load_network
 from topokit_trainer.runner.given_partition import as_partition
 from topokit_trainer.runner.launch.dry_run import check_run
-from topokit_trainer.runner.loop import train
 from topokit_trainer.runner.record.comparison import SweepResult
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.record.predicted import NO_NETWORK_NOTE, require_predictable_seconds, with_predicted_seconds
@@ -41,6 +40,7 @@ from topokit_trainer.runner.sweeps.planning import (
     merge_methods,
     place_in_sweep_folders,
 )
+from topokit_trainer.runner.train import train
 
 
 def sweep(

@@ -61,7 +61,7 @@ def _with_size_of_loader(run: SweepRun, size: int | None) -> SweepRun:
 
 def _label_lowered_batch_sizes(runs: list[SweepRun]) -> list[SweepRun]:
     """Add the batch size to the labels of the runs that lower the default one, unless all runs have the same."""
-    from topokit_trainer.runner.local.default_batch import with_default_batch
+    from topokit_trainer.runner.defaults import with_default_batch
 
     sizes = [with_default_batch(run.config, run.schedule, run.parts.get("data"))[0].batch_size for run in runs]
     if len(set(sizes)) == 1:
@@ -156,16 +156,9 @@ def _warn_if_test_classes_differ(runs: Sequence[SweepRun], note: NoteCallback) -
 
 def resolved_config(run: SweepRun) -> TrainConfig:
     """Return the run's configuration as it is stored in its folder, with its algorithm and its defaults."""
-    from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_clock
-    from topokit_trainer.runner.held_out import with_validation_for_teams
-    from topokit_trainer.runner.local.default_batch import with_default_batch
-    from topokit_trainer.runner.problems.default_rate import with_default_lr
+    from topokit_trainer.runner.defaults import with_run_defaults
 
-    config = resolve_auto_algorithm(run.config, run.schedule)
-    config = resolve_timed_clock(config, run.schedule)
-    config = with_validation_for_teams(config, run.schedule)
-    config, _ = with_default_batch(config, run.schedule, run.parts.get("data"))
-    config, _ = with_default_lr(config, run.schedule, run.parts.get("optimizer"))
+    config, _ = with_run_defaults(run.config, run.schedule, run.parts)
     return config
 
 

@@ -1,0 +1,200 @@
+"""The outputs of a run in lockstep other than checkpoints: evaluations, the averaged model and a summary."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from math import nan
+from typing import Any
+
+from torch import nn
+
+from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.advice import (
+    notes_on_averaging_rate,
+    notes_on_message_rounding,
+    notes_on_missing_traffic,
+)
+from topokit_trainer.runner.divergence import (
+    FiniteCheck,
+    advice_on_divergence,
+    describe_divergence,
+    last_finite_evaluation,
+)
+from topokit_trainer.runner.own_files import AVERAGED_MODEL_FILE, remove_states_and_results
+from topokit_trainer.runner.record.criteria import STEPS_TO_TARGET
+from topokit_trainer.runner.record.estimates import FULL_TEST_SET, SampleSizes
+from topokit_trainer.runner.record.evaluation import predicted_contraction
+from topokit_trainer.runner.record.telemetry import (
+    DIVERGED,
+    Metrics,
+    RunFolder,
+    evaluation_sort_key,
+    write_json,
+)
+from topokit_trainer.runner.run_setup import LockstepSetup
+from topokit_trainer.runner.stored_run import (
+    SUMMARY_FILE,
+    StoredRun,
+)
+
+
+class LockstepRecorder:
+    """Evaluates the nodes, and writes the run's folder on rank 0."""
+
+    def __init__(self, setup: LockstepSetup, finite: FiniteCheck) -> None:
+        self._setup = setup
+        self._finite = finite
+        self._config = setup.assembly.config
+        self._schedule = setup.assembly.schedule
+        self._nodes = setup.assembly.nodes
+        self._evaluator = setup.assembly.evaluator
+        self._algorithm = setup.algorithm
+        self._progress = setup.progress
+        self.folder = RunFolder(self._config.out if setup.world.process == 0 else None)
+        self.folder.identity = setup.identity.content()
+
+    @property
+    def _world(self) -> World:
+        """The ranks that have not been lost."""
+        return self._nodes.world
+
+    def open_folder(self) -> None:
+        """Write the run's settings and schedule. With ``--overwrite``, remove the earlier run first."""
+        setup = self._setup
+        config = self._config
+        progress = self._progress
+        if config.overwrite and config.out is not None and self._world.process == 0:
+            remove_states_and_results(config.out)
+        if setup.checkpoints and config.checkpoint_every:
+            setup.checkpoints.open()  # do this first: a folder with metrics but no checkpoints cannot be resumed
+            setup.state_check.before_first_step()
+        self.folder.open(config, setup.schedule, progress.step, progress.engine, setup.assembly.given, self._world.size)
+        self.folder.store_designed(None if config.for_data == "no" else self._schedule)
+
+    def evaluate(self, *, is_last: bool, has_diverged: bool) -> Metrics:
+        """Evaluate the nodes and their averages, and record the metrics. All ranks must call this."""
+        nodes = self._nodes
+        evaluator = self._evaluator
+        step = self._progress.step
+        averages = self._algorithm.averages(nodes)
+        num_models = sum(self._world.gather(nodes.stacks.rows))
+        if is_last:
+            sizes = FULL_TEST_SET
+        else:
+            sizes = evaluator.sample_sizes_at(step, self._config, num_models, len(averages))
+        teams = dict(evaluator(averages, sizes))
+        broken = set(teams) if has_diverged else self._finite.broken
+        for name in broken:  # a model of NaN still has an accuracy
+            teams[name] = teams[name] | dict.fromkeys(teams[name].keys() - {STEPS_TO_TARGET}, nan)
+        best = min(teams, key=lambda name: evaluation_sort_key(teams[name]))
+        row = self._metrics_row(teams[best], sizes)
+        if len(teams) > 1:
+            row |= {"best": best, "teams": teams}
+            if evaluator.own is not None or self._config.validate:
+                evaluator.load_average(averages[best])
+        if nodes.recovery is not None:
+            row["living"] = nodes.living
+            self.folder.truncate(step - 1)  # the evaluation is repeated if a rank is lost during it
+        if best not in broken:
+            row |= evaluator.validation_and_user_metrics(row, sizes)
+        elif self.folder.rows:  # the user's function may fail on such a model
+            row |= {name: None for name in self.folder.rows[0] if name not in row}
+        if has_diverged:
+            row[DIVERGED] = self._describe_divergence()
+        # With recovery, every rank keeps the metrics, because any rank may have to replace rank 0 as their writer.
+        if self._world.process == 0 or nodes.recovery is not None:
+            self.folder.add(row)
+        return row
+
+    def _metrics_row(self, test_metrics: Metrics, sizes: SampleSizes) -> Metrics:
+        """Join the metrics on the test set with the training losses and the traffic of all ranks."""
+        nodes = self._nodes
+        algorithm = self._algorithm
+        step = self._progress.step
+        own_sums = {"loss": float(nodes.losses.total), "losses": nodes.losses.count, "wire": nodes.exchange.bytes_sent}
+        sums_by_rank = self._world.gather(own_sums | asdict(nodes.counts))
+        total = {name: sum(sums[name] for sums in sums_by_rank) for name in sums_by_rank[0]}
+        rounds = algorithm.rounds(step)
+        row: Metrics = {
+            "step": step,
+            "round": rounds,
+            "epoch": step * algorithm.activity(self._schedule) / nodes.batches.batches_per_epoch,
+            "train_loss": total["loss"] / total["losses"] if total["losses"] else None,
+            **test_metrics,
+            "lr": nodes.optimizer.lr,
+            "contraction": nodes.contraction,
+            **self._predicted_contraction(rounds - 1),
+            "bytes_sent_per_node": round(nodes.bytes_per_node + total["bytes"] / nodes.living),
+            "bytes_on_the_wire": total["wire"],
+            "model_bytes": nodes.stacks.bytes_per_node,
+            "seconds": self._progress.seconds,
+            **algorithm.figures(),
+            "estimated": "nodes" if self._config.split_eval else sizes.estimated,
+        }
+        if algorithm.packs:
+            row |= {
+                "bytes_packed_per_node": round(total["packed"] / nodes.living),
+                "messages_per_node": total["messages"] / nodes.living,
+                "silent_per_node": total["silent"] / nodes.living,
+            }
+        return row
+
+    def _predicted_contraction(self, round_number: int) -> Metrics:
+        """Return the predicted contraction of a round, if it was measured and is linear."""
+        nodes = self._nodes
+        if nodes.contraction is None or self._world.process != 0 or self._algorithm.packs or nodes.roundings:
+            return {"contraction_bound": None, "contraction_expected": None}
+        return predicted_contraction(nodes.matrix(round_number))
+
+    def _describe_divergence(self) -> str:
+        rows = self.folder.rows
+        symptom = f"its parameters are not finite after step {self._progress.step}"
+        last_good_step = self._finite.last_good_step
+        if self._finite.is_finite:
+            symptom = f"its loss is not finite after step {self._progress.step}"
+            last_good_step = last_finite_evaluation(rows)
+        advice = advice_on_divergence(rows, self._nodes, self._config, self._algorithm)
+        checkpoints = StoredRun(self._config.out).checkpoints() if self._config.out else []
+        return describe_divergence(symptom, last_good_step, advice, checkpoints)
+
+    def averaged_model(self) -> nn.Module:
+        """Return the averaged model. If there are several, pick the one that was best when last evaluated."""
+        averages = self._algorithm.averages(self._nodes)
+        best = ""
+        if self.folder.rows:  # only rank 0 has the evaluations
+            best = self.folder.rows[-1].get("best", "")
+        if len(averages) > 1:
+            best = self._world.in_process_order().value_of_rank_0(best)
+        usable = [name for name in averages if name not in self._finite.broken] or list(averages)
+        self._evaluator.load_average(averages[best if best in usable else usable[0]])
+        return self._evaluator.average
+
+    def save_results(self, has_diverged: bool, lost: list[dict[str, Any]]) -> None:
+        """Save the averaged model and the summary, with the ranks that were `lost`. All ranks must call this."""
+        nodes = self._nodes
+        world = self._world
+        model = self.averaged_model()
+        if nodes.stacks.followed and not nodes.agree() and world.process == 0:
+            nodes.stacks.warn_of_misfit()
+        out = self._config.out
+        if out is not None and world.process == 0:
+            if not has_diverged:
+                write_state_dict(out / AVERAGED_MODEL_FILE, full_state_dict(model))
+            summary = {"finished": not has_diverged, "engine": self._setup.engine_reason, "ranks": world.size}
+            summary |= self.folder.rows[-1]
+            summary["loss_function"] = self._setup.assembly.loss_name
+            if nodes.recovery is not None:
+                summary["lost"] = lost
+            write_json(out / SUMMARY_FILE, summary)
+        # Send rank 0's evaluations to all ranks. This also makes them wait until rank 0 has written the run's folder.
+        self.folder.rows = world.in_process_order().value_of_rank_0(self.folder.rows)
+
+    def notes_on_result(self, has_diverged: bool) -> list[str]:
+        """Return what the user should know about the last evaluation."""
+        final_metrics = self.folder.rows[-1]
+        if has_diverged:
+            return [final_metrics[DIVERGED]]
+        notes = notes_on_missing_traffic(final_metrics, self._schedule, self._config)
+        notes += notes_on_averaging_rate(final_metrics, self._schedule, self._config)
+        return notes + notes_on_message_rounding(final_metrics, self._nodes, self._config)
