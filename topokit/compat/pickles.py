@@ -76,6 +76,9 @@ MOVED_MODULES = {
     "topokit_trainer.local.gpt": "topokit_trainer.runner.local.gpt",
     "topokit_trainer.local.text": "topokit_trainer.runner.local.text",
     "topokit_trainer.outer": "topokit_trainer.common.outer",
+    "topokit_trainer.runner.given_algorithm": "topokit_trainer.runner.given_objects",
+    "topokit_trainer.runner.given_network": "topokit_trainer.runner.given_objects",
+    "topokit_trainer.runner.given_partition": "topokit_trainer.runner.given_objects",
     "topokit_trainer.search": "topokit_trainer.runner.search",
 }
 # Old modules and names, with their present places in the notation of `pkgutil.resolve_name`.

@@ -16,7 +16,7 @@ from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.algorithms.push_sum import PushSum
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.local.data import NodeBatches
-from topokit_trainer.runner.local.gradients import LoopGradients, VmapGradients
+from topokit_trainer.runner.local.gradient_engines import LoopGradients, VmapGradients
 from topokit_trainer.runner.local.optimizers import StackedOptimizer, parameter_names_by_group
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.nodes import Nodes

@@ -30,15 +30,22 @@ from topokit_trainer.runner.checks import check_failures, require_known_optimum
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.for_data import design_schedule_for_data
 from topokit_trainer.runner.local.copies import ModelCopier
-from topokit_trainer.runner.local.data import Data, NodeBatches, as_data, load_data, split_validation
-from topokit_trainer.runner.local.data_checksums import data_checksums
+from topokit_trainer.runner.local.data import (
+    Data,
+    NodeBatches,
+    as_data,
+    load_data,
+    notes_on_data_loading,
+    split_validation,
+    with_batch_size_of_loader,
+    with_workers,
+)
 from topokit_trainer.runner.local.forms import Signature, lacks_targets
-from topokit_trainer.runner.local.frozen_norms import frozen_layers, norms_in_evaluation_mode
 from topokit_trainer.runner.local.gpt import GPT
-from topokit_trainer.runner.local.gradients import GradientEngine, choose_engine
-from topokit_trainer.runner.local.loaders import notes_on_data_loading, with_batch_size_of_loader, with_workers
+from topokit_trainer.runner.local.gradient_engines import GradientEngine, choose_engine
+from topokit_trainer.runner.local.input_checksums import data_checksums, model_checksums, unused_buffers
 from topokit_trainer.runner.local.losses import choose_loss, cross_entropy
-from topokit_trainer.runner.local.model_checksums import model_checksums, unused_buffers
+from topokit_trainer.runner.local.model_trial import check_model_on_batch, frozen_layers, norms_in_evaluation_mode
 from topokit_trainer.runner.local.models import IMAGE_MODELS, ModelFactory, mlp
 from topokit_trainer.runner.local.optimizers import (
     NodeOptimizer,
@@ -60,12 +67,11 @@ from topokit_trainer.runner.local.own_split import (
 )
 from topokit_trainer.runner.local.samples import BatchRequest, Samples
 from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
-from topokit_trainer.runner.local.trial import check_model_on_batch
 from topokit_trainer.runner.node_weights import loss_factors, set_loss_factors, statistics_weights
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.problem_specs import USER_PROBLEM_NAME
-from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
+from topokit_trainer.runner.problems.distances import ProblemEvaluator
 from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, ProblemGradients
 from topokit_trainer.runner.problems.linear import Linear
 from topokit_trainer.runner.problems.loading import ProblemLike, load_problem

@@ -13,7 +13,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.steps import rounds_per_step_of
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, NESTEROV_ALGORITHMS, TrainConfig
-from topokit_trainer.runner.given_network import as_links, load_network
+from topokit_trainer.runner.given_objects import as_links, load_network
 from topokit_trainer.runner.option_values import parse_algorithm
 from topokit_trainer.runner.settings import DefaultRounds
 

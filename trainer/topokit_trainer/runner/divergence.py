@@ -7,11 +7,11 @@ from pathlib import Path
 
 from torch import Tensor
 
-from topokit_trainer.runner.advice import likely_cause_of_divergence
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation
+from topokit_trainer.runner.run_notes import likely_cause_of_divergence
 
 DIVERGENCE_PREFIX = "the run has diverged and stopped"
 CHECK_INTERVAL = 100  # steps between two checks, if a check must wait for a GPU or for other ranks

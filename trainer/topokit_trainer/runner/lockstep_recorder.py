@@ -10,33 +10,23 @@ from torch import nn
 
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.runner.advice import (
-    notes_on_averaging_rate,
-    notes_on_message_rounding,
-    notes_on_missing_traffic,
-)
 from topokit_trainer.runner.divergence import (
     FiniteCheck,
     advice_on_divergence,
     describe_divergence,
     last_finite_evaluation,
 )
-from topokit_trainer.runner.own_files import AVERAGED_MODEL_FILE, remove_states_and_results
 from topokit_trainer.runner.record.criteria import STEPS_TO_TARGET
 from topokit_trainer.runner.record.estimates import FULL_TEST_SET, SampleSizes
 from topokit_trainer.runner.record.evaluation import predicted_contraction
-from topokit_trainer.runner.record.telemetry import (
-    DIVERGED,
-    Metrics,
-    RunFolder,
-    evaluation_sort_key,
-    write_json,
+from topokit_trainer.runner.record.telemetry import DIVERGED, Metrics, RunFolder, evaluation_sort_key, write_json
+from topokit_trainer.runner.run_notes import (
+    notes_on_averaging_rate,
+    notes_on_message_rounding,
+    notes_on_missing_traffic,
 )
 from topokit_trainer.runner.run_setup import LockstepSetup
-from topokit_trainer.runner.stored_run import (
-    SUMMARY_FILE,
-    StoredRun,
-)
+from topokit_trainer.runner.stored_run import AVERAGED_MODEL_FILE, SUMMARY_FILE, StoredRun, remove_states_and_results
 
 
 class LockstepRecorder:

@@ -31,7 +31,7 @@ from topokit_trainer.common.transport.broadcast import (
 )
 from topokit_trainer.common.transport.distributed import ring_all_reduce_bytes
 from topokit_trainer.common.transport.exchange import Exchange
-from topokit_trainer.runner.local.gradients import GradientEngine, LoopGradients
+from topokit_trainer.runner.local.gradient_engines import GradientEngine, LoopGradients
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.local.pace import Slowdown
 from topokit_trainer.runner.local.stacks import NodeStacks

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from topokit.errors import InputError
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.config_file import FAILURE_OPTIONS, GRAPH_READING_OPTIONS, SCHEDULE_OPTIONS
-from topokit_trainer.runner.given_partition import as_partition, partition_of_counts
+from topokit_trainer.runner.given_objects import as_partition, partition_of_counts
 from topokit_trainer.runner.option_values import PARTITIONS
 
 if TYPE_CHECKING:

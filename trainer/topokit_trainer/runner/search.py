@@ -33,10 +33,16 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import Trainer
-from topokit_trainer.runner.own_files import AVERAGED_MODEL_FILE, refuse_foreign_files
 from topokit_trainer.runner.record.runs import split_metrics_by_team, team_sizes
 from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key, write_json
-from topokit_trainer.runner.stored_run import SCHEDULE_FILE, SEARCH_FILE, StoredRun, kept_choices
+from topokit_trainer.runner.stored_run import (
+    AVERAGED_MODEL_FILE,
+    SCHEDULE_FILE,
+    SEARCH_FILE,
+    StoredRun,
+    kept_choices,
+    refuse_foreign_files,
+)
 
 
 class DivergenceError(TopokitError):

@@ -60,8 +60,7 @@ from topokit_trainer.runner.config_file import (
     read_settings,
     require_schedule,
 )
-from topokit_trainer.runner.given_network import as_links, save_links
-from topokit_trainer.runner.given_partition import is_given_partition, save_partition
+from topokit_trainer.runner.given_objects import as_links, is_given_partition, save_links, save_partition
 from topokit_trainer.runner.record.criteria import MIXING_METRICS, MODEL_METRICS, PREDICTED_SECONDS, PROBLEM_METRICS
 from topokit_trainer.runner.settings import option_flag
 from topokit_trainer.runner.sweeps.execution import Evaluations, check_sweep_runs, record_of_run, train_unfinished_runs

@@ -18,7 +18,7 @@ from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_sett
 from topokit_cli.printing.output import out
 from topokit_cli.printing.race import WINNER_COMMENT, race_folder
 from topokit_trainer.runner.config import changed_settings
-from topokit_trainer.runner.given_partition import partition_of_counts
+from topokit_trainer.runner.given_objects import partition_of_counts
 from topokit_trainer.runner.sweeps.execution import Evaluations, record_of_run
 from topokit_trainer.runner.sweeps.planning import (
     OWN_LOSS_RATES_SUFFIX,

@@ -9,7 +9,7 @@ from topokit.errors import InputError
 from topokit_cli.options.shared import parse_node_counts, parse_probabilities, refuse
 from topokit_trainer.runner.config import SETTING_CHOICES, SETTING_TYPES
 from topokit_trainer.runner.config_file import FAILURE_OPTIONS, TOML_KEY_TYPES, UNSWEPT_OPTIONS
-from topokit_trainer.runner.given_partition import GivenPartition
+from topokit_trainer.runner.given_objects import GivenPartition
 from topokit_trainer.runner.settings import option_flag
 
 # Where to split the options whose values may contain commas. Other options are split at each comma.

@@ -15,7 +15,7 @@ from topokit_trainer.common.ranks.world import (
     backend_error_reason,
     is_lost_contact,
 )
-from topokit_trainer.runner.ranks import liveness
+from topokit_trainer.runner.ranks import process_group
 
 from support.processes.ranks import KILL, STOP, error_of, mortal_ranks, run_ranks
 from support.runner.script_workers import sum_with_a_loss
@@ -94,11 +94,14 @@ def test_a_rank_that_hangs_is_named_as_one_that_does_not_answer():
     ],
 )
 def test_the_error_states_only_the_known_cause_of_a_failure(monkeypatch, here, reason, cause):
-    monkeypatch.setattr(liveness, "ROLL_CALL_SECONDS", 0.1)
+    monkeypatch.setattr(process_group, "ROLL_CALL_SECONDS", 0.1)
     server = open_store()
     for rank in here:
         server.set(f"here {rank}", "")
-    with pytest.raises(CollectiveFailedError) as raised, liveness.explain_failures(World(0, 3, store=client(server))):
+    with (
+        pytest.raises(CollectiveFailedError) as raised,
+        process_group.explain_failures(World(0, 3, store=client(server))),
+    ):
         raise PeerLostError("a round", RuntimeError(reason), peer=1)
     assert str(raised.value).startswith(f"a round failed: {cause} ({reason}); start the same command again")
 

@@ -8,8 +8,13 @@ import pytest
 
 from topokit import design
 from topokit.network import Network, Site
-from topokit_trainer.runner.algorithms.pairwise.link_times import LinkTimes
-from topokit_trainer.runner.algorithms.pairwise.timeline import AveragingEnd, AveragingStart, GradientEnd, Timeline
+from topokit_trainer.runner.algorithms.pairwise.timeline import (
+    AveragingEnd,
+    AveragingStart,
+    GradientEnd,
+    LinkTimes,
+    Timeline,
+)
 
 
 def simulate(seconds, network=None, graph="ring", steps=200, size=1e6, **how):

@@ -11,7 +11,7 @@ from topokit_trainer import TrainConfig
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble
-from topokit_trainer.runner.asynchronous import evaluations
+from topokit_trainer.runner.asynchronous import evaluation_turns
 from topokit_trainer.runner.asynchronous.recorder import Recorder
 
 from support.processes.ranks import run_ranks
@@ -49,7 +49,7 @@ class Cluster:
             send_heartbeat_now=lambda: None,
         )
         observers = [lambda row: self.observed[rank].append(row["step"])]
-        return evaluations.Evaluations(self.recorder, peers, TIMEOUT, self.lines[rank].append, observers)
+        return evaluation_turns.Evaluations(self.recorder, peers, TIMEOUT, self.lines[rank].append, observers)
 
     def save(self, step, ranks=range(SIZE), ahead=0, seconds=1.0):
         for rank in ranks:
@@ -81,7 +81,7 @@ class Cluster:
 @pytest.fixture
 def cluster(tmp_path, monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: 0)
-    monkeypatch.setattr(evaluations, "time", clock)
+    monkeypatch.setattr(evaluation_turns, "time", clock)
     cluster = Cluster(tmp_path)
     clock.monotonic = lambda: cluster.now
     return cluster

@@ -10,7 +10,7 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from topokit_trainer import Data
 from topokit_trainer.common.checksums import differing_names
-from topokit_trainer.runner.local.data_checksums import CHECKED_SAMPLES, data_checksums
+from topokit_trainer.runner.local.input_checksums import CHECKED_SAMPLES, data_checksums
 from topokit_trainer.runner.local.samples import Samples
 
 SIZE = 600

@@ -16,8 +16,8 @@ from torch.utils.checkpoint import checkpoint
 from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
-from topokit_trainer.runner.local import gradients as engines
-from topokit_trainer.runner.local.gradients import LoopGradients, VmapGradients, _time_engines, choose_engine
+from topokit_trainer.runner.local import gradient_engines as engines
+from topokit_trainer.runner.local.gradient_engines import LoopGradients, VmapGradients, _time_engines, choose_engine
 from topokit_trainer.runner.local.models import cnn, lenet, mlp, resnet20
 from topokit_trainer.runner.local.stacks import NodeStacks, detect_model_traits
 
@@ -210,12 +210,14 @@ def test_auto_picks_the_faster_engine_and_reports_it(monkeypatch):
     stacks, batch = problem(*MODELS["mlp"])
     before = stacks.stacks[0].detach().clone()
     monkeypatch.setattr(
-        "topokit_trainer.runner.local.gradients._time_engines", _time_engines
+        "topokit_trainer.runner.local.gradient_engines._time_engines", _time_engines
     )  # which other tests do without
     assert choose("auto", stacks, batch)[1].startswith("measured: vmap ")
     for faster in ("vmap", "loop"):
         seconds = {"vmap": 0.002, "loop": 0.002} | {faster: 0.001}
-        monkeypatch.setattr("topokit_trainer.runner.local.gradients._time_engines", lambda *_, given=seconds: given)
+        monkeypatch.setattr(
+            "topokit_trainer.runner.local.gradient_engines._time_engines", lambda *_, given=seconds: given
+        )
         engine, why = choose("auto", stacks, batch)
         assert engine.name == faster
         assert why == f"measured: vmap {1e3 * seconds['vmap']} ms, loop {1e3 * seconds['loop']} ms per step"

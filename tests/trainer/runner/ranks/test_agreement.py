@@ -8,7 +8,7 @@ from threading import Condition, RLock
 import pytest
 
 from topokit.errors import TopokitError
-from topokit_trainer.runner.ranks.agreement import AgreedGroup, SurvivorAgreement
+from topokit_trainer.runner.ranks.recovery import AgreedGroup, SurvivorAgreement
 
 pytestmark = pytest.mark.integration
 

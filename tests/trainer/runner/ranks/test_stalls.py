@@ -9,8 +9,8 @@ import pytest
 
 from topokit import design
 from topokit_trainer import TrainConfig, Trainer, train
-from topokit_trainer.runner.ranks import stalls
-from topokit_trainer.runner.ranks.stalls import StallLimit
+from topokit_trainer.runner.ranks import signals
+from topokit_trainer.runner.ranks.signals import StallLimit
 from topokit_trainer.runner.stored_run import StoredRun
 
 from support.processes.ranks import mortal_ranks
@@ -27,13 +27,13 @@ def clock(monkeypatch):
         clock.now += 1
 
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, wait=wait)
-    monkeypatch.setattr(stalls, "time", clock)
+    monkeypatch.setattr(signals, "time", clock)
     return clock
 
 
 @pytest.mark.parametrize(("durations", "allowed"), [([], 30), ([1, 14, 2], 30), ([3, 40, 3], 80)])
 def test_the_limit_is_the_minimum_or_twice_the_longest_step(clock, durations, allowed):
-    limit = StallLimit(stalls.ALONE_SECONDS)
+    limit = StallLimit(signals.ALONE_SECONDS)
     for duration in durations:
         clock.now += duration
         limit.record_progress()

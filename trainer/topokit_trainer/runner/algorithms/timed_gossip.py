@@ -28,13 +28,18 @@ from topokit_trainer.common.averaging.acid import mixing_interval
 from topokit_trainer.common.mixing.rounds import Route
 from topokit_trainer.runner.algorithms.ad_psgd import AdPsgd
 from topokit_trainer.runner.algorithms.async_gossip import AVERAGINGS_COLUMN, GRADIENTS_COLUMN, AsyncGossip
-from topokit_trainer.runner.algorithms.pairwise.link_times import LinkTimes
 from topokit_trainer.runner.algorithms.pairwise.row_optimizer import step_schedulers, use_fused_sgd
-from topokit_trainer.runner.algorithms.pairwise.timeline import AveragingEnd, AveragingStart, GradientEnd, Timeline
+from topokit_trainer.runner.algorithms.pairwise.timeline import (
+    AveragingEnd,
+    AveragingStart,
+    GradientEnd,
+    LinkTimes,
+    Timeline,
+)
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_network import load_network
+from topokit_trainer.runner.given_objects import load_network
 from topokit_trainer.runner.local.data import NodeBatches
-from topokit_trainer.runner.local.gradients import VmapGradients
+from topokit_trainer.runner.local.gradient_engines import VmapGradients
 from topokit_trainer.runner.local.optimizers import StackedSgd
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.record.criteria import SIMULATED_SECONDS

@@ -31,7 +31,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
 from topokit_trainer.runner.assembly import Overrides, perturb_initial_parameters
-from topokit_trainer.runner.asynchronous.evaluations import Evaluations, is_leader, living_ranks
+from topokit_trainer.runner.asynchronous.evaluation_turns import Evaluations, is_leader, living_ranks
 from topokit_trainer.runner.asynchronous.learner import Learner
 from topokit_trainer.runner.asynchronous.recorder import Recorder
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
@@ -40,15 +40,9 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.divergence import advice_on_divergence, are_finite, describe_divergence
 from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.ranks.folder_lock import locking_folder
-from topokit_trainer.runner.ranks.signals import StoppedBySignal, deferring_signals, report_stop
-from topokit_trainer.runner.ranks.stalls import StallLimit
+from topokit_trainer.runner.ranks.signals import StallLimit, StoppedBySignal, deferring_signals, report_stop
 from topokit_trainer.runner.record.loadable import LoadableStateCheck, require_loadable_model
-from topokit_trainer.runner.record.telemetry import (
-    Reporter,
-    RunResult,
-    advice_after_interruption,
-    evaluation_callbacks,
-)
+from topokit_trainer.runner.record.telemetry import Reporter, RunResult, advice_after_interruption, evaluation_callbacks
 from topokit_trainer.runner.run_setup import RunSetup, agree_on_run, describe_start
 from topokit_trainer.runner.stored_run import FolderInUseError
 

@@ -1,10 +1,15 @@
-"""Estimate the memory of a forward pass from the sizes of its tensors, so that it is the same on every machine."""
+"""Fit a forward pass into memory: estimate what it needs, split a test batch into parts, and join their outputs.
+
+The estimate comes from the sizes of the tensors, so that it is the same on every machine.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any
+from itertools import pairwise
+from math import ceil
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -12,6 +17,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from topokit_trainer.common.torch_private import storage_key
+from topokit_trainer.runner.local.calls import map_leaves, tensors_in
 
 LIVE_TENSORS = 4  # without gradients: a layer's input, its output, its workspace, and a residual
 # Only the allocator of a GPU raises `torch.OutOfMemoryError`. That of the CPU, cuBLAS and cuDNN raise a `RuntimeError`.
@@ -79,3 +85,57 @@ def _bytes_by_storage(values: Iterable[Any]) -> dict[int, int]:
             with suppress(RuntimeError):  # sparse tensors, and those inside `vmap`, have no storage
                 sizes[storage_key(value)] = value.untyped_storage().nbytes()
     return sizes
+
+
+def split_evenly(indices: range, limit: int) -> list[range]:
+    """Split a range into the fewest parts of at most `limit` indices.
+
+    Examples
+    --------
+    >>> split_evenly(range(10, 17), 3)
+    [range(10, 12), range(12, 14), range(14, 17)]
+    """
+    count = ceil(len(indices) / limit)
+    edges = [len(indices) * k // count for k in range(count + 1)]
+    return [indices[first:end] for first, end in pairwise(edges)]
+
+
+class SampleShape(NamedTuple):
+    """What one sample contributes to a tensor. It has several rows if a model flattens its sequences."""
+
+    rows: int
+    row_shape: torch.Size
+
+
+def shapes_per_sample(value: Any, samples: int) -> list[SampleShape] | None:
+    """Return one sample's share of each tensor in a nested value, or None if something has no rows to share.
+
+    Values can be joined if this is the same for different numbers of samples.
+
+    Examples
+    --------
+    >>> shapes_per_sample({"logits": torch.ones(6, 5)}, 2)
+    [SampleShape(rows=3, row_shape=torch.Size([5]))]
+    """
+    leaves: list[Any] = []
+    map_leaves(leaves.append, value)
+    shapes = []
+    for leaf in leaves:
+        if leaf is None:
+            continue
+        if not isinstance(leaf, Tensor) or leaf.ndim == 0 or len(leaf) % samples:
+            return None
+        shapes.append(SampleShape(len(leaf) // samples, leaf.shape[1:]))
+    return shapes
+
+
+def join_parts(parts: Sequence[Any]) -> Any:
+    """Concatenate the tensors of nested values that have the same `shapes_per_sample`.
+
+    Examples
+    --------
+    >>> join_parts([(torch.ones(1), None), (torch.zeros(2), None)])
+    (tensor([1., 0., 0.]), None)
+    """
+    pieces = zip(*map(tensors_in, parts), strict=True)
+    return map_leaves(lambda leaf: None if leaf is None else torch.cat(next(pieces)), parts[0])

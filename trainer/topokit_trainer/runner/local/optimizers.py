@@ -21,11 +21,11 @@ from torch.optim import Optimizer, lr_scheduler
 from torch.optim.lr_scheduler import LRScheduler
 
 from topokit.errors import InputError
+from topokit_trainer.common.parameters.layout import embeddings_of
 from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.common.torch_private import has_replaced_step, has_step_hooks
 from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.local.calls import map_leaves
-from topokit_trainer.runner.local.muon import MuonWithAdamW
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.local.unused import hiding_unused_gradients, restoring_unused_values
 
@@ -487,3 +487,34 @@ def _has_row_per_node(value: Any, stack: Tensor) -> bool:
     Only the width is compared, because the number of nodes on this rank may have just changed.
     """
     return isinstance(value, Tensor) and value.ndim == 2 and value.shape[1] == stack.shape[1]
+
+
+class MuonWithAdamW(Optimizer):
+    """PyTorch's Muon for the matrices of a model and AdamW for the rest, as in MuLoCo (arXiv:2505.23725).
+
+    Each has one parameter group. Muon's steps are scaled so that both share a learning rate.
+    """
+
+    def __init__(self, model: nn.Module, lr: float, weight_decay: float, betas: tuple[float, float]) -> None:
+        if not hasattr(torch.optim, "Muon"):
+            raise InputError(f"--optimizer muon needs PyTorch 2.9 or newer, and this is {torch.__version__}")
+        embeddings = embeddings_of(model)
+        trained = [p for p in model.parameters() if p.requires_grad]
+        matrices = [p for p in trained if p.ndim == 2 and p not in embeddings]
+        self._parts: list[Optimizer] = []
+        if matrices:
+            self._parts.append(torch.optim.Muon(matrices, lr, weight_decay, adjust_lr_fn="match_rms_adamw"))
+        others = [p for p in trained if p.ndim != 2 or p in embeddings]
+        if others:
+            self._parts.append(torch.optim.AdamW(others, lr, betas, weight_decay=weight_decay))
+        super().__init__([part.param_groups[0] for part in self._parts], {})
+
+    def step(self, closure: Any = None) -> Any:
+        """Step both optimizers."""
+        loss = None if closure is None else closure()
+        for part, group in zip(self._parts, self.param_groups, strict=True):
+            # `load_state_dict` replaces the groups and the state, so share them again at every step.
+            part.param_groups = [group]
+            part.state = self.state
+            part.step()
+        return loss

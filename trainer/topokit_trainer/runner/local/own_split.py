@@ -23,7 +23,7 @@ from topokit.skew.partitions import SampleLists, partition_of_json, read_partiti
 from topokit.text.files import read_bytes
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_partition import GivenPartition, is_given_partition
+from topokit_trainer.runner.given_objects import GivenPartition, is_given_partition
 from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_indices
 from topokit_trainer.runner.local.samples import Samples
 from topokit_trainer.runner.option_values import PARTITIONS

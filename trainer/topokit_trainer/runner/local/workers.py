@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from topokit.errors import InputError
 from topokit.system.garbage import garbage_collector_paused
-from topokit_trainer.runner.ranks import fork_signals
+from topokit_trainer.runner.ranks.signals import handler_restorers
 
 Task = Callable[[Any], Any]  # it is pickled, and called in a worker
 
@@ -114,7 +114,7 @@ def _outlive_sigterm(stop: Connection) -> None:
 
     signal.signal(signal.SIGTERM, lambda *_: None)
     signal.siginterrupt(signal.SIGTERM, False)  # a library's read that is in progress continues
-    fork_signals.restorers.append(restore_default)
+    handler_restorers.append(restore_default)
     Thread(target=exit_when_told, daemon=True).start()
 
 

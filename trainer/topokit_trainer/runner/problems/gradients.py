@@ -1,4 +1,7 @@
-"""A problem as the runner's source of batches and gradients."""
+"""A problem as the runner's source of batches and gradients.
+
+A user's function is called before the run, to find random draws and a wrong optimum.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from math import sqrt
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -14,6 +17,7 @@ from numpy.typing import NDArray
 from scipy.special import ndtri
 from torch import Tensor, nn
 
+from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
 from topokit_trainer.common.checksums import Checksums, checksum_of
 from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded_global_rngs
@@ -21,13 +25,24 @@ from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.problems.linear import Linear
 from topokit_trainer.runner.problems.problem import ARRAY_SIZE_LIMIT, Index, Problem
 from topokit_trainer.runner.problems.quadratic import Quadratic
-from topokit_trainer.runner.problems.trial import RANDOM_SOURCE_NOTES, detect_random_source, notes_on_optimum
 
 SPLITMIX_INCREMENT = np.uint64(0x9E3779B97F4A7C15)  # SplitMix64's increment, and its shifts and factors
 SPLITMIX_SHIFTS_AND_FACTORS = (
     (np.uint64(30), np.uint64(0xBF58476D1CE4E5B9)),
     (np.uint64(27), np.uint64(0x94D049BB133111EB)),
 )
+RandomSource = Literal["none", "global", "own"]  # the generators from which a function draws
+
+NOISE_ESTIMATE_CALLS = 16  # calls that measure the noise of a random function
+MAX_STANDARD_ERRORS = 6
+TOLERANCE = 1e-5  # relative to the gradients; a solver in float32 gets this close
+RANDOM_SOURCE_NOTES = {
+    "global": "the problem's function draws random numbers, so gradient_norm is noisy, and results depend on the "
+    "number of ranks; the arguments sigma and batch of Problem avoid that",
+    "own": "the problem's function has its own random generator or other state, which the run neither seeds nor saves. "
+    "Ranks that seed such a generator alike give their nodes the same noise, which does not average out; use the "
+    "arguments sigma and batch of Problem, or a global function such as np.random.normal",
+}
 
 
 class Point(nn.Module):
@@ -169,3 +184,45 @@ class ProblemGradients:
         if not self.problem.batch:
             return nodes
         return self._nodes[nodes], self._batches.words(nodes, numbers).view(np.int64) % self._samples[nodes]
+
+
+def detect_random_source(problem: Problem, nodes: int) -> RandomSource:
+    """Return which generators make the gradients random. One that ignores the global seed is the function's own."""
+    start = np.zeros(problem.dimension)
+    with seeded_global_rngs(0):
+        first, second = (problem.gradients_at(start, nodes).copy() for _ in range(2))
+    if not np.isfinite(first).all():
+        raise InputError("the problem's gradients are not finite at the start, x = 0")
+    if _are_close(first, second):
+        return "none"
+    with seeded_global_rngs(0):
+        if _are_close(first, problem.gradients_at(start, nodes)):
+            return "global"
+        return "own"
+
+
+def _are_close(first: FloatArray, second: FloatArray) -> bool:
+    return np.allclose(first, second, rtol=1e-9, atol=1e-12)
+
+
+@np.errstate(all="ignore")  # a loss that is not smooth may have no gradient at its optimum
+def notes_on_optimum(problem: Problem, nodes: int, is_random: bool) -> list[str]:
+    """Return a note if the mean gradient at the optimum is not zero. That is no error, since a loss may have a kink."""
+    optimum = problem.optimum
+    if optimum is None:
+        return []
+    with seeded_global_rngs(0):
+        at_start = problem.gradients_at(np.zeros(problem.dimension), nodes)
+        initial = np.linalg.norm(at_start.mean(axis=0))
+        of_nodes = np.linalg.norm(at_start) / sqrt(nodes)
+        calls = NOISE_ESTIMATE_CALLS if is_random else 1
+        means = np.array([problem.gradients_at(optimum, nodes).mean(axis=0) for _ in range(calls)])
+    norm = np.linalg.norm(means.mean(axis=0))
+    noise = sqrt(means.var(axis=0).sum() / len(means))
+    if not norm > TOLERANCE * of_nodes + MAX_STANDARD_ERRORS * noise:
+        return []
+    return [
+        f"the problem's optimum does not seem to minimize the mean loss of these {nodes} nodes: the mean gradient has "
+        f"the norm {norm:.3g} there, and {initial:.3g} at the start. Unless the loss has a kink there, "
+        "distance_to_optimum and excess_loss are wrong; compute the optimum from the same data and penalty"
+    ]

@@ -2,6 +2,11 @@
 
 Python runs a handler only when the main thread returns from PyTorch, which it may never do if it waits for a lost rank.
 So a thread also reads the signals, from the socket that `signal.set_wakeup_fd` writes them to.
+
+`StallLimit` limits the time for which a process that has stopped making progress can defer SIGTERM.
+
+Forked children get the handlers that the program had before topokit replaced them. Otherwise `multiprocessing` could
+not terminate such a child, and the child's signal would stop its parent's run.
 """
 
 from __future__ import annotations
@@ -10,19 +15,20 @@ import os
 import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from threading import Event, Thread, current_thread, main_thread
+from threading import Event, RLock, Thread, current_thread, main_thread
 from typing import Any, NoReturn
 
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.launchers import MPICH, OPEN_MPI
 from topokit_trainer.common.ranks.world import CollectiveFailedError, is_lost_contact
-from topokit_trainer.runner.ranks import fork_signals
-from topokit_trainer.runner.ranks.stalls import StallLimit
 
+ALONE_SECONDS = 30.0  # the minimum for a single process; ranks wait for each other, so theirs is the run's time-out
+POLL_SECONDS = 0.1
 TERMINATED = 128 + signal.SIGTERM  # the exit status that a shell shows
 # One request to stop can arrive twice. A signal that repeats the first within these seconds is not a second one.
 REPEAT_SECONDS = 0.1  # `timeout` signals its child, and then the child's process group
@@ -32,6 +38,64 @@ FORWARDING_LAUNCHER_VARIABLES = ("TORCHELASTIC_RESTART_COUNT", OPEN_MPI[0], MPIC
 # asyncio.run, and a notebook's cell with `await`, handle SIGINT only to cancel their task at its next `await`.
 EVENT_LOOP_MODULES = ("asyncio.runners", "ipykernel.ipkernel")
 NOTE_SECONDS = 1.0  # for the last note of a process that is stuck
+# Each function restores the handlers that one caller has replaced. A forked child calls them, the latest first.
+handler_restorers: list[Callable[[], None]] = []
+_forking_thread = threading.local()
+
+
+class StallLimit:
+    """Measures the steps and evaluations of a run, and tells when one takes far longer than all before it.
+
+    Parameters
+    ----------
+    minimum : float
+        The seconds that a step or an evaluation may always take. It may also take twice as long as the longest so far.
+
+    Attributes
+    ----------
+    longest : float
+        The seconds of the longest step or evaluation. A resumed run sets it, because it does not evaluate at its start.
+    """
+
+    def __init__(self, minimum: float) -> None:
+        self._minimum = minimum
+        self.longest = 0.0
+        self._progress_at = time.monotonic()
+        self._saving = RLock()
+
+    @property
+    def seconds(self) -> float:
+        """The time without progress after which the run counts as stuck."""
+        return max(self._minimum, 2 * self.longest)
+
+    def restart(self) -> None:
+        """Do not count the time since the last progress."""
+        self._progress_at = time.monotonic()
+
+    def record_progress(self) -> None:
+        """Record that a step or an evaluation has ended."""
+        self.longest = max(self.longest, time.monotonic() - self._progress_at)
+        self.restart()
+
+    @contextmanager
+    def saving(self) -> Iterator[None]:
+        """Let this block take any time, because it writes the run's state."""
+        with self._saving:
+            yield
+            self.restart()
+
+    def wait_for_stall(self, is_over: Event) -> bool:
+        """Return True once the run is stuck, counting from this call, or False once `is_over` is set.
+
+        After True, the caller must end the process, because no further `saving` block can begin.
+        """
+        called_at = time.monotonic()
+        while not is_over.wait(POLL_SECONDS):
+            self._saving.acquire()
+            if time.monotonic() - max(called_at, self._progress_at) > self.seconds:
+                return True
+            self._saving.release()
+        return False
 
 
 class StopSignals:
@@ -69,15 +133,15 @@ class StopSignals:
         self._thread = Thread(target=self._read_signals, args=(numbers,), name="topokit signals", daemon=True)
         self._thread.start()
         self._previous_handlers = {number: signal.signal(number, self._handle) for number in numbers}
-        fork_signals.restorers.append(self._restore_handlers)
+        handler_restorers.append(self._restore_handlers)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._restore_handlers not in fork_signals.restorers:  # no handler was replaced, or this is a forked child
+        if self._restore_handlers not in handler_restorers:  # no handler was replaced, or this is a forked child
             return
         self._has_exited.set()
         self._restore_handlers()
-        fork_signals.restorers.remove(self._restore_handlers)
+        handler_restorers.remove(self._restore_handlers)
         self._writer.send(b"\0")  # ends the thread
         self._thread.join()
         self._writer.close()
@@ -197,3 +261,26 @@ def _terminate() -> NoReturn:
     _flush_output()
     signal.raise_signal(signal.SIGTERM)
     raise SystemExit(TERMINATED)  # the first process of a container ignores signals without a handler
+
+
+def _block_signals() -> None:
+    """Delay signals until the child has its handlers, because a parent may terminate its child right after the fork."""
+    if handler_restorers:
+        _forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+
+
+def _unblock_signals() -> None:
+    if hasattr(_forking_thread, "mask"):
+        mask = _forking_thread.mask
+        del _forking_thread.mask
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _restore_handlers() -> None:
+    while handler_restorers:
+        handler_restorers.pop()()
+    _unblock_signals()
+
+
+if hasattr(os, "register_at_fork"):  # Windows does not fork
+    os.register_at_fork(before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_restore_handlers)

@@ -31,9 +31,13 @@ from topokit_trainer.common.saved_state import RefusedTypeError, load_saved_stat
 from topokit_trainer.compat.node_states import upgrade_node_state
 from topokit_trainer.compat.run_headers import upgrade_checkpoint_header
 from topokit_trainer.runner.nodes import Losses, Nodes
-from topokit_trainer.runner.own_files import UNFINISHED_CHECKPOINT_PATTERN, remove_entries
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
-from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, StoredRun
+from topokit_trainer.runner.stored_run import (
+    CHECKPOINTS_FOLDER,
+    UNFINISHED_CHECKPOINT_PATTERN,
+    StoredRun,
+    remove_entries,
+)
 
 VERSION = 4
 NOT_AVERAGED = {"unsaved buffers"}  # the entries of a node's state that a revived node copies from the first one

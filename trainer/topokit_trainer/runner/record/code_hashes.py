@@ -19,7 +19,7 @@ from topokit_trainer.common.checksums import Checksum, Checksums, differing_name
 from topokit_trainer.common.seeding import import_with_fixed_seed
 from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_partition import is_given_partition
+from topokit_trainer.runner.given_objects import is_given_partition
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.record.object_hashes import INITIAL_WEIGHTS_KEY, ObjectHashes, is_library

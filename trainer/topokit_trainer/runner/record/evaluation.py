@@ -24,7 +24,14 @@ from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.local.activations import ActivationSizes, is_out_of_memory
+from topokit_trainer.runner.local.activations import (
+    ActivationSizes,
+    SampleShape,
+    is_out_of_memory,
+    join_parts,
+    shapes_per_sample,
+    split_evenly,
+)
 from topokit_trainer.runner.local.calls import Batch, clone_tensors, move_batch, run_forward, tensors_in
 from topokit_trainer.runner.local.data import subset
 from topokit_trainer.runner.local.losses import Loss, logits_of
@@ -32,7 +39,6 @@ from topokit_trainer.runner.local.samples import BatchRequest, Samples
 from topokit_trainer.runner.local.scores import Scorer
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.ranks.uneven_work import uneven_work
-from topokit_trainer.runner.record.batch_parts import SampleShape, join_parts, shapes_per_sample, split_evenly
 from topokit_trainer.runner.record.criteria import STEPS_TO_TARGET
 from topokit_trainer.runner.record.estimates import (
     FULL_TEST_SET,

@@ -234,36 +234,53 @@ class ObjectHashes:
         if name and value is self._values_by_name[name] and _is_dict_of_options(value):
             return self._queue_options(value, lambda key: f"{name}[{key!r}]")
         if type(value) is torch.nn.Parameter and value.requires_grad:
-            position = 0 if name is None else len(self._weights)  # the members of a set have no order
-            digest, _, floats = self._hash_object([position, value.detach()], None, code_only=False)
-            self._weights.append((digest, floats))
-            return [tuple(value.shape)]
+            return self._record_weight(value, name)
         if type(value) in (list, tuple):
-            kinds = set(map(type, value))
-            if kinds == {float}:
-                return [FloatValues(value, repr(value))]
-            if kinds <= PRIMITIVE_TYPES:
-                return [repr(value)]
-            return list(value)
+            return _parts_of_sequence(value)
         if type(value) in (dict, MappingProxyType):
             return [tuple(value), tuple(value.values())]
-        if isinstance(value, set | frozenset):  # their order differs between processes
-            if name is not None or all(map(_is_plain_value, value)):
-                return sorted(map(self._hash_unnamed, value))
-            return [len(value)]  # within another set, it may lead back to that one
+        if isinstance(value, set | frozenset):
+            return self._parts_of_set(value, name)
         if isinstance(value, TrainConfig):
             self.reads_config = True
         if name is not None and _is_from_topokit(value) and _is_report(value):
             self._queue_for_hashing(f"{name}.to_dict()".lstrip("."), value.to_dict())
-        try:
-            return (
-                _parts_of_topokit_object(value)
-                or _parts_of_library_code(value)
-                or _parts_of_array_or_config(value)
-                or _parts_from_pickling(value)
-            )
-        except Exception:  # an object may refuse to be pickled with any error
-            return [type(value)]
+        return _parts_of_other_object(value)
+
+    def _record_weight(self, parameter: torch.nn.Parameter, name: str | None) -> list[Any]:
+        """Add a trainable parameter to the hash of the initial weights. In its owner, only its shape counts."""
+        position = 0 if name is None else len(self._weights)  # the members of a set have no order
+        digest, _, floats = self._hash_object([position, parameter.detach()], None, code_only=False)
+        self._weights.append((digest, floats))
+        return [tuple(parameter.shape)]
+
+    def _parts_of_set(self, members: set[Any] | frozenset[Any], name: str | None) -> list[Any]:
+        """Return the sorted hashes of a set's members, because their order differs between processes."""
+        if name is not None or all(map(_is_plain_value, members)):
+            return sorted(map(self._hash_unnamed, members))
+        return [len(members)]  # within another set, it may lead back to that one
+
+
+def _parts_of_sequence(items: list[Any] | tuple[Any, ...]) -> list[Any]:
+    kinds = set(map(type, items))
+    if kinds == {float}:
+        return [FloatValues(items, repr(items))]
+    if kinds <= PRIMITIVE_TYPES:
+        return [repr(items)]
+    return list(items)
+
+
+def _parts_of_other_object(value: Any) -> list[Any]:
+    """Return the parts of an object that is no built-in container."""
+    try:
+        return (
+            _parts_of_topokit_object(value)
+            or _parts_of_library_code(value)
+            or _parts_of_array_or_config(value)
+            or _parts_from_pickling(value)
+        )
+    except Exception:  # an object may refuse to be pickled with any error
+        return [type(value)]
 
 
 def _type_name(value: object) -> str:

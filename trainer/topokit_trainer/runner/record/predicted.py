@@ -21,7 +21,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_clock
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option
-from topokit_trainer.runner.given_network import as_links, load_network
+from topokit_trainer.runner.given_objects import as_links, load_network
 from topokit_trainer.runner.local.pace import parse_node_speeds
 from topokit_trainer.runner.record.criteria import (
     PREDICTED_SECONDS,

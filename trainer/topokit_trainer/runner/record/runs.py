@@ -275,10 +275,16 @@ class Runs:
         self.records = _separate_versions(candidates)
         self.notes = _notes_on_unfinished(records)
         chosen = [self._choose_best_runs(choices) for choices in _group_by_method_and_hyperparameters(self.records)]
-        folders = [row.folder for row in chosen]
-        names = make_labels_unique([row.runs[0].method or row.folder for row in chosen], folders)
+        self.labels = self._name_rows(chosen, labels)
+        self.methods = {name: row.runs for name, row in zip(self.labels, chosen, strict=True)}
+        self.notes += _notes_on_rows(self.methods)
+
+    def _name_rows(self, rows: Sequence[_TableRow], labels: Sequence[str]) -> dict[str, str]:
+        """Return the label of each row by its name, in the order of `rows`. The user's `labels` replace both."""
+        folders = [row.folder for row in rows]
+        names = make_labels_unique([row.runs[0].method or row.folder for row in rows], folders)
         # A seed that was trained on its own has no label.
-        row_labels = [max(run.label for run in row.runs) or name for name, row in zip(names, chosen, strict=True)]
+        row_labels = [max(run.label for run in row.runs) or name for name, row in zip(names, rows, strict=True)]
         row_labels = make_labels_unique(row_labels, folders)
         if labels:
             renamed = _match_labels_to_rows(names, row_labels, folders, labels)
@@ -286,13 +292,7 @@ class Runs:
             row_labels = [renamed.get(name, label) for name, label in zip(names, row_labels, strict=True)]
             row_labels = make_labels_unique(row_labels, folders)
             names = make_labels_unique([renamed.get(name, name) for name in names], folders)
-        self.labels = dict(zip(names, row_labels, strict=True))
-        self.methods = {name: row.runs for name, row in zip(names, chosen, strict=True)}
-        self.notes += notes_on_shared_draws({name: [r.schedule for r in runs] for name, runs in self.methods.items()})
-        self.notes += _notes_on_link_loss_rates(self.methods)
-        self.notes += [f"{run.name}: {run.divergence}" for row in chosen for run in row.runs if run.divergence]
-        for name, (run, *_) in self.methods.items():
-            self.notes += [f"{name}: {note}" for note in notes_on_choice_by_test_set(run.schedule, run.config)]
+        return dict(zip(names, row_labels, strict=True))
 
     def _choose_best_runs(self, choices: dict[Hyperparameters, list[Record]]) -> _TableRow:
         """Return a method's runs with the best choice, and add a note on why it is the best."""
@@ -476,6 +476,16 @@ class Runs:
 
     def _repr_html_(self) -> str:
         return to_html(*self.table(labelled=True))
+
+
+def _notes_on_rows(methods: Mapping[str, Sequence[Record]]) -> list[str]:
+    """Say what the table does not show: shared draws, failing links, divergence, and choices by the test set."""
+    notes = notes_on_shared_draws({name: [run.schedule for run in runs] for name, runs in methods.items()})
+    notes += _notes_on_link_loss_rates(methods)
+    notes += [f"{run.name}: {run.divergence}" for runs in methods.values() for run in runs if run.divergence]
+    for name, (run, *_) in methods.items():
+        notes += [f"{name}: {note}" for note in notes_on_choice_by_test_set(run.schedule, run.config)]
+    return notes
 
 
 def _rows_with_loss_rates(methods: Mapping[str, Sequence[Record]]) -> list[str]:

@@ -16,9 +16,7 @@ from topokit.text.tables import to_csv
 from topokit.version import __version__
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_file import write_run_settings
-from topokit_trainer.runner.given_network import save_links
-from topokit_trainer.runner.given_partition import save_partition
-from topokit_trainer.runner.own_files import keep_model_before_extension
+from topokit_trainer.runner.given_objects import save_links, save_partition
 from topokit_trainer.runner.stored_run import (
     DESIGNED_FILE,
     IDENTITY_FILE,
@@ -29,6 +27,7 @@ from topokit_trainer.runner.stored_run import (
     SETTINGS_FILE,
     SUMMARY_FILE,
     StoredRun,
+    keep_model_before_extension,
     read_metrics,
 )
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from topokit.errors import InputError, join_with_and
 from topokit.system.garbage import collecting_new_garbage
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_partition import is_given_partition
+from topokit_trainer.runner.given_objects import is_given_partition
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.sweeps.planning import NoteCallback, SweepRun
 

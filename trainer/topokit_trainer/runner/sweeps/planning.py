@@ -16,7 +16,7 @@ from topokit.text.tables import weightings_differ
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option, config_from_arguments
 from topokit_trainer.runner.config_file import override_settings, passed_objects
-from topokit_trainer.runner.given_algorithm import GivenAlgorithm
+from topokit_trainer.runner.given_objects import GivenAlgorithm
 from topokit_trainer.runner.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.schedules import ScheduleCache, with_label_counts
@@ -407,8 +407,7 @@ def _options_of_algorithm(options: Mapping[str, Any], schedules: ScheduleCache) 
 
 def place_in_sweep_folders(runs: Sequence[SweepRun], note: NoteCallback) -> list[SweepRun]:
     """Return the runs as a sweep trains them: each search as several runs, and each run in a subfolder of ``--out``."""
-    from topokit_trainer.runner.own_files import refuse_foreign_files
-    from topokit_trainer.runner.stored_run import StoredRun
+    from topokit_trainer.runner.stored_run import StoredRun, refuse_foreign_files
 
     runs = _expand_active_node_searches(runs, note)
     folder = runs[0].config.out

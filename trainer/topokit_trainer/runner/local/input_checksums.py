@@ -1,4 +1,4 @@
-"""Checksums of the data, to check that all ranks and every resumed run have the same.
+"""Checksums of the data and of the initial model, to check that all ranks and every resumed run have the same.
 
 What a dataset holds in memory counts whole: its tensors, arrays, tables and long texts, and its lists and dictionaries
 with an entry for each sample. Files are too slow for that, so a few samples are read as well.
@@ -10,6 +10,7 @@ import math
 import os
 from collections import UserDict
 from collections.abc import Collection, Iterator, Sequence, Sized
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from itertools import chain
 from numbers import Number
@@ -24,7 +25,9 @@ from torch import Tensor, nn
 from topokit.text.frames import is_frame
 from topokit_trainer.common.batches import group_by
 from topokit_trainer.common.checksums import Checksum, Checksums, checksum_of, checksum_of_readings
-from topokit_trainer.runner.local.calls import Batch, tensors_in
+from topokit_trainer.common.seeding import seeded_global_rngs
+from topokit_trainer.runner.local.calls import Batch, clone_tensors, run_forward, tensors_in
+from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.samples import Samples
 
@@ -34,6 +37,7 @@ MAX_SEARCHED_ITEMS = 100  # a longer container holds neither columns nor dataset
 MAX_PATH_LENGTH = 4096  # a longer text is data; a shorter one may name a folder, which may move
 SAMPLES_PER_GROUP = 256  # the entries of a list that are joined into one array
 SHARD_OFFSETS = "_offsets"  # of a Hugging Face table; they depend on the number of processes that wrote it
+QUANTIZED_TOLERANCE = 0.02  # another processor rounds a few weights to the next code
 
 
 def data_checksums(data: Data) -> dict[str, Checksums]:
@@ -225,3 +229,63 @@ def _parts_of_entries(entries: Sequence[Any]) -> Iterator[Sequence[Any]]:
 
 def _array_of_texts(texts: list[str]) -> Any:
     return np.frombuffer("\0".join(texts).encode(errors="replace"), np.uint8)
+
+
+def model_checksums(model: nn.Module) -> Checksums:
+    """Return a checksum of each parameter and buffer, whether it is trained, frozen or non-persistent."""
+    checksums = {}
+    for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
+        with suppress(RuntimeError, TypeError, ValueError):  # a subclass may hide its values, and a lazy one has none
+            checksums[name] = _checksum_of_tensor(tensor)
+    return checksums
+
+
+def _checksum_of_tensor(tensor: Tensor) -> Checksum:
+    values = tensor.detach()
+    if hasattr(values, "__tensor_flatten__"):  # a quantized subclass, as in torchao
+        return checksum_of([values.dequantize()], QUANTIZED_TOLERANCE)
+    if values.layout != torch.strided:
+        entries = values.to_sparse_coo().coalesce()
+        return checksum_of([entries.indices(), entries.values()])
+    if isinstance(tensor, nn.Parameter) and values.dtype in (torch.int8, torch.uint8):
+        return checksum_of([values], QUANTIZED_TOLERANCE)
+    return checksum_of([values])
+
+
+def unused_buffers(
+    copier: ModelCopier, inputs: Any, device: torch.device, autocast: bool, names: Collection[str]
+) -> set[str]:
+    """Return the buffers among `names`, if the model's outputs depend on none of them, and otherwise nothing.
+
+    Such a buffer may come from ``torch.empty``, and have other values at each start.
+    """
+    buffers = {name for name, _ in copier.template.named_buffers() if name in names}
+    if not buffers:
+        return set()
+    try:
+        expected = _outputs_with_spoilt_buffers(copier, inputs, device, autocast, ())
+        found = _outputs_with_spoilt_buffers(copier, inputs, device, autocast, buffers)
+        torch.testing.assert_close(found, expected)
+    except Exception:  # the model may also fail on the spoilt values, with any error
+        return set()
+    return buffers if expected else set()
+
+
+@torch.no_grad()
+def _outputs_with_spoilt_buffers(
+    copier: ModelCopier, inputs: Any, device: torch.device, autocast: bool, names: Collection[str]
+) -> list[Tensor]:
+    """Return the outputs of a copy of the model in evaluation and in training, with NaN or other values in `names`."""
+    model = copier.independent_copy()
+    for name in names:
+        buffer = model.get_buffer(name)
+        if buffer.is_floating_point() or buffer.is_complex():
+            buffer.fill_(torch.nan)
+        else:
+            buffer.copy_(buffer == 0)  # a valid index, because an invalid one would end a GPU's process
+    outputs = []
+    for is_training in (False, True):
+        model.train(is_training)
+        with seeded_global_rngs(0, device):
+            outputs += tensors_in(run_forward(model, clone_tensors(inputs), device, autocast))
+    return outputs

@@ -10,7 +10,7 @@ import torch
 
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.seeding import generator_states, keyed_seed, seeded_global_rngs
-from topokit_trainer.runner.algorithms import Algorithm
+from topokit_trainer.runner.algorithms.algorithm import Algorithm
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.nodes import Nodes
