@@ -18,7 +18,7 @@ from training_runs import RESULTS_FOLDER, Result, Run, rounded
 from topokit import Schedule, design, recommend, with_failures
 from topokit.convergence.drift import UncorrectableError
 from topokit.convergence.messages import expected_messages
-from topokit.graphs.edge_colouring import decompose_into_matchings
+from topokit.graphs.matchings import decompose_into_matchings
 from topokit.learned.rounds.baselines import edge_colouring_links, random_round_links, schedule_with_common_weight
 from topokit_trainer import Data, TrainConfig
 from topokit_trainer.runner.loop import Trainer

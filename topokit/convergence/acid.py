@@ -136,7 +136,7 @@ class AcidConstants:
     method
         How the resistances were computed; see `Resistances`.
     confidence
-        Unused; kept for backward compatibility.
+        Always None, because no constant is estimated from samples.
     chi1_bounds
         Bounds on chi1, with a failure probability of 1e-6.
     """
@@ -176,9 +176,7 @@ class AcidConstants:
         return f"{text}: eta {self.eta:.6g}, alpha 1/2, alpha~ {self.alpha_tilde:.6g}; {gain}"
 
 
-def acid_constants(
-    nodes: int, edges: ArrayLike, rates: ArrayLike, *, max_work: float = 2e10, seed: int = 0
-) -> AcidConstants:
+def acid_constants(nodes: int, edges: ArrayLike, rates: ArrayLike) -> AcidConstants:
     """Compute chi1 and chi2 of a graph with rates, and the parameters of A²CiD².
 
     chi2 is exact for trees, for rings, tori and hypercubes with equal rates, numbered as topokit numbers them, and for
@@ -190,8 +188,6 @@ def acid_constants(
         Undirected edges, each listed once.
     rates : array_like, shape (m,)
         Expected number of averaging events of each edge per unit of time: positive numbers or fractions.
-    max_work, seed
-        Unused; kept for backward compatibility.
 
     References
     ----------
@@ -247,17 +243,13 @@ def _are_valid_edges(nodes: int, pairs: IntArray, rates: FloatArray) -> bool:
     return np.unique(u * nodes + v).size == len(pairs)
 
 
-def acid_constants_of(
-    source: Graph | MixingMatrix | Kind | HasRule, rate: float | None = None, *, max_work: float = 2e10
-) -> AcidConstants:
+def acid_constants_of(source: Graph | MixingMatrix | Kind | HasRule, rate: float | None = None) -> AcidConstants:
     """Compute the constants of A²CiD² for a graph, a mixing matrix or a schedule, using its `natural_rates`.
 
     Parameters
     ----------
     source, rate
         As in `natural_rates`.
-    max_work
-        Unused; kept for backward compatibility.
 
     Examples
     --------

@@ -12,7 +12,7 @@ import numpy as np
 from topokit.building.designer import design, design_graph
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import graph_of_edges, sorted_edges
-from topokit.graphs.edge_colouring import decompose_greedily, decompose_into_matchings
+from topokit.graphs.matchings import decompose_greedily, decompose_into_matchings
 from topokit.learned.rounds.baselines import links_of_matchings, random_round_links, schedule_with_common_weight
 from topokit.learned.rounds.search import DEFAULT_PERIOD, LEARNED_ROUNDS_NAME, learn_rounds, steady_distance_objective
 from topokit.matrix import Graph, IntArray

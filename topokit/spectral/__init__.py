@@ -2,33 +2,25 @@
 
 `one_matrix` computes the SLEM and beta of a mixing matrix, `laplacians` the ends of a graph's Laplacian spectrum,
 `periods` products of rounds, and `products` long ones. They use Fourier transforms (`groups`), dense decompositions, or
-else `lanczos`. Only the SLEM of a matrix that is not normal has an estimated error instead (`not_normal`, `repeated`).
+else `lanczos`. Only the SLEM of a matrix that is not normal has an estimated error instead (`not_normal`).
 """
 
-from topokit.spectral.bounds import DENSE_LIMIT, Bounds, Interval, Spectrum
-from topokit.spectral.laplacians import LaplacianBounds, fiedler_value, laplacian_bounds, laplacian_extremes
-from topokit.spectral.one_matrix import beta, is_normal, is_symmetric, slem, spectral_gap, spectrum
-from topokit.spectral.periods import centred, iterative_norm, period_product, require_rounds
-from topokit.spectral.products import eigenvalues
-
-__all__ = [
-    "Bounds",
-    "DENSE_LIMIT",
-    "Interval",
-    "LaplacianBounds",
-    "Spectrum",
-    "beta",
-    "centred",
-    "eigenvalues",
-    "fiedler_value",
-    "is_normal",
-    "is_symmetric",
-    "iterative_norm",
-    "laplacian_bounds",
-    "laplacian_extremes",
-    "period_product",
-    "require_rounds",
-    "slem",
-    "spectral_gap",
-    "spectrum",
-]
+from topokit.spectral.intervals import DENSE_LIMIT as DENSE_LIMIT
+from topokit.spectral.intervals import Bounds as Bounds
+from topokit.spectral.intervals import Interval as Interval
+from topokit.spectral.intervals import Spectrum as Spectrum
+from topokit.spectral.laplacians import LaplacianBounds as LaplacianBounds
+from topokit.spectral.laplacians import fiedler_value as fiedler_value
+from topokit.spectral.laplacians import laplacian_bounds as laplacian_bounds
+from topokit.spectral.laplacians import laplacian_extremes as laplacian_extremes
+from topokit.spectral.one_matrix import beta as beta
+from topokit.spectral.one_matrix import is_normal as is_normal
+from topokit.spectral.one_matrix import is_symmetric as is_symmetric
+from topokit.spectral.one_matrix import slem as slem
+from topokit.spectral.one_matrix import spectral_gap as spectral_gap
+from topokit.spectral.one_matrix import spectrum as spectrum
+from topokit.spectral.periods import centred as centred
+from topokit.spectral.periods import iterative_norm as iterative_norm
+from topokit.spectral.periods import period_product as period_product
+from topokit.spectral.periods import require_rounds as require_rounds
+from topokit.spectral.products import eigenvalues as eigenvalues

@@ -18,7 +18,7 @@ import numpy as np
 from scipy.linalg import eigh_tridiagonal, eigvalsh_tridiagonal
 
 from topokit.matrix import EPS, FloatArray
-from topokit.spectral.bounds import DEFAULT_TOLERANCE, FAILURE_PROBABILITY, MAX_SECONDS, Interval
+from topokit.spectral.intervals import DEFAULT_TOLERANCE, FAILURE_PROBABILITY, MAX_SECONDS, Interval
 
 # Below this many multiplications, steps are so cheap that the bounds are narrowed beyond the tolerance.
 MAX_CHEAP_WORK = 2e8

@@ -20,7 +20,8 @@ from scipy.sparse.csgraph import connected_components
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import as_csr, largest_row_sum
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
-from topokit.spectral.bounds import (
+from topokit.spectral.groups import fourier_eigenvalues, laplacian_fourier_eigenvalues, translation_group_shape
+from topokit.spectral.intervals import (
     DEFAULT_TOLERANCE,
     DENSE_LIMIT,
     FAILURE_PROBABILITY,
@@ -29,7 +30,6 @@ from topokit.spectral.bounds import (
     Interval,
     Spectrum,
 )
-from topokit.spectral.groups import fourier_eigenvalues, laplacian_fourier_eigenvalues, translation_group_shape
 from topokit.spectral.lanczos import ExtremeEigenvalues, LanczosSettings, lanczos
 from topokit.spectral.laplacians import lanczos_on_laplacian, without_diagonal
 from topokit.spectral.not_normal import estimate_slem

@@ -14,8 +14,8 @@ from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import as_csr
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.matrix.trace import Trace
-from topokit.spectral.bounds import DENSE_LIMIT
 from topokit.spectral.groups import translation_group_shape
+from topokit.spectral.intervals import DENSE_LIMIT
 from topokit.spectral.lanczos import MatVec
 
 MAX_DENSE_PRODUCT_NODES = 2000  # default limit on the nodes for which a period's product is formed as a dense matrix

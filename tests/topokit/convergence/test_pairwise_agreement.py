@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from topokit import InputError, compare, design
-from topokit.convergence.pairwise import agreement, modes, moments
+from topokit.convergence.pairwise import agreement, moments
 from topokit.convergence.pairwise.agreement import pairwise_agreement
 from topokit.convergence.pairwise.clocks import AcidPairs, simulate_errors_by_step
 from topokit.errors import ConvergenceError
@@ -98,7 +98,7 @@ def test_a_slow_graph_has_a_close_bound_and_a_huge_one_that_of_one_round(monkeyp
     assert close.method == "close bound"
     assert exact.rounds <= close.rounds <= 1.002 * exact.rounds
     assert exact.steps <= close.steps <= 1.002 * exact.steps
-    monkeypatch.setattr(modes, "MAX_NODES_TIMES_EDGES", 0)
+    monkeypatch.setattr(agreement, "MAX_NODES_TIMES_EDGES", 0)
     loose = pairwise_agreement(design("pairwise", 16).rule)
     assert (loose.rounds, loose.method) == (2898, "bound")
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from topokit import recommend
-from topokit.graphs.edge_colouring import decompose_greedily, decompose_into_matchings
+from topokit.graphs.matchings import decompose_greedily, decompose_into_matchings
 
 GRAPH = nx.gnp_random_graph(12, 0.8, seed=0)
 

@@ -27,10 +27,10 @@ from topokit.spectral import (
     spectral_gap,
     spectrum,
 )
-from topokit.spectral.bounds import Interval
 from topokit.spectral.groups import translation_group_shape
-from topokit.spectral.inertia import prove_eigenvalue_floor
+from topokit.spectral.intervals import Interval
 from topokit.spectral.lanczos import LanczosSettings, lanczos
+from topokit.spectral.laplacians import prove_eigenvalue_floor
 from topokit.topologies import one_peer_exponential, one_peer_hypercube
 from topokit.weights import max_degree_weights, metropolis_hastings_weights, uniform_weights
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from topokit import design
-from topokit.graphs.edge_colouring import decompose_into_matchings
+from topokit.graphs.matchings import decompose_into_matchings
 from topokit.learned import Limits, greedy_edges, host_sequence, learn, learn_on_network, learn_sequence, place
 from topokit.learned.placement.renumbering import renumbered
 from topokit.network import Network

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from topokit import design
 from topokit.errors import ConvergenceError, GraphError, InputError
-from topokit.graphs.edge_colouring import decompose_by_maximum_matchings, decompose_into_matchings
+from topokit.graphs.matchings import decompose_by_maximum_matchings, decompose_into_matchings
 from topokit.topologies.matcha import activation_probabilities, matcha_rounds, mixing_weight
 
 from support.oracles.small_graphs import atlas, laplacian

@@ -9,7 +9,7 @@ import pytest
 from topokit import design
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.errors import GraphError, InputError
-from topokit.graphs.edge_colouring import decompose_into_matchings
+from topokit.graphs.matchings import decompose_into_matchings
 from topokit.matrix import MixingMatrix
 from topokit.topologies import one_peer_exponential, one_peer_hypercube
 from topokit.weights.optimal.period import period_norm, period_weights

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges, reachable_mask
-from topokit.graphs.edge_colouring import decompose_into_matchings
+from topokit.graphs.matchings import decompose_into_matchings
 from topokit.learned.rounds.link_weights import mixing_matrix
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule

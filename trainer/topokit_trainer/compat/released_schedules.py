@@ -5,7 +5,7 @@ from __future__ import annotations
 from topokit.building.designer import design
 from topokit.building.facts import add_failures
 from topokit.graphs.adjacency import graph_of_edges
-from topokit.graphs.edge_colouring import decompose_into_matchings
+from topokit.graphs.matchings import decompose_into_matchings
 from topokit.kinds import Matchings
 from topokit.kinds.failing import Failing
 from topokit.registry import WEIGHTS
