@@ -17,7 +17,7 @@ from topokit.building.designer import design, design_graph
 from topokit.convergence.disagreement import simulate_disagreement
 from topokit.convergence.messages import max_messages_per_round
 from topokit.errors import InputError, LinkError
-from topokit.graphs.edge_colouring import decompose_into_matchings
+from topokit.graphs.matchings import decompose_into_matchings
 from topokit.kinds.kind import pair_averages
 from topokit.kinds.trees import MAX_TREE_NODES
 from topokit.matrix import FloatArray
