@@ -8,7 +8,6 @@
 `fixed_ranks`, `elastic_site`  its two implementations
 `shared_loader`                the DataLoader through which a trainer gets its share of the batches
 `trainer_data`                 using that DataLoader in Hugging Face's Trainer, and its passes of a split batch
-`trainer_loading`              the weights that this Trainer skips when it loads a checkpoint
 `trainer_site`                 that Trainer as a site of an elastic run
 `lightning_fit`                the part of Lightning's callback in one call of ``fit``
 `lightning_data`               the steps of a split batch in Lightning, and the values that they log

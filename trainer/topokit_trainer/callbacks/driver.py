@@ -20,8 +20,7 @@ from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel
 from topokit_trainer.callbacks.shared_loader import SharedLoader
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.buffers import BufferSnapshot
-from topokit_trainer.elastic.arguments import only_joins
-from topokit_trainer.elastic.mixer import ElasticMixer
+from topokit_trainer.elastic.mixer import ElasticMixer, only_joins
 from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.core import Round

@@ -87,7 +87,7 @@ class SiteReport(BaseModel):
     fingerprint: str = ""  # a hash of the site's parameters
     segments: str = ""  # with an exact mean, the hash of each segment of the site's slow weights and outer momentum
     stale: bool = False  # whether those tensors may differ from other sites' by more than rounding
-    followed: str = ""  # a hash of the state without a mean that has changed, such as a codebook; see `followed`
+    followed: str = ""  # a hash of the changed state that has no mean, such as a codebook; see `site_followed`
     unfrozen: list[int] = []  # the parameters that were frozen at the start and are trained now
     resting: list[int] = []  # the averaged parameters that are no longer trained
     download: Download | None = None
