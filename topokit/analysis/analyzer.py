@@ -19,6 +19,7 @@ from topokit.analysis.report import Goal, Report, compute_full_report, shown_gap
 from topokit.analysis.single_metrics import are_matrices
 from topokit.analysis.timeline import Timeline
 from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss
+from topokit.building.facts import Facts, read_facts
 from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs, Keywords
 from topokit.building.source import ScheduleLike, Source
@@ -30,11 +31,11 @@ from topokit.graphs.links import Links
 from topokit.graphs.own_nodes import pairs_of_own_nodes
 from topokit.kinds.kind import is_matrix
 from topokit.kinds.rounding import undo_rounding
-from topokit.kinds.steps import check_rounds_per_step
+from topokit.node_names import NodeNames
 from topokit.registry import TOPOLOGIES, WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.steps import rounds_per_step_of
-from topokit.skew import LabelCounts, LabelCountsLike, data_disagreement
+from topokit.skew import LabelCountsLike, data_disagreement
 from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell, estimate_distance, notes_on_rounds_per_step
 from topokit.system.arguments import P, checks_keywords, require_type
@@ -190,10 +191,10 @@ def analyze(
         nodes = name
         name = None
     check_goal(goal)
-    if rounds_per_step is not None and check_rounds_per_step(rounds_per_step) > 1 and goal is None:
+    inputs = Inputs.of(keywords, label_counts).for_training(memory, rounds_per_step)
+    if goal is None and inputs.has_several_rounds_per_step:
         goal = "training"
     is_one_matrix = are_matrices(what) and is_matrix(what)
-    inputs = Inputs.of(keywords, label_counts)
     weights = choose_weighting(weights, seed)
     (source,) = postpone_node_removal([_read_source(what, inputs, weights)])
     schedule, facts = source.design(nodes, None, weights)
@@ -202,7 +203,7 @@ def analyze(
     if not name:
         name = "matrix" if is_one_matrix else schedule.name
     with limit_blas_threads_for(schedule):
-        report = compute_full_report(lazy_report(schedule, name, seed, facts.label_counts, memory, rounds_per_step))
+        report = compute_full_report(lazy_report(schedule, name, seed, facts))
     notes = (*report.notes, *label_count_reading_notes(inputs.label_counts, label_counts))
     report = with_node_loss(report, loss)
     if isinstance(what, nx.Graph) and isinstance(source.content, Links) and report.bottleneck is not None:
@@ -219,17 +220,12 @@ def limit_blas_threads_for(schedule: Schedule) -> AbstractContextManager[object]
     return nullcontext()
 
 
-def lazy_report(
-    schedule: Schedule,
-    name: str,
-    seed: int,
-    counts: LabelCounts | None,
-    memory: float | None,
-    rounds_per_step: int | None = None,
-) -> Report:
+def lazy_report(schedule: Schedule, name: str, seed: int = 0, facts: Facts | None = None) -> Report:
     """Return the report of `analyze` without its hash. It computes most metrics only when they are read."""
-    rounds_per_step = rounds_per_step_of(schedule, rounds_per_step)
-    memory, memory_notes = choose_decay([schedule], memory)
+    facts = facts or read_facts(NodeNames(schedule.nodes), Inputs())
+    counts = facts.label_counts
+    rounds_per_step = rounds_per_step_of(schedule, facts.rounds_per_step)
+    memory, memory_notes = choose_decay([schedule], facts.memory)
     with prefixing_errors(name, ScheduleError):
         optimality = check_optimality(schedule)
         trees = None
@@ -469,7 +465,7 @@ def steady_distance(
     >>> [round(steady_distance(name, 32), 2) for name in ("ring", "one-peer-exponential", "complete")]
     [0.25, 0.11, 0.0]
     """
-    schedule, counts = _design_for_single_metric(what, nodes, weights, Inputs.of(keywords, label_counts))
+    schedule, facts = _design_for_single_metric(what, nodes, weights, Inputs.of(keywords, label_counts))
     if rounds_per_step is None:
         rounds_per_step = rounds_per_step_of(schedule)
         for note in notes_on_rounds_per_step([schedule], rounds_per_step):
@@ -478,7 +474,7 @@ def steady_distance(
     with prefixing_errors(schedule.name):
         if diverges_under_failures(schedule.rule, thorough=True):
             raise InputError(DIVERGENCE_MESSAGE)
-        estimate = estimate_distance(schedule, counts, memory=memory, rounds_per_step=rounds_per_step)
+        estimate = estimate_distance(schedule, facts.label_counts, memory=memory, rounds_per_step=rounds_per_step)
     if estimate.is_rough:
         warnings.warn(
             f"{schedule.name}: the steady distance is only an estimate: {distance_cell(*estimate)}",
@@ -490,8 +486,8 @@ def steady_distance(
 
 def _design_for_single_metric(
     what: ScheduleLike, nodes: int | None, weights: WeightsLike | None, inputs: Inputs
-) -> tuple[Schedule, LabelCounts | None]:
-    """Return the schedule and the counts."""
+) -> tuple[Schedule, Facts]:
+    """Return the schedule with its failures, and the facts about its nodes."""
     weighting = choose_weighting(weights)
     schedule, facts = _read_source(what, inputs, weighting).design(nodes, None, weighting)
-    return facts.schedules_with_failures(schedule)[0], facts.label_counts
+    return facts.schedules_with_failures(schedule)[0], facts

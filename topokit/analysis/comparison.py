@@ -67,7 +67,6 @@ from topokit.convergence.failures import UnderFailures, convergence_under_failur
 from topokit.convergence.transient import transient_iterations
 from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
 from topokit.kinds.failing import Failing
-from topokit.kinds.steps import check_rounds_per_step
 from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.losses import MEASURED_FAILURES_NOTE, LinkFailuresLike, has_per_link_rates, name_of_losses
 from topokit.network.model import require_network
@@ -77,7 +76,7 @@ from topokit.registry import Weighting, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.notes import labelled_notes
 from topokit.schedule.steps import rounds_per_step_of
-from topokit.skew import LabelCounts, LabelCountsLike
+from topokit.skew import LabelCountsLike
 from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell, notes_on_rounds_per_step
 from topokit.system.arguments import checks_keywords
@@ -211,9 +210,9 @@ def compare(
         require_network(network)
     check_goal(goal)
     inputs = _read_inputs({**reading, "link_failures": link_failures, "node_failures": node_failures}, label_counts)
+    inputs = inputs.for_training(memory, rounds_per_step)
     counts = inputs.label_counts
-    asks_for_several_rounds = rounds_per_step is not None and check_rounds_per_step(rounds_per_step) > 1
-    if goal is None and (counts is not None or asks_for_several_rounds):
+    if goal is None and (counts is not None or inputs.has_several_rounds_per_step):
         goal = "training"
     sizes = read_sizes(nodes)
     rules = [choose_weighting(each) for each in as_weighting_list(weights)]
@@ -245,10 +244,10 @@ def compare(
     schedules = [each.schedule for each in members]
     memory, memory_notes = choose_decay(schedules, memory)
     rounds_of_rows = {rounds_per_step_of(schedule, rounds_per_step) for schedule in schedules}
-    builder = _RowBuilder(chosen_columns, seed, network, model_bytes, memory, rounds_per_step, max(rounds_of_rows) > 1)
-    left_out = [*design_notes, *builder.notes_on_distance(schedules, memory_notes)]
+    builder = _RowBuilder(chosen_columns, seed, network, model_bytes, max(rounds_of_rows) > 1)
+    left_out = [*design_notes, *builder.notes_on_distance(schedules, memory_notes, inputs)]
     rows = []
-    designed = with_shared_rates([(each.schedule, each.facts) for each in members])
+    designed = with_shared_rates([(each.schedule, replace(each.facts, memory=memory)) for each in members])
     left_out += _notes_on_loss_rates(designed)
     row_names = name_rows(members, is_sweep, len(rules) > 1)
     if acid:
@@ -408,8 +407,6 @@ class _RowBuilder(NamedTuple):
     seed: int
     network: Network | None
     message_bytes: float | None
-    memory: float
-    rounds_per_step: int | None  # None leaves them to each schedule
     has_costs_per_step: bool
 
     def schedule_rows(
@@ -426,13 +423,15 @@ class _RowBuilder(NamedTuple):
                     row = replace(row, cells=row.cells | {CONDITIONS_COLUMN.key: description})
                 yield replace(row, label=row_name.label, has_own_label=row_name.has_own_label)
 
-    def notes_on_distance(self, schedules: Sequence[Schedule], memory_notes: Sequence[str]) -> list[str]:
+    def notes_on_distance(
+        self, schedules: Sequence[Schedule], memory_notes: Sequence[str], inputs: Inputs
+    ) -> list[str]:
         """Return the notes on the steady distance, if the table shows it."""
         if not _shows_steady_distance(self.chosen_columns):
             return []
         notes = list(memory_notes)
         if self.chosen_columns:  # otherwise, the full reports have these notes
-            notes += notes_on_rounds_per_step(schedules, self.rounds_per_step)
+            notes += notes_on_rounds_per_step(schedules, inputs.rounds_per_step)
         return notes
 
     def baseline_rows(
@@ -453,7 +452,7 @@ class _RowBuilder(NamedTuple):
         return rows
 
     def _build_row(self, name: str, schedule: Schedule, failures: Mapping[str, Any], facts: Facts) -> Compared:
-        report = self._build_report(name, schedule, facts.label_counts)
+        report = self._build_report(name, schedule, facts)
         cells = dict(failures)
         if failures:
             can_fail = isinstance(schedule.rule, Failing) and (facts.measured or any(failures.values()))
@@ -480,19 +479,19 @@ class _RowBuilder(NamedTuple):
             row.shown(column)  # computed now, so that the progress report is true
         return row
 
-    def _build_report(self, name: str, schedule: Schedule, counts: LabelCounts | None) -> Report:
+    def _build_report(self, name: str, schedule: Schedule, facts: Facts) -> Report:
         """Return a lazy report if columns were chosen, and otherwise a full one."""
         if self.chosen_columns:
             return Report.of(
                 schedule.rule,
                 name=name,
                 seed=self.seed,
-                label_counts=counts,
-                memory=self.memory,
-                rounds_per_step=rounds_per_step_of(schedule, self.rounds_per_step),
+                label_counts=facts.label_counts,
+                memory=facts.memory,
+                rounds_per_step=rounds_per_step_of(schedule, facts.rounds_per_step),
             )
         with limit_blas_threads_for(schedule):
-            report = lazy_report(schedule, name, self.seed, counts, self.memory, self.rounds_per_step)
+            report = lazy_report(schedule, name, self.seed, facts)
             return compute_full_report(report).having(hash=schedule.content_hash)
 
 

@@ -30,7 +30,7 @@ RELIABLE_LINKS_ADVICE = "to assume reliable links, pass --link-failures 0 (in Py
 
 @dataclass(frozen=True, eq=False)
 class Facts:
-    """What is known about the nodes 0 to n - 1. All attributes have the same order of the nodes.
+    """What is known about the nodes 0 to n - 1, and how they train. All attributes have the same order of the nodes.
 
     Attributes
     ----------
@@ -44,6 +44,8 @@ class Facts:
     measured : LossTable or None
         The rates that came with the links, if they are the `link_failures` because no others were passed.
     label_counts : LabelCounts or None
+    memory, rounds_per_step
+        As in `Inputs`.
     topology_links : Links or None
         The graph of a named topology, if a user's function gave it weights.
     """
@@ -55,6 +57,8 @@ class Facts:
     node_failures: tuple[float, ...]
     measured: LossTable | None
     label_counts: LabelCounts | None
+    memory: float | None = None
+    rounds_per_step: int | None = None
     topology_links: Links | None = None
 
     def schedules_with_failures(self, schedule: Schedule, seed: int = 0) -> list[Schedule]:
@@ -135,7 +139,17 @@ def read_facts(nodes: Links | Schedule | NodeNames, inputs: Inputs, *, are_free:
             as_link_failures(rates, with_names_from_counts(counts, names), known_links) for rates in given_rates
         )
     node_rates = tuple(check_failure_probability(rate, "node") for rate in inputs.node_failures or [0])
-    return Facts(with_names_from_counts(counts, names), links, positions, link_rates, node_rates, measured, counts)
+    return Facts(
+        with_names_from_counts(counts, names),
+        links,
+        positions,
+        link_rates,
+        node_rates,
+        measured,
+        counts,
+        inputs.memory,
+        inputs.rounds_per_step,
+    )
 
 
 def with_names_from_counts(counts: LabelCounts | None, names: NodeNames) -> NodeNames:

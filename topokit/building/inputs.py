@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 import topokit
@@ -12,6 +12,7 @@ from topokit.building.find_weighting import choose_weighting
 from topokit.errors import InputError, describe_choices, warn_user
 from topokit.graphs.links import Links
 from topokit.graphs.strays import NodesToRemove, normalize_removals
+from topokit.kinds.steps import check_rounds_per_step
 from topokit.network.losses import LinkFailuresLike, LossTable, has_per_link_rates, read_losses
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
@@ -49,6 +50,8 @@ class Inputs:
         The roles of the columns of an edge list, and of the tables in `link_failures`.
     link_failures, node_failures
         No value for the default, or one, or several to compare.
+    memory, rounds_per_step
+        How training is measured. None leaves the value to the schedule.
     """
 
     directed: bool | None = None
@@ -59,6 +62,8 @@ class Inputs:
     link_failures: tuple[LinkFailuresLike, ...] = ()
     node_failures: tuple[float, ...] = ()
     label_counts: LabelCounts | None = None
+    memory: float | None = None
+    rounds_per_step: int | None = None
 
     @classmethod
     def of(
@@ -94,6 +99,17 @@ class Inputs:
             node_failures=_as_value_tuple(keywords.get("node_failures"), several),
             label_counts=counts,
         )
+
+    def for_training(self, memory: float | None, rounds_per_step: int | None) -> Inputs:
+        """Add the settings for which the steady distance is measured."""
+        if rounds_per_step is not None:
+            rounds_per_step = check_rounds_per_step(rounds_per_step)
+        return replace(self, memory=memory, rounds_per_step=rounds_per_step)
+
+    @property
+    def has_several_rounds_per_step(self) -> bool:
+        """Whether the user asked for several rounds per step, which implies the goal "training"."""
+        return (self.rounds_per_step or 1) > 1
 
     @property
     def loss_tables(self) -> list[LossTable]:

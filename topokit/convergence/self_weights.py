@@ -17,7 +17,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.convergence.stability import scale_towards_identity, step_amplifies_error
-from topokit.convergence.steps import guaranteed_round_sequences, without_failures
+from topokit.convergence.steps import guaranteed_round_sequences
 from topokit.kinds import Cyclic, Kind, Sampled, Teleport
 from topokit.kinds.faults import find_property_violation
 from topokit.kinds.steps import LazyMatrixProduct
@@ -55,7 +55,7 @@ def unstable_self_weight(rule: Kind, rounds_per_step: int = 1) -> SelfWeight | N
     if isinstance(rule, Teleport):
         of_teams = (unstable_self_weight(Cyclic(team.rounds)) for team in rule.teams)
         return min(filter(None, of_teams), default=None)
-    reliable = without_failures(rule)
+    reliable = rule.without_failures
     if not isinstance(reliable, Cyclic | Sampled) or reliable.copies > 1:
         return None
     if find_property_violation(reliable.rounds, "nonnegative") is None:

@@ -25,7 +25,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from scipy import sparse
 
-from topokit.convergence.steps import guaranteed_round_sequences, preserves_mean, without_failures
+from topokit.convergence.steps import guaranteed_round_sequences, preserves_mean
 from topokit.graphs.adjacency import as_csr, largest_row_sum
 from topokit.kinds import Cyclic, Kind, Sampled
 from topokit.kinds.caching import cached_by_rounds
@@ -218,7 +218,7 @@ def step_amplifies_error(rule: Kind, rounds_per_step: int = 1) -> bool:
     >>> step_amplifies_error(design("star", 12, weights="laplacian").rule)
     False
     """
-    reliable = without_failures(rule)
+    reliable = rule.without_failures
     if not isinstance(reliable, Cyclic | Sampled) or not preserves_mean(reliable, rounds_per_step):
         return False
     if find_property_violation(reliable.rounds, "nonnegative") is None:

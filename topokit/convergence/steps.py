@@ -35,7 +35,7 @@ def preserves_mean(rule: Kind, rounds_per_step: int = 1) -> bool:
         return False
     if rule.mixing == "doubly-stochastic":
         return True
-    if rule.mixing != "row-stochastic" or _has_failures(rule) or not isinstance(without_failures(rule), Cyclic):
+    if rule.mixing != "row-stochastic" or _has_failures(rule) or not isinstance(rule.without_failures, Cyclic):
         return False
     return all(_columns_sum_to_one(run) for run in guaranteed_round_sequences(rule, rounds_per_step))
 
@@ -62,7 +62,7 @@ def preserves_mean_only_over_several_rounds(rule: Kind) -> bool:
     >>> preserves_mean_only_over_several_rounds(rule)
     True
     """
-    return rounds_to_preserve_mean(without_failures(rule)) not in (None, 1)
+    return rounds_to_preserve_mean(rule.without_failures) not in (None, 1)
 
 
 def why_mean_changes(rule: Kind, rounds_per_step: int, option: str, *, has_rounded_messages: bool = False) -> str:
@@ -90,7 +90,7 @@ def why_mean_changes(rule: Kind, rounds_per_step: int, option: str, *, has_round
     >>> why_mean_changes(rule, 1, "rounds_per_step={}")
     'preserves the mean only over 2 rounds, but a step has 1 round; pass rounds_per_step=2'
     """
-    reliable = without_failures(rule)
+    reliable = rule.without_failures
     needed_rounds = rounds_to_preserve_mean(reliable)
     if needed_rounds is None or needed_rounds == 1:
         return ""
@@ -118,7 +118,7 @@ def guaranteed_round_sequences(rule: Kind, rounds_per_step: int) -> Iterator[Seq
     >>> [len(run) for run in guaranteed_round_sequences(design("one-peer-exponential", 8).rule, 2)]
     [2, 2, 2]
     """
-    reliable = without_failures(rule)
+    reliable = rule.without_failures
     assert isinstance(reliable, Cyclic | Sampled)
     steps = period_in_steps(reliable.period, rounds_per_step)
     if steps is None or _has_failures(rule):
@@ -126,18 +126,6 @@ def guaranteed_round_sequences(rule: Kind, rounds_per_step: int) -> Iterator[Seq
         return
     for step in range(steps):
         yield [reliable.round(t) for t in rounds_of_step(step, rounds_per_step)]
-
-
-def without_failures(rule: Kind) -> Kind:
-    """Return the rounds as they are if no link and no node fails.
-
-    Examples
-    --------
-    >>> from topokit import with_failures
-    >>> without_failures(with_failures("ring", 4, link_failures=0.1).rule).period
-    1
-    """
-    return rule.base if isinstance(rule, Failing) else rule
 
 
 def _has_failures(rule: Kind) -> bool:

@@ -53,6 +53,11 @@ class Failing(Kind):
         if base.mixing == "doubly-stochastic" and can_fail and not _is_symmetric(base):
             self.mixing = "row-stochastic"
 
+    @property
+    def without_failures(self) -> Kind:
+        """The base."""
+        return self.base
+
     def round(self, t: int) -> MixingMatrix:
         """Draw round t."""
         W = self.base.round(t)

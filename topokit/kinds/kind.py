@@ -85,6 +85,11 @@ class Kind(ABC):
         """Number of rounds after which the schedule repeats; None for random schedules."""
         return None
 
+    @property
+    def without_failures(self) -> Kind:
+        """The rule to which failures were added, or else this rule."""
+        return self
+
     @abstractmethod
     def round(self, t: int) -> MixingMatrix:
         """Return the mixing matrix of round t, for any t >= 0."""

@@ -13,7 +13,6 @@ from scipy.spatial import KDTree
 
 from topokit.errors import InputError
 from topokit.kinds import Matchings, Pairwise
-from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit.topologies.common import rectangle_sides
@@ -83,7 +82,7 @@ def _choose_layout_name(schedule: Schedule, edges: IntArray) -> str:
         return "circle"
     if len(edges) == n - 1 == np.bincount(edges.ravel()).max():
         return "star"
-    rule = schedule.rule.base if isinstance(schedule.rule, Failing) else schedule.rule
+    rule = schedule.rule.without_failures
     one_graph = rule.period == 1 or isinstance(rule, (Matchings, Pairwise))
     one_graph |= len(schedule.graph_links) > 0
     # A spring layout turns a dense graph into a ball, in which edges cannot avoid the nodes.

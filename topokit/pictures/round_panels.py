@@ -12,7 +12,6 @@ import numpy as np
 from topokit.analysis.timeline import Timeline
 from topokit.convergence.messages import message_counts_by_round
 from topokit.errors import InputError
-from topokit.kinds.failing import Failing
 from topokit.pictures.figures import font_size, given_or_new_axes, wrap_schedule_label
 from topokit.schedule import Schedule
 from topokit.text.tables import LABEL_WITH_DETAILS_PATTERN
@@ -45,7 +44,7 @@ def representative_rounds(schedule: Schedule, max_rounds: int) -> Sequence[int]:
     """
     if schedule.period is not None and schedule.period <= max_rounds:
         return range(schedule.period)
-    rule = schedule.rule.base if isinstance(schedule.rule, Failing) else schedule.rule
+    rule = schedule.rule.without_failures
     if not schedule.period:
         max_rounds = MAX_RANDOM_ROUNDS_DRAWN
     if rule.period is None or rule.period <= max_rounds:

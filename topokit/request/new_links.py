@@ -262,7 +262,7 @@ def _gap_and_rounds(schedule: Schedule | None) -> tuple[float, int | None]:
     """Return the figures that `topokit.analyze` reports. None stands for a disconnected graph."""
     if schedule is None:
         return 0.0, None
-    report = lazy_report(schedule, schedule.name, 0, None, None)
+    report = lazy_report(schedule, schedule.name)
     return report.gap_per_round or 0.0, stated_rounds_to_agree(report)
 
 

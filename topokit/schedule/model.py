@@ -288,9 +288,7 @@ class Schedule(PickledWithoutCaches):
     @property
     def communicates(self) -> bool:
         """Whether any node ever sends a message."""
-        rule = self.rule
-        if isinstance(rule, Failing):
-            rule = rule.base
+        rule = self.rule.without_failures
         if type(rule) is not Cyclic:
             return True
         return any(W.messages for W in stored_matrices(rule.rounds))
@@ -511,8 +509,7 @@ def _choose_period_storage(rule: Kind, provenance: Mapping[str, Any]) -> Kind:
 
 def _check_sums(rule: Kind) -> None:
     """Check the row and column sums of stored rounds. Generated rounds are correct by construction."""
-    if isinstance(rule, Failing):
-        rule = rule.base
+    rule = rule.without_failures
     if isinstance(rule, Cyclic | Sampled):
         rounds = rule.rounds
         # A trace is checked in large blocks. Its rounds are built only to locate an error.

@@ -18,7 +18,6 @@ from topokit.convergence.expectation import expected_contraction
 from topokit.convergence.steps import why_mean_changes
 from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Drawn, Kind, Pairwise, Teleport, Trees
-from topokit.kinds.failing import Failing
 from topokit.kinds.faults import find_wrong_sum
 from topokit.kinds.steps import LazyMatrixProduct, check_rounds_per_step, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray
@@ -266,8 +265,7 @@ class _ResponseSampler:
         self.decay = decay
         self.rounds_per_step = rounds_per_step  # below, the product of these counts as one round
         self.cycle = period_in_steps(rule.period, rounds_per_step)  # None if anything is random
-        without_failures = rule.base if isinstance(rule, Failing) else rule
-        self.period = period_in_steps(without_failures.period, rounds_per_step) or 1
+        self.period = period_in_steps(rule.without_failures.period, rounds_per_step) or 1
         if self.period > MAX_PERIOD_ROUNDS:
             raise ConvergenceError(
                 f"the steady distance is computed only for periods of up to {MAX_PERIOD_ROUNDS} rounds"

@@ -40,6 +40,7 @@ from topokit_cli.printing.schedules import MAX_FAST_ANALYSIS_NODES, has_small_ma
 if TYPE_CHECKING:
     import topokit.network
     from topokit.analysis.node_loss import NodeLoss
+    from topokit.building.facts import Facts
     from topokit.network import Network
     from topokit.skew import LabelCounts
 
@@ -124,9 +125,9 @@ def analyze(
     )
 
     _check_output_files(plot, html)
-    if goal is None and (rounds_per_step or 1) > 1:
+    inputs = source_options.links.read(label_counts).for_training(memory, rounds_per_step)
+    if goal is None and inputs.has_several_rounds_per_step:
         goal = "training"
-    inputs = source_options.links.read(label_counts)
     nodes, loaded_network = _infer_node_count(
         source_options.nodes, source_options.sources, inputs.label_counts, network, source_options.links.without
     )
@@ -154,11 +155,8 @@ def analyze(
     networks = _pair_with_networks(survivors, network, loaded_network)
     reports = []
     for label, variant, (schedule, loss), (placed, hosts) in zip(by_label, variants, survivors, networks, strict=True):
-        counts = variant.facts.label_counts
         is_short = form.is_brief and not html
-        report = _compute_report(
-            schedule, label, source_options.seed, counts, memory, rounds_per_step, is_short=is_short
-        )
+        report = _compute_report(schedule, label, source_options.seed, variant.facts, is_short=is_short)
         report = report.having(goal=goal)
         if is_short and not _is_users_graph(variant):  # the short report would not show it
             report = report.having(bottleneck=None)
@@ -188,14 +186,7 @@ def _is_users_graph(designed: DesignedSchedule) -> bool:
 
 
 def _compute_report(
-    schedule: topokit.Schedule,
-    label: str,
-    seed: int,
-    counts: LabelCounts | None,
-    memory: float | None,
-    rounds_per_step: int | None,
-    *,
-    is_short: bool,
+    schedule: topokit.Schedule, label: str, seed: int, facts: Facts, *, is_short: bool
 ) -> topokit.Report:
     """Compute the metrics that will be printed, and show the progress."""
     from topokit.analysis.analyzer import lazy_report, limit_blas_threads_for
@@ -207,7 +198,7 @@ def _compute_report(
     figures = SHORT_REPORT_LINES if is_short else REPORT_LINES
     with limit_blas_threads_for(schedule):
         out.status(f"analysing {label}")
-        report = lazy_report(schedule, label, seed, counts, memory, rounds_per_step)
+        report = lazy_report(schedule, label, seed, facts)
         for k, figure in enumerate(figures, 1):
             out.status(f"analysing {label}: {figure.label} ({k} of {len(figures)})")
             figure.text(report)

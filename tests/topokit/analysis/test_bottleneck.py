@@ -90,7 +90,7 @@ def test_every_form_of_the_report_names_the_link():
 
 
 def test_a_pickled_lazy_report_keeps_the_names():
-    report = pickle.loads(pickle.dumps(lazy_report(topokit.design(LAB), "lab", 0, None, None)))
+    report = pickle.loads(pickle.dumps(lazy_report(topokit.design(LAB), "lab")))
     assert report.bottleneck.pairs == (("d", "e"),)
 
 
@@ -146,7 +146,7 @@ def test_a_weak_link_is_found_far_from_the_middle_of_a_path(nodes):
     graph.edges[4, 5]["weight"] = 1e-4
     matrix = np.eye(nodes) - nx.laplacian_matrix(graph).toarray()
     for schedule in (topokit.as_schedule(matrix), topokit.design(graph, weights=lambda _: matrix)):
-        report = pickle.loads(pickle.dumps(lazy_report(schedule, "path", 0, None, None)))
+        report = pickle.loads(pickle.dumps(lazy_report(schedule, "path")))
         assert report.bottleneck.pairs == ((4, 5),)
 
 

@@ -123,7 +123,7 @@ def _seeds_of_random_parts(schedule: Schedule) -> dict[str, int | None]:
     """Return the seed of each random part of a schedule."""
     rule = schedule.rule
     seeds: dict[str, int | None] = {}
-    base = rule.base if isinstance(rule, Failing) else rule
+    base = rule.without_failures
     if hasattr(base, "seed"):
         part = "the active nodes" if base.name == "teleport" else "the rounds"
         seeds[part] = base.seed
