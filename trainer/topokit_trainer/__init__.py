@@ -9,8 +9,6 @@
 - Asynchronous algorithms and TELEPORTATION do not copy state that is not trained between nodes.
 - Checkpoints omit a dataset's own generator, and a module's plain attributes unless its non-persistent buffers change.
   Runs that change these do not resume exactly.
-- A run neither resumes nor is reused if a frozen parameter or a constant buffer differs from its stored model by more
-  than rounding. It only warns if it has no record of their first values, or is unfinished on a real clock.
 - A BatchNorm layer stays in evaluation mode if your function returns it in that mode, and it is not trained.
 - LBFGS, Muon, Adafactor, and models with BatchNorm, dropout or the layers of bitsandbytes run one node at a time, which
   is slower.
