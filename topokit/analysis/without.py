@@ -20,7 +20,7 @@ from topokit.building.named import Name
 from topokit.building.source import Source
 from topokit.errors import CheckError, GraphError, InputError, by_name, join_with_and
 from topokit.graphs.links import Links
-from topokit.graphs.messages import require_connected
+from topokit.graphs.message_lists import require_connected
 from topokit.graphs.provenance import node_names_of
 from topokit.graphs.strays import are_already_removed, find_node_to_remove, split_removals_into_names
 from topokit.registry import Weighting

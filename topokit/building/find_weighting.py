@@ -19,7 +19,7 @@ import topokit.weights  # noqa: F401  # fills the registry
 from topokit.building.find_topology import IMPORT_PATH_PATTERN, name_of
 from topokit.building.own_graphs import graph_for_function
 from topokit.errors import GraphError, InputError, prefixing_errors
-from topokit.graphs.edge_weights import is_weighted
+from topokit.graphs.attributes import is_weighted
 from topokit.graphs.links import WeightedEdges
 from topokit.kinds import Mixing
 from topokit.kinds.kind import found_value, is_matrix, rounds_of

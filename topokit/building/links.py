@@ -18,9 +18,9 @@ from topokit.building.own_graphs import graphs_of_rounds, warn_of_changes, warn_
 from topokit.building.recipes import with_recipe_of_weights
 from topokit.errors import GraphError, InputError, by_name, count, prefixing_errors, warn_user
 from topokit.graphs.adjacency import GraphLike
-from topokit.graphs.edge_weights import has_mixing_weights, is_weighted, warn_of_edge_weights
+from topokit.graphs.attributes import has_mixing_weights, is_weighted, warn_of_edge_weights
 from topokit.graphs.links import Links, as_networkx, relabel_with_attributes
-from topokit.graphs.messages import require_connected
+from topokit.graphs.message_lists import require_connected
 from topokit.graphs.provenance import graph_provenance
 from topokit.graphs.strays import advice_on_strays
 from topokit.kinds import Cyclic, Kind, Mixing, Trees

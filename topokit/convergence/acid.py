@@ -24,7 +24,7 @@ from scipy.sparse.csgraph import breadth_first_order
 
 from topokit.errors import ConvergenceError, GraphError, InputError
 from topokit.graphs.adjacency import as_csr, weighted_laplacian
-from topokit.graphs.messages import require_connected
+from topokit.graphs.message_lists import require_connected
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled
 from topokit.kinds.kind import HasRule, number
 from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix

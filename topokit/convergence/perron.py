@@ -9,7 +9,7 @@ from scipy import sparse
 from scipy.sparse.linalg import splu
 
 from topokit.errors import ConvergenceError, InputError
-from topokit.graphs.messages import require_connected
+from topokit.graphs.message_lists import require_connected
 from topokit.kinds.faults import find_mixing_violation, find_negative_weight
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
 

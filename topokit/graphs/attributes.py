@@ -1,20 +1,23 @@
-"""The attributes of a user's graph that only the user's own weighting reads.
-
-Readers keep them under `OWN_ATTRIBUTES`, so that topokit never takes them for weights, rates or names.
-"""
+"""The attributes of a user's graph: mixing weights on its edges, and those that only the user's own weighting reads."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from itertools import chain
+from numbers import Real
 from typing import Any, NamedTuple
 
+import networkx as nx
 import numpy as np
+from scipy import sparse
 
+from topokit.errors import EdgeWeightsWarning, warn_user
 from topokit.matrix import Graph
 
 OWN_ATTRIBUTES = "topokit_own_attributes"
 NODE_ID = "topokit_id"  # if labels repeat, each node keeps its first number, also after others were removed
+
+MAX_SUM_ERROR = 0.02  # of rounded weights
 
 
 class RoundAttributes(NamedTuple):
@@ -69,3 +72,41 @@ def _one_or_all(values: list[Any]) -> Any:
     if all(other is first or np.array_equal(other, first) for other in others):
         return first
     return tuple(values)
+
+
+def is_weighted(graph: object) -> bool:
+    """Return whether a networkx graph or a sparse adjacency matrix has an edge whose weight is not 1.
+
+    Examples
+    --------
+    >>> is_weighted(nx.karate_club_graph()), is_weighted(nx.path_graph(3))
+    (True, False)
+    """
+    if isinstance(graph, nx.Graph):
+        return any(not np.all(data["weight"] == 1) for *_, data in graph.edges(data=True) if "weight" in data)
+    if not isinstance(graph, sparse.sparray | sparse.spmatrix):
+        return False
+    entries: Any = graph
+    values = sparse.csr_array(entries).data
+    return bool(((values != 0) & (values != 1)).any())
+
+
+def has_mixing_weights(graph: object) -> bool:
+    """Return whether the edges of a networkx graph are a mixing matrix: they have self weights, and sum to 1.
+
+    Examples
+    --------
+    >>> has_mixing_weights(nx.from_numpy_array(np.full((2, 2), 0.5))), has_mixing_weights(nx.karate_club_graph())
+    (True, False)
+    """
+    if not isinstance(graph, nx.Graph) or not nx.number_of_selfloops(graph):
+        return False
+    if not all(isinstance(data.get("weight"), Real) for *_, data in graph.edges(data=True)):
+        return False
+    matrix = nx.to_scipy_sparse_array(graph, dtype=np.dtype(np.float64))
+    return any(np.allclose(matrix.sum(axis=axis), 1, atol=MAX_SUM_ERROR) for axis in (0, 1))
+
+
+def warn_of_edge_weights(message: str) -> None:
+    """Issue an `EdgeWeightsWarning`."""
+    warn_user(message, EdgeWeightsWarning)

@@ -17,7 +17,7 @@ import numpy as np
 import scipy  # loads its subpackages on first use, which shortens the start of a command
 
 from topokit.graphs.adjacency import graph_of_edges, sorted_edges
-from topokit.graphs.messages import messages_of
+from topokit.graphs.message_lists import messages_of
 from topokit.matrix import FloatArray, Graph, IntArray
 
 

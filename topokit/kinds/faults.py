@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from topokit.errors import GraphError, ScheduleError
-from topokit.graphs.messages import require_connected
+from topokit.graphs.message_lists import require_connected
 from topokit.kinds import Mixing
 from topokit.matrix import MixingMatrix
 from topokit.matrix.trace import Trace, union_adjacency

@@ -16,7 +16,7 @@ from topokit.building.designer import design
 from topokit.convergence.messages import messages_of_busiest_node
 from topokit.errors import GraphError, count
 from topokit.graphs.adjacency import adjacency_of_edges
-from topokit.graphs.messages import require_connected
+from topokit.graphs.message_lists import require_connected
 from topokit.graphs.products import cartesian_factors
 from topokit.learned.exact_mean.broadcast import find_broadcast, find_one_way_broadcast
 from topokit.learned.exact_mean.known import (

@@ -14,7 +14,7 @@ from topokit.building.links import require_node_count
 from topokit.building.source import as_schedule
 from topokit.errors import InputError, count
 from topokit.graphs.adjacency import sparsity_pattern
-from topokit.graphs.edge_weights import is_weighted
+from topokit.graphs.attributes import is_weighted
 from topokit.graphs.links import Links
 from topokit.graphs.strays import node_labels_or_numbers
 from topokit.matrix import Graph

@@ -16,7 +16,7 @@ from topokit.building.inputs import Reading, check_input_keywords
 from topokit.building.source import ScheduleLike
 from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures
 from topokit.errors import InputError, prefixing_errors
-from topokit.graphs.edge_weights import is_weighted
+from topokit.graphs.attributes import is_weighted
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned import LearnedGraph
 from topokit.network import Network

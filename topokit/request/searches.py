@@ -14,7 +14,7 @@ import numpy as np
 
 from topokit.building.own_graphs import warn_of_changes, warn_of_self_loops, with_attributes_of_links
 from topokit.errors import GraphError, InputError, describe_choices
-from topokit.graphs.edge_weights import is_weighted
+from topokit.graphs.attributes import is_weighted
 from topokit.graphs.provenance import graph_provenance
 from topokit.learned import (
     OBJECTIVES,

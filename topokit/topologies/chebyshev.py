@@ -17,7 +17,7 @@ from scipy import sparse
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.errors import ConvergenceError, GraphError
 from topokit.graphs.adjacency import weighted_laplacian
-from topokit.graphs.messages import messages_of
+from topokit.graphs.message_lists import messages_of
 from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
 from topokit.registry import Promise, topology
 from topokit.system.sizes import CHEBYSHEV_NODES_LIMIT, CHEBYSHEV_NONZEROS_LIMIT

@@ -19,7 +19,7 @@ from scipy import sparse
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges, weighted_laplacian
 from topokit.graphs.matchings import decompose_by_maximum_matchings, decompose_into_matchings
-from topokit.graphs.messages import require_connected
+from topokit.graphs.message_lists import require_connected
 from topokit.kinds import Matchings
 from topokit.matrix import FloatArray, Graph, IntArray
 from topokit.registry import Promise, topology

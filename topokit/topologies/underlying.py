@@ -14,7 +14,7 @@ from topokit.building.links import design_links
 from topokit.building.named import Name, design_named_topology
 from topokit.errors import GraphError, InputError, ScheduleError
 from topokit.graphs.links import Links, is_zero_weight
-from topokit.graphs.messages import messages_of
+from topokit.graphs.message_lists import messages_of
 from topokit.matrix import Graph, MixingMatrix
 from topokit.registry import Topology, Weighting
 from topokit.schedule import Schedule

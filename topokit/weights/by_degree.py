@@ -12,7 +12,7 @@ from scipy import sparse
 
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import GraphLike
-from topokit.graphs.messages import Messages, messages_of
+from topokit.graphs.message_lists import Messages, messages_of
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix, quotients
 from topokit.registry import weighting
 from topokit.spectral import laplacian_extremes

@@ -8,7 +8,7 @@ import numpy as np
 
 from topokit.errors import GraphError, prefixing_errors
 from topokit.graphs.links import WeightedEdges
-from topokit.graphs.messages import Messages
+from topokit.graphs.message_lists import Messages
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.trace import Trace, member_rows
 from topokit.registry import WEIGHTS
@@ -37,7 +37,7 @@ def weighted_rounds(
     if entry.scope is None and entry.optimise is None:
         raise GraphError(
             f"{rule} weights were registered without a scope; for several rounds, pass scope='round' to @weighting, "
-            "and read the graph with topokit.graphs.messages.messages_of"
+            "and read the graph with topokit.graphs.message_lists.messages_of"
         )
     if rule not in rules_for_rounds():
         raise GraphError(

@@ -17,7 +17,7 @@ from scipy.sparse.csgraph import connected_components, maximum_flow
 
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import GraphLike, reachable_mask, sparsity_pattern
-from topokit.graphs.messages import Messages, messages_of, require_connected
+from topokit.graphs.message_lists import Messages, messages_of, require_connected
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.registry import weighting
 

@@ -12,7 +12,7 @@ import networkx as nx
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import WeightedEdges
-from topokit.graphs.messages import messages_of
+from topokit.graphs.message_lists import messages_of
 from topokit.kinds.kind import matrix_of_entries
 from topokit.kinds.rounding import detect_mixing, repair_if_sums_differ
 from topokit.matrix import MixingMatrix

@@ -20,7 +20,7 @@ from scipy import sparse
 
 from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import GraphLike, adjacency_of_edges
-from topokit.graphs.messages import messages_of, require_connected
+from topokit.graphs.message_lists import messages_of, require_connected
 from topokit.matrix import EPS, FloatArray, IntArray
 from topokit.system.search import Search, deadline_of
 from topokit.system.threads import limit_blas_threads

@@ -23,7 +23,7 @@ from scipy.sparse.csgraph import connected_components
 from topokit.convergence.proofs.numerical import EXACT_AVERAGING_TOLERANCE
 from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import GraphLike, adjacency_of_edges
-from topokit.graphs.messages import messages_of, require_connected
+from topokit.graphs.message_lists import messages_of, require_connected
 from topokit.kinds import Cyclic
 from topokit.kinds.kind import rounds_of
 from topokit.matrix import EPS, BoolArray, FloatArray, IntArray, MixingMatrix

@@ -13,7 +13,7 @@ from scipy.sparse.csgraph import connected_components
 
 from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import GraphLike, adjacency_of_edges
-from topokit.graphs.messages import messages_of
+from topokit.graphs.message_lists import messages_of
 from topokit.matrix import EPS, FloatArray, IntArray, MixingMatrix
 
 SelfWeights = Literal["free", "nonnegative", "zero"]
