@@ -121,7 +121,7 @@ ratio is typically in the tens to hundreds, and a hundred times larger with mome
 `mixer`, `hooks`                         `GossipMixer`, called by hand or by the optimizer
 `group_choice`                           the group and the checks for each method
 `fixed_group`, `group`, `slow_state`     one rank's steps and rounds; keeping the ranks' outer state consistent
-`ranks`, `sites`                         the process group; DDP inside a site
+`ranks`, `ddp_sites`                     the process group; DDP inside a site
 `initial_sync`, `broadcast`              the comparison of the ranks before the first round, and the initial broadcast
 `coordinator`, `rank_texts`              handling ranks that stop early or are lost
 `common_stop`                            stopping all ranks after the same step

@@ -35,11 +35,11 @@ from topokit_trainer.gossip.coordinator import (
     WAIT_TO_UNFREEZE,
     Coordinator,
 )
+from topokit_trainer.gossip.ddp_sites import SiteExchange
 from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.followed import FollowedState
 from topokit_trainer.gossip.ranks import DEFAULT_TIMEOUTS, require_links, sum_over_shards
 from topokit_trainer.gossip.scaling import HubRepair, ScaledRounds
-from topokit_trainer.gossip.sites import SiteExchange
 from topokit_trainer.gossip.slow_state import SlowState
 from topokit_trainer.mixer.checks.across_ranks import EqualSteps
 from topokit_trainer.mixer.combinations import require_overlap_with_peers

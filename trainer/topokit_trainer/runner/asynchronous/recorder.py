@@ -24,7 +24,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import backend_error_reason
 from topokit_trainer.common.saved_state import load_saved_state
-from topokit_trainer.compat.node_states import upgrade_node_state
+from topokit_trainer.compat.stored_runs import upgrade_node_state
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.record.criteria import BOOKKEEPING_METRICS

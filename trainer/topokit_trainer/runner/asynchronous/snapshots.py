@@ -17,7 +17,7 @@ import torch
 from topokit.errors import InputError
 from topokit.text.files import open_atomic_write
 from topokit_trainer.common.saved_state import RefusedTypeError
-from topokit_trainer.compat.run_headers import upgrade_snapshots_header
+from topokit_trainer.compat.stored_runs import upgrade_snapshots_header
 from topokit_trainer.runner.record.checkpoint import read_header, read_node_states_file
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
 from topokit_trainer.runner.stored_run import (

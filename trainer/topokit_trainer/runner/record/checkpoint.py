@@ -28,8 +28,7 @@ from topokit_trainer.common.averaging.engine import TrafficCounts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, why_not_safetensors, write_state_dict
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.saved_state import RefusedTypeError, load_saved_state
-from topokit_trainer.compat.node_states import upgrade_node_state
-from topokit_trainer.compat.run_headers import upgrade_checkpoint_header
+from topokit_trainer.compat.stored_runs import upgrade_checkpoint_header, upgrade_node_state
 from topokit_trainer.runner.nodes import Losses, Nodes
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
 from topokit_trainer.runner.stored_run import (
