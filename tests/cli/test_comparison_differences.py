@@ -15,7 +15,7 @@ from topokit.analysis.table import columns_named, split_column_names
 from topokit.errors import InputError, InputWarning
 from topokit.network import Network
 from topokit.page import PageEntry, render_page
-from topokit.page.command import design_command
+from topokit.page.design_command import design_command
 from topokit.pictures import PLOTS, plot_comparison, plot_spectra, plot_steady_distance, plot_sweep
 from topokit.text.tables import add_weightings_to_labels
 

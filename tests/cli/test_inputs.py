@@ -98,7 +98,7 @@ FUNCTIONS = {
 COMMANDS = {  # the further words of each command, and the function that gets its schedule
     "design": (["-o", "out.json"], "topokit_cli.commands.design.command.write_schedule"),
     "analyze": ([], "topokit.analysis.analyzer.lazy_report"),
-    "compare": ([], "topokit.analysis.comparison.lazy_report"),
+    "compare": ([], "topokit.analysis.table_rows.lazy_report"),
     "plot": (["-o", "out.png"], "topokit.plot_graph"),
     "train": (["--steps", 3, *TRAINING], "topokit_trainer.runner.launch.command.run_schedule"),
 }

@@ -122,7 +122,7 @@ def test_the_metric_reaches_reports_comparisons_and_pages(tmp_path):
         ("report.py", "    @cached_property\n    def transient(", indent(metric, "    ")),
         ("lines.py", '@report_line("resistance"', line),
         ("lines.py", '*("steady distance",', '"relaxation time", '),
-        ("baselines.py", '"period": 1,', '"relaxation_time": 1.0, '),
+        ("table_rows.py", '"period": 1,', '"relaxation_time": 1.0, '),
     ]:
         file = tmp_path / "topokit" / "analysis" / name
         file.write_text(file.read_text("utf-8").replace(place, code + place, 1), "utf-8")

@@ -10,7 +10,7 @@ from scipy import sparse
 
 import topokit
 from topokit.errors import GraphError, InputError, InputWarning
-from topokit.page.command import design_command
+from topokit.page.design_command import design_command
 from topokit.weights import laplacian_weights
 
 from support.cases.own_parts import lazy

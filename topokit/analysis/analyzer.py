@@ -13,11 +13,10 @@ import networkx as nx
 
 import topokit
 from topokit.analysis.bottleneck import GraphDetails
-from topokit.analysis.goals import check_goal
-from topokit.analysis.rates import MAX_GAP_UNCERTAINTY, lower_bound_note, rough_gap_note, upper_bound_on_gap
-from topokit.analysis.report import Goal, Report, compute_full_report, shown_gap, stated_rounds_to_agree
+from topokit.analysis.report import Goal, Report, check_goal, compute_full_report, shown_gap, stated_rounds_to_agree
+from topokit.analysis.round_rates import MAX_GAP_UNCERTAINTY, lower_bound_note, rough_gap_note, upper_bound_on_gap
 from topokit.analysis.single_metrics import are_matrices
-from topokit.analysis.timeline import Timeline
+from topokit.analysis.trace_time import Timeline
 from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss
 from topokit.building.facts import Facts, read_facts
 from topokit.building.find_weighting import choose_weighting

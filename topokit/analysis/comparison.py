@@ -2,22 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import chain, product, zip_longest
-from math import ceil, log, sqrt
-from typing import Any, NamedTuple, Unpack, cast
+from itertools import chain, product
+from typing import Any, Unpack, cast
 
-from topokit.analysis.analyzer import lazy_report, limit_blas_threads_for
-from topokit.analysis.baselines import all_reduce_rows
-from topokit.analysis.conditions import (
-    UNEQUAL_FAILURES_WARNING,
-    ScheduleAndFacts,
-    describe_differing_failures,
-    with_shared_rates,
-)
-from topokit.analysis.families import (
+from topokit.analysis.compared_items import (
     ComparedItem,
     RowName,
     ScheduleFamily,
@@ -28,22 +19,24 @@ from topokit.analysis.families import (
     read_sizes,
     resolve_node_counts,
 )
-from topokit.analysis.goals import check_goal
+from topokit.analysis.in_steps import acid_variants, check_has_pairs, steps_note
 from topokit.analysis.line_registry import Column, metric_columns, with_distance_heading
-from topokit.analysis.pairwise import acid_variants, check_has_pairs, steps_note
-from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT, lower_bound_note, rough_gap_note
 from topokit.analysis.report import (
-    SIMULATED_VECTOR_LENGTH,
     Goal,
     Report,
-    compute_full_report,
-    costs_per_step,
+    check_goal,
     diverges_with_failures,
     shown_gap,
 )
+from topokit.analysis.round_rates import PUSH_SUM_RATE_SUBJECT, lower_bound_note, rough_gap_note
+from topokit.analysis.shared_failures import (
+    UNEQUAL_FAILURES_WARNING,
+    ScheduleAndFacts,
+    describe_differing_failures,
+    with_shared_rates,
+)
 from topokit.analysis.table import (
     CONDITIONS_COLUMN,
-    COST_PER_ROUND_KEYS,
     FAILURE_COLUMNS,
     NAME_COLUMN,
     PER_STEP_COLUMNS,
@@ -56,29 +49,25 @@ from topokit.analysis.table import (
     columns_named,
     is_transient_column,
 )
+from topokit.analysis.table_rows import RowBuilder, shows_steady_distance
 from topokit.analysis.winners import best_schedule_sentence
-from topokit.building.facts import Facts
 from topokit.building.find_weighting import as_weighting_list, choose_weighting
 from topokit.building.inputs import Inputs, Reading
 from topokit.building.named import warn_of_unused_options
 from topokit.building.source import ScheduleLike, removed_node_names
-from topokit.convergence import ERROR_REDUCTION_FACTOR
-from topokit.convergence.failures import UnderFailures, convergence_under_failures
 from topokit.convergence.transient import transient_iterations
 from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
-from topokit.kinds.failing import Failing
-from topokit.network import Network, bytes_per_node, parse_size, predict
+from topokit.network import Network, parse_size
 from topokit.network.losses import MEASURED_FAILURES_NOTE, LinkFailuresLike, has_per_link_rates, name_of_losses
 from topokit.network.model import require_network
 from topokit.network.names import without_removed_hosts
 from topokit.readers.rate_matrices import is_rate_matrix_header
 from topokit.registry import Weighting, WeightsLike
-from topokit.schedule import Schedule
 from topokit.schedule.notes import labelled_notes
 from topokit.schedule.steps import rounds_per_step_of
 from topokit.skew import LabelCountsLike
 from topokit.skew.counts import label_count_reading_notes
-from topokit.skew.steady import choose_decay, distance_cell, notes_on_rounds_per_step
+from topokit.skew.steady import choose_decay, distance_cell
 from topokit.system.arguments import checks_keywords
 from topokit.system.search import Search, Tell
 from topokit.text.bounds import About
@@ -244,7 +233,7 @@ def compare(
     schedules = [each.schedule for each in members]
     memory, memory_notes = choose_decay(schedules, memory)
     rounds_of_rows = {rounds_per_step_of(schedule, rounds_per_step) for schedule in schedules}
-    builder = _RowBuilder(chosen_columns, seed, network, model_bytes, max(rounds_of_rows) > 1)
+    builder = RowBuilder(chosen_columns, seed, network, model_bytes, max(rounds_of_rows) > 1)
     left_out = [*design_notes, *builder.notes_on_distance(schedules, memory_notes, inputs)]
     rows = []
     designed = with_shared_rates([(each.schedule, replace(each.facts, memory=memory)) for each in members])
@@ -367,24 +356,6 @@ def _failure_cells(inputs: Inputs) -> list[dict[str, Any]]:
     return [dict(zip(values_by_key, values, strict=True)) for values in product(*values_by_key.values())]
 
 
-def _can_run_all_reduce(designed: Sequence[ScheduleAndFacts], failures: Sequence[object], left_out: list[str]) -> bool:
-    """Return whether no link fails, as an all-reduce needs. If measured rates prevent it, add a note to `left_out`."""
-    if any(facts.measured for _, facts in designed):
-        left_out.append("the all-reduce was left out, because it needs every message")
-        return False
-    return not failures
-
-
-def _with_costs_per_step(row: Compared) -> Compared:
-    """Add the costs per step to the row of an all-reduce, which runs once per step."""
-    costs = {per_step: row.cells.get(per_round) for per_step, per_round in COST_PER_ROUND_KEYS.items()}
-    return replace(row, cells=row.cells | costs)
-
-
-def _shows_steady_distance(chosen: Sequence[Column]) -> bool:
-    return not chosen or any(column.key == "steady_distance" for column in chosen)
-
-
 def _notes_on_loss_rates(designed: Sequence[ScheduleAndFacts]) -> list[str]:
     origins = [facts.measured.origin for _, facts in designed if facts.measured]
     notes = list(dict.fromkeys(f"{origin}: {MEASURED_FAILURES_NOTE}" for origin in origins))
@@ -398,117 +369,6 @@ def _check_sigma_and_zeta(chosen: Sequence[Column], sigma: float, zeta: float) -
     if chosen and not any(map(is_transient_column, chosen)) and (sigma, zeta) != (1, 1):
         raise InputError("sigma and zeta affect only the transient iterations: add the column 'transient_non_iid'")
     transient_iterations(1, 1, noise=sigma, heterogeneity=zeta)
-
-
-class _RowBuilder(NamedTuple):
-    """Builds the rows of a comparison. Without `chosen_columns`, it computes all metrics."""
-
-    chosen_columns: Sequence[Column]
-    seed: int
-    network: Network | None
-    message_bytes: float | None
-    has_costs_per_step: bool
-
-    def schedule_rows(
-        self, named: Sequence[RowName], designed: Sequence[ScheduleAndFacts], failures: Sequence[Mapping[str, Any]]
-    ) -> Iterator[Compared]:
-        """Yield a row for each schedule and each combination of failures."""
-        # There are no descriptions if all schedules have the same failures.
-        descriptions = describe_differing_failures(designed)
-        for row_name, (schedule, facts), description in zip_longest(named, designed, descriptions):
-            failing_schedules = facts.schedules_with_failures(schedule, self.seed)
-            for failing, cells in zip(failing_schedules, failures or [{}], strict=True):
-                row = self._build_row(row_name.name, failing, cells, facts)
-                if description:
-                    row = replace(row, cells=row.cells | {CONDITIONS_COLUMN.key: description})
-                yield replace(row, label=row_name.label, has_own_label=row_name.has_own_label)
-
-    def notes_on_distance(
-        self, schedules: Sequence[Schedule], memory_notes: Sequence[str], inputs: Inputs
-    ) -> list[str]:
-        """Return the notes on the steady distance, if the table shows it."""
-        if not _shows_steady_distance(self.chosen_columns):
-            return []
-        notes = list(memory_notes)
-        if self.chosen_columns:  # otherwise, the full reports have these notes
-            notes += notes_on_rounds_per_step(schedules, inputs.rounds_per_step)
-        return notes
-
-    def baseline_rows(
-        self,
-        schedules: Sequence[Schedule],
-        designed: Sequence[ScheduleAndFacts],
-        failures: Sequence[object],
-        sigma: float,
-        zeta: float,
-        left_out: list[str],
-    ) -> list[Compared]:
-        """Return the rows of the all-reduce on the network. Add notes on those that cannot run to `left_out`."""
-        if self.network is None or self.message_bytes is None or not _can_run_all_reduce(designed, failures, left_out):
-            return []
-        rows = all_reduce_rows(schedules, self.network, self.message_bytes, sigma, zeta, left_out)
-        if self.has_costs_per_step:
-            return [_with_costs_per_step(row) for row in rows]
-        return rows
-
-    def _build_row(self, name: str, schedule: Schedule, failures: Mapping[str, Any], facts: Facts) -> Compared:
-        report = self._build_report(name, schedule, facts)
-        cells = dict(failures)
-        if failures:
-            can_fail = isinstance(schedule.rule, Failing) and (facts.measured or any(failures.values()))
-            if not can_fail:  # measure the row without failures in the same way as the others
-                with prefixing_errors(name):
-                    expected = _expected_rounds_without_failures(schedule, report)
-                report = report.having(failures=replace(expected, worst_case=report.worst_case_rounds))
-        if self.network is not None and self.message_bytes is not None:
-            prediction = predict(schedule, self.network, self.message_bytes, report=report)
-            report = report.having(prediction=prediction)
-        cells |= {
-            "weights": schedule.origin.weights,
-            "seed": schedule.origin.seed,
-            "name": name,
-            "bytes_per_node": None,
-        }
-        if self.message_bytes is not None:
-            cells["bytes_per_node"] = bytes_per_node(schedule, self.message_bytes).mean
-        if self.has_costs_per_step:
-            cells |= costs_per_step(report)
-            cells["bytes_per_step"] = self.message_bytes and cells["rounds_per_step"] * cells["bytes_per_node"]
-        row = Compared(name, cells, report, schedule)
-        for column in self.chosen_columns:
-            row.shown(column)  # computed now, so that the progress report is true
-        return row
-
-    def _build_report(self, name: str, schedule: Schedule, facts: Facts) -> Report:
-        """Return a lazy report if columns were chosen, and otherwise a full one."""
-        if self.chosen_columns:
-            return Report.of(
-                schedule.rule,
-                name=name,
-                seed=self.seed,
-                label_counts=facts.label_counts,
-                memory=facts.memory,
-                rounds_per_step=rounds_per_step_of(schedule, facts.rounds_per_step),
-            )
-        with limit_blas_threads_for(schedule):
-            report = lazy_report(schedule, name, self.seed, facts)
-            return compute_full_report(report).having(hash=schedule.content_hash)
-
-
-def _expected_rounds_without_failures(schedule: Schedule, report: Report) -> UnderFailures:
-    """Return the expected rounds if nothing fails. The report's own simulation can follow many more rounds."""
-    expected = convergence_under_failures(Failing(schedule.rule, 0, 0, report.seed))
-    if expected.more_than is None or schedule.period is None:
-        return expected
-    rounds = report.simulated_rounds
-    if rounds is None:
-        return expected
-    # Two standard deviations of the squared error if a single mode is left, converted to rounds by that mode's rate.
-    margin = ceil(
-        2 * sqrt(2 / SIMULATED_VECTOR_LENGTH) * (report.worst_case_rounds or rounds) / log(ERROR_REDUCTION_FACTOR**2)
-    )
-    drift = None if schedule.mixing == "row-stochastic" else 0.0
-    return replace(expected, method="simulated", rounds=rounds, margin=margin, drift=drift, more_than=None)
 
 
 def _shows_costs_to_agree(chosen: Sequence[Column]) -> bool:
@@ -585,7 +445,7 @@ def _notes_on_unknown_worst_cases(rows: Sequence[Compared], chosen: Sequence[Col
 
 def _notes_on_rough_distances(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:
     """Name the schedules whose steady distance is rough, because CSV, plots and means over seeds do not mark it."""
-    if not _shows_steady_distance(chosen):
+    if not shows_steady_distance(chosen):
         return []
     rough_names = list(dict.fromkeys(row.name for row in rows if row.report and _has_rough_distance(row.report)))
     if not rough_names:
@@ -621,27 +481,40 @@ def _shown_columns(
     rows: Sequence[Compared], chosen: Sequence[Column], is_sweep: bool, goal: Goal | None
 ) -> tuple[Column, ...]:
     """Return the columns that identify a row, plus the `chosen` columns (by default, all that have a value)."""
-    if not chosen:
-        possible = (*metric_columns(), *PER_STEP_COLUMNS)
-        chosen = [column for column in possible if any(row.cell(column) is not None for row in rows)]
-        lacks_steps = all(column.key != "worst_case_rounds" for column in chosen) and any(
-            row.report and row.report.pairwise for row in rows
-        )
-        if goal == "agreement" or lacks_steps:
-            chosen.append(ROUNDS_TO_AGREE_COLUMN)
-    shown = [NAME_COLUMN]
-    if is_sweep:
-        shown += SWEEP_COLUMNS
-    shown += [column for column in FAILURE_COLUMNS if any(column.key in row.cells for row in rows)]
-    shown += chosen
-    rounds_of_rows = {row.report.rounds_per_step for row in rows if row.report}
-    if len(rounds_of_rows) > 1 and any(column.key == "steady_distance" for column in chosen):
-        shown.append(ROUNDS_PER_STEP_COLUMN)
-    if weightings_differ(row.weights for row in rows):
-        shown.append(WEIGHTS_COLUMN)
-    if any(CONDITIONS_COLUMN.key in row.cells for row in rows):
-        shown.append(CONDITIONS_COLUMN)
+    metrics = chosen or _columns_with_values(rows, goal)
+    shown = [*_identifying_columns(rows, is_sweep), *metrics, *_columns_of_differing_settings(rows, metrics)]
     return tuple(dict.fromkeys(shown))
+
+
+def _identifying_columns(rows: Sequence[Compared], is_sweep: bool) -> list[Column]:
+    columns = [NAME_COLUMN]
+    if is_sweep:
+        columns += SWEEP_COLUMNS
+    return columns + [column for column in FAILURE_COLUMNS if any(column.key in row.cells for row in rows)]
+
+
+def _columns_with_values(rows: Sequence[Compared], goal: Goal | None) -> list[Column]:
+    """Return the metrics that some row has, and the rounds to agree if the goal or a pairwise row needs them."""
+    possible = (*metric_columns(), *PER_STEP_COLUMNS)
+    columns = [column for column in possible if any(row.cell(column) is not None for row in rows)]
+    has_pairs = any(row.report and row.report.pairwise for row in rows)
+    has_worst_case = any(column.key == "worst_case_rounds" for column in columns)
+    if goal == "agreement" or (has_pairs and not has_worst_case):
+        columns.append(ROUNDS_TO_AGREE_COLUMN)
+    return columns
+
+
+def _columns_of_differing_settings(rows: Sequence[Compared], metrics: Sequence[Column]) -> list[Column]:
+    """Return a column for each setting that affects the `metrics`, and is not the same in all rows."""
+    columns = []
+    rounds_of_rows = {row.report.rounds_per_step for row in rows if row.report}
+    if len(rounds_of_rows) > 1 and any(column.key == "steady_distance" for column in metrics):
+        columns.append(ROUNDS_PER_STEP_COLUMN)
+    if weightings_differ(row.weights for row in rows):
+        columns.append(WEIGHTS_COLUMN)
+    if any(CONDITIONS_COLUMN.key in row.cells for row in rows):
+        columns.append(CONDITIONS_COLUMN)
+    return columns
 
 
 def names_with_incomparable_transients(reports: Iterable[tuple[str, Report | None]]) -> list[str]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from math import isfinite
 from typing import Any, NamedTuple, TypeVar
 
-from topokit.analysis.pairwise import cell_in_steps, heading_with_unit, lockstep_cell_in_steps
+from topokit.analysis.in_steps import cell_in_steps, heading_with_unit, lockstep_cell_in_steps
 from topokit.skew.decay_factors import append_distance_settings
 from topokit.text.tables import Mean, format_for_display
 

@@ -12,10 +12,9 @@ from dataclasses import replace
 from decimal import Decimal
 from typing import TYPE_CHECKING, Protocol
 
+from topokit.analysis.in_steps import qualified, shown_gap_per_step, shown_steps
 from topokit.analysis.line_registry import REPORT_LINES, Column, format_lines, report_line
 from topokit.analysis.node_loss import NodeLoss
-from topokit.analysis.pairwise import qualified, shown_gap_per_step, shown_steps
-from topokit.analysis.rates import MAX_LISTED_ROUNDS
 from topokit.analysis.report import (
     Report,
     costs_per_step,
@@ -24,6 +23,7 @@ from topokit.analysis.report import (
     shown_gap,
     steady_distance_text,
 )
+from topokit.analysis.round_rates import MAX_LISTED_ROUNDS
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.stability import MIXED_MOMENTUM_EIGENVALUE_THRESHOLD
 from topokit.errors import count, factor

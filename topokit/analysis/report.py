@@ -7,17 +7,18 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from html import escape
 from math import ceil, sqrt
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeAlias, TypeVar, get_args
 
 import numpy as np
 from scipy import sparse
 
 import topokit
 from topokit.analysis.bottleneck import Bottleneck, GraphDetails, find_bottleneck
+from topokit.analysis.in_steps import qualified, shown_gap_per_step, shown_steps
 from topokit.analysis.line_registry import REPORT_LINES, format_lines, key_metrics_as_text
 from topokit.analysis.node_loss import NodeLoss
-from topokit.analysis.pairwise import qualified, shown_gap_per_step, shown_steps
-from topokit.analysis.rates import (
+from topokit.analysis.report_json import figures_as_json
+from topokit.analysis.round_rates import (
     GAP_LOWER_BOUND_NOTE,
     MAX_LISTED_ROUNDS,
     PUSH_SUM_RATE_SUBJECT,
@@ -30,8 +31,7 @@ from topokit.analysis.rates import (
     rates_by_dense_eigensolver,
     rough_gap_note,
 )
-from topokit.analysis.report_json import figures_as_json
-from topokit.analysis.timeline import Timeline
+from topokit.analysis.trace_time import Timeline
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.acid import AcidConstants, Resistances, acid_constants_of, effective_resistances, natural_rates
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, simulated_rounds, worst_case_rounds
@@ -1017,7 +1017,7 @@ class Report:
         says which. A complete graph of equal links has no bottleneck, nor has a large graph whose slowest eigenvector
         would take long beside the other metrics.
         """
-        rule = self._rule.base if isinstance(self._rule, Failing) else self._rule
+        rule = self._rule.without_failures
         if rule.period != 1 or isinstance(rule, Trees) or self.copies > 1 or not self.connected:
             return None
         W = rule.round(0)
@@ -1231,6 +1231,12 @@ METRIC_NAMES = [name for name, member in _PUBLIC_MEMBERS.items() if isinstance(m
 # The metrics, and the attributes that a report is given.
 _GIVEN_NAMES = Report.__annotations__.keys() - {*CONTEXT_NAMES, "notes_so_far"}
 FIGURE_NAMES = [name for name in _PUBLIC_MEMBERS if name in METRIC_NAMES or name in _GIVEN_NAMES]
+
+
+def check_goal(goal: Goal | None) -> None:
+    """Raise `InputError` for an unknown goal."""
+    if goal not in (None, *get_args(Goal)):
+        raise InputError(f"goal must be 'agreement' or 'training', got {goal!r}")
 
 
 def compute_full_report(report: Report) -> Report:

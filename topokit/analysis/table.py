@@ -9,8 +9,8 @@ from functools import cached_property
 from html import escape
 from typing import Any
 
+from topokit.analysis.in_steps import COSTS_PER_ROUND, cell_in_steps, heading_with_unit, lockstep_cell_in_steps
 from topokit.analysis.line_registry import Cell, Column, metric_columns
-from topokit.analysis.pairwise import COSTS_PER_ROUND, cell_in_steps, heading_with_unit, lockstep_cell_in_steps
 from topokit.analysis.report import Goal, Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule

@@ -18,7 +18,9 @@ State = dict[str, Any]
 # Old modules with their present names. Their submodules have moved with them, unless they are listed before them.
 MOVED_MODULES = {
     "topokit.analysis.figures": "topokit.analysis.line_registry",
+    "topokit.analysis.rates": "topokit.analysis.round_rates",
     "topokit.analysis.shortcuts": "topokit.analysis.single_metrics",
+    "topokit.analysis.timeline": "topokit.analysis.trace_time",
     "topokit.answers": "topokit.text.answers",
     "topokit.averaging": "topokit.convergence.averaging",
     "topokit.columns": "topokit.text.columns",

@@ -11,12 +11,11 @@ from collections.abc import Callable
 from typing import Any
 
 from topokit.pictures.active_nodes import plot_active_nodes
-from topokit.pictures.comparison import plot_comparison, plot_sweep
-from topokit.pictures.consensus import plot_consensus
-from topokit.pictures.distances import plot_steady_distance
+from topokit.pictures.comparison_plots import plot_comparison, plot_steady_distance, plot_sweep
+from topokit.pictures.consensus_curves import plot_consensus
 from topokit.pictures.figures import caption
 from topokit.pictures.heat_maps import plot_weights
-from topokit.pictures.rounds import plot_graph
+from topokit.pictures.round_graphs import plot_graph
 from topokit.pictures.spectra import plot_spectra
 from topokit.pictures.style import save_figure
 

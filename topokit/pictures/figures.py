@@ -16,9 +16,9 @@ from zlib import crc32
 
 import numpy as np
 
-from topokit.analysis.conditions import apply_failures_for_plot
-from topokit.analysis.families import read_item, read_sizes
+from topokit.analysis.compared_items import read_item, read_sizes
 from topokit.analysis.report import Report
+from topokit.analysis.shared_failures import apply_failures_for_plot
 from topokit.analysis.single_metrics import are_rounds_of_one_schedule
 from topokit.analysis.table import Comparison
 from topokit.building.find_topology import is_name, name_of

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
+from topokit.analysis.in_steps import factor_per_step
 from topokit.analysis.lines import THEORY_COLUMNS
-from topokit.analysis.pairwise import factor_per_step
-from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT
 from topokit.analysis.report import Report
+from topokit.analysis.round_rates import PUSH_SUM_RATE_SUBJECT
 from topokit.building.inputs import Keywords
 from topokit.convergence.expectation import expected_eigenvalues
 from topokit.convergence.pairwise.clocks import AcidPairs

@@ -85,7 +85,7 @@ def _read_labelled_schedules(
     source_options: SourceOptions, what: str, labels: list[str]
 ) -> Mapping[str, topokit.Schedule]:
     """Return the schedules to draw by their labels, and print their notes."""
-    from topokit.analysis.conditions import apply_failures_for_plot
+    from topokit.analysis.shared_failures import apply_failures_for_plot
     from topokit.pictures.figures import with_weightings_in_labels
 
     designs = list(source_options.design(source_options.read(source_options.links.read())))

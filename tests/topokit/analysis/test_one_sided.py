@@ -10,7 +10,7 @@ import pytest
 
 import topokit
 from topokit import GraphError, InputError, MixingMatrix, Schedule
-from topokit.analysis.rates import GAP_LOWER_BOUND_NOTE
+from topokit.analysis.round_rates import GAP_LOWER_BOUND_NOTE
 from topokit.convergence import failures, push_sum
 from topokit.errors import InputWarning
 from topokit.network import Network, consensus_seconds

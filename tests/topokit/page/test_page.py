@@ -18,7 +18,7 @@ from topokit import __version__, add_edges, analyze, as_schedule, design, design
 from topokit.analysis.report import answer
 from topokit.errors import InputError
 from topokit.page import PageEntry, render_page, save_page
-from topokit.page.command import design_command
+from topokit.page.design_command import design_command
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import remove_lost_nodes
 from topokit_cli.main import main

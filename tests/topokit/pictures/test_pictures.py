@@ -18,7 +18,7 @@ import topokit
 from topokit import design, design_graph, design_matrix
 from topokit.errors import InputError, how_to_install
 from topokit.pictures import PLOTS, caption, plot_comparison, plot_consensus, plot_graph, plot_spectra
-from topokit.pictures.comparison import short_labels
+from topokit.pictures.comparison_plots import short_labels
 from topokit.pictures.figures import COMMON_TOPOLOGIES, topology_styles
 from topokit.pictures.style import COLOURS, check_figure_suffix, save_figure
 

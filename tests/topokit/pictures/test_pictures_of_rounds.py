@@ -1,4 +1,4 @@
-"""`topokit.pictures.rounds`: every message is drawn, the right way round, at places that show the structure."""
+"""`topokit.pictures.round_graphs`: every message is drawn, the right way round, at places that show the structure."""
 
 from itertools import cycle
 
@@ -15,9 +15,14 @@ from topokit.graphs.provenance import graph_provenance
 from topokit.learned.placement.renumbering import renumbered
 from topokit.matrix import MixingMatrix
 from topokit.pictures import caption, plot_graph, plot_weights
-from topokit.pictures.edges import _bezier_control_point, edges_of_round
 from topokit.pictures.layouts import LAYOUTS, compute_layout
-from topokit.pictures.panel import FAILED_LINK_STYLE, SWAP_COLOURS, UNUSED_LINK_STYLE
+from topokit.pictures.panel import (
+    FAILED_LINK_STYLE,
+    SWAP_COLOURS,
+    UNUSED_LINK_STYLE,
+    _bezier_control_point,
+    edges_of_round,
+)
 from topokit.pictures.style import COLOURS, FAINT_COLOUR, INK_COLOUR
 from topokit.readers.files import relabel
 from topokit.registry import TOPOLOGIES
@@ -96,7 +101,7 @@ def test_long_schedules_are_drawn_in_part_and_any_rounds_on_demand():
 
 
 def test_too_many_edges_are_refused(monkeypatch):
-    monkeypatch.setattr("topokit.pictures.rounds.MAX_EDGES", 27)
+    monkeypatch.setattr("topokit.pictures.round_graphs.MAX_EDGES", 27)
     assert plot_graph(design("complete", 7)).axes
     with pytest.raises(InputError, match="complete-8 has 28 edges in 1 round; at most 27 edges can be drawn"):
         plot_graph(design("complete", 8))
@@ -306,7 +311,7 @@ def test_empty_rounds_of_a_long_trace_are_skipped():
 
 
 def test_the_colour_of_no_activity_is_white():
-    from topokit.pictures.activity import plot_activity
+    from topokit.pictures.trace_activity import plot_activity
 
     trace = Schedule.cyclic([np.full((2, 2), 0.5), np.eye(2)])
     [cells] = plot_activity({"trace": trace}, 4).axes[1].collections

@@ -288,8 +288,7 @@ def _resolve_sigma_and_zeta(sigma: float | None, zeta: float | None, run: Path |
 def _draw_comparison(
     table: Comparison, is_sweep: bool, width: float | None, seed: int, band: Band, *, shorten: bool
 ) -> Any:
-    from topokit.pictures.comparison import plot_comparison, plot_sweep, short_labels
-    from topokit.pictures.distances import plot_steady_distance
+    from topokit.pictures.comparison_plots import plot_comparison, plot_steady_distance, plot_sweep, short_labels
     from topokit.pictures.figures import with_weightings_in_labels
 
     width = width or 7.2

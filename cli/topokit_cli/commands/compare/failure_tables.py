@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from topokit.analysis.goals import LOWER_BOUND_CAVEAT
 from topokit.analysis.report import mark_like_rounds
+from topokit.analysis.winners import LOWER_BOUND_CAVEAT
 from topokit.errors import join_with_and
 from topokit.kinds.failing import describe_failures
 from topokit.text.bounds import AtLeast, qualified_mean

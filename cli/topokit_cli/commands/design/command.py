@@ -296,7 +296,7 @@ def _advise_placing(schedule: Schedule, options: DesignOptions) -> None:
 
 def _command_for_candidate(best: Candidate, options: DesignOptions) -> str:
     """Return the command that designs the best topology by its name, or by the search that found it."""
-    from topokit.page.command import design_command
+    from topokit.page.design_command import design_command
 
     assert best.schedule is not None
     file = f"{best.schedule.name}.json"

@@ -191,7 +191,7 @@ class TrainingResult(Result):
             out.text(CORRECTED_PAIRS_NOTE)
 
     def _print_how_to_save_cheaper(self) -> None:
-        from topokit.page.command import design_command
+        from topokit.page.design_command import design_command
 
         cheaper = self._cheaper
         if cheaper is None or cheaper.schedule is None:

@@ -21,7 +21,7 @@ HOST_NAME = re.compile(r"[A-Za-z0-9][\w.-]*", re.ASCII)  # also matches an IPv4 
 
 def cluster_instructions(plans: Plans, file: str | None, script: list[str], settings: list[str]) -> Iterator[str]:
     """Yield the instructions for running the best plan: the code to add, and the commands for each host."""
-    from topokit.page.command import design_command
+    from topokit.page.design_command import design_command
 
     best = plans.best
     hosts = ranks_by_host(plans)
@@ -72,7 +72,7 @@ def _indented(lines: Iterable[str]) -> list[str]:
 
 def _best_without_script(plans: Plans, settings: Sequence[str]) -> Iterator[str]:
     """Yield the commands of the best plan that ``topokit train`` can run on the same machines, since it has no DDP."""
-    from topokit.page.command import design_command
+    from topokit.page.design_command import design_command
 
     for plan in plans.plans:
         design = design_command(plan.schedule)
@@ -90,7 +90,7 @@ def lighthouse_command(invite: str) -> str:
 
 def _topology_name(schedule: Schedule) -> str | None:
     """Return the name from which a mixer builds this schedule without a file, if there is one."""
-    from topokit.page.command import design_command
+    from topokit.page.design_command import design_command
 
     name = schedule.origin.topology
     plain = command_line("design", topology=name, nodes=schedule.nodes, o=f"{schedule.name}.json")

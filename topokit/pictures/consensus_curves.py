@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
-from topokit.analysis.pairwise import with_acid_variants
+from topokit.analysis.in_steps import with_acid_variants
 from topokit.analysis.report import Report
-from topokit.analysis.timeline import Timeline
+from topokit.analysis.trace_time import Timeline
 from topokit.building.inputs import Keywords
 from topokit.convergence.consensus import is_push_sum, push_sum_error, push_sum_initial_state, simulate_consensus
 from topokit.convergence.failures import expected_errors, max_exactly_computed_rounds
@@ -22,7 +22,6 @@ from topokit.errors import InputError
 from topokit.kinds import Cyclic, Pairwise
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
-from topokit.pictures.activity import time_axis_scale
 from topokit.pictures.figures import (
     CAPTIONS,
     Schedules,
@@ -35,6 +34,7 @@ from topokit.pictures.figures import (
     topology_styles,
 )
 from topokit.pictures.style import MUTED_COLOUR
+from topokit.pictures.trace_activity import time_axis_scale
 from topokit.schedule import Schedule
 from topokit.spectral.periods import apply_rounds, squared_fourier_moduli
 from topokit.spectral.products import sums_are_one

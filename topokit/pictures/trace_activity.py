@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from topokit.analysis.timeline import SECONDS_PER_UNIT, Timeline, best_time_unit
+from topokit.analysis.trace_time import SECONDS_PER_UNIT, Timeline, best_time_unit
 from topokit.matrix.trace import Trace
 from topokit.node_names import ID_BEFORE_NAME
 from topokit.pictures.figures import CAPTIONS, font_size, given_or_new_axes, wrap_text

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from topokit.errors import count
-from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
 from topokit.weights.by_round import rules_for_rounds
 
@@ -33,10 +32,7 @@ class Timeline:
     @classmethod
     def of(cls, schedule: Schedule) -> Timeline | None:
         """Return the timeline of a schedule that was made from a trace, and None for any other."""
-        rule = schedule.rule
-        if isinstance(rule, Failing):
-            rule = rule.base
-        period = rule.period or 0
+        period = schedule.rule.without_failures.period or 0
         round_seconds = schedule.origin.round_seconds or 0
         if period and round_seconds > 0:
             return cls(period, round_seconds)
