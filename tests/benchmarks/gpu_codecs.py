@@ -10,7 +10,7 @@ from torch import Tensor
 
 from topokit import design
 from topokit_trainer.common.compression import four_bits
-from topokit_trainer.common.compression.four_bits.layout import TileBatch, TileRun, message_bytes, tiles_of
+from topokit_trainer.common.compression.four_bits.tile_layout import TileBatch, TileRun, message_bytes, tiles_of
 from topokit_trainer.common.mixing.operators import gpu_kernel
 from topokit_trainer.common.mixing.rounding import Int8Rounding
 from topokit_trainer.common.mixing.rounds import plan_round

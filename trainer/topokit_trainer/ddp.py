@@ -31,7 +31,7 @@ from topokit_trainer.common.averaging.tree_routes import trees_of_rounds
 from topokit_trainer.common.averaging.trees import SAMPLE_VECTOR_LENGTH
 from topokit_trainer.common.compression import make_compressor
 from topokit_trainer.common.compression.four_bits import kernels_for
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.ranks.world import CollectiveFailedError, PeerLostError, World
 from topokit_trainer.common.specs import is_four_bits

@@ -29,7 +29,7 @@ from torch import Tensor
 
 from topokit_trainer.common import fused
 from topokit_trainer.common.compression import four_bits
-from topokit_trainer.common.compression.four_bits.layout import TileBatch
+from topokit_trainer.common.compression.four_bits.tile_layout import TileBatch
 from topokit_trainer.common.mixing.operators import MixingOperator
 
 from support.devices import build

@@ -20,7 +20,7 @@ from topokit.kinds.trees import Trees
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.ddp import register_hook
 from topokit_trainer.gossip import GossipMixer, gossip, init_process_group
 from topokit_trainer.mixer.state_keys import unpacked

@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks
 from topokit_trainer.common.parameters.rows import local_part
 from topokit_trainer.gossip import GossipMixer, OuterStep, init_process_group
-from topokit_trainer.mixer import untrained
+from topokit_trainer.mixer import untrained_state
 
 from support.devices.emulated_cuda import counted
 from support.gossip.workers import designed, mesh_of, rank
@@ -89,7 +89,9 @@ def costs():
     model = Stateful()
     mixer = mixer_of(model)
     with (
-        mock.patch.object(untrained, "ordered_fingerprints", wraps=untrained.ordered_fingerprints) as hashed,
+        mock.patch.object(
+            untrained_state, "ordered_fingerprints", wraps=untrained_state.ordered_fingerprints
+        ) as hashed,
         mock.patch.object(dist, "batch_isend_irecv", wraps=dist.batch_isend_irecv) as posted,
     ):
         for _ in range(64):
@@ -109,7 +111,9 @@ def with_batch_norm():
     mixer = mixer_of(model)
     mixer.mix()  # the first round also sets up shared memory
     sent = set()
-    with mock.patch.object(untrained, "ordered_fingerprints", wraps=untrained.ordered_fingerprints) as hashed:
+    with mock.patch.object(
+        untrained_state, "ordered_fingerprints", wraps=untrained_state.ordered_fingerprints
+    ) as hashed:
         for _ in range(4):
             model(torch.randn(3, 4))
             model.bias.data += rank()
@@ -204,7 +208,7 @@ def with_changing_base():
     """Return the state and the bytes sent, if the frozen base changes a little in every step."""
     model = Stateful()
     mixer = mixer_of(model)
-    with mock.patch.object(untrained, "LARGE", 1000):
+    with mock.patch.object(untrained_state, "LARGE", 1000):
         for _ in range(4):
             model.in_place += rank() + 1
             model.base.data += 1e-6 * (rank() + 1)

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from topokit_trainer.common.compression import four_bits
-from topokit_trainer.common.compression.four_bits import cpu_kernels, layout, operations
-from topokit_trainer.common.compression.four_bits.layout import TileBatch, TileRun, message_bytes, tiles_of
+from topokit_trainer.common.compression.four_bits import cpu_kernels, operations, tile_layout
+from topokit_trainer.common.compression.four_bits.tile_layout import TileBatch, TileRun, message_bytes, tiles_of
 
 from support.devices.triton_kernels import ARCHITECTURES, compiled, most, needs_triton
 from support.oracles.four_bits import rounded
@@ -74,11 +74,11 @@ def test_small_rows_and_columns_are_as_exact_as_large_ones(axis, sizes):
 @pytest.mark.parametrize("shape", [(), (7,), (70_001,), (30_001, 3), (2, 40_000), (5, 1, 70, 3), (130, 200)])
 def test_blocks_and_shares_cover_each_value_once(shape):
     covered = 0
-    for block in layout.group_matrices_into_blocks(
-        layout.matrices_of(torch.empty(shape)) + layout.matrices_of(torch.empty(0, 5)), 9999
+    for block in tile_layout.group_matrices_into_blocks(
+        tile_layout.matrices_of(torch.empty(shape)) + tile_layout.matrices_of(torch.empty(0, 5)), 9999
     ):
         tiles = tiles_of(block)
-        shares = layout.split_tiles(tiles, [message_bytes(tiles).sum() * k // 7 for k in range(1, 7)])
+        shares = tile_layout.split_tiles(tiles, [message_bytes(tiles).sum() * k // 7 for k in range(1, 7)])
         places = [
             start + row * stride + column
             for start, stride, height, width in np.vstack(shares).tolist()
@@ -91,15 +91,15 @@ def test_blocks_and_shares_cover_each_value_once(shape):
 
 
 def test_rows_follow_the_memory_format():
-    assert layout.matrices_of(torch.empty(10, 70).T) == [(10, 70)]
-    assert layout.matrices_of(torch.empty(8, 64, 3, 3, memory_format=torch.channels_last)) == [(72, 64)]
+    assert tile_layout.matrices_of(torch.empty(10, 70).T) == [(10, 70)]
+    assert tile_layout.matrices_of(torch.empty(8, 64, 3, 3, memory_format=torch.channels_last)) == [(72, 64)]
 
 
 def test_pytorch_pads_only_some_tiles_at_a_time_with_the_same_bits():
     x = awkward_values()[0]
     expected = results_of(operations, x)
     with (
-        mock.patch.object(layout, "MAX_PADDED_TILES", 2),
+        mock.patch.object(tile_layout, "MAX_PADDED_TILES", 2),
         mock.patch.object(operations, "_quantization_steps", wraps=operations._quantization_steps) as steps,
     ):
         assert_same(results_of(operations, x), expected)

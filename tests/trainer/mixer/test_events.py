@@ -3,12 +3,12 @@
 import logging
 import runpy
 import sys
+from importlib.util import find_spec
 
 import pytest
 from torch import nn
 
 from topokit_trainer import ElasticMixer
-from topokit_trainer.common import messages
 
 pytestmark = pytest.mark.integration
 
@@ -29,7 +29,7 @@ def logger(monkeypatch):
 
 
 def import_topokit():
-    runpy.run_path(messages.__file__)
+    runpy.run_path(find_spec("topokit_trainer.common.logger").origin)
 
 
 def train_alone():

@@ -18,7 +18,7 @@ from topokit.errors import InputError
 from topokit.network.strategies import LOCAL
 from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel
 from topokit_trainer.callbacks.shared_loader import SharedLoader
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.parameters.buffers import BufferSnapshot
 from topokit_trainer.elastic.mixer import ElasticMixer, only_joins
 from topokit_trainer.elastic.quorum.replay import REPLAY

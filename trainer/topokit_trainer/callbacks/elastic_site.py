@@ -13,7 +13,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.callbacks.driver import Driver, is_first_rank, site_options, warn_on_first_rank
 from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel
 from topokit_trainer.callbacks.shared_loader import SharedLoader
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.elastic.quorum.log import LOG_FOLDER
 

@@ -31,7 +31,7 @@ from topokit_trainer.compat import formats
 from topokit_trainer.gossip.common_stop import CommonStop
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.mixer import GossipMixer
-from topokit_trainer.gossip.split import name_of
+from topokit_trainer.gossip.rank_share import name_of
 from topokit_trainer.mixer.checks.long_waits import reporting_long_waits
 from topokit_trainer.mixer.combinations import ONLY_IN_A_LOOP
 from topokit_trainer.mixer.master_weights import refuse_schedule_free

@@ -36,7 +36,7 @@ from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel, Wri
 from topokit_trainer.callbacks.private_names import TRANSFORMERS
 from topokit_trainer.callbacks.trainer_data import TrainerData
 from topokit_trainer.callbacks.trainer_site import AsSite, read_state, write_state
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
 from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
 from topokit_trainer.common.ranks.default_group import count_ranks

@@ -35,7 +35,7 @@ from topokit_trainer.callbacks.lightning_data import (
 from topokit_trainer.callbacks.lightning_names import LIGHTNING, LightningCounters
 from topokit_trainer.callbacks.loaded_model import WHOLE_MODEL, LoadedModel, WriteWatcher
 from topokit_trainer.callbacks.shared_loader import SharedLoader, shares_data
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
 from topokit_trainer.common.parameters.state_dicts import identity_of
 from topokit_trainer.common.ranks.launchers import APART_ADVICE, current_task

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 
 KernelTrial = Callable[[ModuleType | None, torch.device, torch.dtype], Sequence[Tensor]]
 LAUNCH_OPTIONS = {"enable_fp_fusion": False}  # a fused multiply-add would round differently from separate operations

@@ -19,7 +19,7 @@ from torch.optim.lr_scheduler import ChainedScheduler, OneCycleLR, SequentialLR
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 
 # The ProcessGroup method that older PyTorch versions call for `all_gather_into_tensor`.
 ALL_GATHER_INTO_TENSOR = "_allgather_base"

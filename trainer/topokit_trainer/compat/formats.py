@@ -33,7 +33,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.compat import is_hash_of
 from topokit.schedule.recipe import recipe_of, with_recipe
 from topokit_trainer.common.averaging.interface import Averaging
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.rows import real_values, writable_view
 from topokit_trainer.common.ranks.raw_bytes import as_bytes

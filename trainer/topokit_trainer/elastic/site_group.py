@@ -15,7 +15,7 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.network import Network
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.compat import flattened, formats
 from topokit_trainer.elastic.data.batch_queue import BatchQueue

@@ -122,7 +122,7 @@ ratio is typically in the tens to hundreds, and a hundred times larger with mome
 `group_choice`                           the group and the checks for each method
 `fixed_group`, `group`, `slow_state`     one rank's steps and rounds; keeping the ranks' outer state consistent
 `ranks`, `ddp_sites`                     the process group; DDP inside a site
-`initial_sync`, `broadcast`              the comparison of the ranks before the first round, and the initial broadcast
+`initial_sync`, `selective_broadcast`    the comparison of the ranks before the first round, and the initial broadcast
 `coordinator`, `rank_texts`              handling ranks that stop early or are lost
 `common_stop`                            stopping all ranks after the same step
 `advice`                                 what to change if rounds wait too long, or have not begun
@@ -135,7 +135,7 @@ ratio is typically in the tens to hundreds, and a hundred times larger with mome
 `triggered`                              compressed gossip with an event trigger (SQuARM-SGD)
 `teleportation`, `handover`, `packing`   models that move between ranks, with their optimizers' state
 `asynchronous`, `asynchronous_meetings`  averaging in the background (A²CiD²); collective calls of such ranks
-`split`, `split_group`                   a rank's share of a split batch; the meetings of such ranks
+`rank_share`, `split_group`              a rank's share of a split batch; the meetings of such ranks
 =======================================  ===============================================================================
 """
 

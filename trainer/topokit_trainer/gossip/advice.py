@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from time import perf_counter
 
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.mixer.settings import Settings
 
 # The waits are judged after this many rounds and seconds, so that one evaluation or checkpoint of a peer counts little.

@@ -34,7 +34,7 @@ from topokit_trainer.common.averaging.acid import acid_dynamics_of, mixing_inter
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.node_state import NodeState
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, sampled_columns
 from topokit_trainer.common.mixing.finite import NonFiniteGuard, finite_rows
 from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind

@@ -14,7 +14,7 @@ from topokit_trainer.common.averaging.all_reduce import AllReduce
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.trees import TreeMean
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.mixing.consensus import column_slices, node_mean
 from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.outer.differences import average_differences_, compressor_for_mean
@@ -22,11 +22,11 @@ from topokit_trainer.common.parameters.rows import ParameterRows, real_values
 from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.gossip.broadcast import broadcast_differing, find_differing_tensors
+from topokit_trainer.gossip.selective_broadcast import broadcast_differing, find_differing_tensors
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.description import form_of
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.mixer.untrained import UntrainedState, has_nan
+from topokit_trainer.mixer.untrained_state import UntrainedState, has_nan
 
 STATISTICS_DECAY = 0.9  # in each step, BatchNorm keeps this fraction of its statistics by default
 

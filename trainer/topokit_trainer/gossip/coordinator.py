@@ -30,7 +30,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.common import torch_private
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.ranks.liveness import Liveness
 from topokit_trainer.common.ranks.waits import format_ranks, note_progress, waiting
 from topokit_trainer.common.ranks.world import KILLED_REASON, PeerLostError, World, collective, using_store

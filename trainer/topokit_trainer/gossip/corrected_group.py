@@ -25,7 +25,7 @@ from topokit_trainer.common.drift import (
     correction_shrink_factor,
     has_second_moment,
 )
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.common.mixing.rounding import Rounding
 from topokit_trainer.common.parameters.rows import StateRows, real_values
 from topokit_trainer.common.ranks.world import World

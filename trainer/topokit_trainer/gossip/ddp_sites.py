@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.mixing.finite import mark_nonfinite_rows_
 from topokit_trainer.common.ranks.raw_bytes import as_bytes, fingerprint
 from topokit_trainer.common.ranks.world import World

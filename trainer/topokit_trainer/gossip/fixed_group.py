@@ -16,7 +16,7 @@ from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.compat import formats
-from topokit_trainer.gossip.split import RankShare
+from topokit_trainer.gossip.rank_share import RankShare
 from topokit_trainer.gossip.state_format import (
     SCHEDULE_FILE_KEY,
     file_to_save,

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from topokit.errors import join_with_and
 from topokit.schedule import Schedule
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.parameters.rows import NEW_MIXER_ADVICE
 from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.transport.broadcast import (
@@ -31,7 +31,7 @@ from topokit_trainer.common.transport.broadcast import (
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.mixer.description import form_of
-from topokit_trainer.mixer.untrained import UntrainedState, has_nan
+from topokit_trainer.mixer.untrained_state import UntrainedState, has_nan
 
 
 class StateOffer(NamedTuple):

@@ -17,7 +17,7 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.compressed import CompressedRounds
 from topokit_trainer.common.averaging.engine import RoundEngine, RoundUnderWay
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, sampled_columns
 from topokit_trainer.common.mixing.finite import NonFiniteGuard
 from topokit_trainer.common.mixing.rounding import NO_ROUNDING, Rounding

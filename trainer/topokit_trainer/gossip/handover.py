@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from topokit.errors import InputError, join_with_and
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.torch_private import mark_as_stepped
 from topokit_trainer.gossip.packing import Header, PackedValue, unpack
@@ -24,7 +24,7 @@ from topokit_trainer.mixer.checks.training import held_by
 from topokit_trainer.mixer.master_weights import refuse_schedule_free
 from topokit_trainer.mixer.model_tensors import innermost_optimizer
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.mixer.untrained import has_nan
+from topokit_trainer.mixer.untrained_state import has_nan
 
 # the numbers of a parameter group that training loops change
 SCHEDULED_HYPERPARAMETERS = ("lr", "momentum", "weight_decay")

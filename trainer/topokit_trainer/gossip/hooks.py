@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.torch_private import exclude_from_compile, observe_all_optimizers
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE

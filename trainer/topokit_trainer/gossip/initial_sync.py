@@ -13,11 +13,11 @@ from topokit.errors import InputError, join_with_and
 from topokit.node_names import Name
 from topokit.schedule import Schedule
 from topokit_trainer.common.assignment import Claim, agree_on_schedule, assign_nodes_to_ranks
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.gossip.broadcast import broadcast_differing, find_differing_tensors
 from topokit_trainer.gossip.ranks import require_same_node_order, require_whole, shard_groups, world_of
+from topokit_trainer.gossip.selective_broadcast import broadcast_differing, find_differing_tensors
 from topokit_trainer.mixer.agreement import SHOWN, Description, first_difference
 from topokit_trainer.mixer.description import (
     adapter_settings,

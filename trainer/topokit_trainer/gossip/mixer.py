@@ -29,8 +29,8 @@ from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.group_choice import create_group, start_script_checks
 from topokit_trainer.gossip.handover import optimizers_of
 from topokit_trainer.gossip.initial_sync import verify_and_assign_nodes
+from topokit_trainer.gossip.rank_share import LEFT_OUT, RankShare
 from topokit_trainer.gossip.ranks import gossip_world, join_launcher, reroute_trees_around_firewalls
-from topokit_trainer.gossip.split import LEFT_OUT, RankShare
 from topokit_trainer.gossip.state_format import OTHER_RANK_ERROR, StateFormat
 from topokit_trainer.mixer.checks.long_waits import report_long_waits
 from topokit_trainer.mixer.combinations import combine

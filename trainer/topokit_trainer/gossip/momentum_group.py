@@ -14,7 +14,7 @@ from topokit.convergence.stability import quasi_global_instability_warning
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundUnderWay
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.momentum import MOMENTUM_BUFFER_KEY, update_quasi_global_
 from topokit_trainer.common.parameters.rows import StateRows, real_values
 from topokit_trainer.common.ranks.world import World

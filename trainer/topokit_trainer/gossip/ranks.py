@@ -22,7 +22,7 @@ from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.assignment import NODE_ENV_VARIABLE
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.common.ranks import exported
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_default_group, make_group

@@ -14,7 +14,7 @@ from topokit.convergence.drift import DriftRule, drift_rule
 from topokit.convergence.stability import Scaling, cause_of_divergence, overlap_scaling
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundEngine
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.common.mixing.rounds import RoundPlan
 from topokit_trainer.common.momentum import HUB_REPAIR_NOTE, describe_unstable_hub, has_momentum
 from topokit_trainer.common.ranks.world import World

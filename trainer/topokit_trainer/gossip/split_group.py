@@ -26,9 +26,9 @@ from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.background import BackgroundExchanges, make_background_exchanges
-from topokit_trainer.gossip.broadcast import broadcast_differing, find_differing_tensors
 from topokit_trainer.gossip.group import GossipGroup
-from topokit_trainer.gossip.split import RankShare
+from topokit_trainer.gossip.rank_share import RankShare
+from topokit_trainer.gossip.selective_broadcast import broadcast_differing, find_differing_tensors
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import EVERY
 from topokit_trainer.mixer.split.gradients import GradientMean

@@ -18,7 +18,7 @@ from topokit.schedule.recipe import recipe_of
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.same_design import match_by_rule
 from topokit_trainer.compat import flattened, formats
-from topokit_trainer.gossip.split import name_of
+from topokit_trainer.gossip.rank_share import name_of
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.state_keys import KEPT, MOVED, Keys, is_excerpt, packed, unpacked
 

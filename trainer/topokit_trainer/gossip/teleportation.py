@@ -22,7 +22,7 @@ from topokit.errors import TopokitError
 from topokit.kinds import Teleport
 from topokit.schedule import Schedule
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.common.teleportation import TokenMovePlan, Tokens

@@ -19,7 +19,7 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.compressed import CompressedRounds
 from topokit_trainer.common.averaging.replicas import squared_norms
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.optimizer_state import LearningRates

@@ -14,6 +14,6 @@
 `weak_hooks`                        hooks that copies and pickles of the model do not have
 `checks`                            the checks of the user's script
 `checkpoints`                       the check that all ranks load the model and optimizer that belong to their mixer
-`untrained`                         the buffers and frozen parameters that change
+`untrained_state`                   the buffers and frozen parameters that change
 ==================================  ====================================================================================
 """

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from topokit_trainer.common.batches import copies_on_cpu
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.common.parameters.closeness import equal_up_to_rounding
 from topokit_trainer.common.parameters.rows import SAMPLED_VALUES_PER_TENSOR, local_part, real_values
 from topokit_trainer.common.ranks.waits import format_ranks

@@ -24,7 +24,7 @@ from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.common.averaging.channels import require_fixed_symmetric_graphs
 from topokit_trainer.common.averaging.period import find_exact_round_order
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.outer.step import Way
 from topokit_trainer.mixer.settings import Settings

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from topokit_trainer.common.batches import copies_on_cpu
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.mixing.finite import ROUNDS_UNTIL_SECOND_WARNING, finite_rows
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.buffers import BufferSnapshot

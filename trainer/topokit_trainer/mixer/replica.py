@@ -17,7 +17,7 @@ from topokit_trainer.mixer.loaded_weights import LoadedWeights
 from topokit_trainer.mixer.master_weights import MasterWeights, masters_of
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.settings import Settings
-from topokit_trainer.mixer.untrained import UntrainedState, refuse_unfrozen_average
+from topokit_trainer.mixer.untrained_state import UntrainedState, refuse_unfrozen_average
 
 
 class Replica:

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_seed, seeded_global_rngs

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds
-from topokit_trainer.common.messages import NoteLogger
+from topokit_trainer.common.logger import NoteLogger
 from topokit_trainer.common.mixing.operators import preload_mixing_kernels
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import synchronized_time

@@ -28,7 +28,7 @@ from topokit.schedule import Schedule
 from topokit.topologies import search_plan
 from topokit.topologies.learned import LEARNED
 from topokit.topologies.underlying import inner_topology_size_error, is_size_dependent_error, underlying_rounds
-from topokit_trainer.common.messages import NoteLogger
+from topokit_trainer.common.logger import NoteLogger
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config import TrainConfig

@@ -15,7 +15,7 @@ from typing import NoReturn
 
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
-from topokit_trainer.common.messages import NoteLogger
+from topokit_trainer.common.logger import NoteLogger
 from topokit_trainer.common.ranks.waits import format_ranks
 from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.runner.config import TrainConfig

@@ -17,7 +17,7 @@ from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitPlan, TileShare
 from topokit_trainer.common.averaging.tree_routes import advance_stages, plan_tree_route
 from topokit_trainer.common.averaging.trees import TreeMean
-from topokit_trainer.common.compression.four_bits.layout import tiles_of
+from topokit_trainer.common.compression.four_bits.tile_layout import tiles_of
 from topokit_trainer.common.outer import OuterStep, OuterSteps
 from topokit_trainer.common.outer.differences import DifferenceCodec
 from topokit_trainer.common.parameters.layout import Layout

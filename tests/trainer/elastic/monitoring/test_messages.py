@@ -3,7 +3,7 @@
 import pytest
 from tqdm.auto import tqdm
 
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 
 pytestmark = pytest.mark.integration
 

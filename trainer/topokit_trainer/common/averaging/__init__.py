@@ -2,6 +2,6 @@
 
 `engine` runs single rounds of a schedule. `compressed` runs the rounds of CHOCO-SGD, using `replicas` and `channels`.
 Outer steps stream blocks through a `pipeline`, with one of the kinds of `Averaging`: `gossip`, `period`, `all_reduce`,
-`trees` or `gather`; `given_links` keeps trees on a user's graph.
+`trees` or `gather`.
 `pairwise` averages a `node_state` with one neighbour at a time, in the background, by the equations in `acid`.
 """

@@ -27,7 +27,7 @@ from topokit_trainer.common.averaging.pipeline import Pipeline
 from topokit_trainer.common.averaging.tree_routes import advance_stages, is_all_to_all, plan_tree_route
 from topokit_trainer.common.averaging.trees import TreeMean, connect_to_tree_neighbours
 from topokit_trainer.common.batches import cat_or_single
-from topokit_trainer.common.compression.four_bits.layout import (
+from topokit_trainer.common.compression.four_bits.tile_layout import (
     group_matrices_into_blocks,
     matrices_of,
     message_bytes,

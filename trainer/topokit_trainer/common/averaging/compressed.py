@@ -33,7 +33,7 @@ from topokit_trainer.common.compression import Codec, CompressorFactory, make_co
 from topokit_trainer.common.compression.codec import Piece, SeedKey
 from topokit_trainer.common.compression.function import CompressorFunction
 from topokit_trainer.common.compression.low_rank import shape_as_matrix
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.mixing.finite import finite_rows, replace_nonfinite_rows
 from topokit_trainer.common.parameters.rows import ParameterRows

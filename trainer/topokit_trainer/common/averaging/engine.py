@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Self
 
+import numpy as np
 from torch import Tensor
 
 from topokit.convergence.self_weights import shrink_hub_edges
@@ -18,11 +19,14 @@ from topokit.kinds.trees import Tree
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds
-from topokit_trainer.common.averaging.given_links import routes_along_links
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.mixing.finite import NonFiniteGuard, mark_nonfinite_rows_
 from topokit_trainer.common.mixing.rounding import NO_ROUNDING, Rounding
 from topokit_trainer.common.mixing.rounds import RoundPlan, RoundPlans
+from topokit_trainer.common.ranks.firewalls import Routes
+from topokit_trainer.common.ranks.routed_group import reachability_of
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.broadcast import communicating_pairs
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.exchange import Exchange, PendingMessages
 
@@ -235,3 +239,21 @@ class RoundEngine:
     def count_bytes(self, size: float) -> None:
         """Add traffic to `bytes_per_node`. `size` is the total number of bytes that all nodes have sent."""
         self.bytes_per_node += size / self.living
+
+
+def routes_along_links(schedule: Schedule, world: World) -> Routes | None:
+    """Return the routes along the links of a user's graph, which also avoid firewalls. None stands for all pairs.
+
+    A compressed mean compresses anew at each hop, so its result depends on the trees along these links.
+    """
+    nodes = schedule.nodes
+    working = np.ones((nodes, nodes), dtype=bool)
+    if world.routes is not None:
+        reachable = reachability_of(world.group)
+        if reachable is not None:
+            processes = [world.process_of(rank) for rank in world.split(nodes).rank_of.tolist()]
+            working = reachable.linked[np.ix_(processes, processes)]
+    given = np.eye(nodes, dtype=bool)
+    for one, other in communicating_pairs(schedule, nodes) or ():
+        given[one, other] = given[other, one] = True
+    return Routes.if_needed(given & working) or Routes.if_needed(working)

@@ -22,7 +22,7 @@ from topokit.kinds.trees import Tree
 from topokit.matrix import IntArray
 from topokit_trainer.common.averaging.tree_routes import StageGenerator, TreeRoute, row_numbers
 from topokit_trainer.common.compression.four_bits import kernels_for
-from topokit_trainer.common.compression.four_bits.layout import (
+from topokit_trainer.common.compression.four_bits.tile_layout import (
     TileBatch,
     TileRun,
     message_bytes,

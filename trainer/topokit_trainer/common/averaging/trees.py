@@ -39,7 +39,7 @@ from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression import Codec, Compressor, make_compressor
 from topokit_trainer.common.compression.codec import Piece, SeedKey
 from topokit_trainer.common.compression.four_bits import kernels_for
-from topokit_trainer.common.compression.four_bits.layout import tiles_of
+from topokit_trainer.common.compression.four_bits.tile_layout import tiles_of
 from topokit_trainer.common.compression.quantize import IntegerQuantizer
 from topokit_trainer.common.parameters.layout import Fragment
 from topokit_trainer.common.ranks.world import World

@@ -179,7 +179,7 @@ def draw_segment_seeds(seed: int, segments: int, *key: int) -> list[int]:
 
 
 class WholeModelCodec(Codec):
-    """Concatenates the `pieces` in their order, and compresses them as one vector for each dtype."""
+    """Concatenates the `pieces` of all stacks in their order, and compresses them as one vector for each dtype."""
 
     def __init__(self, pieces: Sequence[Piece], make: CompressorFactory, seed: int) -> None:
         self._pieces_by_vector = group_by(pieces, lambda piece: piece.dtype)

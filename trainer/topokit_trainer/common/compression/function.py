@@ -16,7 +16,7 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit_trainer.common.compression.plain import Cast
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.seeding import CPU, generator_states, import_with_fixed_seed, seeded_global_rngs
 from topokit_trainer.common.specs import name_of_function

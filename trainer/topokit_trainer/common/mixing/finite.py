@@ -16,7 +16,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.mixing.operators import cpu_kernels
 from topokit_trainer.common.mixing.rounding import NO_ROUNDING, Rounding
 from topokit_trainer.common.mixing.rounds import RoundPlan

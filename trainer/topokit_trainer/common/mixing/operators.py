@@ -24,7 +24,7 @@ from torch import Tensor
 from topokit.errors import how_to_install
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.fused import load_verified_kernels
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.mixing.consensus import accumulation_dtype
 
 # The number of values in a scratch tensor: small enough for a CPU's cache, and large enough to keep a GPU busy.

@@ -18,7 +18,7 @@ from topokit_trainer.common.averaging.gossip import CompressedGossipRound, GetRe
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.period import PeriodMean
 from topokit_trainer.common.averaging.trees import TreeMean
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.outer.methods import METHODS, Descent, Method, Nesterov, OuterOptimizer, momentum_for
 from topokit_trainer.common.specs import parse_dense_compressor, parse_sparsity
 

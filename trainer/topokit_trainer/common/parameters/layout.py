@@ -21,7 +21,7 @@ from topokit.errors import InputError
 from topokit.matrix import IntArray
 from topokit.network.tree_cost import reduce_pieces_for_trees
 from topokit_trainer.common.compression.codec import Piece
-from topokit_trainer.common.compression.four_bits.layout import MatrixShape, matrices_within
+from topokit_trainer.common.compression.four_bits.tile_layout import MatrixShape, matrices_within
 from topokit_trainer.common.parameters.rows import ParameterRows
 
 BLOCK_VALUES = 1 << 20  # the number of values in a block, which is the unit of streaming: 4 MB in float32
@@ -270,5 +270,8 @@ def _fragment_from_entries(entries: Sequence[ParameterEntry], stacks: int) -> Fr
 
 
 def embeddings_of(model: nn.Module) -> set[Tensor]:
-    """Return a model's embedding tables, which include output layers that are tied to them."""
+    """Return a model's embedding tables, which include output layers that are tied to them.
+
+    Neither Muon nor isotropic outer steps treat them as matrices.
+    """
     return {module.weight for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag)}

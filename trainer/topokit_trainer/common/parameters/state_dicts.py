@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from topokit.text.files import open_atomic_write
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.torch_private import storage_key
 
 WRAPPER_PREFIXES = re.compile(r"^module\.|_orig_mod\.")  # what DDP and torch.compile add to the keys of a state dict

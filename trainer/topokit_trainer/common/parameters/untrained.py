@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from topokit.errors import join_with_and
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 
 NORM_STATISTIC_NAMES = ("running_mean", "running_var", "num_batches_tracked")
 MAX_LISTED_TENSORS = 4  # the most tensors that a message names

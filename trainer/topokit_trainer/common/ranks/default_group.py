@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.ranks.firewalls import Reachability, probe_connections
 from topokit_trainer.common.ranks.interfaces import check_interface, choose_interface
 from topokit_trainer.common.ranks.launchers import given_ranks

@@ -8,7 +8,7 @@ from numbers import Integral
 from torch import Tensor
 
 from topokit.errors import InputError, count
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.site.shares import Shares, samples_of
 from topokit_trainer.elastic.site.state import RunState

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, TypeVar
 
 from topokit.network.shares import Pace
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.elastic.data.batch_queue import BatchQueue
 from topokit_trainer.elastic.site.shares import PROBE
 from topokit_trainer.mixer.sampling import RandomStates

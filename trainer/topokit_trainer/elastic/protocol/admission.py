@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from statistics import median_high
 
 from topokit.errors import InputError
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.elastic.connections.clock import now
 from topokit_trainer.elastic.data.batch_queue import OTHER_DATA
 from topokit_trainer.elastic.quorum.log import Entry, LogFile, printable

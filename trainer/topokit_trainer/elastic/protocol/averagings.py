@@ -12,7 +12,7 @@ from topokit_trainer.common.averaging.gossip import gossip_dtype
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.subset import Subset
 from topokit_trainer.common.averaging.trees import TreeMean, compressed_bytes_per_value
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.specs import parse_sparsity
 from topokit_trainer.elastic.protocol.members import QuorumGossip, QuorumMembers

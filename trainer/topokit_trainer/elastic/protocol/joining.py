@@ -30,7 +30,7 @@ from topokit.errors import TopokitError
 from topokit.network.strategies import LOCAL
 from topokit_trainer.common.averaging.gather import RecordedGather, SparseGather
 from topokit_trainer.common.averaging.trees import RecordedTreeMean, TreeMean
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.common.parameters.rows import ALIGNMENT_BYTES, real_values
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.elastic.connections.connection import LONGEST_REQUEST, in_background

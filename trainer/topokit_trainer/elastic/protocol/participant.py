@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.elastic.data.site_share import SiteShare
 from topokit_trainer.elastic.monitoring.activity import Activity

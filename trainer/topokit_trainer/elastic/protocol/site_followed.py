@@ -16,7 +16,7 @@ from topokit_trainer.elastic.protocol.members import QuorumMembers
 from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.transfers.encoding import AtMost
 from topokit_trainer.mixer.agreement import short_hash
-from topokit_trainer.mixer.untrained import UntrainedState, has_nan
+from topokit_trainer.mixer.untrained_state import UntrainedState, has_nan
 
 ITEM = "followed state"
 SMALL = 1 << 16  # bytes; tensors up to this size are hashed in every round, which costs little beside a quorum

@@ -8,7 +8,7 @@ from __future__ import annotations
 from torch.optim import Optimizer
 
 from topokit.errors import TopokitError
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.mixing.finite import ROUNDS_UNTIL_SECOND_WARNING
 from topokit_trainer.elastic.quorum.roles import OUTSIZED, Quorum
 from topokit_trainer.elastic.site.ranks import SiteRanks

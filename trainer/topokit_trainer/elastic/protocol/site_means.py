@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.common.batches import copies_on_cpu
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.outer.differences import MEAN_BUDGET_IN_ROUNDS, DifferenceCodec, compressor_for_mean
 from topokit_trainer.common.parameters.untrained import Kind
@@ -21,7 +21,7 @@ from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.site.site_replica import SiteReplica
 from topokit_trainer.elastic.transfers.encoding import AtMost
 from topokit_trainer.mixer.agreement import short_hash
-from topokit_trainer.mixer.untrained import UntrainedState, has_nan
+from topokit_trainer.mixer.untrained_state import UntrainedState, has_nan
 
 COMPRESSED = "compressed model"
 LAST_STATE = "last buffers"

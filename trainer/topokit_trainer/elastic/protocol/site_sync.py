@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.subset import MessageLostError
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.elastic.data.site_share import SiteShare
 from topokit_trainer.elastic.monitoring.activity import Activity
 from topokit_trainer.elastic.protocol.averagings import QuorumAveragings

@@ -25,7 +25,7 @@ from typing import TypeAlias
 from pydantic import ValidationError
 
 from topokit.errors import InputError, TopokitError
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.elastic.connections.clock import now
 from topokit_trainer.elastic.connections.connection import (
     Greeting,

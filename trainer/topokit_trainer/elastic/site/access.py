@@ -11,7 +11,7 @@ from pathlib import Path
 
 from topokit.errors import InputError
 from topokit_trainer.common.addresses import is_loopback
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.ranks.interfaces import own_host
 from topokit_trainer.elastic.connections.clock import now
 from topokit_trainer.elastic.connections.connection import dial, hosts_of

@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from topokit.network.strategies import LOCAL
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.averaging.interface import Averaging
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.elastic.quorum.log import Entry, first_number, run_of
 from topokit_trainer.elastic.quorum.roles import Quorum

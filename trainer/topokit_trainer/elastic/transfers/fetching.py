@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.elastic.connections.downloads import StreamDownload
 from topokit_trainer.elastic.connections.endpoint import Endpoint
 from topokit_trainer.elastic.connections.routes import Peer

@@ -13,7 +13,7 @@ from typing import Any
 
 from tqdm import tqdm
 
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 
 READ_SIZE = 1 << 18  # bytes to read at a time, so that a progress bar moves on a slow link
 BAR_AFTER = 2.0  # seconds of a transfer before a terminal shows a bar

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from torch import nn
 
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.parameters.rows import sample_parameter_values
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.mixer.checks.switch import checks_are_on

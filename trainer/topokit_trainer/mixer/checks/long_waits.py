@@ -20,7 +20,7 @@ from weakref import WeakSet
 import torch.distributed as dist
 
 from topokit_trainer.common import torch_private
-from topokit_trainer.common.messages import SKIPPED_PACKAGES, logger
+from topokit_trainer.common.logger import SKIPPED_PACKAGES, logger
 from topokit_trainer.common.ranks.waits import Wait, WaitLog, format_ranks, wait_log
 from topokit_trainer.mixer.checks.switch import checks_are_on
 

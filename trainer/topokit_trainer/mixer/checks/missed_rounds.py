@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 
 PATIENCE = 20  # the optimizer steps that may pass without the mixer
 PER_CALL = 2  # a wrapper and its inner optimizer both report one step

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 import torch.distributed as dist
 
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.ranks.waits import format_ranks
 from topokit_trainer.common.torch_private import default_store
 from topokit_trainer.mixer.checks.switch import checks_are_on

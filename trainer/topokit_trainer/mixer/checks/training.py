@@ -21,7 +21,7 @@ from torch.optim import Adagrad, Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from topokit.errors import join_with_and
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.common.parameters.closeness import equal_up_to_rounding
 from topokit_trainer.common.parameters.rows import MasterWeightLookup, sample_parameter_values
 from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.parameters.rows import local_part, sample_parameter_values
 from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.checks.training import Training, held_by

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.checks.training import held_by
 from topokit_trainer.mixer.replica import Replica

@@ -17,7 +17,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from topokit.errors import InputError
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.sampling import IndexedLoader, reads_in_order
 from topokit_trainer.mixer.settings import positive

@@ -20,7 +20,7 @@ from topokit.network.shares import Pace
 from topokit.network.strategies import COMPRESSOR, LOCAL
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.trees import compressed_bytes_per_value
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.common.parameters.rows import real_values, sample_parameter_values
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.split.announcement import Announcer

@@ -14,7 +14,7 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.period import find_exact_round_order
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.mixing.consensus import sum_of_rows
 from topokit_trainer.common.outer import OuterStep, OuterSteps
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 import numpy as np
 import torch
 
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.seeding import generator_states, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
 from topokit_trainer.runner.catalog import ALGORITHMS

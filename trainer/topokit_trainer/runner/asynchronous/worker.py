@@ -24,7 +24,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.assignment import Claim, exchange_schedule
 from topokit_trainer.common.averaging.acid import mixing_interval
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
-from topokit_trainer.common.messages import NoteLogger
+from topokit_trainer.common.logger import NoteLogger
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.run_store import gather
 from topokit_trainer.common.ranks.world import World

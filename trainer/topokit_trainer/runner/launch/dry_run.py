@@ -6,7 +6,7 @@ import warnings
 from typing import Any
 
 from topokit.schedule import Schedule
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.runner.algorithms.compressed import compressor_for_nodes

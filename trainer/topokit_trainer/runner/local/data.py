@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, SequentialSam
 from topokit.errors import InputError, join_with_and
 from topokit.matrix import IntArray
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_generator, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.config import TrainConfig

@@ -26,7 +26,7 @@ from torch.nn.functional import linear, scaled_dot_product_attention
 from torch.overrides import TorchFunctionMode
 
 from topokit.errors import InputError
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.common.precision import full_precision, tf32
 from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.common.timing import synchronized_time

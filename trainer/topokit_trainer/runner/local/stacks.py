@@ -22,7 +22,7 @@ from torch.nn.parameter import is_lazy
 
 from topokit.errors import InputError, join_with_and
 from topokit_trainer.common.batches import group_by
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.parameters.buffers import (
     Copies,
     UnsavedBuffers,

@@ -19,7 +19,7 @@ from filelock import BaseFileLock, FileLock, Timeout
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
-from topokit_trainer.common.messages import NoteLogger
+from topokit_trainer.common.logger import NoteLogger
 from topokit_trainer.common.ranks.world import ALL_RANKS_ERROR_MARK, World, using_store
 from topokit_trainer.runner.stored_run import FolderInUseError, refuse_foreign_files
 

@@ -25,7 +25,7 @@ from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-
 from topokit.errors import InputError
 from topokit.system.threads import usable_cores
 from topokit_trainer.common import torch_private
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.logger import logger
 from topokit_trainer.common.precision import tf32
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_default_group, make_group
 from topokit_trainer.common.ranks.error_file import install_error_hook

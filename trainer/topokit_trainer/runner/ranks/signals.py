@@ -23,7 +23,7 @@ from functools import partial
 from threading import Event, RLock, Thread, current_thread, main_thread
 from typing import Any, NoReturn
 
-from topokit_trainer.common.messages import NoteLogger
+from topokit_trainer.common.logger import NoteLogger
 from topokit_trainer.common.ranks.launchers import MPICH, OPEN_MPI
 from topokit_trainer.common.ranks.world import CollectiveFailedError, is_lost_contact
 

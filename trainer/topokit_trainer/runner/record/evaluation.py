@@ -17,7 +17,7 @@ from torch.utils.data import Dataset
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.spectral import beta
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
 from topokit_trainer.common.parameters.buffers import UnsavedBuffers, modules_with_unsaved_buffers, restoring_buffers
 from topokit_trainer.common.parameters.untrained import Kind

@@ -19,7 +19,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.difference import UNKNOWN_DIFFERENCE, describe_difference
 from topokit.text.commands import command_line
 from topokit_trainer.common.checksums import Checksums, differing_names
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.compat.run_identities import identity_of_old_run
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.record.code_hashes import PARTITION_KEY, UserCodeHashes, partition_hash

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from topokit.errors import InputError
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.logger import warn
 from topokit_trainer.common.saved_state import TYPES_ADVICE, why_not_loadable
 from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.runner.local.optimizers import OptimizerFactory, SchedulerFactory

@@ -18,7 +18,7 @@ from topokit.network.losses import has_per_link_rates
 from topokit.readers.objects import is_table_or_edge_data
 from topokit.text.frames import is_frame
 from topokit.text.tables import make_labels_unique
-from topokit_trainer.common.messages import NoteLogger, warn
+from topokit_trainer.common.logger import NoteLogger, warn
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES
 from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig, changed_settings

@@ -10,8 +10,8 @@ and column are both small. A message carries these scales, so ranks share no sta
 The last rounding error is added to a value before it is rounded, unless that error exceeds the new step. It then stems
 from a much larger gradient: a spike, a discarded backward pass, or an earlier loss scale. Rows of zeros stay zero.
 
-`layout` has the format. `operations`, `cpu_kernels` and `gpu_kernels` each implement `encode` and `decode`, with the
-same bits: they use only maxima, and elementwise float32 operations that round once, in the same order.
+`tile_layout` has the format. `operations`, `cpu_kernels` and `gpu_kernels` each implement `encode` and `decode`, with
+the same bits: they use only maxima, and elementwise float32 operations that round once, in the same order.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.common.compression.four_bits import operations
-from topokit_trainer.common.compression.four_bits.layout import TileBatch, TileRun, message_bytes, tiles_of
+from topokit_trainer.common.compression.four_bits.tile_layout import TileBatch, TileRun, message_bytes, tiles_of
 from topokit_trainer.common.fused import load_verified_kernels
 from topokit_trainer.common.mixing import operators
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from topokit_trainer.common.compression.codec import Codec, Piece
 from topokit_trainer.common.compression.compressor import Compressor
 from topokit_trainer.common.compression.four_bits import kernels_for
-from topokit_trainer.common.compression.four_bits.layout import (
+from topokit_trainer.common.compression.four_bits.tile_layout import (
     MatrixShape,
     TileBatch,
     TileRun,

@@ -8,13 +8,18 @@ import numpy as np
 from numpy import float32, int32, uint64
 from torch import Tensor
 
-from topokit_trainer.common.compression.four_bits import layout
-from topokit_trainer.common.compression.four_bits.layout import FIRST_SOURCE_COLUMN, POSITION_COLUMN, SCALES, ZERO_CODE
+from topokit_trainer.common.compression.four_bits import tile_layout
+from topokit_trainer.common.compression.four_bits.tile_layout import (
+    FIRST_SOURCE_COLUMN,
+    POSITION_COLUMN,
+    SCALES,
+    ZERO_CODE,
+)
 from topokit_trainer.common.mixing.cpu_kernels import ONE, TWO, ZERO, compile_kernel, magnitude_bits, njit_inline
 
-TILE_SIDE = uint64(layout.TILE_SIDE)
-UNIT_BYTES = uint64(layout.UNIT_BYTES)
-MAX_LEVEL = float32(layout.MAX_LEVEL)
+TILE_SIDE = uint64(tile_layout.TILE_SIDE)
+UNIT_BYTES = uint64(tile_layout.UNIT_BYTES)
+MAX_LEVEL = float32(tile_layout.MAX_LEVEL)
 
 
 @njit_inline
@@ -63,7 +68,7 @@ def _compute_scales(x: Any, height: Any, width: Any, sizes: Any, inverses: Any) 
     top = int32(0)
     for j in range(width):
         top = max(top, sizes[j])
-        inverses[j] = float32(1) / max(int32(sizes[j]).view(float32), float32(layout.MIN_COLUMN_SCALE))
+        inverses[j] = float32(1) / max(int32(sizes[j]).view(float32), float32(tile_layout.MIN_COLUMN_SCALE))
     largest = int32(top).view(float32) if top < magnitude_bits(np.inf) else float32(np.nan)
     for i in range(height):
         row = row_factor = int32(0)
@@ -77,13 +82,13 @@ def _compute_scales(x: Any, height: Any, width: Any, sizes: Any, inverses: Any) 
 
 @njit_inline
 def _write_header(messages: Any, at: Any, sizes: Any, count: Any, largest: Any) -> None:
-    unit = magnitude_bits(largest * float32(1 / layout.MAX_LEVEL))
+    unit = magnitude_bits(largest * float32(1 / tile_layout.MAX_LEVEL))
     for byte in range(UNIT_BYTES):
         messages[at + byte] = unit >> 8 * int32(byte)
     for k in range(count):
         ratio = int32(sizes[k]).view(float32) / largest
-        index = ((magnitude_bits(ratio) - layout.SCALE_BASE - 1) >> layout.SCALE_SHIFT) + 1
-        messages[at + UNIT_BYTES + k] = min(max(index, 1), layout.MAX_SCALE_INDEX) if ratio > 0 else 0
+        index = ((magnitude_bits(ratio) - tile_layout.SCALE_BASE - 1) >> tile_layout.SCALE_SHIFT) + 1
+        messages[at + UNIT_BYTES + k] = min(max(index, 1), tile_layout.MAX_SCALE_INDEX) if ratio > 0 else 0
 
 
 @njit_inline
@@ -114,10 +119,10 @@ def _tile_from_entry(entry: Any) -> Any:
 
 
 def _encode_tiles(values: Any, errors: Any, messages: Any, table: Any) -> None:
-    x = np.empty(layout.TILE_SIDE**2, float32)
-    codes = np.empty(layout.TILE_SIDE**2, np.uint8)
-    sizes = np.empty(3 * layout.TILE_SIDE, int32)
-    scales = np.empty(3 * layout.TILE_SIDE, float32)
+    x = np.empty(tile_layout.TILE_SIDE**2, float32)
+    codes = np.empty(tile_layout.TILE_SIDE**2, np.uint8)
+    sizes = np.empty(3 * tile_layout.TILE_SIDE, int32)
+    scales = np.empty(3 * tile_layout.TILE_SIDE, float32)
     for entry in table:
         start, stride, height, width = tile = _tile_from_entry(entry)
         for i in range(height):
@@ -134,8 +139,8 @@ def _encode_tiles(values: Any, errors: Any, messages: Any, table: Any) -> None:
 
 
 def _decode_tiles(values: Any, messages: Any, table: Any, factor: Any) -> None:
-    codes = np.empty(layout.TILE_SIDE**2, np.uint8)
-    scales = np.empty(3 * layout.TILE_SIDE, float32)
+    codes = np.empty(tile_layout.TILE_SIDE**2, np.uint8)
+    scales = np.empty(3 * tile_layout.TILE_SIDE, float32)
     for entry in table:
         _decode_tile(
             messages, uint64(entry[POSITION_COLUMN]), factor, values, _tile_from_entry(entry), False, scales, codes
@@ -148,11 +153,11 @@ _encode_kernel = compile_kernel(
 _decode_kernel = compile_kernel(_decode_tiles, "void(float32[::1], uint8[::1], int64[:, ::1], float32)", "decode_tiles")
 
 
-def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: layout.TileBatch) -> None:
+def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: tile_layout.TileBatch) -> None:
     """Do what `operations.encode` does."""
     _encode_kernel(values.numpy(), errors.numpy(), messages.numpy(), batch.table.numpy())
 
 
-def decode(values: Tensor, messages: Tensor, batch: layout.TileBatch, factor: float) -> None:
+def decode(values: Tensor, messages: Tensor, batch: tile_layout.TileBatch, factor: float) -> None:
     """Do what `operations.decode` does."""
     _decode_kernel(values.numpy(), messages.numpy(), batch.table.numpy(), factor)

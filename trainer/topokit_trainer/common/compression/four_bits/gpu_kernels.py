@@ -10,19 +10,19 @@ import triton.language as tl
 from torch import Tensor
 
 from topokit_trainer.common import fused
-from topokit_trainer.common.compression.four_bits import layout, operations
+from topokit_trainer.common.compression.four_bits import operations, tile_layout
 
 # A kernel can read only those global names that are marked as constants.
-TILE_SIDE = tl.constexpr(layout.TILE_SIDE)
-MAX_LEVEL = tl.constexpr(float(layout.MAX_LEVEL))
-ZERO_CODE = tl.constexpr(layout.ZERO_CODE)
-UNIT_BYTES = tl.constexpr(layout.UNIT_BYTES)
-POSITION_COLUMN = tl.constexpr(layout.POSITION_COLUMN)
-FIRST_SOURCE_COLUMN = tl.constexpr(layout.FIRST_SOURCE_COLUMN)
-MIN_COLUMN_SCALE = tl.constexpr(layout.MIN_COLUMN_SCALE)
-MAX_SCALE_INDEX = tl.constexpr(layout.MAX_SCALE_INDEX)
-SCALE_SHIFT = tl.constexpr(layout.SCALE_SHIFT)
-SCALE_BASE = tl.constexpr(layout.SCALE_BASE)
+TILE_SIDE = tl.constexpr(tile_layout.TILE_SIDE)
+MAX_LEVEL = tl.constexpr(float(tile_layout.MAX_LEVEL))
+ZERO_CODE = tl.constexpr(tile_layout.ZERO_CODE)
+UNIT_BYTES = tl.constexpr(tile_layout.UNIT_BYTES)
+POSITION_COLUMN = tl.constexpr(tile_layout.POSITION_COLUMN)
+FIRST_SOURCE_COLUMN = tl.constexpr(tile_layout.FIRST_SOURCE_COLUMN)
+MIN_COLUMN_SCALE = tl.constexpr(tile_layout.MIN_COLUMN_SCALE)
+MAX_SCALE_INDEX = tl.constexpr(tile_layout.MAX_SCALE_INDEX)
+SCALE_SHIFT = tl.constexpr(tile_layout.SCALE_SHIFT)
+SCALE_BASE = tl.constexpr(tile_layout.SCALE_BASE)
 ROUNDING_OFFSET = tl.constexpr(fused.ROUNDING_OFFSET)
 NUM_WARPS = 8  # 16 values for each thread
 # With 128 registers per thread, two blocks fit on a multiprocessor. Triton has this option only for NVIDIA's GPUs.
@@ -143,7 +143,7 @@ def _decode_tiles(values, messages, table, entries, factor):
     )
 
 
-def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: layout.TileBatch) -> None:
+def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: tile_layout.TileBatch) -> None:
     """Do what `operations.encode` does, in one launch."""
     tiles, entries = batch.table.shape
     arguments = (values, errors, messages, batch.table, entries)
@@ -151,7 +151,7 @@ def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: layout.TileB
         operations.encode(values, errors, messages, batch)
 
 
-def decode(values: Tensor, messages: Tensor, batch: layout.TileBatch, factor: float) -> None:
+def decode(values: Tensor, messages: Tensor, batch: tile_layout.TileBatch, factor: float) -> None:
     """Do what `operations.decode` does, in one launch."""
     tiles, entries = batch.table.shape
     if not fused.launch(_decode_tiles, tiles, values, messages, batch.table, entries, factor, num_warps=NUM_WARPS):

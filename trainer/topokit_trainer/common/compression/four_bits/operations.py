@@ -7,7 +7,7 @@ from functools import cache
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.compression.four_bits.layout import (
+from topokit_trainer.common.compression.four_bits.tile_layout import (
     FIRST_SOURCE_COLUMN,
     MAX_LEVEL,
     MIN_COLUMN_SCALE,

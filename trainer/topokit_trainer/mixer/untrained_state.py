@@ -15,7 +15,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim.swa_utils import AveragedModel
 
 from topokit.errors import InputError, join_with_and
-from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.logger import logger, warn
 from topokit_trainer.common.parameters.rows import local_part
 from topokit_trainer.common.parameters.untrained import (
     MAX_LISTED_TENSORS,
