@@ -6,13 +6,15 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.data import Dataset
 
 from topokit.errors import InputError, join_with_and
+from topokit.matrix import IntArray
 from topokit.schedule import Schedule
 from topokit_trainer.common.logger import warn
 from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
@@ -44,7 +46,7 @@ from topokit_trainer.runner.local.forms import Signature, lacks_targets
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.gradient_engines import GradientEngine, choose_engine
 from topokit_trainer.runner.local.input_checksums import data_checksums, model_checksums, unused_buffers
-from topokit_trainer.runner.local.losses import choose_loss, cross_entropy
+from topokit_trainer.runner.local.losses import Loss, choose_loss, cross_entropy
 from topokit_trainer.runner.local.model_trial import check_model_on_batch, frozen_layers, norms_in_evaluation_mode
 from topokit_trainer.runner.local.models import IMAGE_MODELS, ModelFactory, mlp
 from topokit_trainer.runner.local.optimizers import (
@@ -199,20 +201,10 @@ def assemble(
     model = create_model()
     norms_in_evaluation = norms_in_evaluation_mode(model)
     readable = _adapt_data_to_model(readable, model)
-    split = split_validation(readable) if config.validate else readable
-    is_built_in = given.data is None
-    shares = None
-    notes: list[str] = []
-    if config.partition not in PARTITIONS:
-        shares, notes = split_by_partition_file(readable, schedule, config, is_built_in)
-    batches = NodeBatches(split.train, schedule.nodes, local_nodes, config, world.device, dtype, shares)
-    test = readable.test
-    validation = split.test
-    if shares is not None and is_built_in and tests_only_trained_classes(config):
-        (test, validation), notes_on_classes = restrict_to_trained_classes([test, validation], split.train, shares)
-        notes += notes_on_classes
+    split, notes = _split_data(readable, schedule, config, is_built_in=given.data is None)
+    batches = NodeBatches(split.train, schedule.nodes, local_nodes, config, world.device, dtype, split.shares)
     notes += check_failures(schedule, config)
-    schedule = design_schedule_for_data(schedule, split.train, config, shares)
+    schedule = design_schedule_for_data(schedule, split.train, config, split.shares)
     _warn_of_placement(schedule, world)
     rows = algorithm.capacity(schedule, local_nodes)
     first_batch = batches.of(local_nodes[:rows], [0] * rows)
@@ -265,8 +257,47 @@ def assemble(
     nodes = Nodes(
         stacks, gradient_engine, optimizer, batches, schedule, world, config.clip, _shared_memory_timeout(config, world)
     )
-    notes += set_loss_factors(nodes, loss_factors(config, shares), config)
-    evaluator = Evaluator(stacks, loss, test, world, dtype, config.autocast)
+    notes += set_loss_factors(nodes, loss_factors(config, split.shares), config)
+    evaluator = _build_evaluator(nodes, loss, split, config, given, is_random=traits.random)
+
+    notes += notes_on_local
+    notes += _notes_on_design_and_buffers(schedule, config, stacks, bool(notes_on_local))
+    notes += notes_on_data_loading(readable, config)
+    names = _names_of_overrides(given, data=data.train, model=model, optimizer=template)
+    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name, config)
+
+
+class _SplitData(NamedTuple):
+    """The samples of a run. `shares` has each node's indices into `train`, or is None for a built-in partition."""
+
+    train: Dataset[Any]
+    test: Dataset[Any]
+    validation: Dataset[Any]
+    shares: list[IntArray] | None
+
+
+def _split_data(
+    data: Data, schedule: Schedule, config: TrainConfig, *, is_built_in: bool
+) -> tuple[_SplitData, list[str]]:
+    """Hold out the validation samples, and read the user's partition. Also return notes."""
+    held_out = split_validation(data) if config.validate else data
+    train = held_out.train
+    test = data.test
+    validation = held_out.test
+    if config.partition in PARTITIONS:
+        return _SplitData(train, test, validation, None), []
+    shares, notes = split_by_partition_file(data, schedule, config, is_built_in)
+    if is_built_in and tests_only_trained_classes(config):
+        (test, validation), notes_on_classes = restrict_to_trained_classes([test, validation], train, shares)
+        notes += notes_on_classes
+    return _SplitData(train, test, validation, shares), notes
+
+
+def _build_evaluator(
+    nodes: Nodes, loss: Loss, split: _SplitData, config: TrainConfig, given: Overrides, *, is_random: bool
+) -> Evaluator:
+    """Return the evaluator of a model. `is_random` says whether the model or its loss draws random numbers."""
+    evaluator = Evaluator(nodes.stacks, loss, split.test, nodes.world, getattr(torch, config.dtype), config.autocast)
     evaluator.keys = lambda: nodes.keys
     evaluator.loss_factors = nodes.loss_factors
     if nodes.loss_factors is not None and config.algorithm != "teleportation":  # whose models weigh their own
@@ -274,16 +305,11 @@ def assemble(
     evaluator.own = given.evaluate
     evaluator.average_only = config.average_only
     evaluator.target = config.target_loss
-    evaluator.is_random = traits.random
+    evaluator.is_random = is_random
     evaluator.split_eval = config.split_eval
     if config.validate:
-        evaluator.validation = validation
-
-    notes += notes_on_local
-    notes += _notes_on_design_and_buffers(schedule, config, stacks, bool(notes_on_local))
-    notes += notes_on_data_loading(readable, config)
-    names = _names_of_overrides(given, data=data.train, model=model, optimizer=template)
-    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name, config)
+        evaluator.validation = split.validation
+    return evaluator
 
 
 def _assemble_problem(

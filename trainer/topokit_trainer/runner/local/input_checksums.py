@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 from collections import UserDict
-from collections.abc import Collection, Iterator, Sequence, Sized
+from collections.abc import Collection, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from itertools import chain
@@ -104,15 +104,20 @@ def _columns(value: Any, name: str, size: int, seen: set[int]) -> Iterator[tuple
             for place, entry in enumerate(value):
                 yield from _columns(entry, f"{name}[{place}]", size, seen)
     elif isinstance(value, dict | UserDict):
-        if _has_entry_for_each_sample(value.values(), size) and all(isinstance(key, str | Number) for key in value):
-            yield name, value
-        elif len(value) <= MAX_SEARCHED_ITEMS and all(isinstance(key, str) for key in value):
-            for key, entry in value.items():
-                yield from _columns(entry, f"{name}[{key!r}]", size, seen)
+        yield from _columns_of_mapping(value, name, size, seen)
     elif isinstance(value, Sized) and hasattr(value, "__getitem__"):  # the dataset, or one that it wraps
         for attribute, entry in getattr(value, "__dict__", {}).items():
             if attribute != SHARD_OFFSETS:
                 yield from _columns(entry, f"{name}.{attribute}", len(value), seen)
+
+
+def _columns_of_mapping(mapping: Mapping[Any, Any], name: str, size: int, seen: set[int]) -> Iterator[tuple[str, Any]]:
+    """Yield a dictionary that is a column, or else the columns in its entries."""
+    if _has_entry_for_each_sample(mapping.values(), size) and all(isinstance(key, str | Number) for key in mapping):
+        yield name, mapping
+    elif len(mapping) <= MAX_SEARCHED_ITEMS and all(isinstance(key, str) for key in mapping):
+        for key, entry in mapping.items():
+            yield from _columns(entry, f"{name}[{key!r}]", size, seen)
 
 
 def _has_entry_for_each_sample(entries: Collection[Any], size: int) -> bool:
