@@ -18,8 +18,8 @@ import pytest
 
 import topokit
 from topokit.errors import InputWarning
+from topokit.request.candidate_sources import Source
 from topokit.request.model import Scope, Task
-from topokit.request.sources import Source
 
 from support.commands.entry_points import COMMANDS, ENTRIES, FUNCTIONS, REQUIRED, numbers_of, takes
 

@@ -13,7 +13,7 @@ import pytest
 
 from topokit import InputError, Schedule, analyze, design, recommend
 from topokit.network import Network
-from topokit.request import Request, answer, on_links, refusals, sources
+from topokit.request import Request, answer, candidate_sources, on_links, refusals
 from topokit.skew import steady_distance
 
 from support.commands.quick_commands import solve_matcha_once
@@ -200,7 +200,11 @@ def test_contributing_shows_how_to_add_a_source_and_a_refusal(monkeypatch):
     names = dict(vars(on_links))
     exec(f"{function}def _conflict_refusals(r):\n{indent(refusal, '    ')}", names)
     monkeypatch.setattr(on_links, "boyd", names["boyd"], raising=False)
-    monkeypatch.setattr(sources, "SOURCES", (*sources.SOURCES, eval(row.removeprefix("SOURCES = "), vars(sources))[-1]))
+    monkeypatch.setattr(
+        candidate_sources,
+        "SOURCES",
+        (*candidate_sources.SOURCES, eval(row.removeprefix("SOURCES = "), vars(candidate_sources))[-1]),
+    )
     monkeypatch.setattr(refusals, "_conflict_refusals", names["_conflict_refusals"])
     boyd = next(c for c in recommend(SENSORS, goal="training", max_degree=1).candidates if c.name == "boyd")
     assert (boyd.ranked, boyd.max_degree, boyd.schedule.labels) == (False, 4, tuple(NAMES))

@@ -32,7 +32,7 @@ UNUSED_BY_BOTH = [
 ]
 UNUSED_BY_ANALYZE = [
     *("torch", "topokit_trainer", "topokit_cli.commands.train", "topokit.network.model", "topokit.readers.files"),
-    "topokit.schedule.formats",  # pydantic itself is not listed, because Typer validates options with it
+    "topokit.schedule.file_models",  # pydantic itself is not listed, because Typer validates options with it
 ]
 UNUSED_BY_TRAIN = ["topokit.analysis", "topokit_trainer.elastic", "topokit_trainer.gossip", "topokit_trainer.mixer"]
 

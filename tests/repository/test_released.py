@@ -59,7 +59,7 @@ def test_a_mixer_goes_on_with_another_version():
 
 def test_an_interrupted_run_goes_on(tmp_path, monkeypatch):
     """The run was stopped after 15 of 20 steps; its last checkpoint is that of step 10."""
-    monkeypatch.setattr("topokit.building.links.__version__", "99.0")
+    monkeypatch.setattr("topokit.building.apply_weights.__version__", "99.0")
     shutil.copytree(RELEASED / "run", tmp_path / "run")
     x = torch.randn((60, 6), generator=torch.Generator().manual_seed(0), dtype=torch.float64).float()
     data = torch.utils.data.TensorDataset(x, (x[:, 0] > 0).long() + 2 * (x[:, 1] > 0).long())

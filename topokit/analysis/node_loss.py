@@ -12,7 +12,7 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
-from topokit.building.links import design_links
+from topokit.building.apply_weights import design_links
 from topokit.errors import InputError, count, join_with_and
 from topokit.graphs.links import Links, as_networkx
 from topokit.graphs.strays import remove_nodes

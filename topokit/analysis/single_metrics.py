@@ -15,9 +15,9 @@ from numpy.typing import ArrayLike
 import topokit
 from topokit import readers, spectral
 from topokit.analysis.report import Report
+from topokit.building.apply_weights import require_node_count
 from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs, Keywords
-from topokit.building.links import require_node_count
 from topokit.building.source import ScheduleLike, Source, as_schedule, resolve_schedule
 from topokit.convergence import ERROR_REDUCTION_FACTOR, averaging
 from topokit.convergence.failures import convergence_under_failures, with_worst_case

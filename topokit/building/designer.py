@@ -11,17 +11,17 @@ import networkx as nx
 
 import topokit
 from topokit import readers
-from topokit.building.facts import Facts, read_facts
-from topokit.building.find_topology import Named, is_name
-from topokit.building.find_weighting import choose_weighting
-from topokit.building.inputs import Inputs, Keywords, check_input_keywords
-from topokit.building.links import (
+from topokit.building.apply_weights import (
     default_weighting_name,
     design_links,
     design_plain_graph,
     make_cyclic_schedule,
     read_links,
 )
+from topokit.building.facts import Facts, read_facts
+from topokit.building.find_topology import Named, is_name
+from topokit.building.find_weighting import choose_weighting
+from topokit.building.inputs import Inputs, Keywords, check_input_keywords
 from topokit.building.named import Name, Seed, design_named_topology
 from topokit.convergence.failures import slow_convergence_warning
 from topokit.errors import InputError, warn_user

@@ -15,6 +15,16 @@ from scipy import sparse
 
 import topokit
 from topokit import readers
+from topokit.building.apply_weights import (
+    apply_weights,
+    design_links,
+    notes_on_edge_weights,
+    notes_on_weighting,
+    read_links,
+    reweight_period,
+    with_topokit_version,
+)
+from topokit.building.design_hashes import with_recipe_of_topology
 from topokit.building.facts import Facts, read_facts
 from topokit.building.find_topology import (
     InnerTopology,
@@ -26,16 +36,6 @@ from topokit.building.find_topology import (
 )
 from topokit.building.find_weighting import record_weighting
 from topokit.building.inputs import Inputs
-from topokit.building.links import (
-    apply_weights,
-    design_links,
-    notes_on_edge_weights,
-    notes_on_weighting,
-    read_links,
-    reweight_period,
-    with_topokit_version,
-)
-from topokit.building.recipes import with_recipe_of_topology
 from topokit.convergence.self_weights import STABLE_WEIGHTS, unstable_self_weight
 from topokit.errors import GraphError, InputError, warn_user
 from topokit.graphs.adjacency import GraphLike

@@ -9,6 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeAlias, Unpack
 
+from topokit.building.apply_weights import require_node_count
 from topokit.building.designer import design_from_facts
 from topokit.building.facts import Facts, read_facts
 from topokit.building.find_topology import (
@@ -18,7 +19,6 @@ from topokit.building.find_topology import (
 )
 from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs, Keywords, Reading
-from topokit.building.links import require_node_count
 from topokit.building.named import Name, design_named_topology
 from topokit.errors import InputError
 from topokit.graphs.links import Links

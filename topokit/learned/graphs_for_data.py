@@ -18,8 +18,8 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
+from topokit.building.apply_weights import apply_weights, design_plain_graph
 from topokit.building.find_weighting import find_weighting
-from topokit.building.links import apply_weights, design_plain_graph
 from topokit.errors import GraphError, InputError
 from topokit.learned.limits import Limits
 from topokit.learned.moves import GraphBatch, candidate_moves

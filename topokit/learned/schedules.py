@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from topokit.building.links import design_plain_graph
+from topokit.building.apply_weights import design_plain_graph
 from topokit.convergence.self_weights import STABLE_WEIGHTS, unstable_self_weight
 from topokit.learned.graphs import LearnedGraph
 from topokit.learned.graphs_on_network import NetworkGraph

@@ -1,11 +1,11 @@
 """One request for a design, and its answer. `topokit.recommend` and ``topokit design`` both use this package.
 
-`model` has the `Request` and its `Form`, `options` its fields, and `refusals` the combinations that it cannot have.
+`model` has the `Request` and its `Form`, and `refusals` the combinations that it cannot have.
 `recommender` answers it: with the schedule that the user chose (`chosen`, `searches`), or with the best of a `ranking`.
 `new_links` adds links to the user's graph, for the function in `add_edges`.
-`sources` lists where candidates come from (`families`, `on_links`, `fast_links`, `exact_mean`), and the `judge` of the
-task measures them (`agreement`, `training`, `on_network`, `exact_mean`). Finally, `placing` assigns the nodes to
-machines.
+`candidate_sources` lists where candidates come from (`on_any_links`, `on_links`, `on_network`, `exact_mean`), and the
+`judge` of the task measures them (`for_agreement`, `training`, `on_network`, `exact_mean`). Finally, `placing` assigns
+the nodes to machines.
 """
 
 from topokit.system.lazy import attach_exports

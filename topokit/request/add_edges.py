@@ -14,10 +14,9 @@ from topokit.graphs.own_nodes import pairs_of_ids, pairs_of_own_nodes
 from topokit.registry import WeightsLike
 from topokit.request.allowed_pairs import as_graph_or_pairs
 from topokit.request.caller import Caller
-from topokit.request.links import as_links
+from topokit.request.given_links import as_links, links_of_own_function
 from topokit.request.model import Request
 from topokit.request.new_links import AddedEdges, with_allowed_pairs
-from topokit.request.own_function import links_of_own_function
 from topokit.request.recommender import answer
 from topokit.system.arguments import checks_keywords, require_integer
 from topokit.system.search import Tell

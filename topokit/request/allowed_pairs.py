@@ -29,7 +29,7 @@ from topokit.network.tables import NO_MATRIX_UNIT_MESSAGE
 from topokit.node_names import Name, NodeNames, canonical_name
 from topokit.readers.files import READERS
 from topokit.readers.matrix_files import TEXT_SUFFIXES, format_suffix
-from topokit.request.links import as_links
+from topokit.request.given_links import as_links
 from topokit.schedule.given import is_graph_file
 from topokit.text.files import read_bytes
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from topokit.building.apply_weights import design_links
 from topokit.building.designer import warn_if_weights_poor_under_loss
-from topokit.building.links import design_links
 from topokit.errors import InputError
+from topokit.request.given_links import removed_and_listing_provenance
 from topokit.request.judge import Judge
-from topokit.request.links import removed_and_listing_provenance
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, max_peers_per_round
 from topokit.schedule import Schedule

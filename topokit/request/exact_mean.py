@@ -39,9 +39,13 @@ from topokit.learned.exact_mean.merging import find_merging_rounds
 from topokit.learned.exact_mean.round_bounds import LowerBound, bound_from_peers, bounds_from_cut_nodes, eccentricities
 from topokit.matrix import Graph, IntArray, MixingMatrix
 from topokit.network import Network
-from topokit.request.agreement import AgreementJudge
-from topokit.request.families import MAX_NODES_FOR_SEQUENCE_SEARCH, search_exact_sequence, shortest_exact_of_each_family
+from topokit.request.for_agreement import AgreementJudge
 from topokit.request.model import Request, Task
+from topokit.request.on_any_links import (
+    MAX_NODES_FOR_SEQUENCE_SEARCH,
+    search_exact_sequence,
+    shortest_exact_of_each_family,
+)
 from topokit.request.ranking import Candidate, Recommendation, candidate_from_schedule, why_outside_limits
 from topokit.request.settings import training_keywords
 from topokit.schedule import Schedule

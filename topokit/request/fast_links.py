@@ -15,8 +15,8 @@ from topokit.learned.rounds.search import LEARNED_ROUNDS_NAME
 from topokit.matrix import FloatArray, Graph, IntArray
 from topokit.network import parse_size
 from topokit.network.cost import exchange_seconds
+from topokit.request.given_links import without_edge_values
 from topokit.request.judge import Judge
-from topokit.request.links import without_edge_values
 from topokit.request.model import Request
 from topokit.request.on_links import ALL_LINKS, learn_rounds_for_request
 from topokit.request.ranking import Candidate

@@ -10,7 +10,7 @@ from typing import Any
 
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.provenance import graph_provenance
-from topokit.request.links import removed_and_listing_provenance
+from topokit.request.given_links import removed_and_listing_provenance
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, Recommendation
 from topokit.schedule import Schedule

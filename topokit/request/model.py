@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields, replace
 from enum import Flag, StrEnum, auto
 from functools import cached_property
 from numbers import Integral
-from typing import Any, get_args
+from typing import Any, Literal, get_args
 
 import networkx as nx
 
+from topokit.building.apply_weights import design_links
 from topokit.building.designer import design
 from topokit.building.facts import Facts, read_facts, with_names_from_counts
 from topokit.building.find_topology import is_name, user_function_path
 from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs, Keywords
-from topokit.building.links import design_links
 from topokit.building.named import Name, design_named_topology
 from topokit.building.source import ScheduleLike, as_schedule
 from topokit.errors import InputError
@@ -25,28 +25,20 @@ from topokit.graphs.provenance import node_names_of
 from topokit.graphs.strays import node_labels_or_numbers
 from topokit.kinds.link_losses import LinkLosses
 from topokit.kinds.steps import check_rounds_per_step
-from topokit.matrix import Graph
-from topokit.network import parse_seconds
+from topokit.matrix import Graph, IntArray
+from topokit.network import Network, parse_seconds
 from topokit.network.cost import require_same_node_count
 from topokit.network.losses import LossTable
 from topokit.network.model import require_network
 from topokit.network.names import has_default_host_names, match_nodes_to_network, node_names, without_removed_hosts
 from topokit.network.steps import Waiting
 from topokit.node_names import NodeNames
-from topokit.registry import Topology, Weighting
+from topokit.registry import Topology, Weighting, WeightsLike
 from topokit.request.caller import Caller
-from topokit.request.links import as_links, graph_of_first_round, renumber_links, without_edge_values
-from topokit.request.options import (
-    ChoiceOptions,
-    Goal,
-    LearnOptions,
-    PlaceOptions,
-    ProblemOptions,
-    options_that_are_set,
-)
+from topokit.request.given_links import as_links, graph_of_first_round, renumber_links, without_edge_values
 from topokit.request.ranking import Fewest, max_peers_per_round
 from topokit.schedule import Schedule
-from topokit.skew import LabelCountsLike
+from topokit.skew import LabelCounts, LabelCountsLike
 from topokit.system import sizes
 from topokit.system.arguments import require_integer
 from topokit.topologies.learned import LEARNED
@@ -54,12 +46,11 @@ from topokit.topologies.tree_packing import TREE_PACKING
 
 SEARCH_TIME_SHARE = 0.8  # share of the time limit for a search, if optimal weights or a placement follow
 SEQUENCE_WEIGHTS = ("fmmc", "fdla")  # nonnegative weights, and weights of any sign
+Goal = Literal["agreement", "training", "exact-mean"]
 
 
 @dataclass(frozen=True, eq=False)
-class Request(
-    PlaceOptions, LearnOptions, ChoiceOptions, ProblemOptions
-):  # dataclasses take the fields of the last base first
+class Request:
     """What to design. Create it with `of`, and pass it to `topokit.request.answer`.
 
     The attributes are the arguments of `topokit.recommend`, and the options of ``topokit design`` under their names.
@@ -80,6 +71,55 @@ class Request(
     >>> request.form.ranks, request.graph.number_of_edges()
     (True, 12)
     """
+
+    # The nodes or the links that exist, and the goal.
+    nodes: int
+    links: Links | None = None
+    topology: str | None = None
+    parameters: Sequence[str] = ()
+    goal: Goal | None = None
+    fewest: Fewest | None = None
+    seed: int = 0
+    time_limit: float | None = None
+    # The limits.
+    max_degree: int | None = None
+    undirected: bool = False
+    trees: bool = True
+    # What is known.
+    label_counts: LabelCounts | None = None
+    link_failures: float | LinkLosses = 0.0
+    node_failures: float = 0.0
+    network: Network | None = None
+    message_bytes: str | float | None = None
+    step_seconds: str | float | None = None
+    waiting: Waiting = "mixer"
+    round_time: Callable[[Schedule], float] | None = None
+    rounds_per_step: int = field(default=1, kw_only=True)
+    # The user's own choice of weights, or of TELEPORTATION's active nodes.
+    weights: WeightsLike | None = None
+    method: str | None = None
+    width: float | None = None
+    max_weight: float | None = None
+    no_self_loops: bool = False
+    active: int | str | None = None
+    iterations: int | None = None
+    # The user's own search for one graph, or for a sequence of rounds. `searches` or `new_links` runs it.
+    learn: bool = False
+    objective: str | None = None
+    period: int | str | None = None
+    edges: int | None = None
+    min_edges: int | None = None
+    host_edges: int | None = None
+    nodes_per_host: int | None = None
+    workers: int | None = None
+    # Instead of `learn`: the most links to add to the graph, and the pairs of node numbers that they may join.
+    add_edges: int | None = field(default=None, kw_only=True)
+    allowed: IntArray | None = field(default=None, kw_only=True)
+    # Which machine gets which node. `placing` decides that after the design.
+    place: bool = False
+    keep: Schedule | None = None
+    pin: Sequence[int | str] = ()
+    all_hosts: Network | None = None
 
     caller: Caller = field(default_factory=Caller)
     is_measured: bool = False  # whether `link_failures` are the rates that came with the links
@@ -330,6 +370,21 @@ class Request(
         return int(max(degree for view in views for _, degree in view))
 
     @property
+    def failures(self) -> tuple[float | LinkLosses, float]:
+        """How often links and nodes fail."""
+        return self.link_failures, self.node_failures
+
+    @property
+    def edge_limits(self) -> dict[str, int | None]:
+        """The limits on the edges, which only apply to one graph."""
+        return {"edges": self.edges, "min_edges": self.min_edges, "host_edges": self.host_edges}
+
+    @property
+    def renumbers(self) -> bool:
+        """Whether the nodes get other numbers after the design."""
+        return self.place or self.keep is not None
+
+    @property
     def packs_trees(self) -> bool:
         """Whether the topology is tree-packing, which is designed for a network."""
         return self.topology == TREE_PACKING
@@ -375,6 +430,11 @@ class Request(
         values |= {"parameters": self.parameters or None, "pin": self.pin or None}
         texts = [f"{name}={value}" for name, value in values.items() if isinstance(value, str)]
         return {*options_that_are_set(**values), *texts}
+
+
+def options_that_are_set(**options: object) -> list[str]:
+    """Return the names of the options that are set. The number 0 counts as set."""
+    return [name for name, value in options.items() if value is not None and value is not False]
 
 
 class Task(Flag):

@@ -22,16 +22,16 @@ from topokit.learned import LearnedGraph
 from topokit.network import Network
 from topokit.network.losses import LinkFailuresLike
 from topokit.network.steps import Waiting
-from topokit.request.agreement import AgreementJudge
 from topokit.request.caller import Caller
+from topokit.request.candidate_sources import sources_for
 from topokit.request.chosen import check_degree_and_symmetry, design_chosen_schedule
 from topokit.request.exact_mean import ExactMeanJudge, exact_mean_reference
+from topokit.request.for_agreement import AgreementJudge
+from topokit.request.given_links import notes_on_reading_links, without_edge_values
 from topokit.request.judge import Judge
-from topokit.request.links import notes_on_reading_links, without_edge_values
-from topokit.request.model import Request, Task
+from topokit.request.model import Goal, Request, Task
 from topokit.request.new_links import AddedEdges, design_added_edges
 from topokit.request.on_network import NetworkTrainingJudge
-from topokit.request.options import Goal
 from topokit.request.placing import (
     assign_to_machines,
     pinned_nodes,
@@ -43,7 +43,6 @@ from topokit.request.ranking import Candidate, Fewest, Recommendation
 from topokit.request.recipes import with_recipe_of_answer, with_recipes_of_candidates
 from topokit.request.refusals import check_option_combinations
 from topokit.request.searches import learn_schedule
-from topokit.request.sources import sources_for
 from topokit.request.training import TrainingJudge
 from topokit.schedule import Schedule
 from topokit.schedule.notes import was_interrupted

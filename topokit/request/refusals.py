@@ -10,9 +10,8 @@ from collections.abc import Iterator
 from itertools import chain
 
 from topokit.kinds.link_losses import LinkLosses
-from topokit.request.model import SEQUENCE_WEIGHTS, Request, Scope, Search, Task
-from topokit.request.options import options_that_are_set
-from topokit.request.sources import sources_for
+from topokit.request.candidate_sources import sources_for
+from topokit.request.model import SEQUENCE_WEIGHTS, Request, Scope, Search, Task, options_that_are_set
 
 Refusals = Iterator[tuple[str, str]]
 

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from topokit.errors import ScheduleError
 from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, RoundEncoder, round_definition, shortened
 from topokit.matrix import MixingMatrix
-from topokit.schedule.formats import ScheduleFile, validate_document
+from topokit.schedule.file_models import ScheduleFile, validate_document
 from topokit.text.files import read_json
 
 # Returns a schedule's JSON values, using the given encoder for each round.

@@ -28,7 +28,7 @@ from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.null_filter import NullFilter
 from topokit.matrix.trace import Trace
 from topokit.schedule.binary import ContentGetter, RoundLoader, decode_npz, encode_npz
-from topokit.schedule.formats import (
+from topokit.schedule.file_models import (
     CyclicFile,
     FailuresFile,
     MatchingsFile,

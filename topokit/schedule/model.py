@@ -42,7 +42,7 @@ from topokit.text.files import read_bytes
 
 if TYPE_CHECKING:
     import topokit.schedule.files
-    from topokit.schedule.formats import ScheduleFile
+    from topokit.schedule.file_models import ScheduleFile
 
 
 @dataclass(frozen=True)

@@ -6,11 +6,11 @@ from typing import Any
 
 import networkx as nx
 
+from topokit.building.apply_weights import design_links
 from topokit.building.facts import Facts, read_facts
 from topokit.building.find_topology import InnerTopology, find_topology, is_name
 from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs
-from topokit.building.links import design_links
 from topokit.building.named import Name, design_named_topology
 from topokit.errors import GraphError, InputError, ScheduleError
 from topokit.graphs.links import Links, is_zero_weight

@@ -16,7 +16,7 @@ from topokit.network.capacities import Capacities, Direction, Limit, NetworkPart
 from topokit.network.model import Network
 from topokit.network.names import has_default_host_names, node_names, subnetwork
 from topokit.schedule import Schedule
-from topokit.schedule.formats import FileModel
+from topokit.schedule.file_models import FileModel
 from topokit.schedule.recipe import hash_of_inputs, with_further_requests
 from topokit.trees.packing import pack_trees
 

@@ -248,7 +248,7 @@ def _advice_on_bare_number(number: str) -> str:
 
 def read_links(path: str, inputs: Inputs, nodes: int | None = None) -> Links:
     """Read the file of ``--graph``, of which only the links count."""
-    from topokit.request.links import as_links
+    from topokit.request.given_links import as_links
 
     links = as_links(Path(path), None, inputs)
     _check_node_count(path, links.nodes, nodes)

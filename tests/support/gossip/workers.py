@@ -304,7 +304,7 @@ def interrupted(stop: int) -> dict[str, np.ndarray]:
 
 def upgraded(topology: str, state: dict) -> int:
     """Go on from a stored state with ranks that all have another version of topokit."""
-    building.links.__version__ = f"99.{rank()}"
+    building.apply_weights.__version__ = f"99.{rank()}"
     mixer = GossipMixer(Model(), topology)
     mixer.load_state_dict(state)
     mixer.mix()

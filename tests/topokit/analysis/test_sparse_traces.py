@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import topokit
+from topokit.building.apply_weights import design_links
 from topokit.building.find_weighting import choose_weighting
-from topokit.building.links import design_links
 from topokit.graphs.links import Links
 from topokit.matrix.trace import Trace
 

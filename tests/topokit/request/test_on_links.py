@@ -6,7 +6,7 @@ import pytest
 
 from topokit import recommend, with_failures
 from topokit.network import Network
-from topokit.request import fast_links, on_links, sources
+from topokit.request import candidate_sources, fast_links, on_links
 from topokit.request.ranking import Candidate
 from topokit.request.training import TrainingRecommendation
 from topokit.skew import steady_distance
@@ -18,7 +18,9 @@ ON_NETWORK = {"network": Network.uniform(8, "1Gbit/s"), "message_bytes": "1MB", 
 
 
 def only(monkeypatch, *functions):
-    monkeypatch.setattr(sources, "SOURCES", [row for row in sources.SOURCES if row.candidates in functions])
+    monkeypatch.setattr(
+        candidate_sources, "SOURCES", [row for row in candidate_sources.SOURCES if row.candidates in functions]
+    )
 
 
 @pytest.mark.integration

@@ -12,7 +12,7 @@ from topokit.errors import GraphError, InputError, InputWarning
 from topokit.kinds import Drawn
 from topokit.network import Host, Link, Network, allreduce_seconds, round_seconds
 from topokit.registry import TOPOLOGIES, TopologyRegistry
-from topokit.request import agreement, families, sources
+from topokit.request import candidate_sources, for_agreement, on_any_links
 from topokit.request.recommender import Candidate, Recommendation, recommend
 from topokit.schedule import Schedule
 
@@ -27,9 +27,9 @@ def periodic(monkeypatch):
     for entry in TOPOLOGIES.values():
         if entry.kind != "random":
             chosen.add(entry)
-    monkeypatch.setattr(families, "TOPOLOGIES", chosen)
-    monkeypatch.setattr(sources, "MAX_NODES_FOR_SEQUENCE_SEARCH", 0)
-    monkeypatch.setattr(families, "design", designed)
+    monkeypatch.setattr(on_any_links, "TOPOLOGIES", chosen)
+    monkeypatch.setattr(candidate_sources, "MAX_NODES_FOR_SEQUENCE_SEARCH", 0)
+    monkeypatch.setattr(on_any_links, "design", designed)
 
 
 def count_by_brute_force(schedule):
@@ -123,7 +123,7 @@ def test_refusals(arguments, message):
 
 @pytest.mark.slow
 def test_a_short_search_beats_the_named_topologies(periodic, monkeypatch):
-    monkeypatch.setattr(sources, "MAX_NODES_FOR_SEQUENCE_SEARCH", 7)
+    monkeypatch.setattr(candidate_sources, "MAX_NODES_FOR_SEQUENCE_SEARCH", 7)
     best = recommend(7, max_degree=2).best
     assert (best.name, best.parameters) == ("learned-sequence", {"period": 3, "max_degree": 2, "seed": 0})
     assert (best.score, best.exact) == (count_by_brute_force(best.schedule), True) == (4, True)
@@ -174,7 +174,7 @@ def test_if_nothing_fits_the_sentence_names_the_smallest_degree():
 
 def test_the_complete_graph_is_not_built_where_it_is_large(periodic, monkeypatch):
     built = next(c for c in recommend(12).candidates if c.name == "complete")
-    monkeypatch.setattr(families, "MAX_NODES_TO_BUILD_COMPLETE", 10)
+    monkeypatch.setattr(on_any_links, "MAX_NODES_TO_BUILD_COMPLETE", 10)
     known = next(c for c in recommend(12).candidates if c.name == "complete")
     assert known.schedule is None
     assert known.to_dict() == built.to_dict()
@@ -237,7 +237,7 @@ def test_no_exact_family_needs_fewer_rounds(periodic, nodes, limit):
 @pytest.mark.integration
 def test_a_large_ranking_builds_the_schedules_of_the_losers_again(monkeypatch):
     kept = recommended(12)
-    monkeypatch.setattr(agreement, "MAX_NODES_TO_KEEP_SCHEDULES", 11)
+    monkeypatch.setattr(for_agreement, "MAX_NODES_TO_KEEP_SCHEDULES", 11)
     released = recommend(12)
     assert sum(isinstance(vars(c)["schedule"], Schedule) for c in released.candidates) == 1
     for one, other in zip(kept.candidates, released.candidates, strict=True):
@@ -265,11 +265,11 @@ def test_a_large_ranking_builds_the_schedules_of_the_losers_again(monkeypatch):
     ],
 )
 def test_bounds_drop_only_candidates_that_lose_the_exhaustive_ranking(monkeypatch, nodes, limits):
-    monkeypatch.setattr(families, "design", designed)
+    monkeypatch.setattr(on_any_links, "design", designed)
     monkeypatch.setattr(Drawn, "round", cache(Drawn.round))  # both rankings draw the same rounds
     exhaustive = recommend(nodes, **limits)
-    monkeypatch.setattr(families, "DENSE_LIMIT", 0)
-    monkeypatch.setattr(agreement, "_is_slow_to_measure", lambda s: s.period and s.copies == 1)
+    monkeypatch.setattr(on_any_links, "DENSE_LIMIT", 0)
+    monkeypatch.setattr(for_agreement, "_is_slow_to_measure", lambda s: s.period and s.copies == 1)
     bounded = recommend(nodes, **limits)
     assert bounded.best.to_dict() == exhaustive.best.to_dict()
     assert any(c.why.startswith("cannot win") for c in bounded.candidates)
@@ -292,7 +292,7 @@ def test_a_sequence_that_is_too_large_to_prove_still_wins(monkeypatch):
     chosen = TopologyRegistry("topology")
     for name in ("euclid", "random-regular"):
         chosen.add(TOPOLOGIES[name])
-    monkeypatch.setattr(families, "TOPOLOGIES", chosen)
+    monkeypatch.setattr(on_any_links, "TOPOLOGIES", chosen)
     monkeypatch.setattr("topokit.schedule.claims.MAX_PROOF_WORK", 1e6)  # give up the proof sooner
     euclid, ring = (c for c in recommend(10_007, max_degree=2).candidates if c.name in chosen)
     assert (euclid.name, euclid.exact, euclid.rounds) == ("euclid", None, TOPOLOGIES["euclid"].promise(10_007).period)

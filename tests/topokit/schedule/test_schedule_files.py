@@ -18,7 +18,7 @@ import topokit
 from topokit import design
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
-from topokit.schedule import Claims, Place, Schedule, formats
+from topokit.schedule import Claims, Place, Schedule, file_models
 from topokit.schedule.export import materialise
 from topokit.schedule.files import canonical_text
 from topokit.topologies import one_peer_exponential
@@ -26,7 +26,7 @@ from topokit.topologies import one_peer_exponential
 from support.cases.every_kind import RULES, exchange
 
 DATA = Path(__file__).parents[2] / "data"
-SCHEMA = Path(formats.__file__).with_name("topokit-schedule.schema.json")
+SCHEMA = Path(file_models.__file__).with_name("topokit-schedule.schema.json")
 GOLDEN = {
     "one-peer-exponential-8.v1.json": "sha256:87750eed9e6472b2f8f359d80279eeab5f4061eba38c7d898bfa46e8b5cf4976",
     "by-hand-3.v1.json": "sha256:a867cdb623100c3ed06e0746b6d971948cf5721f8e2be0f89ff381d3d4425216",
@@ -116,7 +116,7 @@ def test_golden_files_keep_their_hash_and_fit_the_schema(name):
 
 def json_schema():
     """Return the JSON Schema (2020-12) of the schedule file, as shipped in the package."""
-    adapter = TypeAdapter(Annotated[reduce(or_, formats.MODEL_BY_KIND.values()), Field(discriminator="kind")])
+    adapter = TypeAdapter(Annotated[reduce(or_, file_models.MODEL_BY_KIND.values()), Field(discriminator="kind")])
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         **adapter.json_schema(),

@@ -11,7 +11,7 @@ import pytest
 from torch.distributed import HashStore
 
 from topokit import Schedule, learned, recommend
-from topokit.building.recipes import COMPUTED_TOPOLOGIES
+from topokit.building.design_hashes import COMPUTED_TOPOLOGIES
 from topokit.errors import InputError
 from topokit.registry import TOPOLOGIES, topology
 from topokit.request import Request
@@ -173,7 +173,7 @@ def test_no_candidate_of_a_ranking_stands_for_another(options):
 @pytest.mark.parametrize("options", [{}, ON_NETWORK | {"trees": False}])
 def test_a_ranking_does_not_hide_an_edit_of_a_registered_topology(options):
     def winner_with(graph):
-        with patch.dict(TOPOLOGIES, clear=True), patch("topokit.request.families.MAX_NODES_FOR_SEQUENCE_SEARCH", 0):
+        with patch.dict(TOPOLOGIES, clear=True), patch("topokit.request.on_any_links.MAX_NODES_FOR_SEQUENCE_SEARCH", 0):
             topology("mine", "static", summary="", source="")(lambda nodes: graph(nodes))
             return next(each.schedule for each in recommend(6, **options).candidates if each.name == "mine")
 

@@ -6,8 +6,8 @@ import operator
 from collections.abc import Sequence
 from typing import Any
 
+from topokit.building.design_hashes import recipe_provenance_of_teams
 from topokit.building.find_topology import InnerTopology
-from topokit.building.recipes import recipe_provenance_of_teams
 from topokit.errors import InputError
 from topokit.kinds import Cyclic, Teleport
 from topokit.matrix import MixingMatrix

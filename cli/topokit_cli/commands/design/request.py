@@ -111,7 +111,7 @@ def _copied_arguments(options: DesignOptions) -> dict[str, Any]:
 def _facts_of_own_function(options: DesignOptions, inputs: Inputs) -> Facts | None:
     """Return the facts about the graph of the user's function, if the topology is one."""
     from topokit.building.facts import read_facts
-    from topokit.request.own_function import links_of_own_function
+    from topokit.request.given_links import links_of_own_function
 
     if options.nodes is None:
         return None

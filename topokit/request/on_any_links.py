@@ -21,7 +21,7 @@ from topokit.learned.schedules import sequence_schedule
 from topokit.learned.sequences.sequences import learn_sequence
 from topokit.network import Link
 from topokit.registry import TOPOLOGIES, Topology
-from topokit.request.agreement import MAX_PEERS, AgreementJudge
+from topokit.request.for_agreement import MAX_PEERS, AgreementJudge
 from topokit.request.judge import Judge
 from topokit.request.model import Request
 from topokit.request.ranking import LEARNED_SEQUENCE, Candidate, ranking_cost

@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned.rounds.search import LEARNED_ROUNDS_NAME
-from topokit.request import exact_mean, families, fast_links, on_links
+from topokit.request import exact_mean, fast_links, on_any_links, on_links
 from topokit.request.chosen import candidate_of_chosen_schedule
-from topokit.request.families import MAX_NODES_FOR_SEQUENCE_SEARCH
 from topokit.request.judge import Judge
 from topokit.request.model import Request, Scope, Task
+from topokit.request.on_any_links import MAX_NODES_FOR_SEQUENCE_SEARCH
 from topokit.request.ranking import LEARNED_SEQUENCE, Candidate
 from topokit.topologies.tree_packing import TREE_PACKING
 
@@ -69,7 +69,7 @@ def _tree_candidates_on_links(judge: Judge) -> Iterable[Candidate]:
     why = _why_no_tree_packing(judge.request)
     if why:
         return [Candidate(TREE_PACKING, {}, False, why)]
-    return families.tree_packing_candidates(judge)
+    return on_any_links.tree_packing_candidates(judge)
 
 
 def _why_no_round_search(request: Request) -> str | None:
@@ -87,18 +87,18 @@ def _why_no_search_for_data(request: Request) -> str | None:
 
 
 SOURCES = (
-    Source(families.fastest_of_each_family, Task.AGREEMENT, Scope.ANY_LINKS),
-    Source(families.shortest_exact_of_each_family, Task.EXACT_MEAN, Scope.ANY_LINKS),
+    Source(on_any_links.fastest_of_each_family, Task.AGREEMENT, Scope.ANY_LINKS),
+    Source(on_any_links.shortest_exact_of_each_family, Task.EXACT_MEAN, Scope.ANY_LINKS),
     Source(exact_mean.exact_candidates_on_links, Task.EXACT_MEAN, Scope.GIVEN_LINKS),
     Source(
-        families.search_exact_sequence,
+        on_any_links.search_exact_sequence,
         Task.AGREEMENT | Task.EXACT_MEAN,
         Scope.ANY_LINKS,
         LEARNED_SEQUENCE,
         _why_no_sequence_search,
     ),
-    Source(families.tree_packing_candidates, Task.AGREEMENT, Scope.ANY_LINKS, TREE_PACKING, _why_no_tree_packing),
-    Source(families.best_for_training_of_each_family, Task.TRAINING, Scope.ANY_LINKS),
+    Source(on_any_links.tree_packing_candidates, Task.AGREEMENT, Scope.ANY_LINKS, TREE_PACKING, _why_no_tree_packing),
+    Source(on_any_links.best_for_training_of_each_family, Task.TRAINING, Scope.ANY_LINKS),
     Source(
         on_links.search_rounds_per_peer_count,
         Task.TRAINING,
@@ -108,7 +108,7 @@ SOURCES = (
         searches=True,
     ),
     Source(
-        families.candidates_for_label_counts,
+        on_any_links.candidates_for_label_counts,
         Task.TRAINING,
         Scope.ANY_LINKS,
         "learned",
@@ -130,7 +130,7 @@ SOURCES = (
     Source(_tree_candidates_on_links, Task.AGREEMENT, Scope.GIVEN_LINKS),
     Source(fast_links.baseline_candidates, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS),
     Source(
-        families.tree_packing_candidates,
+        on_any_links.tree_packing_candidates,
         Task.TRAINING_ON_NETWORK,
         Scope.ANY_LINKS | Scope.GIVEN_LINKS,
         TREE_PACKING,

@@ -12,10 +12,15 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from topokit.building.find_weighting import find_weighting, record_weighting
+from topokit.building.design_hashes import with_recipe_of_weights
+from topokit.building.find_weighting import (
+    find_weighting,
+    graphs_of_rounds,
+    record_weighting,
+    warn_of_changes,
+    warn_of_self_loops,
+)
 from topokit.building.inputs import Inputs
-from topokit.building.own_graphs import graphs_of_rounds, warn_of_changes, warn_of_self_loops
-from topokit.building.recipes import with_recipe_of_weights
 from topokit.errors import GraphError, InputError, by_name, count, prefixing_errors, warn_user
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.attributes import has_mixing_weights, is_weighted, warn_of_edge_weights

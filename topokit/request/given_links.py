@@ -1,4 +1,4 @@
-"""The links that exist, from whatever describes them."""
+"""The links that exist, from a graph, a schedule or a user's function. They need not be connected."""
 
 from __future__ import annotations
 
@@ -8,18 +8,21 @@ from typing import Any
 
 import networkx as nx
 
-from topokit.building.find_topology import is_name
+from topokit.building.apply_weights import require_node_count
+from topokit.building.find_topology import is_name, user_function_path
 from topokit.building.inputs import Inputs
-from topokit.building.links import require_node_count
+from topokit.building.named import Name, require_nodes
 from topokit.building.source import as_schedule
 from topokit.errors import InputError, count
 from topokit.graphs.adjacency import sparsity_pattern
-from topokit.graphs.attributes import is_weighted
+from topokit.graphs.attributes import OWN_ATTRIBUTES, is_weighted
 from topokit.graphs.links import Links
 from topokit.graphs.strays import node_labels_or_numbers
 from topokit.matrix import Graph
 from topokit.node_names import NodeNames
+from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
+from topokit.system.own_code import is_function
 from topokit.text.columns import LINKS_TABLE_ADVICE
 
 EDGE_VALUES_IGNORED_NOTE = (
@@ -107,3 +110,40 @@ def notes_on_reading_links(links: Links) -> list[str]:
     if is_weighted(links.graph):
         notes.append(EDGE_VALUES_IGNORED_NOTE)
     return notes
+
+
+def links_of_own_function(
+    topology: Any, nodes: int | None, seed: int | None = None, parameters: Sequence[str] = ()
+) -> Links | None:
+    """Call a user's function, or its ``module:function``. Return None for other input, and for mixing matrices.
+
+    Examples
+    --------
+    >>> links_of_own_function(nx.empty_graph, 3).nodes, links_of_own_function("ring", 3)
+    (3, None)
+    """
+    if not (is_function(topology) or (isinstance(topology, str) and user_function_path(topology))):
+        return None
+    name = Name.read(topology)
+    entry = name.entry
+    if entry in TOPOLOGIES.values():
+        return None
+    given = {**name.parameters, **entry.read_parameters(parameters)}
+    seed = given.pop("seed", seed)
+    arguments = entry.arguments(given, seed)
+    built = entry.build(require_nodes(name, nodes), **arguments)
+    if isinstance(built, nx.Graph):
+        _hide_labels_unless_text(built)
+        built = Links(built)
+    if not isinstance(built, Links):
+        return None
+    return replace(as_links(built, None, Inputs()), name=entry.label(arguments))
+
+
+def _hide_labels_unless_text(graph: Graph) -> None:
+    """Leave numbers and tuples to a user's weighting. As in other designs of a function, they are only positions."""
+    if all(isinstance(data.get("label"), str) for data in graph.nodes.values()):
+        return
+    for data in graph.nodes.values():
+        if "label" in data:
+            data[OWN_ATTRIBUTES] = {"label": data.pop("label")}
