@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from pkgutil import iter_modules
 from typing import Any
 
 import lazy_loader
 
 
-def attach_lazily(
-    package: str, homes: Mapping[str, Sequence[str]] | None = None
-) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
+def attach_lazily(package: str) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
     """Return the ``__getattr__`` and ``__dir__`` of a package, whose attributes then include all its modules.
 
-    `homes` maps a module to those of its names that the package exports. Unlike `lazy_loader.load`, this uses ordinary
-    imports, which are safe in threads.
+    Unlike `lazy_loader.load`, this uses ordinary imports, which are safe in threads.
     """
     modules = [module.name for module in iter_modules(sys.modules[package].__path__)]
-    get_attribute, list_attributes, _ = lazy_loader.attach(package, modules, homes)
+    get_attribute, list_attributes, _ = lazy_loader.attach(package, modules)
     return get_attribute, list_attributes
 
 
