@@ -11,6 +11,9 @@ It takes 5 minutes. ``--regions`` reads the ten regions from a links file.
 
 With ``--design``, nothing is emulated and root is not needed: the script times `pack_trees` on larger networks, and
 compares the predicted time of the trees with the lower bound. ``--regions`` then adds two rows for that links file.
+
+With ``--cpu``, four ranks on this machine average small models along the trees that were designed for 100 MB on two
+racks. The script compares the CPU time of all ranks with that of gloo's all-reduce. The target is twice as much.
 """
 
 import math
@@ -19,6 +22,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import permutations
 from statistics import median
 from typing import Any
@@ -29,6 +33,7 @@ import torch.distributed as dist
 from timing import emulated_hosts, options, show, slowest
 
 from support.processes.hosts import Pair, Uplink  # isort: skip (timing puts its folder on the path)
+from support.processes.ranks import run_ranks  # isort: skip
 from support.oracles.trees import hosts_in_a_plane  # isort: skip
 
 from topokit import Schedule, design
@@ -49,6 +54,8 @@ FAR_BEHIND = 1.5  # times the seconds of the trees, from which one turn says eno
 RING, GOSSIP = "gloo's ring", "gossip-isoloco"
 # The regions have cards of 5 Gbit/s. Their rates and delays are divided, so that two cores can play them.
 REGION_CARD, RATE_DIVISOR, DELAY_DIVISOR = 5000, 1600, 5
+SMALL_MODELS = (1_000, 13_000, 100_000, 1_000_000)  # parameters
+ROUNDS_PER_TURN = 20
 
 
 @dataclass(frozen=True)
@@ -227,6 +234,49 @@ def time_design(name: str, network: Network, size: str) -> dict[str, Any]:
     }
 
 
+def two_racks() -> Network:
+    """Return two racks of two hosts, with links of 10 Gbit/s inside a rack and of 1 Gbit/s between them."""
+    rates = {(u, v): 1.25e9 if u // 2 == v // 2 else 1.25e8 for u, v in permutations(range(4), 2)}
+    hosts = tuple(Host(f"host{k}", (k,), 1.25e9, 1.25e9) for k in range(4))
+    return Network(hosts, tuple(Link(u, v, rate, 0.0005) for (u, v), rate in rates.items()))
+
+
+def _cpu_seconds(exchange: Callable[[], Any]) -> float:
+    """On a rank: return the CPU seconds that all threads of all ranks need for one exchange."""
+    dist.barrier()
+    start = time.process_time()
+    for _ in range(ROUNDS_PER_TURN):
+        exchange()
+    seconds = torch.tensor(time.process_time() - start)
+    dist.all_reduce(seconds)
+    return float(seconds) / ROUNDS_PER_TURN
+
+
+def _cpu_rows(schedule: Schedule, sizes: Sequence[int], turns: int) -> list[dict[str, Any]]:
+    """On a rank: return a row for each size of the model. The first turn is not counted."""
+    rows = []
+    for size in sizes:
+        mixer = GossipMixer([torch.nn.Parameter(torch.zeros(size))], schedule)
+        all_reduce = partial(dist.all_reduce, torch.zeros(size))
+        seconds = [(_cpu_seconds(mixer.mix), _cpu_seconds(all_reduce)) for _ in range(turns + 1)]
+        on_trees, by_gloo = np.array(seconds[1:]).T
+        rows.append(
+            {
+                "parameters": size,
+                "trees, CPU ms": 1000 * median(on_trees),
+                "all-reduce, CPU ms": 1000 * median(by_gloo),
+                "ratio": median(on_trees / by_gloo),
+            }
+        )
+    return rows
+
+
+def measure_cpu(sizes: Sequence[int], turns: int) -> list[dict[str, Any]]:
+    """Return the rows of ``--cpu``."""
+    schedule = design("tree-packing", 4, network=two_racks(), message_bytes="100MB")
+    return run_ranks(_cpu_rows, 4, schedule, sizes, turns, timeout=600)[0]
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print its table."""
     parser = options(__doc__, turns=3)
@@ -234,7 +284,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--networks", nargs="+", default=[""], metavar="WORD", help="only those with such a word")
     parser.add_argument("--rivals", nargs="+", default=[], metavar="NAME", help="only these, beside the trees")
     parser.add_argument("--design", action="store_true", help="time the design of trees instead; needs no root")
+    parser.add_argument("--cpu", action="store_true", help="measure the CPU time of a round instead; needs no root")
     args = parser.parse_args(arguments)
+    if args.cpu:
+        show(measure_cpu(SMALL_MODELS, args.turns), args.json)
+        return
     if args.design:
         show([time_design(*case) for case in design_cases(args.regions)], args.json)
         return

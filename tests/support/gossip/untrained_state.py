@@ -11,6 +11,7 @@ from torch.distributed.fsdp import fully_shard
 
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks
 from topokit_trainer.common.parameters.rows import local_part
+from topokit_trainer.common.transport import distributed
 from topokit_trainer.gossip import GossipMixer, OuterStep, init_process_group
 from topokit_trainer.mixer import untrained_state
 
@@ -92,7 +93,7 @@ def costs():
         mock.patch.object(
             untrained_state, "ordered_fingerprints", wraps=untrained_state.ordered_fingerprints
         ) as hashed,
-        mock.patch.object(dist, "batch_isend_irecv", wraps=dist.batch_isend_irecv) as posted,
+        mock.patch.object(distributed, "_post_one_by_one", wraps=distributed._post_one_by_one) as posted,
     ):
         for _ in range(64):
             model.step(rank() + 1)
@@ -100,7 +101,7 @@ def costs():
         with mock.patch.multiple(dist, all_reduce=None, all_gather_object=None, broadcast=None, barrier=None):
             model.step(rank() + 1)
             mixer.mix()
-    peers = {operation.peer for call in posted.call_args_list for operation in call.args[0]}
+    peers = {transfer.peer for call in posted.call_args_list for transfer in call.args[1]}
     hashes = sum(any(x.data_ptr() == model.base.data_ptr() for x in call.args[0]) for call in hashed.call_args_list)
     return peers, mixer.bytes_sent, hashes
 

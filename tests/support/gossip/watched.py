@@ -14,7 +14,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from topokit_trainer.callbacks.checkpoint_transfer import load_or_fetch
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport import exchange
+from topokit_trainer.common.transport import distributed, exchange
 from topokit_trainer.common.transport.distributed import PendingTransfers
 from topokit_trainer.gossip import OuterStep, gossip
 
@@ -73,14 +73,14 @@ def debugged(calls):
 
 
 def dtypes_sent(options):
-    """Return the dtypes of the messages on the path that NCCL takes."""
+    """Return the dtypes of the messages without the mailbox, which NCCL lacks."""
     torch.manual_seed(dist.get_rank())
     with (
         mock.patch.object(exchange, "mailbox_of", return_value=None),
-        mock.patch.object(dist, "batch_isend_irecv", wraps=dist.batch_isend_irecv) as post,
+        mock.patch.object(distributed, "_post_one_by_one", wraps=distributed._post_one_by_one) as post,
     ):
         list(steps_of(nn.Linear(8, 8), "ring", options))
-    return {str(operation.tensor.dtype) for call in post.call_args_list for operation in call.args[0]}
+    return {str(transfer.data.dtype) for call in post.call_args_list for transfer in call.args[1]}
 
 
 def in_unequal_groups():

@@ -18,6 +18,7 @@ from topokit_trainer.common.outer import OuterStep, OuterSteps
 from topokit_trainer.common.parameters import layout
 from topokit_trainer.common.parameters.rows import ParameterRows
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport import distributed
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip import GossipMixer
 from topokit_trainer.gossip.ranks import gossip_world
@@ -104,6 +105,18 @@ def mix_plainly(schedule, width):
     mixer = GossipMixer([x], schedule)
     x.data += torch.from_numpy(gradients(0, schedule.nodes, width)[dist.get_rank()])
     return mixer.mix().bytes_sent, x.detach().numpy()
+
+
+def mix_and_list_sends(schedules, width):
+    """Take one step on this rank's own schedule. Return the weights, and the receiver of each message."""
+    x = nn.Parameter(torch.zeros(width))
+    rank = gossip_world(None, x.device).rank
+    mixer = GossipMixer([x], schedules[rank])
+    x.data += torch.from_numpy(gradients(0, len(schedules), width)[rank])
+    with mock.patch.object(distributed, "_post_one_by_one", wraps=distributed._post_one_by_one) as post:
+        mixer.mix()
+    transfers = [transfer for call in post.call_args_list for transfer in call.args[1]]
+    return x.detach().numpy(), [transfer.peer for transfer in transfers if transfer.is_send]
 
 
 def start_and_finish(schedule, every, width):

@@ -218,7 +218,7 @@ def _new_exact_averaging(engine: RoundEngine, schedule: Schedule, compressor: st
     """Return a new exact mean, which shares no error buffers or weights with that of the rounds."""
     if compressor is None and schedule.trees is None:
         return AllReduce(engine, exact=True)
-    return TreeMean(engine, schedule.trees or engine.mean_trees(), compressor)
+    return TreeMean(engine, schedule.trees or engine.mean_trees(), compressor, engine.tree_seconds_per_byte())
 
 
 def _unequal_stacks(world: World, stacks: Sequence[Tensor]) -> list[Tensor]:

@@ -100,7 +100,7 @@ class SplitGroup(GossipGroup):
         is_open = self.world.routes is None
         if compressor is None and is_open and self.world.backend == "nccl":  # gloo's cannot run in the background
             return AllReduce(engine, exact=True)
-        return TreeMean(engine, trees or engine.mean_trees(), compressor)
+        return TreeMean(engine, trees or engine.mean_trees(), compressor, engine.tree_seconds_per_byte())
 
     # Between two rounds
 

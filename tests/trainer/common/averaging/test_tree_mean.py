@@ -1,12 +1,14 @@
 """The exact mean along trees against its equations, and streamed outer steps against whole ones."""
 
-from itertools import pairwise, product
+from itertools import pairwise, permutations, product
 
 import numpy as np
 import pytest
 import torch
 
-from topokit import design
+from topokit import Schedule, design
+from topokit.kinds.trees import Trees
+from topokit.network import Host, Link, Network
 from topokit_trainer.common.parameters.layout import BLOCK_VALUES, Layout, ParameterEntry
 from topokit_trainer.gossip import OuterStep
 from topokit_trainer.runner.algorithms import algorithm_for
@@ -18,6 +20,7 @@ from support.mixer.trees import (
     average_rows,
     by_equations,
     gradients,
+    mix_and_list_sends,
     mix_plainly,
     random_trees,
     signs_in_rows_with_gaps,
@@ -30,6 +33,7 @@ from support.runner.workers import final_parameters
 pytestmark = pytest.mark.integration
 
 WIDTH, TURNS = 200, 3
+SMALL_MODEL, LARGER_MODEL = 12_000, 400_000  # parameters
 
 
 def exact_total(nodes):
@@ -94,6 +98,48 @@ STREAMED = [
     (OuterStep("diloco"), False),
     ("isotropic", False, "identity"),  # through the replicas of CHOCO-SGD
 ]
+
+
+def on_racks(rate):
+    """Design trees for two racks of two hosts. `rate` is the bytes a second between racks, a tenth of that inside."""
+    pairs = permutations(range(4), 2)
+    links = tuple(Link(u, v, 10 * rate if u // 2 == v // 2 else rate) for u, v in pairs)
+    network = Network(tuple(Host(f"host{k}", (k,)) for k in range(4)), links)
+    return design("tree-packing", 4, network=network, message_bytes="100MB")
+
+
+def without_network(schedule):
+    return Schedule.of(Trees(schedule.trees))
+
+
+@pytest.mark.parametrize(("rate", "compressor"), [(1e5, None), (1e9, "top-k:0.2")])
+def test_slow_links_and_compressors_keep_their_pieces(rate, compressor):
+    schedule = on_racks(rate)
+    designed, _, _ = average_rows(schedule, compressor, 1, SMALL_MODEL)
+    unknown, _, _ = average_rows(without_network(schedule), compressor, 1, SMALL_MODEL)
+    np.testing.assert_array_equal(designed, unknown)
+
+
+@pytest.mark.dist
+def test_on_fast_links_small_models_take_few_messages_along_the_trees():
+    fast = on_racks(1.25e8)
+    calls = {
+        "small": (mix_and_list_sends, [fast] * 4, SMALL_MODEL),
+        "larger": (mix_and_list_sends, [fast] * 4, LARGER_MODEL),
+        "unknown links": (mix_and_list_sends, [without_network(fast)] * 4, SMALL_MODEL),
+        "one rank lacks the links": (mix_and_list_sends, [fast] * 3 + [without_network(fast)], SMALL_MODEL),
+    }
+    edges = {frozenset(edge) for tree in fast.trees for edge in enumerate(tree.parents)}
+    messages = {}
+    for name, results in run_all(4, calls).items():
+        weights, receivers = zip(*results, strict=True)
+        assert (np.array(weights) == weights[0]).all()
+        np.testing.assert_allclose(weights[0], gradients(0, 4, len(weights[0])).mean(axis=0), atol=1e-6)
+        assert {frozenset((rank, peer)) for rank, peers in enumerate(receivers) for peer in peers} <= edges
+        messages[name] = sum(map(len, receivers))
+    assert messages["small"] == 2 * 3  # up and down one tree
+    assert messages["small"] < messages["larger"] <= 2 * 3 * len(fast.trees)  # one piece
+    assert messages["larger"] < messages["unknown links"] == messages["one rank lacks the links"]
 
 
 @pytest.fixture(scope="module")

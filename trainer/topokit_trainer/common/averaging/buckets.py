@@ -20,9 +20,10 @@ from torch import Tensor, nn
 from topokit.kinds.trees import Tree
 from topokit.matrix import IntArray
 from topokit.network.tree_cost import piece_count
+from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitPlan, TileShare, divide_tiles
 from topokit_trainer.common.averaging.header import WithHeader, header_block
-from topokit_trainer.common.averaging.interface import ExchangeBlock, Membership
+from topokit_trainer.common.averaging.interface import ExchangeBlock
 from topokit_trainer.common.averaging.pipeline import Pipeline
 from topokit_trainer.common.averaging.tree_routes import advance_stages, is_all_to_all, plan_tree_route
 from topokit_trainer.common.averaging.trees import TreeMean, connect_to_tree_neighbours
@@ -183,7 +184,7 @@ class TreeBuckets(BucketMean):
     def __init__(
         self,
         background: BackgroundExchanges,
-        members: Membership,
+        engine: RoundEngine,
         trees: Sequence[Tree],
         compressor: str | None,
         model: nn.Module,
@@ -191,13 +192,13 @@ class TreeBuckets(BucketMean):
         has_unused: bool,
     ) -> None:
         super().__init__(background)
-        self._averaging = TreeMean(members, trees, compressor)
+        self._averaging = TreeMean(engine, trees, compressor, engine.tree_seconds_per_byte())
         self._with_header = WithHeader(self._averaging) if has_unused else None
         # Uncompressed gradients in half precision are summed in float32, but travel in their own dtype.
         self._half_precision_means: dict[torch.dtype, TreeMean] = {}
         if not compressor:
             self._half_precision_means = {
-                dtype: TreeMean(members, trees, cast) for dtype, cast in COMPRESSOR_OF_HALF_DTYPE.items()
+                dtype: TreeMean(engine, trees, cast) for dtype, cast in COMPRESSOR_OF_HALF_DTYPE.items()
             }
         self._roles = MatrixClassifier(model)
         size = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Self
 
 import numpy as np
@@ -17,8 +18,10 @@ from topokit.convergence.self_weights import shrink_hub_edges
 from topokit.convergence.stability import scale_towards_identity
 from topokit.kinds.trees import Tree
 from topokit.matrix import MixingMatrix
+from topokit.network.tree_cost import tree_seconds
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds
+from topokit.trees.certificate import stored_design
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.mixing.finite import NonFiniteGuard, mark_nonfinite_rows_
 from topokit_trainer.common.mixing.rounding import NO_ROUNDING, Rounding
@@ -138,6 +141,7 @@ class RoundEngine:
         adjust = shrink_hub_edges if self.shrinks_hubs else partial(scale_towards_identity, scale=self.scale)
         self.matrix: Callable[[int], MixingMatrix] = lambda t: adjust(rounds.round(t))
         self.plans = RoundPlans(self.matrix, rounds.period, self.world, copies)
+        self._tree_seconds_per_byte: float | None = None
 
     def scale_weights(self, scale: float, *, shrinks_hubs: bool = False) -> None:
         """Set `scale` and `shrinks_hubs` from the next round on. Each node must have one copy of the model."""
@@ -220,6 +224,22 @@ class RoundEngine:
         elif self.world.routes is not None:
             return shallowest_trees(self.living, self.linked)
         return shallowest_trees(self.living, None)  # all pairs are linked
+
+    def tree_seconds_per_byte(self) -> float:
+        """Return the `seconds_per_byte` of a `TreeMean` along the schedule's trees. All ranks call this together.
+
+        It is infinite unless the trees were designed for a network.
+        """
+        if not isinstance(self.rounds, Schedule) or self.rounds.trees is None:
+            return inf
+        if self._tree_seconds_per_byte is None:
+            own = inf
+            design = stored_design(self.rounds)
+            if design is not None and design.message_bytes:
+                own = tree_seconds(self.rounds.trees, design.network, design.message_bytes) / design.message_bytes
+            # The hash of a schedule does not cover its network, so the ranks' files may differ in it.
+            self._tree_seconds_per_byte = max(self.world.gather(own))
+        return self._tree_seconds_per_byte
 
     def combine(self, *parts: tuple[RoundPlan, Sequence[Tensor]]) -> None:
         """Mix tensors in place, each according to its plan. The messages of all parts are sent concurrently."""

@@ -9,6 +9,10 @@ The root sends C(s / n) down, and keeps e = s - n C(s / n). All nodes decode the
 compression drops stay in the errors, and are included in a later mean. With one star per node and equal shares, this
 method is the all-to-all of DeepSpeed's 1-bit Adam. ``int:4`` has its own arithmetic, in `four_bit_mean`.
 
+The values travel in pieces, so that all levels of a tree are busy at once. On fast links, more messages cost more CPU
+time than they save on the links. Uncompressed values are then cut into fewer pieces, and a small block is not divided
+at all, and uses only the tree with the largest share. This changes only the order of the additions.
+
 If a child's message is lost, the child's subtree is left out of the sum. If the message from a node's parent is lost,
 the node uses 0 as the mean of that share.
 """
@@ -17,14 +21,14 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence
 from itertools import accumulate, pairwise, zip_longest
-from math import ceil
+from math import ceil, inf
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from topokit.kinds.trees import Tree
-from topokit.network.tree_cost import piece_count, pipeline_stage_lag
+from topokit.network.tree_cost import CPU_SECONDS_PER_PIECE, piece_count, pipeline_stage_lag
 from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitPlan, TileShare, divide_tiles
 from topokit_trainer.common.averaging.interface import MIN_PIPELINE_LAG, Averaging, ExchangeBlock, Membership, Results
 from topokit_trainer.common.averaging.tree_routes import (
@@ -48,6 +52,8 @@ from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.interface import Receive, Send, Transport
 
 SAMPLE_VECTOR_LENGTH = 1 << 16  # the length of the vector whose compressed size gives the bytes per value
+# The CPU time of one tree's share of a piece. On average, a node sends two messages for it, and receives two.
+CPU_SECONDS_PER_SHARE = 4 * CPU_SECONDS_PER_PIECE
 
 
 class TreeColumns(NamedTuple):
@@ -86,6 +92,11 @@ def connect_to_tree_neighbours(trees: Sequence[Tree], world: World) -> None:
 class TreeMean(Averaging):
     """Computes the mean on all nodes by reducing and broadcasting each share of the values along its own tree.
 
+    Parameters
+    ----------
+    seconds_per_byte : float
+        The time that the links need for the mean of one byte, if it is known. It must be equal on all ranks.
+
     Attributes
     ----------
     results : dict or None
@@ -94,7 +105,9 @@ class TreeMean(Averaging):
 
     exact = True
 
-    def __init__(self, members: Membership, trees: Sequence[Tree], compressor: str | None) -> None:
+    def __init__(
+        self, members: Membership, trees: Sequence[Tree], compressor: str | None, seconds_per_byte: float = inf
+    ) -> None:
         super().__init__(members)
         self.trees = tuple(trees)
         self.feedback = compressor is not None
@@ -117,13 +130,19 @@ class TreeMean(Averaging):
         self._bytes_per_number = sample.size / SAMPLE_VECTOR_LENGTH
         self._is_pipelined = self.stages > 0 and not is_all_to_all(trees) and self.unit == "numbers"
         self.shares = len(trees) if self._is_pipelined else 1
+        # What a compressor drops depends on the pieces, so its pieces must not depend on the links.
+        self._seconds_per_number = inf if self.feedback else seconds_per_byte * self._bytes_per_number
+        self._cpu_seconds_per_piece = CPU_SECONDS_PER_SHARE * len(trees)
+        self._widest = max(range(len(trees)), key=lambda k: (trees[k].share, -trees[k].depth))
 
     def pieces(self, block: Fragment, fragment: Fragment) -> int:
         """Return the number of pipeline pieces of a block: the cost model's count for the fragment, scaled by size."""
         if not self._is_pipelined:
             return 1
         count = piece_count(fragment.size * self._bytes_per_number, len(self.trees), self.stages // 2)
-        return max(1, round(count * block.size / max(fragment.size, 1)))
+        size = max(fragment.size, 1)
+        affordable = size * self._seconds_per_number / self._cpu_seconds_per_piece
+        return max(1, round(min(count, affordable) * block.size / size))
 
     def lag(self, blocks: int, pieces: int, overlap: int) -> int:
         """Return the pipeline's lag. It is kept small, so that the links of all stages are busy at the same time."""
@@ -239,16 +258,26 @@ class TreeMean(Averaging):
     def _assign_columns_by_share(
         self, widths: Sequence[int], block: ExchangeBlock, piece: int, seed: int
     ) -> list[TreeColumns]:
-        by_stack = [
-            self._split_columns_by_share(_column_range_of_piece(width, piece, block.pieces)) for width in widths
-        ]
+        ranges = [_column_range_of_piece(width, piece, block.pieces) for width in widths]
+        if self._is_faster_on_one_tree(sum(widths)):
+            routes = [self._routes[self._widest]]
+            by_stack = [[columns] for columns in ranges]
+        else:
+            routes = self._routes
+            by_stack = [self._split_columns_by_share(columns) for columns in ranges]
         cuts = []
-        for route, *columns in zip(self._routes, *by_stack, strict=True):
+        for route, *columns in zip(routes, *by_stack, strict=True):
             sizes = [part.stop - part.start for part in columns]
             vectors = [Piece(k, slice(0, size), torch.Size([size]), block.dtypes[k]) for k, size in enumerate(sizes)]
             if any(sizes):
                 cuts.append(TreeColumns(route, columns, Codec(vectors, self._make_compressor, seed)))
         return cuts
+
+    def _is_faster_on_one_tree(self, numbers: int) -> bool:
+        """Return whether one tree's links carry so many values in less time than the CPU needs to use all trees."""
+        tree = self.trees[self._widest]
+        seconds_per_stage = numbers * self._seconds_per_number / tree.share  # an upper bound
+        return 2 * tree.depth * seconds_per_stage < self._cpu_seconds_per_piece
 
     def _split_columns_by_share(self, columns: slice) -> list[slice]:
         """Split a range of columns into one range per tree, in proportion to the trees' shares."""

@@ -270,7 +270,9 @@ class OuterStep:
             case "gather":
                 return SparseGather(engine, schedule.trees, compressor, linked)
             case "trees":
-                return TreeMean(engine, schedule.trees or engine.mean_trees(), compressor)
+                return TreeMean(
+                    engine, schedule.trees or engine.mean_trees(), compressor, engine.tree_seconds_per_byte()
+                )
             case "period":
                 return PeriodMean(engine, schedule, compressor)
         if self.averages_gradients:

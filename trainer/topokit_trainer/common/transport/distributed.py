@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -160,35 +160,38 @@ def _clone_if_unaligned(data: Tensor) -> Tensor:
     return data
 
 
+class Transfer(NamedTuple):
+    """Bytes to send to a rank, or a buffer for the bytes to receive from it."""
+
+    peer: int
+    data: Tensor
+    is_send: bool
+
+
 class PendingTransfers:
     """Point-to-point operations of torch.distributed that are in progress."""
 
     def __init__(self, world: World, sends: Messages, inboxes: Messages, tag: int = 0) -> None:
-        if sends or inboxes:
-            sends = stage_for_backend(world, sends)
-        # Receives come first: gloo accepts a message at once if its receive is already posted.
-        posts: list[tuple[Any, int, Tensor]] = [(dist.irecv, peer, x) for peer, x in inboxes if x.numel()]
-        posts += [(dist.isend, peer, tensor.contiguous()) for peer, tensor in sends if tensor.numel()]
-        if world.backend == "nccl":  # in debug mode, older PyTorch runs a batch in order, so one of a pair sends first
-
-            def batch_order(post: tuple[Any, int, Tensor]) -> tuple[int, bool]:
-                operation, peer, _ = post
-                is_second = (operation is dist.isend) == (peer < world.rank)  # the lower rank sends first
-                return peer, is_second
-
-            posts.sort(key=batch_order)
-        self._peers = [peer for _, peer, _ in posts]
         self._process_of = world.process_of
-        for peer in self._peers:  # connect first, so that a blocked pair fails before any operation is posted
-            world.connect(peer)
-        group = message_group(world.group) if posts else None
-        # The operations keep their tensors alive until `wait`. They send bytes, because packed codes can look like NaN
-        # as floats, which TORCH_NCCL_NAN_CHECK refuses.
-        self._operations = [dist.P2POp(act, as_bytes(x), world.global_rank(peer), group, tag) for act, peer, x in posts]
+        self._transfers: list[Transfer] = []  # they keep their tensors alive until `wait`
         self._works: list[dist.Work] = []
-        if posts:
-            with collective("a round of gossip"), hidden_from_profiler(world.backend):
-                self._works = dist.batch_isend_irecv(self._operations)
+        if not sends and not inboxes:
+            return
+        sends = stage_for_backend(world, sends)
+        # Receives come first: gloo accepts a message at once if its receive is already posted.
+        # Messages are bytes, because packed codes can look like NaN as floats, which TORCH_NCCL_NAN_CHECK refuses.
+        transfers = [Transfer(peer, as_bytes(x), is_send=False) for peer, x in inboxes if x.numel()]
+        transfers += [Transfer(peer, as_bytes(x.contiguous()), is_send=True) for peer, x in sends if x.numel()]
+        if not transfers:
+            return
+        if world.backend == "nccl":  # in debug mode, older PyTorch runs a batch in order, so the lower rank sends first
+            transfers.sort(key=lambda each: (each.peer, each.is_send == (each.peer < world.rank)))
+        self._transfers = transfers
+        for transfer in transfers:  # connect first, so that a blocked pair fails before any operation is posted
+            world.connect(transfer.peer)
+        post = _post_one_by_one if world.backend == "gloo" else _post_as_batch
+        with collective("a round of gossip"), hidden_from_profiler(world.backend):
+            self._works = post(world, transfers, tag)
 
     def wait(self) -> None:
         """Wait until everything is sent and received."""
@@ -196,11 +199,31 @@ class PendingTransfers:
         for number, work in enumerate(self._works):
             process = None
             if not one_for_all:
-                process = self._process_of(self._peers[number])
+                process = self._process_of(self._transfers[number].peer)
             with collective("a round of gossip", process):
                 work.wait()
         self._works = []
-        self._operations = []
+        self._transfers = []
+
+
+def _post_one_by_one(world: World, transfers: Sequence[Transfer], tag: int) -> list[dist.Work]:
+    """Call the process group directly. gloo has no batches, and their checks cost more than a small message does."""
+    group = message_group(world.group)
+    works = []
+    for peer, data, is_send in transfers:
+        post = group.send if is_send else group.recv
+        works.append(post([data], world.process_of(peer), tag))
+    return works
+
+
+def _post_as_batch(world: World, transfers: Sequence[Transfer], tag: int) -> list[dist.Work]:
+    group = message_group(world.group)
+    operations = [
+        dist.P2POp(dist.isend if is_send else dist.irecv, data, world.global_rank(peer), group, tag)
+        for peer, data, is_send in transfers
+    ]
+    works: list[dist.Work] = dist.batch_isend_irecv(operations)
+    return works
 
 
 def ring_all_reduce_bytes(members: int, size: int) -> float:

@@ -32,7 +32,7 @@ class LocalSgd(LocalUpdates):
         if trees is None:
             self._mean = AllReduce(nodes, exact=True)
         else:
-            self._mean = TreeMean(nodes, trees, None)
+            self._mean = TreeMean(nodes, trees, None, nodes.tree_seconds_per_byte())
 
     def _communicate(self, nodes: Nodes, round_number: int) -> None:
         average_stacks_(self._mean, nodes.parameters)
