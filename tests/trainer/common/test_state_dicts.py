@@ -6,6 +6,7 @@ from safetensors.torch import load_file, save
 from torch import nn
 
 from topokit_trainer import train
+from topokit_trainer.common.parameters import state_dicts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.gossip import GossipMixer
 
@@ -32,6 +33,19 @@ def test_the_average_is_saved_with_all_keys(tmp_path):
     assert is_tied(torch.load(tmp_path / "model.pt"))
     for state in (torch.load(tmp_path / "model.pt"), load_file(tmp_path / "model.safetensors")):
         torch.testing.assert_close(state, dict(model.state_dict()), rtol=0, atol=0)
+
+
+def test_safetensors_files_equal_those_of_the_library(tmp_path, monkeypatch):
+    monkeypatch.setattr(state_dicts, "WRITE_CHUNK_BYTES", 7)
+    state = {
+        "mask": torch.tensor([True, False, True]),
+        "größe": torch.arange(15.0).view(3, 5).bfloat16(),
+        "steps": torch.tensor(7),
+        "weight": torch.arange(24.0).view(2, 3, 4),
+        "empty": torch.zeros(0, 3),
+    }
+    write_state_dict(tmp_path / "model.safetensors", state)
+    assert (tmp_path / "model.safetensors").read_bytes() == save(state)
 
 
 def test_safetensors_accepts_the_average_state_dict():

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import nn
 
-from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
+from topokit_trainer.common.parameters.state_dicts import write_state_dict
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.divergence import (
     FiniteCheck,
@@ -170,7 +170,8 @@ class LockstepRecorder:
         out = self._config.out
         if out is not None and world.process == 0:
             if not has_diverged:
-                write_state_dict(out / AVERAGED_MODEL_FILE, full_state_dict(model))
+                with nodes.stacks.copier.state_dict_to_save(model) as state:
+                    write_state_dict(out / AVERAGED_MODEL_FILE, state)
             summary = {"finished": not has_diverged, "engine": self._setup.engine_reason, "ranks": world.size}
             summary |= self.folder.rows[-1]
             summary["loss_function"] = self._setup.assembly.loss_name

@@ -1,13 +1,18 @@
 """The copies of a model share its large frozen parameters, until one of them writes to them."""
 
+import sys
+
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 from topokit_trainer import train
 from topokit_trainer.runner.local.copies import ModelCopier
 
 from support.cases.problems import CLASSES, FEATURES, blobs
+from support.processes.ranks import run_ranks
+from support.runner.frozen_base import peaks_in_bases
 
 WIDTH = 8192
 
@@ -33,6 +38,35 @@ def test_the_averaged_model_shares_the_base_also_after_it_was_saved(tmp_path, gr
     assert [row["shares"] for row in result.metrics] == [1, 1]
     assert torch._C._is_cow_tensor(result.model[0].weight)
     assert torch._C._is_cow_tensor(base.weight)
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
+def test_a_run_that_saves_and_resumes_holds_the_base_once(tmp_path):
+    (peaks,) = run_ranks(peaks_in_bases, 1, tmp_path)
+    assert all(0.9 < peak < 1.5 for peak in peaks.values()), peaks
+
+
+def test_the_files_have_the_base_of_the_averaged_model(tmp_path):
+    result = trained(out=tmp_path, checkpoint_every=2)
+    checkpoint = load_file(tmp_path / "checkpoints" / "step-00000002" / "model.safetensors")
+    for saved in (checkpoint, dict(torch.load(tmp_path / "averaged-model.pt"))):
+        torch.testing.assert_close(saved, dict(result.model.state_dict()), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_copy_is_saved_with_its_own_values_and_stays_independent(is_changed):
+    template = probe()
+    weight = template[0].weight.clone()
+    copier = ModelCopier(template)
+    model = copier.independent_copy()
+    if is_changed:
+        model[0].weight.add_(1)
+    with copier.state_dict_to_save(model) as state:
+        assert torch.equal(state["0.weight"], weight + is_changed)
+    assert torch.equal(model[0].weight, weight + is_changed)
+    model[0].weight.zero_()
+    assert torch.equal(template[0].weight, weight)
 
 
 @pytest.mark.parametrize("create", [None, probe])

@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections import OrderedDict
-from collections.abc import Collection, Hashable
+from collections.abc import Collection, Hashable, Iterable
 from copy import copy, deepcopy
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import torch
 from torch import Tensor, nn
 
 from topokit.text.files import open_atomic_write
 from topokit_trainer.common.logger import warn
+from topokit_trainer.common.ranks.raw_bytes import as_bytes, as_memoryview
 from topokit_trainer.common.torch_private import storage_key
 
 WRAPPER_PREFIXES = re.compile(r"^module\.|_orig_mod\.")  # what DDP and torch.compile add to the keys of a state dict
+WRITE_CHUNK_BYTES = 1 << 22
+# A safetensors file begins with the length of its JSON header in this many bytes, and pads the header to a multiple.
+SAFETENSORS_LENGTH_BYTES = 8
 
 
-def full_state_dict(model: nn.Module, without: Collection[str] = ()) -> dict[str, Any]:
+def full_state_dict(model: nn.Module, without: Collection[str] = (), uncopied: Iterable[Tensor] = ()) -> dict[str, Any]:
     """Return a CPU copy of the state dict, omitting the keys in `without`. Sharded tensors are gathered.
 
     Tied weights keep all their keys, and share one copy. The result keeps the modules' versions in ``_metadata``.
+    The tensors in `uncopied` are put into the result themselves.
 
     Examples
     --------
@@ -46,7 +53,7 @@ def full_state_dict(model: nn.Module, without: Collection[str] = ()) -> dict[str
         # All ranks must gather the same tensors, and the addresses of empty shards would make them disagree.
         named = model.state_dict(keep_vars=True).items()
         sharded = {WRAPPER_PREFIXES.sub("", name): id(x) for name, x in named if isinstance(x, nn.Parameter)}
-    copies: dict[Hashable, Any] = {}
+    copies: dict[Hashable, Any] = {identity_of(tensor): tensor for tensor in uncopied}
     result: OrderedDict[str, Any] = OrderedDict()
     result._metadata = metadata  # type: ignore[attr-defined]
     for name, value in state.items():
@@ -108,11 +115,45 @@ def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
             use_safetensors = False
     with open_atomic_write(path) as file:
         if use_safetensors:
-            from safetensors.torch import save
-
-            file.write(save(with_separate_tensors(state)))
+            _write_safetensors(file, state)
         else:
             torch.save(state, file)
+
+
+def _write_safetensors(file: BinaryIO, state: dict[str, Tensor]) -> None:
+    """Write the result of `full_state_dict` in small chunks.
+
+    The library cannot write to an open file. Its ``save`` holds two more copies of the model, and refuses tied weights.
+    """
+    names = sorted(state, key=lambda name: (-state[name].element_size(), name))  # this order aligns all tensors
+    header = {}
+    offset = 0
+    for name in names:
+        tensor = state[name]
+        dtype, values_per_element = _safetensors_dtype(tensor.dtype)
+        shape = list(tensor.shape)
+        if shape:
+            shape[-1] *= values_per_element
+        header[name] = {"dtype": dtype, "shape": shape, "data_offsets": [offset, offset + tensor.nbytes]}
+        offset += tensor.nbytes
+    text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
+    text += b" " * (-len(text) % SAFETENSORS_LENGTH_BYTES)
+    file.write(len(text).to_bytes(SAFETENSORS_LENGTH_BYTES, "little") + text)
+    for name in names:
+        if state[name].numel():
+            for chunk in as_bytes(state[name].contiguous()).split(WRITE_CHUNK_BYTES):
+                file.write(as_memoryview(chunk.clone()))  # the tensor's own address would end a `clone_on_write`
+
+
+@cache
+def _safetensors_dtype(dtype: torch.dtype) -> tuple[str, int]:
+    """Return the library's name for a dtype, and how many values it counts in one element. Raise if it has none."""
+    from safetensors.torch import save
+
+    probe = torch.empty(1, dtype=dtype, device="cpu")
+    header = save({"probe": probe})[SAFETENSORS_LENGTH_BYTES : -probe.nbytes]
+    entry = json.loads(header)["probe"]
+    return entry["dtype"], entry["shape"][0]
 
 
 def _unused_torch_path(path: str | Path) -> str:
@@ -128,16 +169,16 @@ def why_not_safetensors(state: dict[str, Any]) -> str | None:
     """Return the reason why a state dict cannot be saved as safetensors, or None if it can."""
     if find_spec("safetensors") is None:
         return "needs safetensors: pip install safetensors"
-    from safetensors.torch import save
-
     for name, value in state.items():
         if not isinstance(value, Tensor):
             return f"can hold only tensors, and {name} is a {type(value).__name__}"
         if value.layout != torch.strided:
             return f"can hold only dense tensors, and {name} is sparse"
+        if hasattr(value, "__tensor_flatten__"):  # a subclass that consists of other tensors, as in torchao
+            return f"can hold only plain tensors, and {name} is a {type(value).__name__}"
     for dtype in {value.dtype for value in state.values()}:
         try:
-            save({"probe": torch.empty(1, dtype=dtype)})
+            _safetensors_dtype(dtype)
         except Exception:  # the supported dtypes, and the type of this exception, depend on the version of safetensors
             return f"cannot hold tensors of {dtype}"
     return None

@@ -21,7 +21,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
-from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
+from topokit_trainer.common.parameters.state_dicts import write_state_dict
 from topokit_trainer.common.ranks.world import backend_error_reason
 from topokit_trainer.common.saved_state import load_saved_state
 from topokit_trainer.compat.stored_runs import upgrade_node_state
@@ -228,7 +228,8 @@ class Recorder:
         if self._averaged_step != step:
             self._average_snapshots(step, ranks)
         self.evaluator.stacks.warn_of_misfit()
-        write_state_dict(self.out / AVERAGED_MODEL_FILE, full_state_dict(self.evaluator.average))
+        with self.evaluator.stacks.copier.state_dict_to_save(self.evaluator.average) as state:
+            write_state_dict(self.out / AVERAGED_MODEL_FILE, state)
         newest = (self.snapshots.at(rank, step) for rank in range(size))
         left_out = [rank for rank in range(size) if rank not in self._averaged_ranks]
         summary = {

@@ -7,9 +7,11 @@ on the computed weights of ``weight_norm``. Such models are created anew with th
 from __future__ import annotations
 
 import copy
+import gc
 import io
 import pickle
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -17,10 +19,13 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from topokit.errors import InputError
+from topokit_trainer.common.parameters.buffers import have_same_values
+from topokit_trainer.common.parameters.state_dicts import full_state_dict
 from topokit_trainer.common.torch_private import clone_on_write, has_gradient_hooks
 
 CREATE_MODEL_ADVICE = "create the model and all its layers inside the function that returns it"
 MIN_SHARED_BYTES = 2**16  # smaller frozen parameters are simply copied
+MIN_BYTES_TO_COLLECT = 2**26  # a smaller base is not worth the time of a garbage collection
 
 
 class ModelCopier:
@@ -59,6 +64,26 @@ class ModelCopier:
             )
         return self.copy_sharing(lazy | {name: x.detach().clone() for name, x in tensors.items() if name not in lazy})
 
+    @contextmanager
+    def state_dict_to_save(self, model: nn.Module) -> Iterator[dict[str, Any]]:
+        """Yield the `full_state_dict` of an `independent_copy`, without copying its large frozen parameters on the CPU.
+
+        ``torch.save`` takes the address of each tensor, which copies it if it still shares memory with the template.
+        Inside the block, the model therefore uses the template's own tensors. Nothing may write to them there.
+        """
+        originals = dict(self.template.named_parameters())
+        frozen = {name: x for name, x in model.named_parameters() if _is_large_and_frozen(x) and _is_ready_to_save(x)}
+        borrowed = [name for name, x in frozen.items() if name in originals and _can_replace(originals[name], x)]
+        if sum(frozen[name].nbytes for name in borrowed) >= MIN_BYTES_TO_COLLECT:
+            gc.collect()  # a trial copy with a reference cycle would still share the memory
+        try:
+            for name in borrowed:
+                frozen[name].data = originals[name].detach()
+            yield full_state_dict(model, uncopied=[x.detach() for x in frozen.values()])
+        finally:
+            for name in borrowed:
+                frozen[name].data = clone_on_write(originals[name].detach())
+
     def for_trial(self) -> ModelCopier:
         """Return the copier of an independent copy, which a trial may change."""
         copier = copy.copy(self)
@@ -96,6 +121,18 @@ def _parameters_and_buffers(model: nn.Module) -> dict[str, Tensor]:
 def _is_large_and_frozen(tensor: Tensor) -> bool:
     is_plain = type(tensor) is nn.Parameter and tensor.layout == torch.strided  # subclasses have their own ways to copy
     return is_plain and not tensor.requires_grad and tensor.nbytes >= MIN_SHARED_BYTES
+
+
+def _is_ready_to_save(tensor: Tensor) -> bool:
+    """Return whether a tensor is like its copy on the CPU. Of a view, ``torch.save`` would write the whole storage."""
+    fills_storage = tensor.is_contiguous() and tensor.untyped_storage().nbytes() == tensor.nbytes
+    return tensor.is_cpu and fills_storage and not (tensor.is_conj() or tensor.is_neg() or tensor.is_quantized)
+
+
+def _can_replace(original: Tensor, clone: Tensor) -> bool:
+    """Return whether the template's tensor can be saved in place of its clone, which an evaluation may have changed."""
+    is_alike = _is_large_and_frozen(original) and _is_ready_to_save(original) and original.dtype == clone.dtype
+    return is_alike and have_same_values(original, clone)
 
 
 def _alias_tensor(tensor: Tensor) -> Tensor:

@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from topokit.errors import InputError
 from topokit.text.files import open_atomic_write, parse_json, read_bytes
 from topokit_trainer.common.averaging.engine import TrafficCounts
-from topokit_trainer.common.parameters.state_dicts import full_state_dict, why_not_safetensors, write_state_dict
+from topokit_trainer.common.parameters.state_dicts import why_not_safetensors, write_state_dict
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.saved_state import RefusedTypeError, load_saved_state
 from topokit_trainer.compat.stored_runs import upgrade_checkpoint_header, upgrade_node_state
@@ -130,8 +130,8 @@ class RunCheckpoints:
                 "places": places,
             }
             write_json(temporary / "run.json", header)
-            model = full_state_dict(average)
-            write_state_dict(temporary / ("model.pt" if why_not_safetensors(model) else "model.safetensors"), model)
+            with nodes.stacks.copier.state_dict_to_save(average) as model:
+                write_state_dict(temporary / ("model.pt" if why_not_safetensors(model) else "model.safetensors"), model)
         self.world.barrier()
         content = {
             "bytes_per_node": nodes.bytes_per_node,
