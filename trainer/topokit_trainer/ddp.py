@@ -37,7 +37,7 @@ from topokit_trainer.common.ranks.world import CollectiveFailedError, PeerLostEr
 from topokit_trainer.common.specs import is_four_bits
 from topokit_trainer.common.torch_private import exclude_comm_hook_from_copies
 from topokit_trainer.common.transport.background import make_background_exchanges
-from topokit_trainer.common.transport.broadcast import communicating_pairs
+from topokit_trainer.common.transport.broadcast_trees import communicating_pairs
 from topokit_trainer.common.transport.distributed import ring_all_reduce_bytes
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip.ranks import reroute_trees_around_firewalls, world_of

@@ -14,7 +14,7 @@ from topokit.schedule import Place, Schedule
 from topokit_trainer.common.assignment import Claim, assign_nodes_to_ranks, node_of_single_rank
 from topokit_trainer.common.ranks.firewalls import Routes
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.broadcast import communicating_pairs
+from topokit_trainer.common.transport.broadcast_trees import communicating_pairs
 
 CITIES = ["oslo", "bonn", "rome", "lima"]
 

@@ -22,7 +22,7 @@ from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.ranks.waits import MAX_LISTED_RANKS, format_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.same_design import in_place_of, is_same_design
-from topokit_trainer.common.transport.broadcast import communicating_pairs
+from topokit_trainer.common.transport.broadcast_trees import communicating_pairs
 
 NODE_ENV_VARIABLE = "TOPOKIT_NODE"
 BY_RANK = "by-rank"

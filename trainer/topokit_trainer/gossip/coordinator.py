@@ -35,8 +35,7 @@ from topokit_trainer.common.ranks.liveness import Liveness
 from topokit_trainer.common.ranks.waits import format_ranks, note_progress, waiting
 from topokit_trainer.common.ranks.world import KILLED_REASON, PeerLostError, World, collective, using_store
 from topokit_trainer.common.timing import DeviceTimer
-from topokit_trainer.common.transport.delivery import wait_until_delivered
-from topokit_trainer.common.transport.mailbox import mailbox_of, reset_mailbox_and_gather
+from topokit_trainer.common.transport.mailbox import reset_mailbox_and_gather, wait_until_delivered
 from topokit_trainer.gossip.common_stop import CommonStop
 from topokit_trainer.gossip.rank_texts import RankTexts
 from topokit_trainer.gossip.ranks import DEFAULT_TIMEOUTS, timeout_of
@@ -283,9 +282,7 @@ class Coordinator:
             if self._descriptions:
                 self._publish_counters()
             self._texts.write_last_round(self._round)
-        mailbox = mailbox_of(self.world)
-        if mailbox is not None and mailbox.sent:
-            wait_until_delivered()
+        wait_until_delivered(self.world)
 
     # Stopping all ranks
 

@@ -20,9 +20,9 @@ from topokit_trainer.common.logger import warn
 from topokit_trainer.common.mixing.finite import mark_nonfinite_rows_
 from topokit_trainer.common.ranks.raw_bytes import as_bytes, fingerprint
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport import Receive, Send
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.exchange import Exchange, PendingMessages, RoutedTensors, UpcomingRoutes
-from topokit_trainer.common.transport.interface import Receive, Send
 from topokit_trainer.gossip.ranks import require_same_node_order, world_of
 from topokit_trainer.mixer.model_tensors import ModelTensors
 

@@ -22,7 +22,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.logger import warn
 from topokit_trainer.common.parameters.rows import NEW_MIXER_ADVICE
 from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
-from topokit_trainer.common.transport.broadcast import (
+from topokit_trainer.common.transport.broadcast_trees import (
     BroadcastTrees,
     communicating_pairs,
     receive_tensors_,

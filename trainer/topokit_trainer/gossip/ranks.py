@@ -31,7 +31,7 @@ from topokit_trainer.common.ranks.launchers import refuse_separate_tasks
 from topokit_trainer.common.ranks.rendezvous import join_tasks
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.broadcast import communicating_pairs
+from topokit_trainer.common.transport.broadcast_trees import communicating_pairs
 from topokit_trainer.mixer.checks.long_waits import reporting_long_waits
 from topokit_trainer.mixer.checks.shared_gpus import report_shared_gpus
 

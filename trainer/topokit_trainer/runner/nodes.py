@@ -22,7 +22,7 @@ from topokit_trainer.common.mixing.consensus import accumulation_dtype, consensu
 from topokit_trainer.common.mixing.rounding import Rounding, roundings_of
 from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.common.seeding import keyed_seed
-from topokit_trainer.common.transport.broadcast import (
+from topokit_trainer.common.transport.broadcast_trees import (
     Branch,
     BroadcastTrees,
     communicating_pairs,

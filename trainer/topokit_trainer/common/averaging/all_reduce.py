@@ -8,8 +8,8 @@ from torch import Tensor
 
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership
 from topokit_trainer.common.mixing.consensus import accumulation_dtype, sum_of_rows
+from topokit_trainer.common.transport import Transport
 from topokit_trainer.common.transport.distributed import RankTransport, ring_all_reduce_bytes
-from topokit_trainer.common.transport.interface import Transport
 
 
 class AllReduce(Averaging):

@@ -39,9 +39,9 @@ from topokit_trainer.common.parameters import layout
 from topokit_trainer.common.parameters.layout import Fragment, Layout, MatrixClassifier
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport import Transport
 from topokit_trainer.common.transport.background import BackgroundExchanges
 from topokit_trainer.common.transport.distributed import RankTransport
-from topokit_trainer.common.transport.interface import Transport
 
 # The columns of a block in its bucket, and a function that averages those gradients, given the turn and a transport.
 BlockAverager: TypeAlias = tuple[slice, Callable[[Tensor, int, RankTransport], None]]

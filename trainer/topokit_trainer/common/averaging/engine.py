@@ -29,7 +29,7 @@ from topokit_trainer.common.mixing.rounds import RoundPlan, RoundPlans
 from topokit_trainer.common.ranks.firewalls import Routes
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.broadcast import communicating_pairs
+from topokit_trainer.common.transport.broadcast_trees import communicating_pairs
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.exchange import Exchange, PendingMessages
 

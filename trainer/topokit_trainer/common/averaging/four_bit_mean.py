@@ -29,7 +29,7 @@ from topokit_trainer.common.compression.four_bits.tile_layout import (
     shift_tiles,
     split_tiles,
 )
-from topokit_trainer.common.transport.interface import Receive, Send
+from topokit_trainer.common.transport import Receive, Send
 
 PeerAndBundle: TypeAlias = tuple[int, int]  # a peer and a bundle
 

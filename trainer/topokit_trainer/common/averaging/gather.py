@@ -31,7 +31,7 @@ from topokit_trainer.common.batches import copies_on_cpu, to_device
 from topokit_trainer.common.compression.sparse_codec import SparseCodec
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.specs import parse_sparsity
-from topokit_trainer.common.transport.interface import Receive, Send, Transport
+from topokit_trainer.common.transport import Receive, Send, Transport
 
 
 class GatherTransfer(NamedTuple):

@@ -13,8 +13,8 @@ from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock,
 from topokit_trainer.common.averaging.replicas import Replicas
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 from topokit_trainer.common.specs import COMPRESSORS
+from topokit_trainer.common.transport import Transport
 from topokit_trainer.common.transport.exchange import select_rows
-from topokit_trainer.common.transport.interface import Transport
 
 # Returns the synchronized public estimates and the consensus step size.
 GetReplicasAndStep: TypeAlias = Callable[[], tuple[Replicas, float]]

@@ -10,7 +10,7 @@ from topokit_trainer.common.averaging.all_reduce import AllReduce
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.common.parameters.layout import Fragment, Layout
-from topokit_trainer.common.transport.interface import Receive, Transport
+from topokit_trainer.common.transport import Receive, Transport
 
 
 class _HeaderBlock(ExchangeBlock):

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from topokit_trainer.common.parameters.layout import Fragment
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.interface import Receive, Transport
+from topokit_trainer.common.transport import Receive, Transport
 
 Results: TypeAlias = dict[tuple[int, int], list[Tensor | None]]  # recorded messages, by block and piece
 

@@ -29,8 +29,8 @@ from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.four_bits.compressor import four_bit_codec
 from topokit_trainer.common.mixing.rounds import RoundPlans
 from topokit_trainer.common.specs import is_four_bits
+from topokit_trainer.common.transport import Transport
 from topokit_trainer.common.transport.exchange import append_received_rows
-from topokit_trainer.common.transport.interface import Transport
 
 
 def _gives_identical_values(schedule: Schedule, order: Sequence[int]) -> bool:

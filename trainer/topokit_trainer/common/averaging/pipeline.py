@@ -15,8 +15,8 @@ from torch import Tensor
 
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.common.parameters.layout import Fragment, Layout
+from topokit_trainer.common.transport import Transport
 from topokit_trainer.common.transport.distributed import RankTransport
-from topokit_trainer.common.transport.interface import Transport
 
 
 class _ScheduledStage(NamedTuple):

@@ -9,7 +9,7 @@ from torch import Tensor
 from topokit.errors import TopokitError
 from topokit_trainer.common.averaging.interface import Membership
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.interface import Arrivals, Receive, Send, Transport
+from topokit_trainer.common.transport import Arrivals, Receive, Send, Transport
 
 
 class MessageLostError(TopokitError):

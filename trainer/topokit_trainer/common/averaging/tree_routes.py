@@ -15,7 +15,7 @@ from topokit.kinds.trees import Tree, even_trees
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.network.tree_cost import subtree_heights
 from topokit_trainer.common.ranks.node_split import NodeSplit
-from topokit_trainer.common.transport.interface import Receive, Send
+from topokit_trainer.common.transport import Receive, Send
 
 RowSelection: TypeAlias = slice | list[int]
 SendsAndReceives: TypeAlias = tuple[list[Send], list[Receive]]

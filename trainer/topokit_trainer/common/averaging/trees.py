@@ -48,8 +48,8 @@ from topokit_trainer.common.compression.quantize import IntegerQuantizer
 from topokit_trainer.common.parameters.layout import Fragment
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.specs import is_four_bits
+from topokit_trainer.common.transport import Receive, Send, Transport
 from topokit_trainer.common.transport.distributed import RankTransport
-from topokit_trainer.common.transport.interface import Receive, Send, Transport
 
 SAMPLE_VECTOR_LENGTH = 1 << 16  # the length of the vector whose compressed size gives the bytes per value
 # The CPU time of one tree's share of a piece. On average, a node sends two messages for it, and receives two.

@@ -30,7 +30,7 @@ from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.outer.slow_weights import BlockSelector, OuterSteps
 from topokit_trainer.common.outer.step import OuterStep
 from topokit_trainer.common.specs import is_four_bits
-from topokit_trainer.common.transport.interface import Transport
+from topokit_trainer.common.transport import Transport
 
 MEAN_BUDGET_IN_ROUNDS = 1.9  # the rest of two rounds is left for fingerprints and headers
 # All keep zeros, so unchanged weights stay as they are.

@@ -13,7 +13,7 @@ from torch import Tensor
 from topokit_trainer.common.ranks.debug_tools import hidden_from_profiler, message_group
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World, collective
-from topokit_trainer.common.transport.interface import Receive, Send
+from topokit_trainer.common.transport import Receive, Send
 
 Messages: TypeAlias = Sequence[tuple[int, Tensor]]  # tensors to send or to receive into, each with its peer
 MAX_BUNDLED_MESSAGE_BYTES = 1 << 16  # bytes; messages up to this size for the same rank are concatenated

@@ -15,8 +15,8 @@ from topokit_trainer.common.mixing.finite import copy_finite_, mark_nonfinite_ro
 from topokit_trainer.common.mixing.rounds import Route
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport import Receive
 from topokit_trainer.common.transport.distributed import PendingTransfers, RankTransport, allocate_receive_buffer
-from topokit_trainer.common.transport.interface import Receive
 from topokit_trainer.common.transport.mailbox import mailbox_of
 from topokit_trainer.common.transport.shared_memory import SharedMemory
 

@@ -14,11 +14,14 @@ If the peers also change, early messages compete with those that are needed firs
 
 from __future__ import annotations
 
+import os
 import sys
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from time import monotonic
+from math import inf
+from pathlib import Path
+from time import monotonic, sleep
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -30,12 +33,14 @@ from topokit.errors import TopokitError
 from topokit.network.steps import EARLY_REQUEST_MAX_BYTES, EARLY_REQUEST_ROUNDS, EARLY_TRIPS, LONG_LINK
 from topokit_trainer.common.ranks.debug_tools import hidden_from_profiler, message_group
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective
+from topokit_trainer.common.transport import Receive
 from topokit_trainer.common.transport.distributed import Messages, allocate_receive_buffer, stage_for_backend
-from topokit_trainer.common.transport.interface import Receive
 
 FIRST_TAG = 1 << 30  # the first tag, far from those that a script would choose, and the number of tags
 OPERATION_NAME = "a round of gossip"
 INTERRUPTED_MESSAGE = "a round of gossip was interrupted; on all ranks, create a new mixer or call load_state_dict"
+STALL_TIMEOUT_SECONDS = 5.0  # without progress of the last messages, after which a peer counts as lost
+DELIVERY_POLL_SECONDS = 0.01
 
 
 class Mailbox:
@@ -177,7 +182,10 @@ _mailboxes: WeakKeyDictionary[Any, Mailbox] = WeakKeyDictionary()
 
 
 def mailbox_of(world: World) -> Mailbox | None:
-    """Return the mailbox of a world's process group, if any. NCCL has no tags, and `delivery` needs Linux."""
+    """Return the mailbox of a world's process group, if any.
+
+    NCCL has no tags, and `wait_until_delivered` needs Linux.
+    """
     if world.backend != "gloo" or world.size == 1 or sys.platform != "linux":
         return None
     group = world.group or dist.group.WORLD
@@ -191,3 +199,37 @@ def reset_mailbox_and_gather(world: World, value: Any = None) -> list[Any]:
     if mailbox is None:
         return world.gather(value)
     return mailbox.complete_unmatched_messages(world, value)
+
+
+def wait_until_delivered(world: World) -> None:
+    """If the mailbox was used, wait until the peers have acknowledged all bytes of this process's TCP connections.
+
+    gloo completes a send once the socket has taken the bytes. If the process then ends, and its peer posts another
+    early receive, the operating system answers that request by resetting the connection, and discards the bytes.
+    """
+    mailbox = mailbox_of(world)
+    if mailbox is None or not mailbox.sent:
+        return
+    fewest_bytes = inf
+    deadline = inf
+    while True:
+        pending_bytes = _unacknowledged_bytes()
+        if not pending_bytes or monotonic() >= deadline:
+            return
+        if pending_bytes < fewest_bytes:
+            fewest_bytes = pending_bytes
+            deadline = monotonic() + STALL_TIMEOUT_SECONDS
+        sleep(DELIVERY_POLL_SECONDS)
+
+
+def _unacknowledged_bytes() -> int:
+    open_files = {Path(os.path.realpath(file)).name for file in Path("/proc/self/fd").glob("*")}
+    total = 0
+    for table in Path("/proc/self/net").glob("tcp*"):
+        for line in table.read_text().splitlines():
+            columns = line.split()
+            inode = columns[9]
+            if f"socket:[{inode}]" in open_files:
+                send_queue, _, _ = columns[4].partition(":")  # "tx_queue:rx_queue" in hexadecimal
+                total += int(send_queue, 16)
+    return total

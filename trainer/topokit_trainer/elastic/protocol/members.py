@@ -13,7 +13,7 @@ from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.common.batches import copies_on_cpu, to_device
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.interface import Arrivals, Receive, Send, Transport
+from topokit_trainer.common.transport import Arrivals, Receive, Send, Transport
 from topokit_trainer.elastic.quorum.replay import Replay
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.ranks import SiteRanks

@@ -28,8 +28,8 @@ from topokit_trainer.common.parameters.layout import Fragment, ParameterEntry
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import version_of
+from topokit_trainer.common.transport import Transport
 from topokit_trainer.common.transport.background import BackgroundExchanges
-from topokit_trainer.common.transport.interface import Transport
 from topokit_trainer.mixer.split.backward import after_backward
 from topokit_trainer.mixer.split.gradients import GradientMean, dense_gradient, gather_
 
