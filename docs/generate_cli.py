@@ -16,8 +16,8 @@ HEAD = """# The command line
 
 This page lists every option. `topokit COMMAND --help-all` prints the same.
 
-On a terminal, a command prints its answer and the main columns, and `--all` adds the rest. Piped output is complete and
-never wrapped, and the answer goes to standard error.
+On a terminal, a command prints its answer and the main columns, and `--all` adds the rest. A pipe gets all rows and
+columns, never wrapped, and the answer goes to standard error. Appendices, such as the mixing matrix, need `--all`.
 Set `TTY_COMPATIBLE=1` to get the terminal's form in a pipe, or `TTY_COMPATIBLE=0` for the reverse.
 """
 

@@ -12,6 +12,7 @@ import pytest
 from topokit import Schedule, design
 from topokit.topologies.teleportation.active_nodes import optimal_active_nodes
 from topokit_cli.commands.active_nodes.search import Trial, TrialsResult, lowest_losses
+from topokit_cli.printing.result import View, print_result
 from topokit_trainer.runner.catalog import DIGIT_SAMPLES
 
 CONSTANTS = "--smoothness 1 --initial-gap 2 --sigma 5 --zeta 3"
@@ -88,7 +89,7 @@ def test_search_marks_ties_and_excludes_numbers_with_a_diverged_seed(capsys, los
     for seed, losses in enumerate(zip(losses_of_two, (0.9, 1.0, 1.1), strict=True)):
         candidates = [Candidate(k, loss, 0.5, 0.0, loss) for k, loss in zip((2, 4), losses, strict=True)]
         results[seed] = SearchResult(candidates, candidates[1], design("ring", 4), [])
-    TrialsResult([Trial("ring", {"steps": 2}, results)]).print_report()
+    print_result(TrialsResult([Trial("ring", {"steps": 2}, results)]), View.FULL)
     shown = capsys.readouterr().out
     assert shown.startswith(f"Measured: {sentence}")
     assert "1 ± 0.1" in shown
@@ -206,7 +207,7 @@ def test_the_fewest_nodes_near_the_lowest_loss_may_need_another_rate(capsys):
         candidates = [Candidate(k, loss, 0.5, 0.0, loss) for k, loss in zip((1, 2, 4), losses, strict=True)]
         result = SearchResult(candidates, candidates[-1], design("ring", 4), [])
         trials.append(Trial("ring", {"steps": 2, "lr": lr}, {0: result}))
-    TrialsResult(trials).print_report()
+    print_result(TrialsResult(trials), View.FULL)
     rows = [line.split() for line in capsys.readouterr().out.splitlines() if line.endswith(("best", "fewest"))]
     assert [(*row[1:3], row[-1]) for row in rows] == [("0.4", "4", "best"), ("0.1", "2", "fewest")]
     assert lowest_losses(trials, "ring", "validation_loss") == {1: 1.03, 2: 1.015, 4: 1.0}

@@ -59,7 +59,7 @@ def test_require_exact_passes_exact_schedules_and_gives_a_counterexample_for_oth
         run("design", "--topology", "one-peer-exponential", "--nodes", nodes, "-o", "s.json")
         outcome = run("analyze", "s.json", "--require", "exact")
         assert outcome.status == status
-    assert "contraction             0.2091 per period" in outcome.stdout  # the results are printed all the same
+    assert "0.2091 per period" in outcome.stdout  # the results are printed all the same
     _headline, error = outcome.stderr.splitlines()
     assert error.startswith("error: one-peer-exponential-12: not exact after 4 rounds: node 0 holds 1/8")
 
@@ -116,8 +116,9 @@ def test_analyze_writes_a_page(run, tmp_path, monkeypatch):
 def test_design_picks_the_best_topology_and_prints_its_command(run, nodes):
     outcome = run("design", "--nodes", nodes)
     command = outcome.stderr.splitlines()[-1].partition(": topokit ")[2].split()
-    assert len(outcome.stdout.splitlines()) == 4 + sum(entry.ranked for entry in TOPOLOGIES.values())
-    assert "with the fewest messages" in outcome.stdout
+    _headline, table, legend = outcome.stdout.split("\n\n")
+    assert len(table.splitlines()) == 3 + sum(entry.ranked for entry in TOPOLOGIES.values())
+    assert "Best candidate by messages" in legend
     assert run(*command).status == 0
     run("design", "--nodes", nodes, "-o", "best.json")
     assert Schedule.load(command[-1]).content_hash == Schedule.load("best.json").content_hash
@@ -126,10 +127,11 @@ def test_design_picks_the_best_topology_and_prints_its_command(run, nodes):
 @pytest.mark.integration
 def test_design_ranks_by_the_requested_cost(run):
     rounds = run("design", "--nodes", 12, "--fewest", "rounds", "--max-degree", 1).stdout
-    assert "euclid reduces the consensus error 1000-fold in the fewest rounds: 4\n" in rounds
+    assert rounds.startswith("Best for 12 nodes: euclid. It averages exactly in 4 rounds.")
+    assert "Best candidate by rounds" in rounds
     on_network = run("design", "--nodes", 4, "--max-degree", 1, *NETWORK).stdout
-    assert "; ring all-reduce: " in on_network
-    assert on_network.split("\n")[0].split()[6] == "seconds"
+    assert "A ring all-reduce takes" in on_network
+    assert on_network.split("\n")[2].split()[4] == "seconds"
 
 
 @pytest.mark.parametrize("target", ["s.json", "s.json.gz", "s.npz", "-", None])
@@ -161,7 +163,7 @@ def test_design_takes_a_graph_from_a_file(run, tmp_path):
 def test_the_number_of_active_nodes_is_found(run, tmp_path):
     best = optimal_active_nodes(25, "ring", iterations=10_000)
     outcome = run(*f"active-nodes --nodes 25 --iterations 10000 --inner ring --inner complete {CONSTANTS}".split())
-    answer, _, _, _, ring, *_, command = outcome.stdout.splitlines()
+    answer, _, _, _, _, ring, *_, command = outcome.stdout.splitlines()
     assert answer == f"Recommended: {best.active} of 25 nodes active on ring."
     assert (ring.split()[:2], ring.split()[-1]) == (["ring", str(best.active)], str(best.bound_active))
     assert run(*command.split()[1:]).status == 0

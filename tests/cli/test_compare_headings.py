@@ -1,4 +1,4 @@
-"""On a terminal, a column of `topokit compare` has the same heading in every table. Pipes keep their own."""
+"""A column of `topokit compare` has the same heading in every table, on a terminal and in a pipe."""
 
 import re
 
@@ -51,7 +51,7 @@ def test_selected_columns_and_sweeps_have_the_headings_of_the_short_table(compar
     assert "spectral gap" in tables_of(compare("ring", "-n", "6,8"))
 
 
-def test_a_pipe_keeps_its_headings(run):
-    headings = list(tables_of(run("compare", "ring", "-n", 6, "--all").stdout))
-    assert headings[:4] == ["schedule", "degree", "period", "gap/round"]
-    assert {"1000x, worst", "1000x, messages", "steady distance"} <= set(headings)
+def test_a_pipe_gets_the_table_of_all(run, compare, monkeypatch):
+    on_terminal = tables_of(compare("ring", "-n", 6, "--all"))
+    monkeypatch.setenv("TTY_COMPATIBLE", "0")
+    assert list(tables_of(run("compare", "ring", "-n", 6).stdout).items()) == list(on_terminal.items())

@@ -20,10 +20,10 @@ from topokit.request.ranking import Candidate
 from topokit.request.settings import settings_for
 from topokit.request.training import TrainingRecommendation
 from topokit.skew import as_label_counts
-from topokit_cli.commands.design.race import save_race
+from topokit_cli.commands.race_files import save_race
 from topokit_cli.commands.train.race import plan_race, tune_lr_and_repeat_seeds
+from topokit_cli.commands.train.race_result import RaceResult
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED
-from topokit_cli.printing.race import RaceResult
 from topokit_trainer import TrainConfig, compare_runs, plot_runs, sweep
 from topokit_trainer.runner.config_file import settings_to_toml
 from topokit_trainer.runner.record.runs import Record, Runs
@@ -210,7 +210,7 @@ def test_the_verdict_needs_a_lead_beyond_the_noise_and_never_names_the_all_reduc
         for name, algorithm, values in (("a", "dsgd", a), ("b", "dsgd", b), ("all-reduce", "allreduce", [0.1]))
         for seed, value in enumerate(values)
     ]
-    said = RaceResult(Runs(records), [], metric=metric).verdict()
+    said = RaceResult(Runs(records), [], metric=metric).headline()
     assert said.startswith(verdict)
     assert "The reference, all-reduce, has 0.1." in said
     assert said.endswith("a missed the target on 1 of 2 seeds.") == (a == [5, None])

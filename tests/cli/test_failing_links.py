@@ -25,7 +25,7 @@ def test_compare_answers_first_and_has_a_column_per_probability(screen):
 
 def test_failures_do_not_look_faster_than_reliable_links():
     options = {"network": Network.uniform(24, "1Gbit/s"), "message_bytes": "1MB"}
-    columns = ["rounds", "messages", "1000x in s"]
+    columns = ["rounds", "messages", "seconds"]
     reliable = topokit.compare("ring", 24, columns=columns, **options).table()[1][0][1:]
     table = topokit.compare("ring", 24, link_failures=[0, 0.1], columns=columns, **options)
     without_failures, failing = (row[2:] for row in table.table()[1])

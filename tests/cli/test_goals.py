@@ -85,12 +85,11 @@ def test_training_leaves_out_what_amplifies_or_has_no_distance():
         topokit.analyze("ring", 4, goal="speed")
 
 
-@pytest.mark.parametrize("command", ["analyze", "compare"])
-def test_all_groups_the_other_measures_under_theory(screen, command):
-    practice, theory = screen(command, "ring", "-n", 12, "--all").stdout.split("Theory:")
-    distance = "steady" if command == "analyze" else "distance"
-    assert distance in practice
-    assert distance not in theory
+@pytest.mark.parametrize(("command", "theory_begins"), [("analyze", "Theory:"), ("compare", "symmetric")])
+def test_the_full_view_has_the_theory_last(run, command, theory_begins):
+    practice, theory = run(command, "ring", "-n", 12).stdout.split(theory_begins)
+    assert "distance" in practice
+    assert "distance" not in theory
     for measure in ("neighbours", "transient", "contraction"):
         assert measure in theory
         assert measure not in practice

@@ -50,7 +50,7 @@ def test_plans_with_their_reason_and_commands(run, tmp_path):
     assert (tmp_path / "plan.json").exists()
     found = json.loads(run("plan", "-n", 4, "--step-time", "100ms", "--json").stdout)
     assert found["best"] in outcome.stdout
-    assert found["why"] == f"{outcome.stdout.splitlines()[-1].removesuffix('.')}, with {found['best']}"
+    assert found["why"] == f"{lines[0].removesuffix('.')}, with {found['best']}"
 
 
 def test_json_has_the_command_that_the_text_shows(run):
@@ -130,9 +130,9 @@ def test_every_plan_can_be_trained(optimizer, tmp_path, monkeypatch):
 
 def test_one_machine_is_a_plan_that_trains(run):
     lines = run("plan", "-n", 2, "--step-time", "1ms", "-T", 1000, "-o", "a plan.json").stdout.splitlines()
-    assert lines[-1].startswith("Train on one machine, in 1s: 2 would take")
-    assert lines[-2].endswith("--steps 1000")
-    assert run(*with_options(shlex.split(lines[-2])[1:], "--steps", 2)).status == 0
+    assert lines[0].startswith("Train on one machine, in 1s: 2 would take")
+    assert lines[-1].endswith("--steps 1000")
+    assert run(*with_options(shlex.split(lines[-1])[1:], "--steps", 2)).status == 0
 
 
 def test_sites_come_with_their_commands(run):
@@ -341,7 +341,7 @@ HOMES = *FINE_TUNING, "--latency", "30ms", "--speeds", "1,1:0.25", "--noise-scal
 )
 def test_a_terminal_gets_the_answer_first_and_the_same_code_in_80_columns(run, screen, asked):
     piped, shown = run(*asked).stdout, screen(*asked).stdout
-    assert shown.splitlines()[0] == piped.splitlines()[-1]
+    assert shown.splitlines()[0] == piped.splitlines()[0]
     assert max(map(len, shown.splitlines())) <= 80
     for heading in ("add to your", "or to a script with"):
         assert ast.dump(ast.parse(code_under(heading, shown))) == ast.dump(ast.parse(code_under(heading, piped)))

@@ -9,7 +9,7 @@ import typer.main
 
 import topokit
 from topokit_cli.commands.train.command import _note_repeated_options
-from topokit_cli.commands.train.sweep_values import parse_sweep_values
+from topokit_cli.commands.train.sweep import parse_sweep_values
 from topokit_cli.main import app
 from topokit_cli.options.help import REPEATED_OPTIONS_KEY
 from topokit_trainer.runner.config import SETTING_CHOICES, SETTING_TYPES

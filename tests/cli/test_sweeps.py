@@ -11,8 +11,7 @@ import pytest
 
 from topokit import design
 from topokit_cli.commands.train.command import LaunchOptions
-from topokit_cli.commands.train.sweep import merge_method_settings, plan_runs
-from topokit_cli.commands.train.sweep_values import parse_sweep_values
+from topokit_cli.commands.train.sweep import merge_method_settings, parse_sweep_values, plan_runs
 from topokit_cli.main import main
 from topokit_cli.printing.output import out
 from topokit_trainer import TrainConfig, train

@@ -60,13 +60,29 @@ def test_every_command_shows_the_same_gap(screen, line):
     assert RING_GAP in screen(*line.split()).stdout.split()
 
 
-@pytest.mark.parametrize("line", ["analyze ring -n 12", "compare ring base-3 -n 12", "list topologies"])
-def test_all_flag_shows_everything_in_the_piped_output(run, screen, line):
-    piped = run(*line.split()).stdout
-    headings_of_pipes = {"degree", "gap/round", "worst", "steady"}  # of `compare`; see `test_compare_headings.py`
-    missing = set(piped.split()) - set(screen(*line.split(), "--all").stdout.split())
-    assert missing == (headings_of_pipes if line.startswith("compare") else set())
-    assert run(*line.split(), "--all").stdout == piped
+@pytest.mark.usefixtures("short_searches")
+@pytest.mark.parametrize(
+    "line",
+    [
+        "analyze ring star -n 12",
+        "compare ring base-3 -n 12 --for training",
+        "compare ring star -n 8 --link-failures 0,0.1 --for agreement",
+        "design -n 6",
+        "design -n 9 --for exact-mean",
+        "design -n 8 --for training --max-degree 1",
+        "active-nodes ring -n 12 -T 100",
+        "list topologies",
+    ],
+)
+def test_a_pipe_gets_the_words_of_a_terminal_with_all(run, screen, line):
+    on_terminal = set(screen(*line.split(), "--all").stdout.split()) - {"\\"}
+    assert set(run(*line.split(), "--all").stdout.split()) == on_terminal
+    assert set(run(*line.split()).stdout.split()) - {"--all"} <= on_terminal
+
+
+def test_only_all_adds_the_mixing_matrix(run):
+    assert "Mixing matrix" not in run("analyze", "ring", "-n", 6).stdout
+    assert "Mixing matrix" in run("analyze", "ring", "-n", 6, "--all").stdout
 
 
 @pytest.mark.parametrize("line", ["analyze ring -n 6 --json", "compare ring -n 6 --csv", "design ring -n 6 -o -"])
@@ -220,7 +236,7 @@ def test_an_unknown_terminal_gets_the_tables_of_a_dumb_one(run, monkeypatch):
 @pytest.mark.parametrize("columns", [50, 60, 80])
 def test_wide_keys_break_no_words(monkeypatch, columns):
     monkeypatch.setenv("COLUMNS", str(columns))
-    headings = ["schedule", "nodes", "weights", "gap/round"]
+    headings = ["schedule", "nodes", "weights", "spectral gap"]
     row = ["random-regular:degree=12", "16", "metropolis-hastings", "0.02693 (0.01984 to 0.03344)"]
     monkeypatch.setenv("TERM", "dumb")
     table = format_terminal_table(headings, [row], io.StringIO(), keys=3)

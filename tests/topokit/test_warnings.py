@@ -98,7 +98,7 @@ def test_the_gap_with_failures_follows_the_formula_of_its_docstring():
 def test_the_table_of_a_ranking_for_training_always_has_the_same_columns():
     ranking = topokit.recommend(nx.path_graph(4), goal="training", max_degree=1)
     headings, rows = ranking.table()
-    assert headings == ["", "topology", "peers", "messages", "steady distance", "why"]
+    assert headings == ["", "topology", "peers", "messages", "distance", "why"]
     assert [row[5] for row in rows] == [candidate.why for candidate in ranking.candidates]
     assert ranking.printed_table()[0][4:] == ["steady distance (memory 0.98)", "as trained", "why"]
     assert topokit.steady_distance(ranking.best.schedule) > 0

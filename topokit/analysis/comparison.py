@@ -187,7 +187,7 @@ def compare(
     --------
     >>> table = compare(["hypercube", "random-regular"], [8, 16], seeds=5)
     >>> print(table)
-    schedule        nodes  weights  gap/round
+    schedule        nodes  weights  spectral gap
     hypercube           8  uniform  0.5
     hypercube          16  uniform  0.4
     random-regular      8  uniform  0.5243 (0.5172 to 0.5528)

@@ -102,8 +102,8 @@ def heading_with_unit(key: str, heading: str, unit: Literal["round", "step"]) ->
 
     Examples
     --------
-    >>> [heading_with_unit("worst_case_rounds", heading, "step") for heading in ("rounds, worst", "1000x, worst")]
-    ['steps, worst', '1000x, worst (steps)']
+    >>> [heading_with_unit("simulated_rounds", heading, "step") for heading in ("rounds", "1000x, simulated")]
+    ['steps', '1000x, simulated (steps)']
     """
     if key == "contraction" and unit == "step":  # otherwise, it is that of a period
         return f"{heading}/step"

@@ -105,7 +105,8 @@ def with_distance_heading(column: Column, memory: float, rounds_per_step: int) -
         return column
     heading = append_distance_settings(column.heading, memory, rounds_per_step)
     latex = append_distance_settings(column.latex, memory, rounds_per_step)
-    return replace(column, heading=heading, latex=latex)
+    title = append_distance_settings(column.title, memory, rounds_per_step)
+    return replace(column, heading=heading, latex=latex, title=title)
 
 
 def format_lines(report: Any, lines: Iterable[ReportLine]) -> list[tuple[str, str]]:

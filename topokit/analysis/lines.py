@@ -158,7 +158,7 @@ def _describe_copies(report: Report) -> str | None:
     return None
 
 
-@report_line("peers per node", Column("max_degree", "degree", "degree", "out_degree.max"))
+@report_line("peers per node", Column("max_degree", "peers", "degree", "out_degree.max"))
 def _describe_peers(report: Report) -> str:
     """Largest in-degree and out-degree in a round, without self-loops."""
     return f"at most {report.in_degree.words()} in, {report.out_degree.words()} out"
@@ -193,7 +193,7 @@ def _describe_trace(report: Report) -> str | None:
 
 
 @report_line(
-    "spectral gap", Column("gap_per_round", "gap/round", "gap", title="spectral gap per round", marked="_gap_cell")
+    "spectral gap", Column("gap_per_round", "spectral gap", "gap", title="spectral gap per round", marked="_gap_cell")
 )
 def _describe_gap(report: Report) -> str | None:
     """How fast the nodes agree, from 0 (never) to 1 (exactly, after one or more rounds).
@@ -301,7 +301,7 @@ def _describe_expected_contraction(report: Report) -> str | None:
     "expected rounds",
     Column(
         "expected_rounds",
-        "1000x, expected",
+        "expected rounds",
         "expected rounds",
         "_expected_rounds",
         title="expected rounds",
@@ -403,7 +403,9 @@ def _describe_effective_neighbours(report: Report) -> str | None:
 
 @report_line(
     "steady distance",
-    Column("steady_distance", "steady distance", "steady distance", last=True, marked="_distance_cell"),
+    Column(
+        "steady_distance", "distance", "steady distance", title="steady distance", last=True, marked="_distance_cell"
+    ),
 )
 def _describe_steady_distance(report: Report) -> str | None:
     """How far apart the nodes' models stay in training, from 0 (complete graph) to 1 (no communication).
@@ -425,7 +427,7 @@ def _describe_mixing_time(report: Report) -> str | None:
 
 @report_line(
     f"rounds to shrink {ERROR_REDUCTION_FACTOR}x",
-    Column("worst_case_rounds", "1000x, worst", "rounds, worst", title="rounds for 1000x less error, worst case"),
+    Column("worst_case_rounds", "rounds", "rounds, worst", title="rounds for 1000x less error, worst case"),
     Column("simulated_rounds", "1000x, simulated", "rounds, simulated", title="rounds for 1000x less error, simulated"),
 )
 def _describe_rounds_to_shrink(report: Report) -> str | None:
@@ -467,7 +469,7 @@ def _describe_time_to_agree(report: Report) -> str | None:
     Column("messages_per_node_and_round", "messages/node", "messages/node", title="messages per node and round"),
     Column(
         "messages_to_shrink",
-        "1000x, messages",
+        "messages",
         "messages to consensus",
         title="messages for 1000x less error, busiest node",
         marked="_messages_cell",
@@ -489,7 +491,7 @@ def _describe_messages(report: Report) -> str:
     Column("seconds_per_round", "s/round", "s/round", "prediction.round.seconds", title="seconds per round"),
     Column(
         "seconds_to_shrink",
-        "1000x in s",
+        "seconds",
         "s to consensus",
         "prediction.consensus.seconds",
         marked="_seconds_cell",

@@ -70,22 +70,6 @@ DEFAULT_LATEX_KEYS = (
     "seconds_to_shrink",
 )
 MAX_LATEX_TABLE_CHARACTERS = 90  # the width of a page
-# The columns of the short table, in their order, and the headings that they have in all tables on a terminal.
-SHORT_HEADINGS = {
-    "name": "schedule",
-    "gap_per_round": "spectral gap",
-    "steady_distance": "distance",
-    "rounds_per_step": "rounds/step",
-    "max_degree": "peers",
-    "worst_case_rounds": "rounds",
-    "rounds_to_agree": "rounds",
-    "expected_rounds": "expected rounds",
-    "drift": "drift",
-    "messages_to_shrink": "messages",
-    "seconds_to_shrink": "seconds",
-    "exact_averaging": "exact",
-    "conditions": "failures",
-}
 # What a table or a plot may add to a heading: that the gap is a bound, or the settings of the steady distance.
 HEADING_SUFFIX = re.compile(r", at least$| \((memory [^(),]+|(memory [^(),]+, )?\d+ rounds)\)$")
 
@@ -164,7 +148,7 @@ def _columns_by_full_name() -> dict[str, Column]:
         CONDITIONS_COLUMN,
         *PER_STEP_COLUMNS,
     ):
-        for name in (column.key, column.heading, SHORT_HEADINGS.get(column.key), column.latex, column.title):
+        for name in (column.key, column.heading, column.latex, column.title):
             if name:
                 by_name.setdefault(name, column)
     for name, column in list(by_name.items()):
@@ -178,8 +162,8 @@ def split_column_names(text: str) -> list[str]:
 
     Examples
     --------
-    >>> split_column_names("gap, peers,1000x, worst")
-    ['gap', 'peers', '1000x, worst']
+    >>> split_column_names("gap, peers,1000x, simulated")
+    ['gap', 'peers', '1000x, simulated']
     """
     full_names = _columns_by_full_name()
     names: list[str] = []

@@ -124,7 +124,7 @@ class NetworkRecommendation(TrainingRecommendation):
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
-        headings = ["", "topology", "peers", "step [s]", "steady distance", "relative time", "why"]
+        headings = ["", "topology", "peers", "step [s]", "distance", "time", "why"]
         rows = []
         for place, c in enumerate(self.candidates, start=1):
             rank = place if c.ranked else "out"

@@ -281,7 +281,7 @@ class Recommendation:
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
-        columns = {"topology": "label", "peers per round": "max_degree", "rounds": "rounds", "messages": "score"}
+        columns = {"topology": "label", "peers": "max_degree", "rounds": "rounds", "messages": "score"}
         if any(c.seconds is not None for c in self.candidates):
             columns["seconds"] = "seconds"
         return self._table_of_attributes(columns | {"symmetric": "symmetric", "why": "why"})

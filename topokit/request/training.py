@@ -144,11 +144,11 @@ class TrainingRecommendation(Recommendation):
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
-        return self._table_with_measures({"steady distance": "distance_cell"})
+        return self._table_with_measures({"distance": "distance_cell"})
 
     def printed_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return `table` with the memory in the distance's heading, and with the scores if there are any."""
-        measures = {append_distance_settings("steady distance", self.memory, self.rounds_per_step): "distance_cell"}
+        measures = {append_distance_settings("distance", self.memory, self.rounds_per_step): "distance_cell"}
         if any(c.score is not None for c in self.candidates):
             measures[SCORE_HEADING] = "score"
         return self._table_with_measures(measures)

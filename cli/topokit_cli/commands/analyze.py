@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cache
@@ -34,8 +35,8 @@ from topokit_cli.options.sources import (
     write_figure,
 )
 from topokit_cli.printing.output import out
-from topokit_cli.printing.result import Result
-from topokit_cli.printing.schedules import MAX_FAST_ANALYSIS_NODES, has_small_matrix, show_matrix
+from topokit_cli.printing.result import Block, Result, Table, View
+from topokit_cli.printing.schedules import MAX_FAST_ANALYSIS_NODES, has_small_matrix, matrix_appendix
 
 if TYPE_CHECKING:
     import topokit.network
@@ -167,7 +168,8 @@ def analyze(
             prediction = topokit.network.predict(placed, hosts, network.model_size or "", report=report)
             report = report.having(prediction=prediction)
         reports.append(with_node_loss(report, loss))
-    form.show(ReportsResult(reports, schedules))
+    for report, schedule in zip(reports, schedules, strict=True):
+        form.show(ReportResult(report, schedule, is_last=report is reports[-1]))
     _save_plot_and_html(by_label, reports, plot, html)
     _check_requirements(reports, require, min_gap, max_contraction)
     if form.on_terminal:
@@ -388,54 +390,44 @@ def _advise_exact_mean_on_graph(designed: DesignedSchedule, source_options: Sour
 
 
 @dataclass(frozen=True)
-class ReportsResult(Result):
-    """The report of each schedule."""
+class ReportResult(Result):
+    """The report of one schedule."""
 
-    reports: list[topokit.Report]
-    schedules: list[topokit.Schedule]
+    report: topokit.Report
+    schedule: topokit.Schedule
+    is_last: bool  # of the command's reports
 
     def headline(self) -> str:
-        """Return how fast each schedule mixes, one line for each."""
+        """Return how fast the schedule mixes."""
         from topokit.analysis.report import answer
 
-        return "\n".join(map(answer, self.reports))
+        return answer(self.report)
 
     def print_json(self) -> None:
-        """Print one line per report."""
-        for report in self.reports:
-            out.json(report.to_dict())
+        """Print the report on one line."""
+        out.json(self.report.to_dict())
 
-    def print_report(self) -> None:
-        """Print all metrics."""
-        out.text("\n\n".join(map(str, self.reports)))
-
-    def print_answer(self, everything: bool) -> None:
-        """Print how fast each schedule mixes, and its main metrics."""
+    def blocks(self, view: View) -> Iterator[Block]:
+        """Yield the main metrics, or all of them with the theory last."""
         from topokit.analysis.lines import main_lines, split_off_theory_lines
-        from topokit.analysis.report import answer
 
-        for report, schedule in zip(self.reports, self.schedules, strict=True):
-            if report is not self.reports[0]:
-                out.text()
-            out.answer(f"{answer(report)}\n")
-            if everything:
-                lines, theory = split_off_theory_lines(report)
-            else:
-                lines = main_lines(report)
-                if report.bottleneck is not None and report.bottleneck.is_narrow:
-                    lines = _with_line_after_gap(lines, ("bottleneck", report.bottleneck.sentence()))
-                theory = []
-            out.facts(lines)
-            if theory:
-                out.text("\nTheory:")
-                out.facts(theory)
-            if everything:
-                show_matrix(schedule)
-        if not everything:
-            if any(map(has_small_matrix, self.schedules)):
-                out.text("\nSee all metrics and the mixing matrix with --all.")
-            else:
-                out.text("\nSee all metrics with --all.")
+        report = self.report
+        if view is View.SHORT:
+            lines = main_lines(report)
+            if report.bottleneck is not None and report.bottleneck.is_narrow:
+                lines = _with_line_after_gap(lines, ("bottleneck", report.bottleneck.sentence()))
+            theory = []
+        else:
+            lines, theory = split_off_theory_lines(report)
+        yield Table.of_facts(lines)
+        if theory:
+            yield Table.of_facts(theory, title="Theory:")
+        yield from matrix_appendix(self.schedule, view)
+        if not self.is_last:
+            yield ""
+        elif view is View.SHORT:
+            matrix = " and the mixing matrix" if has_small_matrix(self.schedule) else ""
+            yield f"See all metrics{matrix} with --all."
 
 
 def _with_line_after_gap(lines: list[tuple[str, str]], line: tuple[str, str]) -> list[tuple[str, str]]:

@@ -6,7 +6,7 @@ import inspect
 import re
 import shutil
 import textwrap
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -16,7 +16,7 @@ from topokit_cli.options.formats import Format
 from topokit_cli.options.shared import argument, refuse
 from topokit_cli.options.sources import topology_registry, weighting_registry
 from topokit_cli.printing.output import out
-from topokit_cli.printing.result import Result
+from topokit_cli.printing.result import Block, Result, Table, View
 from topokit_trainer.common import specs
 from topokit_trainer.runner import catalog
 from topokit_trainer.runner.settings import option_flag
@@ -95,35 +95,21 @@ class NamesResult(Result):
         """Print the entries."""
         out.json(self.entries, indent=2)
 
-    def print_report(self) -> None:
-        """Print the entries with their details."""
+    def blocks(self, view: View) -> Iterator[Block]:
+        """Yield a row for each entry, or a paragraph if its details do not fit into a row."""
+        is_short = view is View.SHORT and not self.is_single
         if self.what == "topologies" and not self.is_single:
-            self._print_table("name", *TOPOLOGY_HEADINGS, "source")
-        elif self.what in DETAIL_LABELS:
-            out.text("\n\n".join(_format_entry(entry, DETAIL_LABELS[self.what]) for entry in self.entries))
+            keys = ["name", "degree", "exact"] if is_short else ["name", *TOPOLOGY_HEADINGS, "source"]
+            rows = [[entry[key] for key in keys] for entry in self.entries]
+            yield Table([TOPOLOGY_HEADINGS.get(key, key) for key in keys], rows)
+        elif is_short or self.what not in DETAIL_LABELS:
+            yield Table.of_facts((entry["name"], entry["summary"]) for entry in self.entries)
+        else:
+            yield "\n\n".join(_format_entry(entry, DETAIL_LABELS[self.what]) for entry in self.entries)
             if self.what == "algorithms":
                 out.note("memory is what each node stores in addition to its parameters, gradient and optimizer state")
-        else:
-            width = max(len(entry["name"]) for entry in self.entries)
-            for entry in self.entries:
-                out.text(f"{entry['name']:<{width}}  {entry['summary']}")
-
-    def print_answer(self, everything: bool) -> None:
-        """Print one row per entry."""
-        if self.is_single or (everything and self.what in DETAIL_LABELS):
-            self.print_report()
-            return
-        if self.what == "topologies":
-            self._print_table("name", "degree", "exact")
-        else:
-            out.facts((entry["name"], entry["summary"]) for entry in self.entries)
-        if self.what in DETAIL_LABELS:
-            out.text("\nSee the details and sources with --all.")
-
-    def _print_table(self, *keys: str) -> None:
-        out.table(
-            [TOPOLOGY_HEADINGS.get(key, key) for key in keys], [[entry[key] for key in keys] for entry in self.entries]
-        )
+        if is_short and self.what in DETAIL_LABELS:
+            yield "See the details and sources with --all."
 
 
 def _format_entry(entry: dict[str, Any], labels: dict[str, str]) -> str:

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import os
-import sys
 from dataclasses import dataclass
 
 from topokit_cli.options.shared import JSON, option, refuse
 from topokit_cli.printing.output import out
-from topokit_cli.printing.result import Result, TableResult
+from topokit_cli.printing.result import Result, TableResult, View, print_result
 
 
 @dataclass(frozen=True)
 class Format:
-    """The choice between JSON, the answer for a terminal, and the report for a pipe."""
+    """The choice between JSON and text, and how much text."""
 
-    everything: bool = option(False, "--all", "On a terminal, show all rows, columns and metrics.", heading="Output")
+    everything: bool = option(False, "--all", "Show all rows, columns and metrics.", heading="Output")
     json: bool = JSON
 
     def __post_init__(self) -> None:
@@ -33,13 +31,20 @@ class Format:
 
     @property
     def on_terminal(self) -> bool:
-        """Whether the answer for a terminal is printed."""
+        """Whether the result is printed as text on a terminal."""
         return out.terminal and not self._export_flags
 
     @property
     def is_brief(self) -> bool:
         """Whether only the main rows, columns and metrics are printed."""
-        return self.on_terminal and not self.everything
+        return self.view is View.SHORT
+
+    @property
+    def view(self) -> View:
+        """How much of a result is printed as text."""
+        if self.everything:
+            return View.ALL
+        return View.SHORT if self.on_terminal else View.FULL
 
     def show(self, result: Result) -> None:
         """Print a result in the chosen form."""
@@ -52,31 +57,9 @@ class Format:
                 result.print_latex()
             case ["-o -"]:
                 with out.results_as_notes():
-                    result.print_report()
-            case _ if out.terminal:
-                result.print_answer(self.everything)
+                    print_result(result, self.view)
             case _:
-                _note_headline(result)
-                result.print_report()
-
-
-def _note_headline(result: Result) -> None:
-    """Write the answer to standard error, so that the log of a batch job has it in one sentence."""
-    if out.quiet:  # a headline can take time to compute
-        return
-    if result.report_has_headline and _streams_share_a_file():
-        return
-    headline = result.headline()
-    if headline:
-        out.note(headline)
-
-
-def _streams_share_a_file() -> bool:
-    """Return whether standard output and standard error go to the same place, as with ``2>&1``."""
-    try:
-        return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
-    except (AttributeError, OSError):  # a caller has replaced a stream by one without a file
-        return False
+                print_result(result, self.view)
 
 
 @dataclass(frozen=True)

@@ -69,6 +69,9 @@ FIGURE_WIDTH = option(
 ACID = option(False, "--acid", "Show each pairwise schedule both without and with A2CiD2, on Poisson clocks.")
 LABELS = option([], "--label", "Label of a schedule, with $...$ for math; pass it once per schedule, in order.", "TEXT")
 PLOT = option(None, "--plot", "Also save a plot (.png, .svg or .pdf).", "FILE")
+MAX_DEGREE = option(None, "--max-degree", "Maximum peers per node, round and direction.", "K", "Limits", min=1)
+STEP_TIME = option(None, "--step-time", "Compute time per step, such as 120ms.", "TIME", "Training")
+SYMMETRIC = option(False, "--undirected", "Allow only symmetric mixing matrices.")
 SEED = option(0, "--seed", "Random seed.", "S", min=0)
 GRAPH = option(
     None,

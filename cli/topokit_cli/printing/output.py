@@ -13,7 +13,7 @@ from typing import Any, TextIO
 from topokit.errors import EdgeWeightsWarning, InputWarning
 from topokit.system import shell
 from topokit.system.search import Progress, ProgressMessage
-from topokit.text.tables import format_for_display, format_table, is_terminal
+from topokit.text.tables import format_table, is_terminal
 from topokit_cli.printing.spinner import Spinner
 from topokit_cli.printing.terminal import (
     COMMAND_PATTERN,
@@ -82,23 +82,24 @@ class Output:
             self._results_are_notes = False
 
     @property
-    def _stream(self) -> TextIO:
+    def stream(self) -> TextIO:
+        """The stream to which results go."""
         return sys.stderr if self._results_are_notes else sys.stdout
 
     @property
     def terminal(self) -> bool:
         """Whether results go to a terminal, where commands print their short form."""
-        return is_terminal(self._stream)
+        return is_terminal(self.stream)
 
     def answer(self, sentence: str) -> None:
         """Print the sentence that answers the command."""
         if self.terminal:
-            sentence = bold(sentence, self._stream)
+            sentence = bold(sentence, self.stream)
         self.data(f"{sentence}\n")
 
     def text(self, text: str = "") -> None:
         """Print a human-readable result."""
-        self.data(f"{_wrap_if_terminal(text, self._stream)}\n")
+        self.data(f"{_wrap_if_terminal(text, self.stream)}\n")
 
     def code(self, line: str) -> None:
         """Print an indented command or line of Python. On a terminal, it is broken so that it still runs."""
@@ -109,7 +110,7 @@ class Output:
     def data(self, text: str) -> None:
         """Write a result unchanged."""
         if not (self._results_are_notes and self.quiet):
-            _write(self._stream, text)
+            _write(self.stream, text)
 
     def binary(self, data: bytes) -> None:
         """Write a binary result to standard output."""
@@ -121,16 +122,14 @@ class Output:
         self.data(json.dumps(value, indent=indent, allow_nan=False, default=lambda array: array.tolist()) + "\n")
 
     def table(self, columns: Sequence[str], rows: Iterable[Sequence[object]], *, keys: int = 1) -> None:
-        """Print aligned columns. If a terminal is too narrow for them, each part repeats the first `keys` columns."""
+        """Print aligned columns, under their headings if there are any. `result.Table` explains `keys`."""
         if self.terminal:
-            lines = [format_terminal_table(columns, list(rows), self._stream, keys)]
+            lines = [format_terminal_table(columns, list(rows), self.stream, keys)]
         else:
             lines = format_table(columns, rows)
+            if not any(columns):
+                del lines[0]
         self.data("\n".join(lines) + "\n")
-
-    def facts(self, facts: Iterable[tuple[str, object]]) -> None:
-        """Print labels with their values, for a terminal."""
-        self.table(("", ""), [(label, format_for_display(value)) for label, value in facts])
 
     def note(self, text: str) -> None:
         """Print a note to standard error, unless `quiet` is set."""

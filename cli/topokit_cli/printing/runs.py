@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import isfinite
 from statistics import fmean, stdev
@@ -12,7 +12,7 @@ from topokit.errors import count, join_with_and
 from topokit.text.answers import describe_best, finite_means
 from topokit.text.tables import format_for_display, is_number
 from topokit_cli.printing.output import out
-from topokit_cli.printing.result import TableResult
+from topokit_cli.printing.result import Block, Table, TableResult, View
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.record.criteria import (
     PREDICTED_SECONDS,
@@ -51,23 +51,22 @@ class RunsResult(TableResult):
         """Print the main columns."""
         out.data(self.runs.to_latex(self.columns))
 
-    def print_report(self) -> None:
-        """Print all columns. Rows have the names of their folders, by which scripts find them."""
-        out.table(*self.runs.table(self.columns))
+    @property
+    def pipes_headline(self) -> bool:
+        """False, so that a pipe gets a plain table."""
+        return False
 
-    def print_answer(self, everything: bool) -> None:
-        """Print the best run, and then the main columns."""
-        headings, rows = self.runs.table(self.columns, labelled=True)
-        headline = self.headline()
-        if headline:
-            out.answer(f"{headline}\n")
-        if everything or self.columns:
-            out.table(headings, rows)
+    def blocks(self, view: View) -> Iterator[Block]:
+        """Yield the table. Columns that the user selected are all shown."""
+        labelled = out.terminal  # in a pipe, rows have the names of their folders, by which scripts find them
+        headings, rows = self.runs.table(self.columns, labelled=labelled)
+        if view is not View.SHORT or self.columns:
+            yield Table(headings, rows)
             return
         hidden = {"nodes' mean", *self.runs.minor_columns}
         main_headings = [heading for heading in headings[1:] if heading not in hidden]
-        out.table(*self.runs.table(main_headings, labelled=True))
-        out.text(f"\nSee {len(headings) - 1 - len(main_headings)} more columns with --all.")
+        yield Table(*self.runs.table(main_headings, labelled=labelled))
+        yield f"See {len(headings) - 1 - len(main_headings)} more columns with --all."
 
     def headline(self) -> str:
         """Return the best run, and what limits the comparison."""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from topokit.errors import join_with_and
 from topokit.system import shell
 from topokit_cli.printing.output import out
+from topokit_cli.printing.result import Table, View
 
 if TYPE_CHECKING:
     from topokit import Schedule
@@ -67,14 +68,17 @@ def has_small_matrix(schedule: Schedule) -> bool:
     )
 
 
-def show_matrix(schedule: Schedule) -> None:
-    """Print the mixing matrix of a schedule, if it has a single small one."""
-    if not has_small_matrix(schedule):
+def matrix_appendix(schedule: Schedule, view: View) -> Iterator[Table]:
+    """Yield the mixing matrix for --all, if the schedule has a single small one."""
+    if view is not View.ALL or not has_small_matrix(schedule):
         return
     names = schedule.names.display_names()
     rows = (schedule.round(0).to_dense().round(4) + 0.0).tolist()  # the sum turns -0 into 0
-    out.text("\nMixing matrix (each row has the weights with which one node averages):")
-    out.table(["node", *names], [[name, *row] for name, row in zip(names, rows, strict=True)])
+    yield Table(
+        ["node", *names],
+        [[name, *row] for name, row in zip(names, rows, strict=True)],
+        title="Mixing matrix (each row has the weights with which one node averages):",
+    )
 
 
 def format_node_numbers(names: Sequence[object], max_names: int = 8) -> str:

@@ -34,7 +34,7 @@ def test_a_table_shows_steps_and_its_rows_keep_rounds():
 
 
 def test_beside_pairs_several_rounds_count_as_one_step():
-    columns = ["gap", "1000x, worst", "simulated", "messages/node", "messages/step", "bytes/node"]
+    columns = ["gap", "rounds", "simulated", "messages/node", "messages/step", "bytes/node"]
     options = {"goal": "agreement", "columns": columns, "message_bytes": 1000}
     by_round = compare("ring", 16, **options).rows[0]
     table = compare(["ring", "pairwise:rate=2"], 16, rounds_per_step=3, **options)
@@ -45,7 +45,7 @@ def test_beside_pairs_several_rounds_count_as_one_step():
     assert dict(zip(headings, ring, strict=True)) == {
         "schedule": "ring-16",
         "gap/step": gap,
-        "1000x, worst (steps)": 45,
+        "steps": 45,
         "1000x, simulated (steps)": ceil(by_round["simulated_rounds"] / 3),
         "messages/node/step": 6,
         "bytes/node/step": 6000,
@@ -64,7 +64,7 @@ def test_a_page_with_pairs_counts_several_rounds_as_one_step():
 
 
 def test_without_pairs_headings_tell_rounds_from_steps():
-    columns = ["1000x, worst (rounds)", "messages/node/round", "messages/step"]
+    columns = ["rounds", "messages/node/round", "messages/step"]
     headings, (ring,) = compare("ring", 16, rounds_per_step=3, columns=columns).table()
     assert (headings[1:4], ring[1:4]) == (columns, [133, 2, 6])
 

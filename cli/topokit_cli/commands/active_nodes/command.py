@@ -13,7 +13,7 @@ from topokit.errors import count
 from topokit.text.commands import command_line
 from topokit_cli.commands.active_nodes.prediction import PredictionResult
 from topokit_cli.commands.active_nodes.search import Trial, TrialsResult, lowest_losses, problem_constants, run_trials
-from topokit_cli.commands.train.sweep_values import parse_sweep_values
+from topokit_cli.commands.train.sweep import parse_sweep_values
 from topokit_cli.options.formats import ScheduleFormat
 from topokit_cli.options.shared import PLOT, WEIGHTS, argument, option, refuse
 from topokit_cli.options.sources import (

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import join_with_and
 from topokit_cli.printing.output import out
-from topokit_cli.printing.result import Result
+from topokit_cli.printing.result import Block, Code, Result, Table, View
 
 if TYPE_CHECKING:
     from topokit.topologies.teleportation.active_nodes import ActiveNodes
@@ -58,11 +58,6 @@ class PredictionResult(Result):
             basis = "Recommended"
         return f"{basis}: {self.chosen.active} of {self.chosen.nodes} nodes active on {self.chosen.inner}."
 
-    @property
-    def report_has_headline(self) -> bool:
-        """True, because the report begins with it."""
-        return True
-
     def print_json(self) -> None:
         """Print the predictions and the bounds of all compared numbers."""
         out.json([self._as_json(optimum) for optimum in self.optima], indent=2)
@@ -84,51 +79,28 @@ class PredictionResult(Result):
             "cheapest": cheapest.active if cheapest and cheapest.inner == optimum.inner else None,
         }
 
-    def print_report(self) -> None:
-        """Print the answer, the details of the bound, and the command."""
+    def blocks(self, view: View) -> Iterator[Block]:
+        """Yield the savings, and both numbers for each topology. The full view adds the details of the bound."""
         from topokit.topologies.teleportation.active_nodes import conclusion
 
-        self._print_choice()
-        sentence = conclusion(self.optima)
-        if self.missing_flags:
-            sentence += " (unknown constants are set to 1)"
-        out.text(f"{sentence}.")
-        out.text()
-        rows = [_row_of_bound(optimum) for optimum in self.optima]
-        out.table(list(rows[0]), [list(row.values()) for row in rows])
-        out.text()
-        command = self.design_command(self.chosen.inner, self.chosen.active)
-        # A terminal wraps an indented command so that it still runs.
-        out.text(f"  {command}" if out.terminal else command)
-
-    def print_answer(self, everything: bool) -> None:
-        """Print the answer, and both numbers for each topology."""
-        if everything:
-            self.print_report()
-        else:
-            self._print_choice()
-
-    def _print_choice(self) -> None:
-        out.answer(self.headline())
         if not self.bound_decides:
-            out.text(_describe_savings(self.chosen))
-            self._print_cheapest()
-        rows = [self._table_row(optimum) for optimum in self.optima]
-        if out.terminal:  # in a pipe, scripts rely on the line numbers of the rows
-            out.text()
-        out.text("Active nodes, by topokit's rule and by the paper's worst-case bound:")
-        out.table(list(rows[0]), [list(row.values()) for row in rows])
-        out.text()
-
-    def _print_cheapest(self) -> None:
+            yield _describe_savings(self.chosen)
         cheapest = self.cheapest
-        if cheapest is None:
+        if cheapest is not None:
+            yield (
+                f"For fewer bytes, {cheapest.inner} with {cheapest.active} active sends only "
+                f"{cheapest.prediction.messages:.0f} messages per step. Expect a higher loss."
+            )
+            yield Code(self.design_command(cheapest.inner, cheapest.active))
+        rows = [self._table_row(optimum) for optimum in self.optima]
+        yield Table.of_records(rows, title="Active nodes, by topokit's rule and by the paper's worst-case bound:")
+        if view is View.SHORT:
+            yield ""  # notes follow
             return
-        out.text(
-            f"For fewer bytes, {cheapest.inner} with {cheapest.active} active sends only "
-            f"{cheapest.prediction.messages:.0f} messages per step. Expect a higher loss."
-        )
-        out.text(f"  {self.design_command(cheapest.inner, cheapest.active)}")
+        unknown = " (unknown constants are set to 1)" if self.missing_flags else ""
+        yield f"{conclusion(self.optima)}{unknown}."
+        yield Table.of_records([_row_of_bound(optimum) for optimum in self.optima])
+        yield Code(self.design_command(self.chosen.inner, self.chosen.active))
 
     def _table_row(self, optimum: ActiveNodes) -> dict[str, object]:
         """Return a topology's row. The number that decides comes first."""

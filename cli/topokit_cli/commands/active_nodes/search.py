@@ -16,7 +16,7 @@ from topokit.text.tables import Mean
 from topokit_cli.commands.train.sweep import merge_method_settings
 from topokit_cli.options.shared import refuse
 from topokit_cli.printing.output import out
-from topokit_cli.printing.result import Result
+from topokit_cli.printing.result import Block, Result, Table, View
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.settings import option_flag
@@ -329,41 +329,33 @@ class TrialsResult(Result):
         """Return the best number of active nodes."""
         return _result_sentence(self.trials[0])
 
-    @property
-    def report_has_headline(self) -> bool:
-        """True, because the report begins with it."""
-        return True
-
     def print_json(self) -> None:
         """Print the trials with all their candidates."""
         out.json([trial.to_dict() | {"fewest": self._fewest_in(trial)} for trial in self.trials], indent=2)
 
-    def print_report(self) -> None:
-        """Print the best number of active nodes, and the losses of all candidates."""
+    def blocks(self, view: View) -> Iterator[Block]:
+        """Yield the losses of all candidates, and how close smaller numbers come."""
         best_trial = self.trials[0]
         config = config_from_arguments(best_trial.options)
-        out.answer(self.headline())
         rows: list[list[object]] = []
         for trial in self.trials:
             rows += _table_rows(trial, self._fewest_in(trial), is_best=trial is best_trial)
-        out.text()
-        out.table(["inner", "lr", "active", *best_trial.metric_headings.values(), ""], rows)
-        out.text()
+        yield Table(["inner", "lr", "active", *best_trial.metric_headings.values(), ""], rows)
         if config.target_distance and best_trial.criterion != "steps_to_target":
-            out.text("No number reached --target-distance; try more steps or other rates.")
+            yield "No number reached --target-distance; try more steps or other rates."
         _, fewest = _fewest_active_near_best(self.trials)
         if fewest < best_trial.best_active:
             subject = f"With only {count(fewest, 'active node')}, the {_criterion_name(best_trial)}"
-            out.text(f"{subject} is within {CLOSE_LOSS_PERCENT} % of the lowest.")
+            yield f"{subject} is within {CLOSE_LOSS_PERCENT} % of the lowest."
         elif fewest > 1:
-            out.text(f"No smaller number comes within {CLOSE_LOSS_PERCENT} % of the best.")
+            yield f"No smaller number comes within {CLOSE_LOSS_PERCENT} % of the best."
         steps = count(config.steps, "step")
         if config.problem:
             task = f"{config.problem}, {steps}"
         else:
             task = f"{config.model} on {config.data} ({config.partition}), {steps}, batch size {config.batch_size}"
-        out.text(f"Task: {task}.")
+        yield f"Task: {task}."
         if len(best_trial.results) > 1:
-            out.text(f"The table shows means ± the standard deviation over {len(best_trial.results)} seeds.")
+            yield f"The table shows means ± the standard deviation over {len(best_trial.results)} seeds."
         else:
-            out.text("Another seed may favour another number. To see the spread, pass --seed 0,1,2.")
+            yield "Another seed may favour another number. To see the spread, pass --seed 0,1,2."

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Literal
 import topokit
 from topokit.system.sizes import SWEEP_SIZE_LIMIT
 from topokit.text.tables import is_number, is_terminal, make_labels_unique
-from topokit_cli.commands.compare.result import ComparisonResult
 from topokit_cli.options.formats import TableFormat
 from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import (
@@ -123,29 +122,28 @@ def compare(
     1000-fold at each probability, and how far the mean drifts.
 
     \b
-    Columns (empty ones are hidden; in brackets, their headings in a pipe):
-      peers            maximum out-degree in a round (degree)
+    Columns (empty ones are hidden):
+      peers            maximum out-degree in a round
       period           rounds per period; empty for random schedules
       spectral gap     fraction of the worst consensus error that a round
                        removes: for one matrix, in the long run; for a sequence,
                        on average until the error is 1000 times smaller; 1 for
-                       exact schedules; random rounds can be faster (gap/round)
+                       exact schedules; random rounds can be faster
       contraction      worst-case factor on the consensus error per period; for
                        random schedules, the root-mean-square factor per round
       exact            whether a period averages exactly, and if that is proved
       eff. neighbours  number of nodes whose gradient noise a node effectively
                        averages, if the noise persists for 100 rounds
       distance         how far apart the nodes' models stay in training, from 0
-                       on a complete graph to 1 without communication (steady
-                       distance)
+                       on a complete graph to 1 without communication (the
+                       steady distance)
       rounds           rounds to reduce the consensus error 1000-fold from the
-                       worst initial values (1000x, worst); '1000x, simulated'
-                       starts from random values
-      messages         what the busiest node sends in the rounds (1000x, messages)
+                       worst initial values; '1000x, simulated' starts from
+                       random values
+      messages         what the busiest node sends in the rounds
       messages/node    mean per node and round, as is bytes/node
       s/round          predicted seconds per round
       seconds          predicted seconds to reduce the consensus error 1000-fold
-                       (1000x in s)
       transient        iterations until D-SGD reaches its linear speed-up, with
                        i.i.d. and non-i.i.d. data; values of single rounds are
                        not comparable with those of periods
@@ -218,7 +216,7 @@ def _print_comparison(
 ) -> None:
     """Print the table and its notes."""
     from topokit.analysis.table import EIGENVALUES_COLUMN
-    from topokit_cli.commands.compare.failure_tables import FailuresResult
+    from topokit_cli.commands.compare.results import ComparisonResult, FailuresResult  # late: --help needs no NumPy
 
     shown = table
     if eigenvalues:

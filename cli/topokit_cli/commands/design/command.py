@@ -8,23 +8,13 @@ from typing import TYPE_CHECKING, Any, cast
 from topokit.request.caller import RefusedError
 from topokit.system import shell
 from topokit.text.commands import command_line
-from topokit_cli.commands.design.added_links import AddedLinksResult
-from topokit_cli.commands.design.conditions import (
-    default_dataset_shortage,
-    omits_requested_failures,
-    train_condition_options,
-)
-from topokit_cli.commands.design.exact_mean import ExactMeanResult
-from topokit_cli.commands.design.on_network import NetworkTrainingResult
 from topokit_cli.commands.design.options import DesignOptions
-from topokit_cli.commands.design.race import RACE_FILE, replaceable_race_files, save_race
-from topokit_cli.commands.design.ranking import RankingResult
 from topokit_cli.commands.design.request import is_two_way_only_by_option, read_request
-from topokit_cli.commands.design.result import ScheduleResult
-from topokit_cli.commands.design.training import TrainingResult
-from topokit_cli.commands.design.weight_notes import note_weights
+from topokit_cli.commands.design.results import AddedLinksResult, ExactMeanResult, RankingResult, ScheduleResult
+from topokit_cli.commands.design.training import NetworkTrainingResult, TrainingResult, default_dataset_shortage
+from topokit_cli.commands.race_files import NON_IID_SETTINGS, RACE_FILE, race_folder, replaceable_race_files, save_race
 from topokit_cli.exit_status import InterruptedWithResultError
-from topokit_cli.options.shared import refuse
+from topokit_cli.options.shared import header_for_table, header_of_rates, refuse
 from topokit_cli.options.sources import (
     check_figure_path,
     check_schedule_path,
@@ -33,8 +23,12 @@ from topokit_cli.options.sources import (
     write_schedule,
 )
 from topokit_cli.printing.output import out
-from topokit_cli.printing.race import race_folder
-from topokit_cli.printing.schedules import format_node_numbers, has_small_matrix
+from topokit_cli.printing.schedules import (
+    format_node_numbers,
+    has_small_matrix,
+    note_negative_weights,
+    warn_of_self_weight,
+)
 
 if TYPE_CHECKING:
     from topokit.request import Answer, Request
@@ -43,6 +37,8 @@ if TYPE_CHECKING:
     from topokit.request.ranking import Candidate, Recommendation
     from topokit.request.training import TrainingRecommendation
     from topokit.schedule import Schedule
+
+EQUAL_LINKS_NOTE = "this ranking assumes that all links are equally fast; to plan training on your network"
 
 
 def design(options: DesignOptions) -> None:
@@ -113,8 +109,8 @@ def _run_design(options: DesignOptions) -> None:
         raise
     if result.schedule.labels and result.schedule.names.has_names and not options.form.on_terminal:
         out.note(f"nodes were numbered: {format_node_numbers(result.schedule.labels)} (all in provenance.labels)")
-    conditions = train_condition_options(result.schedule, request, options)
-    if options.form.out is not None and omits_requested_failures(result.schedule, request):
+    conditions = _train_condition_options(result.schedule, request, options)
+    if options.form.out is not None and _omits_requested_failures(result.schedule, request):
         _note_missing_failures(result, request, options, conditions)
     _save_and_show(result, request, options, conditions)
     if result.interrupted:
@@ -132,6 +128,25 @@ def _answer_request(request: Request, options: DesignOptions) -> Answer:
             raise
     out.note("found no exact mean in symmetric rounds, so --undirected only makes the file's links two-way")
     return answer(replace(request, undirected=False))
+
+
+def _train_condition_options(schedule: Schedule, request: Request, options: DesignOptions) -> dict[str, Any]:
+    """Return the options for the request's labels, and for its failures unless the schedule has them."""
+    conditions: dict[str, Any] = {"label_counts": options.label_counts}
+    headers = [header_for_table("label_counts", options.header)]
+    if options.label_counts is None and request.form.for_training:
+        conditions |= NON_IID_SETTINGS
+    if _omits_requested_failures(schedule, request):
+        conditions["link_failures"] = options.graph if request.is_measured else options.link_failures
+        conditions["node_failures"] = options.node_failures
+        if not isinstance(request.link_failures, float | int):
+            headers.append(header_of_rates(options.header))
+    return conditions | {"header": headers}
+
+
+def _omits_requested_failures(schedule: Schedule, request: Request) -> bool:
+    """Return whether the request has failures, but the schedule has none. The winner of a ranking never has any."""
+    return any(request.failures) and schedule.kind != "failures"
 
 
 def _note_missing_failures(
@@ -163,7 +178,7 @@ def _save_and_show(answer: Answer, request: Request, options: DesignOptions, con
     if form.out != "-":
         write_schedule(schedule, form.out)  # first, so that Ctrl-C during the analysis does not lose it
     _print_result(answer, request, options, conditions)
-    note_weights(answer, request, options)
+    _note_weights(answer, request, options)
     _note_network_assumptions(request, options)
     _write_or_advise_saving(answer, request, options)
     if form.out is not None and form.out != "-":
@@ -192,10 +207,31 @@ def _print_result(answer: Answer, request: Request, options: DesignOptions, cond
     elif request.form.for_training:
         form.show(TrainingResult(schedule, cast("TrainingRecommendation", ranking), form.out, request, conditions))
     else:
-        form.show(RankingResult(schedule, ranking, options))
+        form.show(RankingResult(schedule, ranking, form.out))
+        if form.out is None and options.network.given is None and not form.on_terminal:
+            out.note(f"{EQUAL_LINKS_NOTE}, run `topokit plan`")
         _note_best_gossip(ranking, options)
         if not ranking.on_links:
             _advise_placing(schedule, options)
+
+
+def _note_weights(answer: Answer, request: Request, options: DesignOptions) -> None:
+    """Warn if training with the schedule can diverge, and print the remedy. Otherwise, note any negative weights."""
+    from topokit.convergence.self_weights import describe_unstable_self_weight
+
+    if request.goal == "exact-mean":  # a step runs all rounds, and their product is the mean
+        return
+    schedule, ranking = answer.schedule, answer.ranking
+    on_terminal = options.form.on_terminal
+    fault = describe_unstable_self_weight(schedule.rule, schedule.names, request.rounds_per_step)
+    if fault:
+        warn_of_self_weight(
+            fault, on_terminal, accepts_weights=bool(options.topology or options.graph or options.learn)
+        )
+    elif on_terminal and ranking is None:
+        note_negative_weights([(schedule.name, schedule)])
+    elif on_terminal and ranking is not None and ranking.on_links and not request.form.for_training:
+        note_negative_weights([(ranking.candidates[0].label, schedule)])
 
 
 def _note_network_assumptions(request: Request, options: DesignOptions) -> None:

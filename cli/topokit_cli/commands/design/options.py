@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
-from topokit_cli.commands.plan.options import MAX_DEGREE, STEP_TIME, SYMMETRIC
 from topokit_cli.options.formats import ScheduleFormat
 from topokit_cli.options.network import NetworkOptions, TimingOptions
 from topokit_cli.options.shared import (
@@ -13,11 +12,14 @@ from topokit_cli.options.shared import (
     HEADER,
     LABEL_COUNTS,
     LINK_FAILURES,
+    MAX_DEGREE,
     NODE_FAILURES,
     ROUND_LENGTH,
     ROUNDS_PER_STEP,
     SEED,
     SOLVER_TOLERANCE,
+    STEP_TIME,
+    SYMMETRIC,
     TIME_LIMIT,
     WEIGHTS_HELP,
     WITHOUT,

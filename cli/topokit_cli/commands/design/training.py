@@ -1,8 +1,8 @@
-"""How ``topokit design --for training`` prints its ranking."""
+"""The results of ``topokit design --for training``, and the all-reduces with which they compare gossip."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -10,26 +10,25 @@ from typing import TYPE_CHECKING, Any
 from topokit.errors import count, join_with_and
 from topokit.text.commands import command_line
 from topokit.text.tables import format_for_display
-from topokit_cli.commands.design.all_reduce import (
-    PERIODIC_LABEL,
-    PERIODIC_MIXER_CODE,
-    PeriodicAllReduce,
-    all_reduce_models_sent,
-    best_with_fewer_bytes,
-    links_all_nodes,
-    models_per_step,
+from topokit_cli.commands.design.results import (
+    advice_for_exact_steps,
+    exact_mean_as_json,
+    exact_mean_reference,
+    format_mixer_code,
+    schedule_as_json,
+    winner_heading,
 )
-from topokit_cli.commands.design.conditions import default_dataset_shortage
-from topokit_cli.commands.design.how_to_train import advice_for_exact_steps, format_mixer_code
-from topokit_cli.commands.design.ranking import exact_mean_as_json, print_exact_mean_reference, winner_heading
-from topokit_cli.commands.design.result import schedule_as_json
+from topokit_cli.commands.race_files import NON_IID_SETTINGS, PLAN_FILE, plan_label, race_folder
+from topokit_cli.options.shared import header_for_table
 from topokit_cli.printing.output import out
-from topokit_cli.printing.result import Result
-from topokit_cli.printing.schedules import DISTANCE_LEGEND, show_matrix
+from topokit_cli.printing.result import Block, Code, Result, Table, View
+from topokit_cli.printing.schedules import DISTANCE_LEGEND, matrix_appendix
+from topokit_trainer.runner.catalog import DIGIT_CLASSES, DIGIT_SAMPLES
 
 if TYPE_CHECKING:
     from topokit import Schedule
     from topokit.request import Request
+    from topokit.request.on_network import NetworkRecommendation
     from topokit.request.ranking import Candidate
     from topokit.request.training import TrainingRecommendation
 
@@ -47,11 +46,11 @@ SEVERAL_ROUNDS_ADVICE = (
     "`--rounds-per-step 4` trains closer to an all-reduce, at 4 times the latency. With SGD, messages of 8 bits keep "
     "the bytes the same."
 )
-
-
-def first_labels(candidates: Sequence[Candidate], most: int) -> list[str]:
-    """Return the first distinct labels of the candidates."""
-    return list(dict.fromkeys(candidate.label for candidate in candidates))[:most]
+TIME_LEGEND = "Time: a rough prediction of the time to a target loss, relative to the first row, which -o saves."
+TIGHTER_TARGET_NOTE = "A tighter target favours denser schedules, which have a smaller distance."
+PERIODIC_LABEL = "all-reduce, every 2 steps"
+PERIODIC_SETTINGS = {"algorithm": "local-sgd", "local_steps": 2}
+PERIODIC_MIXER_CODE = 'mixer = GossipMixer(model, "complete", every=2, outer="average")'
 
 
 @dataclass(frozen=True)
@@ -84,58 +83,36 @@ class TrainingResult(Result):
         }
         out.json(schedule_as_json(self.schedule, self.file) | summary, indent=2)
 
-    def print_report(self) -> None:
-        """Print the whole ranking."""
-        out.table(*self.ranking.printed_table(), keys=2)
-        out.text(self.ranking.sentence())
-        self._print_faster_plan()
-        self._print_advice()
-        print_exact_mean_reference(self.ranking)
-        self._print_gossip_or_all_reduce()
-        self._print_how_to_train()
-        self._print_alternatives()
-
-    def print_answer(self, everything: bool) -> None:
-        """Print the winner, a short table and the commands to train. `everything` adds all rows and all advice."""
-        out.answer(self.headline())
-        self._print_faster_plan()
-        out.text()
-        if everything:
-            self._print_full_answer()
+    def blocks(self, view: View) -> Iterator[Block]:
+        """Yield the ranking, the advice on it, and how to train. The short view leaves out the alternatives."""
+        yield from self._faster_plan()
+        if view is View.SHORT:
+            table = self._short_table()
+            yield table
+            yield self.legend
+            yield from self._remarks_on_short_table({str(row[0]) for row in table.rows})
         else:
-            self._print_short_answer()
+            yield Table(*self.ranking.printed_table(), keys=2)
+            yield self.legend
+            yield from self._advice()
+            if self._was_cut_short:
+                yield TIME_LIMIT_HINT
+            yield from exact_mean_reference(self.ranking)
+            yield from matrix_appendix(self.schedule, view)
+            yield from self._gossip_or_all_reduce()
+        if view is not View.SHORT or not self._advises_plan:
+            yield ""
+            yield from self._how_to_train()
+        if view is not View.SHORT:
+            yield from self._alternatives()
 
-    def _print_short_answer(self) -> None:
-        headings, rows = self._short_table()
-        out.table(headings, rows)
-        out.text(f"\n{self.legend}")
-        shown_labels = {row[0] for row in rows}
-        self._print_baselines_over_degree_limit(shown_labels)
+    def _remarks_on_short_table(self, shown_labels: set[str]) -> Iterator[str]:
+        yield from self._baselines_over_degree_limit(shown_labels)
         hidden = len({candidate.label for candidate in self.ranking.candidates} - shown_labels)
         more = f"See {hidden} more with --all." if hidden else "See more advice with --all."
-        out.text(f"{TIME_LIMIT_HINT} {more}" if self._was_cut_short else more)
+        yield f"{TIME_LIMIT_HINT} {more}" if self._was_cut_short else more
         if self._periodic is not None:
-            out.text(PERIODIC_ADVICE)
-        if not self._advises_plan:
-            out.text()
-            self._print_how_to_train()
-
-    def _print_full_answer(self) -> None:
-        out.table(*self.ranking.printed_table(), keys=2)
-        out.text(f"\n{self._full_legend}")
-        self._print_advice()
-        print_exact_mean_reference(self.ranking)
-        show_matrix(self.schedule)
-        if self._periodic is not None:
-            out.text()
-            self._print_gossip_or_all_reduce()
-        out.text()
-        self._print_how_to_train()
-        self._print_alternatives()
-
-    @property
-    def _full_legend(self) -> str:
-        return f"{self.legend}\nThe ranking is by this distance, not by a measured loss."
+            yield PERIODIC_ADVICE
 
     @property
     def _file_in_commands(self) -> str:
@@ -146,7 +123,7 @@ class TrainingResult(Result):
 
     @property
     def _all_reduce_models_sent(self) -> float:
-        return all_reduce_models_sent(self.ranking.nodes)
+        return _all_reduce_models_sent(self.ranking.nodes)
 
     @property
     def _relative_bytes(self) -> float:
@@ -156,7 +133,7 @@ class TrainingResult(Result):
     @cached_property
     def _periodic(self) -> PeriodicAllReduce | None:
         """The all-reduce in every second step, if the links allow it. On a network, the ranking has a plan instead."""
-        if self.request.network is not None or not links_all_nodes(self.request):
+        if self.request.network is not None or not _links_all_nodes(self.request):
             return None
         return PeriodicAllReduce(self.request, self.ranking.memory, self.conditions)
 
@@ -165,32 +142,33 @@ class TrainingResult(Result):
         """The best schedule that sends less than an all-reduce, if the recommended one sends more."""
         if self._periodic is None or self._relative_bytes <= 1:
             return None
-        return best_with_fewer_bytes(self.ranking)
+        return _best_with_fewer_bytes(self.ranking)
 
-    def _print_gossip_or_all_reduce(self) -> None:
-        """Print when to choose gossip, and how to train with its strongest rival."""
+    def _gossip_or_all_reduce(self) -> Iterator[Block]:
+        """Yield when to choose gossip, and how to train with its strongest rival."""
         from topokit.request.settings import may_drift
 
         periodic = self._periodic
         if periodic is None:
             return
         rounds = count(self.ranking.rounds_per_step, "round")
-        out.text(
+        yield ""
+        yield (
             f"Gossip needs only {rounds} per step, and no wait for all nodes: choose it if latency or slow nodes "
             "delay your steps. `topokit plan` predicts the times on your network."
         )
         without_failures = " without failures" if any(self.request.failures) else ""
-        out.text(
+        yield (
             "Otherwise, use an all-reduce (DDP). To halve its bytes, run it in every second step, at a distance of "
             f"{format_for_display(periodic.steady_distance)}{without_failures}:"
         )
-        out.code(f"  {periodic.command}")
-        out.code(f"  {PERIODIC_MIXER_CODE}")
-        out.text(PERIODIC_ADVICE)
+        yield Code(periodic.command)
+        yield Code(PERIODIC_MIXER_CODE)
+        yield PERIODIC_ADVICE
         if may_drift(self.request.label_counts):
-            out.text(CORRECTED_PAIRS_NOTE)
+            yield CORRECTED_PAIRS_NOTE
 
-    def _print_how_to_save_cheaper(self) -> None:
+    def _how_to_save_cheaper(self) -> Iterator[Block]:
         from topokit.page.design_command import design_command
 
         cheaper = self._cheaper
@@ -198,19 +176,20 @@ class TrainingResult(Result):
             return
         command = design_command(cheaper.schedule)
         if command is not None:
-            out.text(f"To save {cheaper.label} instead:")
-            out.code(f"  {command}")
+            yield f"To save {cheaper.label} instead:"
+            yield Code(command)
 
     @property
     def _advises_plan(self) -> bool:
         """Whether the answer is a way to train that is faster than any schedule."""
         return False
 
-    def _print_faster_plan(self) -> None:
-        """Print the commands of a way to train that is faster than any schedule, if the ranking knows one."""
+    def _faster_plan(self) -> Iterator[Block]:
+        """Yield the commands of a way to train that is faster than any schedule, if the ranking knows one."""
+        yield from ()
 
-    def _print_how_to_train(self) -> None:
-        """Print how to train with the recommended schedule, in the command and in the user's own loop."""
+    def _how_to_train(self) -> Iterator[Block]:
+        """Yield how to train with the recommended schedule, in the command and in the user's own loop."""
         from topokit.request.settings import may_drift
 
         best = self.ranking.candidates[0]
@@ -224,19 +203,19 @@ class TrainingResult(Result):
             introduction += " instead"
         if preparations:
             introduction += f", {' and '.join(preparations)}"
-        out.text(f"{introduction}:")
+        yield f"{introduction}:"
         if self.file is None:
-            out.code(f"  {out.command} -o {self._file_in_commands}")
-        out.code(f"  {command_line('train', self._file_in_commands, **best.settings, **self.conditions)}")
-        out.code(f"  {format_mixer_code(self._file_in_commands, best.settings)}")
+            yield Code(f"{out.command} -o {self._file_in_commands}")
+        yield Code(command_line("train", self._file_in_commands, **best.settings, **self.conditions))
+        yield Code(format_mixer_code(self._file_in_commands, best.settings))
         lacking = default_dataset_shortage(self.request)
         if lacking:
-            out.text(f"Add your own --data; the built-in digits have too few {lacking}.")
+            yield f"Add your own --data; the built-in digits have too few {lacking}."
         if best.steady_distance == 0 and may_drift(self.request.label_counts):
-            out.text(advice_for_exact_steps(self.schedule))
+            yield advice_for_exact_steps(self.schedule)
 
-    def _print_alternatives(self) -> None:
-        """Print another momentum to try, and how to save a schedule that sends less."""
+    def _alternatives(self) -> Iterator[Block]:
+        """Yield another momentum to try, and how to save a schedule that sends less."""
         from topokit.convergence.stability import quasi_global_instability_warning
 
         best = self.ranking.candidates[0]
@@ -245,8 +224,8 @@ class TrainingResult(Result):
             self.schedule.rule, "", rounds_per_step=rounds
         ):
             instead = " instead" if best.settings.get("correct_drift") else ""
-            out.text(f"{QUASI_GLOBAL_ADVICE}{instead}.")
-        self._print_how_to_save_cheaper()
+            yield f"{QUASI_GLOBAL_ADVICE}{instead}."
+        yield from self._how_to_save_cheaper()
 
     def _json_summary(self) -> dict[str, Any]:
         ranking = self.ranking
@@ -273,7 +252,7 @@ class TrainingResult(Result):
         scope = winner_heading(self.ranking, "for training on") + self._rounds_per_step_clause
         return f"{scope}: {self.ranking.candidates[0].label}{self.ranking.doubt}"
 
-    def _short_table(self) -> tuple[list[str], list[list[Any]]]:
+    def _short_table(self) -> Table:
         """Return the best topologies for some numbers of peers, the usual baselines and the exact references."""
         from topokit.skew.decay_factors import append_distance_settings
 
@@ -288,13 +267,14 @@ class TrainingResult(Result):
         baselines = sorted(ranking.baselines, key=lambda candidate: candidate.steady_distance or 0)
         by_priority = [ranking.candidates[0], *cheaper, *baselines[:1], *ranking.by_peers, *baselines]
         max_rows = MAX_SHORT_TABLE_ROWS if self.request.graph is None else MAX_ROWS_ON_LINKS
-        shown = first_labels(by_priority, max_rows - len(references))
+        shown = _first_labels(by_priority, max_rows - len(references))
         rows: list[list[Any]] = []
         for candidate, role in roles.values():
             if candidate.label in shown:
-                rows.append([candidate.label, role, models_per_step(candidate, ranking), candidate.distance_cell])
+                rows.append([candidate.label, role, _models_per_step(candidate, ranking), candidate.distance_cell])
         sent = "models per step" if ranking.rounds_per_step > 1 else "messages"
-        return ["topology", "role", sent, append_distance_settings("distance", ranking.memory)], rows + references
+        distance = append_distance_settings("distance", ranking.memory, ranking.rounds_per_step)
+        return Table(["topology", "role", sent, distance], rows + references)
 
     def _reference_rows(self) -> list[list[Any]]:
         rows: list[list[Any]] = []
@@ -310,50 +290,197 @@ class TrainingResult(Result):
     def _was_cut_short(self) -> bool:
         return any(candidate.is_cut_short for candidate in self.ranking.candidates)
 
-    def _print_baselines_over_degree_limit(self, shown: set[str]) -> None:
+    def _baselines_over_degree_limit(self, shown: set[str]) -> Iterator[str]:
         """Name the baselines in the table that could not win, because they have too many peers."""
         limit = self.request.max_degree
         if limit is None:
             return
         names = [c.name for c in self.ranking.baselines if c.label in shown and (c.max_degree or 0) > limit]
         if names:
-            out.text(
-                f"Over the limit of {count(limit, 'peer')} per round, only for comparison: {join_with_and(names)}."
-            )
+            yield (f"Over the limit of {count(limit, 'peer')} per round, only for comparison: {join_with_and(names)}.")
 
-    def _print_time_limit_hint(self) -> None:
-        if self._was_cut_short:
-            out.text(TIME_LIMIT_HINT)
-
-    def _print_advice(self) -> None:
+    def _advice(self) -> Iterator[Block]:
         ranking = self.ranking
         best = ranking.candidates[0]
         relative_bytes = self._relative_bytes
+        yield "The ranking is by this distance, not by a measured loss."
         if ranking.rounds_per_step > 1:
-            out.text("An 8-bit message counts as about a quarter of a model in float32.")
+            yield "An 8-bit message counts as about a quarter of a model in float32."
         if best.score is not None:
-            out.text(DRIFT_CORRECTION_NOTE)
+            yield DRIFT_CORRECTION_NOTE
         if relative_bytes > 1:
-            out.text(
+            yield (
                 f"{best.label} sends {relative_bytes:g} times the bytes of an all-reduce, "
                 "which computes the exact mean."
             )
         if self._cheaper is not None:
-            out.text(f"The best schedule that sends less than an all-reduce is {self._cheaper.label}.")
+            yield f"The best schedule that sends less than an all-reduce is {self._cheaper.label}."
         if self.request.graph is not None and ranking.rounds_per_step == 1 and best.steady_distance:
-            out.text(SEVERAL_ROUNDS_ADVICE)
+            yield SEVERAL_ROUNDS_ADVICE
         if len(ranking.candidates) == 1:
             return
         equals = ranking.equals(best)
         if equals:
-            out.text(f"About the same distance: {join_with_and((other.label for other in equals), most=3)}.")
+            yield f"About the same distance: {join_with_and((other.label for other in equals), most=3)}."
         if best.period == 1 and not best.symmetric and not ranking.on_links:
-            out.text("The best graph is directed; for links that work both ways, pass --undirected.")
+            yield "The best graph is directed; for links that work both ways, pass --undirected."
         enough_peers = ranking.enough.max_degree or 0
         max_peers_tried = ranking.peers_tried[-1]
         if enough_peers < max_peers_tried:
             helps = "did not help in the time limit" if self._was_cut_short else "would hardly lower the distance"
-            out.text(f"More than {count(enough_peers, 'peer')} per round {helps} (tried up to {max_peers_tried}).")
+            yield f"More than {count(enough_peers, 'peer')} per round {helps} (tried up to {max_peers_tried})."
         elif enough_peers < self.request.possible_peers and relative_bytes <= 1 and best.steady_distance:
-            out.text(f"More than {count(enough_peers, 'peer')} per round may still help; raise --max-degree to see.")
-        self._print_time_limit_hint()
+            yield f"More than {count(enough_peers, 'peer')} per round may still help; raise --max-degree to see."
+
+
+@dataclass(frozen=True)
+class NetworkTrainingResult(TrainingResult):
+    """A ranking for training on a network, and the recommended schedule."""
+
+    ranking: NetworkRecommendation
+
+    legend = f"{DISTANCE_LEGEND}\n{TIME_LEGEND}"
+
+    def _json_summary(self) -> dict[str, Any]:
+        ranking = self.ranking
+        file = self._plan_file
+        plan = None
+        if ranking.plan is not None:
+            plan = ranking.plan.to_dict(file) | {
+                "command": ranking.plan.command(file, **self.conditions),
+                "speedup": ranking.plan_speedup,
+                "advised": ranking.advises_plan,
+            }
+        return {
+            "front": [candidate.label for candidate in ranking.front],
+            "memory": ranking.memory,
+            "distance_cost": ranking.distance_cost,
+            "corrected_cost": ranking.corrected_cost,
+            "plan": plan,
+        }
+
+    @property
+    def _plan_file(self) -> str:
+        return str(race_folder(self._file_in_commands) / PLAN_FILE)
+
+    def _winner_sentence(self) -> str:
+        sentence = self.ranking.sentence() + self._rounds_per_step_clause
+        if self.ranking.advises_plan:  # otherwise, it starts with the name of a topology
+            return sentence[0].upper() + sentence[1:]
+        return sentence
+
+    @property
+    def _advises_plan(self) -> bool:
+        return self.ranking.advises_plan
+
+    def _faster_plan(self) -> Iterator[Block]:
+        plan = self.ranking.plan
+        if plan is not None and self.ranking.advises_plan:
+            yield Code(plan.command(self._plan_file, **self.conditions))
+            mixer = plan.in_a_loop(self._plan_file)
+            if mixer:
+                yield Code(f"mixer = {mixer}")
+            if self.file in (None, "-"):
+                yield f"Pass -o {self._file_in_commands} to write that file."
+
+    def _short_table(self) -> Table:
+        """Return the candidates that no other beats in both seconds per step and steps, and the baselines."""
+        ranking = self.ranking
+        by_priority = [ranking.candidates[0], *ranking.baselines[:1], *ranking.finalists]
+        shown = _first_labels(by_priority, MAX_SHORT_TABLE_ROWS - (ranking.plan is not None))
+        finalists = [candidate for candidate in ranking.finalists if candidate.label in shown]
+        rows = [[c.label, c.max_degree, c.seconds, c.distance_cell, ranking.relative_time(c)] for c in finalists]
+        if ranking.plan is not None:
+            rows.append([plan_label(ranking.plan), None, ranking.plan.step_seconds, None, 1 / ranking.plan_speedup])
+        return Table(["topology", "peers", "step [s]", "distance", "time"], rows)
+
+    def _advice(self) -> Iterator[Block]:
+        best = self.ranking.candidates[0]
+        if best is not min(self.ranking.front, key=lambda candidate: candidate.steady_distance or 0):
+            yield TIGHTER_TARGET_NOTE
+
+
+@dataclass(frozen=True)
+class PeriodicAllReduce:
+    """An all-reduce of the models in every second step, which sends about as much as one peer per round."""
+
+    request: Request
+    memory: float  # of the ranking's steady distance
+    conditions: dict[str, Any]  # the options of `topokit train` for the request's labels and failures
+
+    @property
+    def models_sent(self) -> float:
+        """The models that a node sends per step, on average."""
+        return _all_reduce_models_sent(self.request.nodes) / 2
+
+    @cached_property
+    def steady_distance(self) -> float:
+        """The steady distance without failures."""
+        import numpy as np
+
+        from topokit import as_schedule
+        from topokit.skew import steady_distance
+
+        # Both rounds treat all differences between nodes alike, so two nodes give the value for any nodes and labels.
+        schedule = as_schedule([np.eye(2), np.full((2, 2), 0.5)])
+        label_counts = None if self.request.label_counts is None else np.eye(2)
+        return steady_distance(schedule, label_counts, memory=self.memory)
+
+    @property
+    def command(self) -> str:
+        """The command that trains with it on the request's labels. An all-reduce cannot have failures."""
+        labels = {name: self.conditions.get(name) for name in ("label_counts", *NON_IID_SETTINGS)}
+        header = header_for_table("label_counts", [each for each in self.conditions["header"] if each])
+        return command_line("train", "complete", n=self.request.nodes, **PERIODIC_SETTINGS, **labels, header=header)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the description that --json prints."""
+        return {
+            "models_sent": self.models_sent,
+            "steady_distance": self.steady_distance,
+            "settings": PERIODIC_SETTINGS,
+            "command": self.command,
+        }
+
+
+def _all_reduce_models_sent(nodes: int) -> float:
+    """Return the models that a node sends in an all-reduce on average, along a ring or along any tree."""
+    return 2 * (nodes - 1) / nodes
+
+
+def _links_all_nodes(request: Request) -> bool:
+    """Return whether every node can reach every other directly."""
+    graph = request.graph
+    if graph is None:
+        return request.form.is_free
+    return all(len(set(graph[node]) - {node}) == request.nodes - 1 for node in graph)
+
+
+def _best_with_fewer_bytes(ranking: TrainingRecommendation) -> Candidate | None:
+    """Return the first candidate of the ranking that sends less than an all-reduce."""
+    limit = _all_reduce_models_sent(ranking.nodes)
+    for candidate in ranking.candidates:
+        if candidate.ranked and _models_per_step(candidate, ranking) < limit:
+            return candidate
+    return None
+
+
+def _models_per_step(candidate: Candidate, ranking: TrainingRecommendation) -> float:
+    """Return what a node sends in a step. With one round, this avoids the simulation that finds the settings."""
+    if ranking.rounds_per_step > 1:
+        return candidate.models_sent
+    return candidate.messages_per_round or 0
+
+
+def _first_labels(candidates: Sequence[Candidate], most: int) -> list[str]:
+    """Return the first distinct labels of the candidates."""
+    return list(dict.fromkeys(candidate.label for candidate in candidates))[:most]
+
+
+def default_dataset_shortage(request: Request) -> str:
+    """Return what the default dataset has too few of for this request, or an empty string."""
+    if request.label_counts is not None and request.label_counts.counts.shape[1] > DIGIT_CLASSES:
+        return "classes"
+    if request.nodes > DIGIT_SAMPLES:
+        return "samples"
+    return ""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
@@ -29,8 +29,8 @@ from topokit_cli.commands.train.race import (
     resolve_race_paths,
     tune_lr_and_repeat_seeds,
 )
-from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_settings, plan_runs
-from topokit_cli.commands.train.sweep_values import sweep_separators
+from topokit_cli.commands.train.race_result import RaceResult, choose_race_metric
+from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_settings, plan_runs, sweep_separators
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain_error
 from topokit_cli.options.formats import Format, LatexFormat
 from topokit_cli.options.help import REPEATED_OPTIONS_KEY, show_full_help
@@ -48,8 +48,7 @@ from topokit_cli.options.shared import (
 from topokit_cli.options.sources import check_figure_path, write_figure
 from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
-from topokit_cli.printing.race import RaceResult, choose_race_metric
-from topokit_cli.printing.result import Result
+from topokit_cli.printing.result import Block, Result, Table, View
 from topokit_cli.printing.runs import RunsResult
 from topokit_trainer.common.ranks.launchers import current_task, given_ranks
 from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig
@@ -563,8 +562,8 @@ class ActiveSearchResult(Result):
         """Print the contents of ``search.json``."""
         out.json(self.search)
 
-    def print_report(self) -> None:
-        """Print the candidates, and where the best one is."""
+    def blocks(self, view: View) -> Iterator[Block]:
+        """Yield the candidates, and note where the best one is."""
         best = self.search["best"]
         rows = []
         for candidate in self.search["candidates"]:
@@ -575,7 +574,7 @@ class ActiveSearchResult(Result):
             if candidate["consensus_distance"] is None:
                 metrics[0] = "diverged"
             rows.append([active, *metrics])
-        out.table(("active nodes", "validation loss", "accuracy", "loss", "consensus"), rows)
+        yield Table(("active nodes", "validation loss", "accuracy", "loss", "consensus"), rows)
         out.note(f"* best: {best} of {self.search['nodes']} nodes active, mixing by {self.search['inner']}")
         if self.folder and (self.folder / "averaged-model.pt").exists():
             out.note(

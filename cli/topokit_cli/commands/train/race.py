@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from topokit.errors import join_with_and
 from topokit.text.files import decode_text, read_bytes
+from topokit_cli.commands.race_files import WINNER_COMMENT, race_folder
 from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_settings
 from topokit_cli.printing.output import out
-from topokit_cli.printing.race import WINNER_COMMENT, race_folder
 from topokit_trainer.runner.config import changed_settings
 from topokit_trainer.runner.given_objects import partition_of_counts
 from topokit_trainer.runner.sweeps.execution import Evaluations, record_of_run

@@ -1,25 +1,137 @@
-"""A comparison with failures on a terminal: one row per schedule, and one column per probability."""
+"""The results of ``topokit compare``: its table, and with failures a column for each probability."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
+from topokit.analysis.line_registry import Column
+from topokit.analysis.lines import THEORY_COLUMNS
 from topokit.analysis.report import mark_like_rounds
 from topokit.analysis.winners import LOWER_BOUND_CAVEAT
 from topokit.errors import join_with_and
 from topokit.kinds.failing import describe_failures
 from topokit.text.bounds import AtLeast, qualified_mean
 from topokit.text.tables import add_weightings_to_labels, format_for_display, is_number
-from topokit_cli.commands.compare.result import ComparisonResult, with_terminal_headings
 from topokit_cli.printing.output import out
+from topokit_cli.printing.result import Block, Table, TableResult, View
+from topokit_cli.printing.schedules import COSTS_LEGEND, DISTANCE_LEGEND, note_negative_weights
 
 if TYPE_CHECKING:
     from topokit import Comparison, Report
 
+MAX_LATEX_COLUMNS = 8  # the most columns of a LaTeX table that fit on a page
+MAIN_KEYS = (  # the columns of the short table, in their order
+    "name",
+    "gap_per_round",
+    "steady_distance",
+    "rounds_per_step",
+    "max_degree",
+    "worst_case_rounds",
+    "drift",
+    "messages_to_shrink",
+    "seconds_to_shrink",
+    "exact_averaging",
+    "conditions",
+)
 ROUNDS_TITLE = "Rounds to reduce the expected consensus error 1000-fold, from the worst start:"
+DRIFT_TITLE = "Directed rounds also move the mean, by this fraction of the initial error:"
+
+
+@dataclass(frozen=True)
+class ComparisonResult(TableResult):
+    """Schedules side by side."""
+
+    table: Comparison
+    is_sweep: bool  # whether there are several numbers of nodes, seeds or probabilities of failures
+
+    def headline(self) -> str:
+        """Return which schedule is best."""
+        return self.table.answer
+
+    @property
+    def pipes_headline(self) -> bool:
+        """Whether there is a goal. Without one, a pipe gets a plain table."""
+        return bool(self.table.goal)
+
+    def print_json(self) -> None:
+        """Print the selected columns, or else the whole report of each row."""
+        if self.table.selected:
+            out.json(self.table.rows, indent=2)
+        else:
+            out.json([row.to_dict() for row in self.table.compared], indent=2)
+
+    def print_csv(self) -> None:
+        """Print one row per schedule and seed."""
+        out.data(self.table.to_csv())
+
+    def print_latex(self) -> None:
+        """Print the table, and say if it is too wide for a page."""
+        table = self.table
+        out.data(table.to_latex())
+        if not table.selected:
+            out.note("only the main columns are shown, so that the table fits a page; select others with --columns")
+        elif len(table.columns) > MAX_LATEX_COLUMNS:
+            out.note(f"{len(table.columns)} columns do not fit on a page: select fewer, such as --columns gap,exact")
+
+    def blocks(self, view: View) -> Iterator[Block]:
+        """Yield the table with its main columns first. Columns that the user selected are all shown."""
+        table = self.table
+        if table.selected:
+            yield Table(*table.table(), keys=3 if self.is_sweep else 1)
+        else:
+            main_columns, other_columns = _split_off_main_columns(table)
+            columns = main_columns if view is View.SHORT else [*main_columns, *other_columns]
+            yield Table(*replace(table, columns=tuple(columns)).table())
+            if view is View.SHORT:
+                yield from _legends(table, main_columns)
+                yield f"See {len(other_columns)} more columns with --all."
+        if out.terminal:
+            note_negative_weights((row.name, row.schedule) for row in table.compared)
+        self._print_row_notes()
+
+    def _print_row_notes(self) -> None:
+
+        if self.is_sweep:
+            return
+        for row in self.table.compared:
+            if row.report is None:
+                continue
+            for note in row.report.notes_so_far:
+                is_about_input = row.schedule is not None and note in row.schedule.notes  # the table has those
+                if not is_about_input and f"{row.name}: {note}" not in self.table.left_out:
+                    out.note(f"{row.name}: {note}")
+
+
+def _split_off_main_columns(table: Comparison) -> tuple[list[Column], list[Column]]:
+    """Return the columns of the short table, and the others with the theory last."""
+    columns = {column.key: column for column in table.columns}
+    # Random rounds have no worst case. The key stays, because an all-reduce has its rounds under it.
+    rounds = Column("worst_case_rounds", "rounds", "rounds", "rounds_to_agree", marked="_rounds_cell")
+    if any(row.cell(rounds) is not None for row in table.compared):
+        columns[rounds.key] = rounds
+    for key in ("rounds_to_agree", "expected_rounds"):  # they would repeat that column
+        columns.pop(key, None)
+    main_keys = list(MAIN_KEYS)
+    if _counts_per_step(table):
+        main_keys = ["name", "steady_distance", "max_degree", "conditions", "messages_per_step", "seconds_per_step"]
+    elif "seconds_to_shrink" in columns:  # 80 characters have no room for all
+        main_keys.remove("gap_per_round" if table.goal == "training" else "steady_distance")
+    main_columns = [columns.pop(key) for key in main_keys if key in columns]
+    return main_columns, sorted(columns.values(), key=lambda column: column.key in THEORY_COLUMNS)
+
+
+def _counts_per_step(table: Comparison) -> bool:
+    return table.rounds_per_step > 1 and table.goal == "training"
+
+
+def _legends(table: Comparison, columns: list[Column]) -> Iterator[str]:
+    if not _counts_per_step(table):
+        yield COSTS_LEGEND.replace("Rounds", "Steps") if table.has_pairs else COSTS_LEGEND
+    if any(column.key == "steady_distance" for column in columns):
+        yield DISTANCE_LEGEND
 
 
 class FailureProbabilities(NamedTuple):
@@ -44,33 +156,25 @@ class FailuresResult(ComparisonResult):
         return _fastest_schedule_sentence(grid, _get_rounds, "rounds")
 
     @property
-    def report_has_headline(self) -> bool:
-        """Whether the goal is agreement. The report then begins with the fastest schedule, in other words."""
-        return self.table.goal == "agreement"
-
-    @property
     def _is_on_network(self) -> bool:
         return any(row.report is not None and row.report.prediction is not None for row in self.table.compared)
 
-    def print_answer(self, everything: bool) -> None:
-        """Print which schedule is fastest with the most failures, and then the rounds, the seconds and the drift."""
-        if everything:
-            replace(self, table=with_terminal_headings(self.table)).print_report()
+    def blocks(self, view: View) -> Iterator[Block]:
+        """Yield the rounds, the seconds and the drift. The full view has one row per schedule and probability."""
+        if view is not View.SHORT:
+            yield Table(*self.table.table())
             return
         grid = _group_reports(self.table)
         reports = [row.report for row in self.table.compared if row.report is not None]
-        out.answer(self.headline())
-        _print_metric_table(ROUNDS_TITLE, grid, _rounds_cell, peers=True)
+        yield _metric_table(ROUNDS_TITLE, grid, _rounds_cell, peers=True)
         if any(report.failures and report.failures.margin for report in reports):
-            out.text("Values with ± are extrapolated, or simulated with about 95% confidence.")
+            yield "Values with ± are extrapolated, or simulated with about 95% confidence."
         if self._is_on_network:
-            _print_metric_table("Seconds of these rounds:", grid, _get_seconds)
+            yield _metric_table("Seconds of these rounds:", grid, _get_seconds)
         drifting = {name: row for name, row in grid.items() if any(_rounded_drift(cell[0]) for cell in row.values())}
         if drifting:
-            _print_metric_table(
-                "Directed rounds also move the mean, by this fraction of the initial error:", drifting, _rounded_drift
-            )
-        out.text("\nSee the messages with --all.")
+            yield _metric_table(DRIFT_TITLE, drifting, _rounded_drift)
+        yield "See the messages with --all."
 
 
 def _group_reports(table: Comparison) -> ReportGrid:
@@ -131,7 +235,7 @@ def _describe_failures(links: float | str, nodes: float) -> str:
     return text
 
 
-def _print_metric_table(title: str, grid: ReportGrid, get_metric: MetricGetter, *, peers: bool = False) -> None:
+def _metric_table(title: str, grid: ReportGrid, get_metric: MetricGetter, *, peers: bool = False) -> Table:
     columns = list(next(iter(grid.values())))
     headings = ["schedule"]
     if peers:
@@ -148,8 +252,7 @@ def _print_metric_table(title: str, grid: ReportGrid, get_metric: MetricGetter, 
             cells.append(max(report.out_degree.max for report in row[columns[0]]))
         cells += [_summarize_seeds(row[probabilities], get_metric) for probabilities in columns]
         rows.append(cells)
-    out.text(f"\n{title}")
-    out.table(headings, rows)
+    return Table(headings, rows, title=title)
 
 
 def _summarize_seeds(reports: list[Report], get_metric: MetricGetter) -> Any:

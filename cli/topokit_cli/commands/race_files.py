@@ -15,7 +15,6 @@ from topokit.errors import InputError
 from topokit.system.own_files import checksum, is_sealed, sealed
 from topokit.text.files import read_bytes, write_bytes
 from topokit.text.tables import escape_formulas_in_plain_csv, escape_spreadsheet_formula
-from topokit_cli.printing.race import EXACT_MEAN_LABEL, WINNER_COMMENT, race_folder
 from topokit_trainer.runner.config_file import settings_to_toml
 
 if TYPE_CHECKING:
@@ -27,6 +26,8 @@ if TYPE_CHECKING:
 RACE_FILE = "race.toml"
 PLAN_FILE = "plan.json"
 EXACT_MEAN_FILE = "exact-mean.json"
+EXACT_MEAN_LABEL = "exact mean"  # the name of its row
+WINNER_COMMENT = "# The winner's schedule has the hash "  # in the race's file
 FILE_LIST_PREFIX = "# The files of this race, with their checksums: "
 USAGE_COMMENT = """\
 # Run `topokit train` on this file. Its paths start beside the folder that `race` names. Options override it:
@@ -60,6 +61,11 @@ class RaceEntry(NamedTuple):
     file_name: str
     schedule: Schedule
     settings: Settings
+
+
+def race_folder(file: str) -> Path:
+    """Return the folder of the race that belongs to a schedule's file."""
+    return Path(file).with_name(f"{Path(file).stem}-race")
 
 
 def plan_label(plan: Plan) -> str:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import count, join_with_and
 from topokit.text.answers import finite_means
+from topokit_cli.commands.race_files import EXACT_MEAN_LABEL
 from topokit_cli.printing.output import out
+from topokit_cli.printing.result import Block, Table, View
 from topokit_cli.printing.runs import TARGET_MISSED_MESSAGE, RunsResult
 from topokit_trainer.runner.record.criteria import (
     MODEL_METRICS,
@@ -23,16 +24,9 @@ from topokit_trainer.runner.record.criteria import (
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Record, Runs
 
-EXACT_MEAN_LABEL = "exact mean"  # the name of its row
-WINNER_COMMENT = "# The winner's schedule has the hash "  # in the race's file
 TIME_TO_TARGET_METRICS = (SECONDS_TO_TARGET, STEPS_TO_TARGET)
 # Of other metrics, it is unknown whether lower is better.
 RANKABLE_METRICS = (*MODEL_METRICS, *PROBLEM_METRICS, "consensus_distance")
-
-
-def race_folder(file: str) -> Path:
-    """Return the folder of the race that belongs to a schedule's file."""
-    return Path(file).with_name(f"{Path(file).stem}-race")
 
 
 def choose_race_metric(runs: Runs, plotted: Sequence[str]) -> str:
@@ -71,33 +65,23 @@ class RaceResult(RunsResult):
     def _columns(self) -> list[str]:
         return ["lr", self.metric, "MB sent per node"]
 
-    def headline(self) -> str:
-        """Return the verdict."""
-        return self.verdict()
-
     @property
-    def report_has_headline(self) -> bool:
-        """True, because the report begins with it."""
+    def pipes_headline(self) -> bool:
+        """True, because the table does not say which leads are within the noise."""
         return True
 
     def print_latex(self) -> None:
         """Print the table."""
         out.data(self.runs.to_latex(self._columns))
 
-    def print_report(self) -> None:
-        """Print the same as on a terminal."""
-        self.print_answer(everything=False)
-
-    def print_answer(self, everything: bool) -> None:
-        """Print the verdict and the table."""
+    def blocks(self, view: View) -> Iterator[Block]:
+        """Yield the table of the deciding metric. --all adds the table of all metrics."""
         headings, rows = self.runs.table(self._columns, labelled=True)
-        out.answer(f"{self.verdict()}\n")
-        out.table([_metric_in_words(heading) for heading in headings], rows)
-        if everything:
-            out.text()
-            out.table(*self.runs.table(labelled=True))
+        yield Table([_metric_in_words(heading) for heading in headings], rows)
+        if view is View.ALL:
+            yield Table(*self.runs.table(labelled=True))
 
-    def verdict(self) -> str:
+    def headline(self) -> str:
         """Return the sentences on the leaders, on the exact mean and on the reference."""
         runs_by_label = {self.runs.labels[name]: seeds for name, seeds in self.runs.methods.items()}
         final_values = {name: self._final_values(seeds) for name, seeds in runs_by_label.items()}
