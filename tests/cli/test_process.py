@@ -100,3 +100,11 @@ def test_modules_stay_unloaded(start):
     for line, heavy in zip(process.communicate(timeout=60)[1].splitlines(), steps.values(), strict=True):
         assert "topokit" in line.split()
         assert heavy.isdisjoint(line.split())
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("line", ["design ring -n 4", "compare ring -n 4", "active-nodes ring -n 4 -T 10"])
+def test_a_new_process_knows_the_built_in_topologies(start, line):
+    process = start(*line.split())
+    _, errors = process.communicate(timeout=120)
+    assert process.returncode == 0, errors
