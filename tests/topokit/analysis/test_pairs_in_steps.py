@@ -23,7 +23,7 @@ def test_a_table_shows_steps_and_its_rows_keep_rounds():
     columns = ["gap", "steps", "messages", "messages/node"]
     table = compare(["ring", "pairwise", "pairwise:rate=2"], 16, goal="agreement", columns=columns)
     headings, (ring, once, twice) = table.table()
-    assert headings[1:3] == ["gap/step", "steps to agree"]
+    assert headings[1:3] == ["spectral gap/step", "steps to agree"]
     assert (ring[2:5], once[2:5], twice[2:5]) == ([133, 266, 2], [185, 183.5, 1], [93, 183.5, 2])
     assert 1 - twice[1] == pytest.approx((1 - once[1]) ** 2)
     assert "rate=2) needs the fewest steps" in table.answer
@@ -34,7 +34,7 @@ def test_a_table_shows_steps_and_its_rows_keep_rounds():
 
 
 def test_beside_pairs_several_rounds_count_as_one_step():
-    columns = ["gap", "rounds", "simulated", "messages/node", "messages/step", "bytes/node"]
+    columns = ["gap", "worst", "simulated", "messages/node", "messages/step", "bytes/node"]
     options = {"goal": "agreement", "columns": columns, "message_bytes": 1000}
     by_round = compare("ring", 16, **options).rows[0]
     table = compare(["ring", "pairwise:rate=2"], 16, rounds_per_step=3, **options)
@@ -44,7 +44,7 @@ def test_beside_pairs_several_rounds_count_as_one_step():
     gap = pytest.approx(1 - (1 - by_round["gap_per_round"]) ** 3)
     assert dict(zip(headings, ring, strict=True)) == {
         "schedule": "ring-16",
-        "gap/step": gap,
+        "spectral gap/step": gap,
         "steps": 45,
         "1000x, simulated (steps)": ceil(by_round["simulated_rounds"] / 3),
         "messages/node/step": 6,
@@ -104,7 +104,7 @@ def test_the_steady_distance_with_acid_frees_its_solvers():
 
 
 def test_the_default_answer_counts_steps():
-    assert compare(["ring", "pairwise:rate=2"], 16, columns=["gap/step"]).answer.endswith("1000-fold: 93.")
+    assert compare(["ring", "pairwise:rate=2"], 16, columns=["spectral gap/step"]).answer.endswith("1000-fold: 93.")
 
 
 def test_a_report_tells_rounds_from_steps():
