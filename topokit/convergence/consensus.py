@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
+from functools import cache
 from itertools import accumulate, count, cycle, islice
 from math import log
 from typing import NamedTuple
@@ -15,7 +16,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 from scipy.linalg import norm
 
-from topokit.convergence.lower_bounds import error_stays_above
+from topokit.convergence.lower_bounds import DIVERGENCE_FACTOR, steps_of_slow_start, steps_of_start
 from topokit.convergence.proofs.numerical import spectral_norm
 from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Cyclic, Kind, Pairwise, Teleport
@@ -23,6 +24,7 @@ from topokit.kinds.rounding import convert_user_rounds, repair_if_sums_differ
 from topokit.matrix import FloatArray
 from topokit.matrix.trace import Trace, stored_matrices
 from topokit.spectral import DENSE_LIMIT, centred, is_symmetric, iterative_norm, period_product
+from topokit.spectral.lanczos import MatVec
 from topokit.spectral.one_matrix import spectrum_from_norm
 from topokit.spectral.periods import Rounds, apply_rounds, prefers_dense_product, squared_fourier_moduli
 from topokit.spectral.products import sums_are_one
@@ -33,7 +35,6 @@ MAX_PERIODS = 1 << 40  # the search gives up beyond this many rounds or periods
 MAX_APPLIED_ROUNDS = 1 << 14  # limit on the rounds of searches that apply the mixing matrices one by one
 MAX_SIMULATED_ROUNDS = 20_000  # limit on the rounds of a simulation
 MAX_WORK_PER_PASS = 2e7  # limit on the multiplications of those rounds on one vector; a norm takes 100 passes
-DIVERGENCE_FACTOR = 1e30  # an error that exceeds its target by this factor counts as divergence
 
 
 def consensus_distance(values: ArrayLike) -> float:
@@ -388,24 +389,33 @@ def mix_while(
 
 
 def _count_rounds_matrix_free(rounds: Rounds, limit: float) -> int | None:
-    """Count the rounds until the error is at most `limit`, by bisection, without forming matrix products.
+    """Count the rounds until the error is at most `limit`, without forming matrix products.
 
     No round may increase the error. Raise `ConvergenceError` if that takes too long.
     """
+    nodes = rounds[0].nodes
     work_per_round = sum(W.nonzeros for W in stored_matrices(rounds)) / len(rounds)
     # With one peer, a value spreads in log2(n) rounds, and exact sequences need up to twice as many.
-    max_rounds = max(int(MAX_WORK_PER_PASS / work_per_round), 2 * len(rounds), 4 * rounds[0].nodes.bit_length())
+    max_rounds = max(int(MAX_WORK_PER_PASS / work_per_round), 2 * len(rounds), 4 * nodes.bit_length())
+    last_round = min(2 * max_rounds, MAX_APPLIED_ROUNDS)
 
-    def reaches_limit(t: int) -> bool:
-        if t > 2 * max_rounds:
-            raise ConvergenceError(f"it is above {max_rounds:,} rounds, and counting further would take too long")
-        if error_stays_above(rounds, t, limit):  # cheap, and Lanczos may not converge on the norms of early rounds
-            return False
-        apply, transposed = centred(list(islice(cycle(rounds), t)))
-        contraction, _ = iterative_norm(apply, transposed, rounds[0].nodes)
-        return contraction <= limit
+    prepare_round = cache(lambda index: centred([rounds[index]]))
 
-    return smallest_integer_where(reaches_limit, MAX_APPLIED_ROUNDS)
+    def centred_round(t: int) -> tuple[MatVec, MatVec]:
+        return prepare_round(t % len(rounds))
+
+    # The worst case needs at least the rounds of any start. A norm takes 100 passes through the rounds, so it is only
+    # computed to confirm that number, and otherwise gives a slower start.
+    t = steps_of_slow_start(centred_round, nodes, limit, last_round + 1)
+    while t <= last_round:
+        contraction, worst_start = iterative_norm(*centred(list(islice(cycle(rounds), t))), nodes)
+        if contraction <= limit:
+            return t
+        needed_rounds, _ = steps_of_start(centred_round, worst_start, limit, last_round + 1)
+        t = max(t + 1, needed_rounds)
+    if last_round == MAX_APPLIED_ROUNDS:
+        return None
+    raise ConvergenceError(f"it is above {last_round:,} rounds, and counting further would take too long")
 
 
 def _count_rounds_one_by_one(rounds: Rounds, limit: float, copies: int = 1) -> int | None:

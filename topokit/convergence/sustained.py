@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from functools import cache
 
-import numpy as np
-
 from topokit.convergence.averaging import prove_exact_averaging
-from topokit.convergence.consensus import DIVERGENCE_FACTOR, ROUNDING_SLACK, smallest_integer_where
-from topokit.convergence.lower_bounds import POWER_ITERATIONS
+from topokit.convergence.consensus import ROUNDING_SLACK, smallest_integer_where
+from topokit.convergence.lower_bounds import DIVERGENCE_FACTOR, steps_of_slow_start
 from topokit.convergence.proofs.numerical import contraction_norm
 from topokit.errors import ConvergenceError
-from topokit.spectral.periods import NEGLIGIBLE_NORM, Rounds, centred
+from topokit.spectral.periods import Rounds, centred
 from topokit.spectral.products import MIN_UNSCALED_ERROR
 
 MAX_WORK_PER_PASS = 3e7  # limit on the multiplications of one pass through the periods
@@ -50,7 +48,8 @@ def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
             raise ConvergenceError(f"the norm of {periods} periods takes too long to compute")
         return contraction
 
-    too_few = _lower_bound_on_periods(rounds, limit, max_periods) - 1
+    period = centred(rounds)
+    too_few = steps_of_slow_start(lambda _: period, nodes, limit, max_periods) - 1
 
     def is_decided(extra_periods: int) -> bool:
         """Return whether the search can stop: the work is used up, or the norm is small enough or has diverged."""
@@ -74,20 +73,3 @@ def contraction_per_round_over_periods(rounds: Rounds, periods: int, norm: float
     if proof.norm is None or not proof.norm.accurate:
         raise ConvergenceError(f"the norm of {periods} periods is lost in rounding errors")
     return proof.norm.per_round
-
-
-def _lower_bound_on_periods(rounds: Rounds, limit: float, max_periods: int) -> int:
-    """Count the periods that a nearly worst start needs. This lower bound saves most computations of a norm."""
-    apply, transposed = centred(rounds)
-    error = np.random.default_rng(0).standard_normal(rounds[0].nodes)
-    for _ in range(POWER_ITERATIONS):
-        error /= np.linalg.norm(error)
-        periods = 0
-        while periods < max_periods and limit < np.linalg.norm(error) < DIVERGENCE_FACTOR:
-            error = apply(error)
-            periods += 1
-        if np.linalg.norm(error) < NEGLIGIBLE_NORM:
-            break
-        for _ in range(periods):
-            error = transposed(error)
-    return periods

@@ -154,8 +154,8 @@ def centred(rounds: Rounds, copies: int = 1) -> tuple[MatVec, MatVec]:
     return apply, transposed
 
 
-def iterative_norm(apply: MatVec, transposed: MatVec, nodes: int) -> tuple[float, float]:
-    """Return the largest singular value of a matrix-free operator, and the relative residual of the eigenpair.
+def iterative_norm(apply: MatVec, transposed: MatVec, nodes: int) -> tuple[float, FloatArray]:
+    """Return the largest singular value of a matrix-free operator, and a unit vector that it stretches that much.
 
     The value is a Rayleigh quotient, so it is a lower bound on the norm. No upper bound is proved; for a single matrix,
     see `topokit.spectral.spectrum`.
@@ -175,7 +175,7 @@ def iterative_norm(apply: MatVec, transposed: MatVec, nodes: int) -> tuple[float
     size = float(np.linalg.norm(apply(start)) / np.linalg.norm(start))
     if size < NEGLIGIBLE_NORM:
         # Lanczos has nothing to start from: the operator is zero up to rounding.
-        return size, 0.0
+        return size, start / np.linalg.norm(start)
 
     def square(x: FloatArray) -> FloatArray:
         return transposed(apply(np.ravel(x)))
@@ -189,4 +189,4 @@ def iterative_norm(apply: MatVec, transposed: MatVec, nodes: int) -> tuple[float
     residual = float(np.linalg.norm(square(vectors[:, 0]) - value * vectors[:, 0])) / max(value, 1e-300)
     if residual > 1e-8:  # the eigenpair's residual, relative to the eigenvalue
         raise ConvergenceError(f"the eigensolver stopped at a relative residual of {residual:.1e} on {nodes} nodes")
-    return float(np.sqrt(max(value, 0.0))), residual
+    return float(np.sqrt(max(value, 0.0))), vectors[:, 0]

@@ -34,3 +34,18 @@ def test_rounds_are_counted_if_lanczos_fails_on_early_norms():
         assert values.std() > 1e-3
         values = schedule.round(step) @ values
     assert values.std() < 1e-3
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("period", [1, 3])
+def test_the_worst_case_without_a_product_is_that_of_dense_norms(period, seed, monkeypatch):
+    monkeypatch.setattr("topokit.convergence.consensus.prefers_dense_product", lambda _: False)
+    rng = np.random.default_rng(seed)
+    identity = np.eye(60)
+    rounds = [0.6 * identity + 0.3 * rng.permutation(identity) + 0.1 * rng.permutation(identity) for _ in range(period)]
+    error = identity - 1 / 60
+    expected = 0
+    while np.linalg.norm(error, 2) > 0.001:
+        error = rounds[expected % period] @ error
+        expected += 1
+    assert worst_case_rounds(rounds) == expected
