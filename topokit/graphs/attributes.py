@@ -1,4 +1,7 @@
-"""The attributes of a user's graph: mixing weights on its edges, and those that only the user's own weighting reads."""
+"""The attributes of a user's graph: mixing weights on its edges, and those that only the user's own weighting reads.
+
+Readers keep the latter under `OWN_ATTRIBUTES`, so that topokit never takes them for weights, rates or names.
+"""
 
 from __future__ import annotations
 
