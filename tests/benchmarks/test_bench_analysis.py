@@ -1,5 +1,6 @@
 """The proofs for 10,000 nodes are right, and no method disagrees about a gap."""
 
+import bench_commands
 import bench_directed
 import bench_proofs
 import bench_spectral
@@ -41,3 +42,9 @@ def test_the_trace_of_the_benchmark_has_its_nodes_and_rounds(tmp_path):
 def test_the_directed_gap_and_neighbours_agree_with_their_references():
     for name, (_, value), (_, expected) in bench_directed.measure_functions(1200):
         assert value == pytest.approx(expected, rel=1e-6), name
+
+
+@pytest.mark.slow
+def test_each_input_of_the_commands_is_read():
+    ((_, seconds),) = bench_commands.measure(20, ["compare"], limit=120)
+    assert all(isinstance(each, float) for each in seconds.values()), seconds

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from numbers import Real
 from typing import Any, ClassVar, NamedTuple
 
@@ -17,7 +18,7 @@ from topokit.kinds.link_losses import LinkLosses, loss_rates, serialize_link_fai
 from topokit.kinds.sequences import Drawn
 from topokit.kinds.teleport import Teleport
 from topokit.kinds.trees import Trees
-from topokit.matrix import IntArray, MixingMatrix
+from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit.matrix.traffic import MessageList, Traffic
 
 # Failures have their own random words, so that they are independent of a base with the same seed.
@@ -61,10 +62,10 @@ class Failing(Kind):
     def round(self, t: int) -> MixingMatrix:
         """Draw round t."""
         W = self.base.round(t)
-        entries, link, ends = links_of_round(W)
+        (entries, link, ends), rates = _links_with_rates(self, W)
         words = Words(self.seed, t, FAILURE_RANDOM_STREAM)
         is_node_down = words.happen(self.node_failures, self.nodes)
-        is_link_down = words.happen(loss_rates(self.link_failures, *ends.T), len(ends))
+        is_link_down = words.happen(rates, len(ends))
         is_link_down |= is_node_down[ends].any(axis=1)
         arrived = entries[~is_link_down[link]]
         # Push-sum needs columns that sum to 1, so there the sender keeps the share that it could not deliver.
@@ -116,6 +117,12 @@ def links_of_round(W: MixingMatrix) -> RoundLinks:
     target, source = W.target[entries], W.source[entries]
     keys, link = np.unique(np.minimum(target, source) * W.nodes + np.maximum(target, source), return_inverse=True)
     return RoundLinks(entries, link, np.column_stack(np.divmod(keys, W.nodes)))
+
+
+@lru_cache(maxsize=8)  # a period repeats its rounds, and finding their links takes longer than drawing the failures
+def _links_with_rates(rule: Failing, W: MixingMatrix) -> tuple[RoundLinks, FloatArray]:
+    links = links_of_round(W)
+    return links, loss_rates(rule.link_failures, *links.ends.T)
 
 
 def check_failure_probability(value: Any, what: str) -> float:
