@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import wraps
+from importlib import import_module
 from typing import Any, Literal, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 import numpy as np
@@ -441,6 +442,7 @@ class TopologyRegistry(Registry[Topology]):
 
     def resolve(self, name: str) -> tuple[Topology, dict[str, Any]]:
         """Return the family that a name refers to, and the parameters that the name fixes."""
+        import_module("topokit.topologies")  # registers the built-in families, whichever module looks up the first name
         match = re.fullmatch(r"(.+?)[-_ ]?([0-9]+)", name.lower())
         if name in self or match is None or match[1] not in self:
             return self[name], {}

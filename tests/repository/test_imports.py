@@ -80,3 +80,9 @@ def test_the_searches_work_without_the_topologies():
     """import-linter does not notice if a search looks up a topology by its name."""
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     subprocess.run([sys.executable, "-c", SEARCH_WITHOUT_TOPOLOGIES], env=environment, check=True)
+
+
+def test_a_name_is_found_whatever_was_imported_before():
+    script = "from topokit.building.named import Name; assert Name.read('base-3').entry.name == 'base'"
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    subprocess.run([sys.executable, "-c", script], env=environment, check=True)
