@@ -23,7 +23,7 @@ def test_a_table_shows_steps_and_its_rows_keep_rounds():
     columns = ["gap", "steps", "messages", "messages/node"]
     table = compare(["ring", "pairwise", "pairwise:rate=2"], 16, goal="agreement", columns=columns)
     headings, (ring, once, twice) = table.table()
-    assert headings[1:3] == ["spectral gap/step", "steps to agree"]
+    assert headings[1:3] == ["spectral gap", "steps to agree"]
     assert (ring[2:5], once[2:5], twice[2:5]) == ([133, 266, 2], [185, 183.5, 1], [93, 183.5, 2])
     assert 1 - twice[1] == pytest.approx((1 - once[1]) ** 2)
     assert "rate=2) needs the fewest steps" in table.answer
@@ -55,7 +55,8 @@ def test_beside_pairs_several_rounds_count_as_one_step():
     row = table.rows[0]
     assert (row["rounds_to_agree"], row["steps_to_agree"], row["gap_per_step"]) == (133, 45, gap)
     assert "3 rounds per step" in table.left_out[0]
-    assert compare(["ring", "pairwise"], 16, columns=headings).table()[0] == headings
+    selected = compare(["ring", "pairwise"], 16, columns=headings)
+    assert selected.table()[0] == [heading.replace("gap/step", "gap") for heading in headings]  # one round per step
 
 
 def test_a_page_with_pairs_counts_several_rounds_as_one_step():
