@@ -39,7 +39,7 @@ from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell, estimate_distance, notes_on_rounds_per_step
 from topokit.system.arguments import P, checks_keywords, require_type
 from topokit.system.threads import limit_blas_threads
-from topokit.text.bounds import SHOWN_DIGITS, About, format_lower_bound, format_upper_bound
+from topokit.text.inexact import SHOWN_DIGITS, About, format_lower_bound, format_upper_bound
 from topokit.weights.optimal.recheck import check_optimality
 
 if TYPE_CHECKING:

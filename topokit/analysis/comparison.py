@@ -70,8 +70,8 @@ from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell
 from topokit.system.arguments import checks_keywords
 from topokit.system.search import Search, Tell
-from topokit.text.bounds import About
 from topokit.text.columns import header_has_rate_role
+from topokit.text.inexact import About
 from topokit.text.tables import Mean, weightings_differ
 
 UNUSED_WEIGHTS_WARNING = (

@@ -15,7 +15,7 @@ from topokit.convergence.pairwise.clocks import AcidPairs
 from topokit.errors import InputError, count
 from topokit.kinds import Pairwise
 from topokit.matrix import FloatArray
-from topokit.text.bounds import About, AtLeast, AtMost, Inexact, map_increasing
+from topokit.text.inexact import About, AtLeast, AtMost, Inexact, map_increasing
 
 if TYPE_CHECKING:
     from topokit.schedule import Schedule

@@ -28,7 +28,7 @@ from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.stability import MIXED_MOMENTUM_EIGENVALUE_THRESHOLD
 from topokit.errors import count, factor
 from topokit.text.answers import format_count, format_number, format_spectral_gap
-from topokit.text.bounds import Inexact
+from topokit.text.inexact import Inexact
 
 if TYPE_CHECKING:
     from topokit.trees.proof import TreeBounds

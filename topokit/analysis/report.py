@@ -93,7 +93,7 @@ from topokit.text.answers import (
     describe_rounds_to_consensus,
     describe_spectral_gap,
 )
-from topokit.text.bounds import About, AtLeast, AtMost, format_contraction_bound
+from topokit.text.inexact import About, AtLeast, AtMost, format_contraction_bound
 from topokit.text.tables import Mean, to_html
 from topokit.weights.optimal.recheck import Optimality
 

@@ -11,7 +11,7 @@ import numpy as np
 from topokit.matrix import MixingMatrix
 from topokit.spectral import Spectrum
 from topokit.spectral.one_matrix import SYMMETRY_TOLERANCE
-from topokit.text.bounds import SHOWN_DIGITS, About, AtLeast
+from topokit.text.inexact import SHOWN_DIGITS, About, AtLeast
 
 MAX_LISTED_ROUNDS = 8  # maximum number of rounds whose values are printed one by one
 PUSH_SUM_RATE_SUBJECT = "the rate"  # the gap of push-sum, in a note that it is not known

@@ -17,7 +17,7 @@ from topokit.schedule import Schedule
 from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.system.lazy_fields import lazy_field, with_lazy_fields
 from topokit.system.pickling import PickledWithoutCaches
-from topokit.text.bounds import Inexact, qualified_mean
+from topokit.text.inexact import Inexact, qualified_mean
 from topokit.text.tables import (
     Mean,
     add_weightings_to_labels,

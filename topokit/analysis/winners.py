@@ -13,7 +13,7 @@ from topokit.errors import join_with_and
 from topokit.skew.decay_factors import append_distance_settings
 from topokit.skew.steady import DISTANCE_TIE_FACTOR, distance_cell
 from topokit.text.answers import CONSENSUS_GOAL_TEXT, describe_best, finite_means
-from topokit.text.bounds import AtLeast, AtMost, Inexact
+from topokit.text.inexact import AtLeast, AtMost, Inexact
 from topokit.text.tables import Mean, format_for_display
 
 LOWER_BOUND_CAVEAT = "From the worst start, another schedule may be faster."

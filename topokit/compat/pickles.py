@@ -66,6 +66,7 @@ MOVED_MODULES = {
     "topokit.spectral.bounds": "topokit.spectral.intervals",
     "topokit.spectral.repeated": "topokit.spectral.not_normal",
     "topokit.tables": "topokit.text.tables",
+    "topokit.text.bounds": "topokit.text.inexact",
     "topokit.threads": "topokit.system.threads",
     "topokit.topologies.active_nodes": "topokit.topologies.teleportation.active_nodes",
     "topokit.topologies.active_noise": "topokit.topologies.teleportation.noise",

@@ -30,7 +30,7 @@ from topokit.matrix import MixingMatrix
 from topokit.spectral.periods import apply_rounds, transposed_rounds
 from topokit.spectral.products import apply_error_matrix, clamped_exp, sums_are_one
 from topokit.system.integers import converts_numpy_arguments
-from topokit.text.bounds import format_contraction_bound
+from topokit.text.inexact import format_contraction_bound
 
 __all__ = [
     "AveragingProof",

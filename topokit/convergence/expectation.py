@@ -27,7 +27,7 @@ from topokit.spectral import DENSE_LIMIT
 from topokit.spectral.lanczos import LanczosSettings
 from topokit.spectral.laplacians import bound_algebraic_connectivity
 from topokit.spectral.periods import squared_fourier_moduli
-from topokit.text.bounds import format_upper_bound
+from topokit.text.inexact import format_upper_bound
 
 # Stopping criteria of the iterative eigensolver.
 LANCZOS_SETTINGS = LanczosSettings(tolerance=1e-9, failure=1e-9, max_seconds=10.0)

@@ -34,7 +34,7 @@ from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.spectral.laplacians import fiedler_value, laplacian_of, rough_fiedler_vector
 from topokit.system.search import Search, Stopped, Tell
 from topokit.system.threads import limit_blas_threads
-from topokit.text.bounds import format_upper_bound
+from topokit.text.inexact import format_upper_bound
 from topokit.weights.optimal.connectivity import ConnectivityProblem, connectivity_iterates
 
 MAX_GREEDY_NODES = 6000  # for `greedy_edges`

@@ -28,7 +28,7 @@ from topokit.schedule.recipe import records_recipe
 from topokit.system.arguments import checks_keywords
 from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.search import STOP_REASON_SUFFIXES, ProgressMessage, Stopped, Tell, deadline_of
-from topokit.text.bounds import format_lower_bound, format_upper_bound
+from topokit.text.inexact import format_lower_bound, format_upper_bound
 
 # Pairs of (maximum number of nodes, number of restarts), used if there is no time limit.
 RESTARTS_BY_SIZE = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))

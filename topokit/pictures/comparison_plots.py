@@ -34,7 +34,7 @@ from topokit.request.ranking import Recommendation
 from topokit.schedule import Schedule
 from topokit.skew.decay_factors import DEFAULT_DECAY, append_distance_settings
 from topokit.system.arguments import checks_keywords, require_type
-from topokit.text.bounds import AtLeast, AtMost
+from topokit.text.inexact import AtLeast, AtMost
 from topokit.text.tables import Mean, add_weightings_to_labels, is_number
 
 if TYPE_CHECKING:

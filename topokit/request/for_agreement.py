@@ -44,7 +44,7 @@ from topokit.request.ranking import (
 from topokit.schedule import Schedule
 from topokit.spectral import DENSE_LIMIT, centred, iterative_norm
 from topokit.spectral.periods import squared_fourier_moduli
-from topokit.text.bounds import format_contraction_bound
+from topokit.text.inexact import format_contraction_bound
 from topokit.topologies.tree_packing import TREE_PACKING
 
 MAX_PEERS = 4

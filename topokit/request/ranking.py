@@ -18,7 +18,7 @@ from topokit.schedule import Schedule
 from topokit.skew.steady import distance_cell
 from topokit.system.lazy_fields import lazy_field, unevaluated_fields, with_lazy_fields
 from topokit.system.search import STOP_REASON_SUFFIXES
-from topokit.text.bounds import AtMost
+from topokit.text.inexact import AtMost
 from topokit.text.tables import Mean, to_html
 from topokit.topologies.tree_packing import TREE_PACKING
 

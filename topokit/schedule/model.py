@@ -37,8 +37,8 @@ from topokit.schedule.origin import Origin
 from topokit.system.arguments import require_type
 from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.sizes import DENSE_ARRAY_NODES_LIMIT
-from topokit.text.bounds import format_contraction_bound
 from topokit.text.files import read_bytes
+from topokit.text.inexact import format_contraction_bound
 
 if TYPE_CHECKING:
     import topokit.schedule.files

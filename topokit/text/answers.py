@@ -6,7 +6,7 @@ from math import ceil, isclose, isfinite
 from typing import Any
 
 from topokit.errors import count, join_with_and
-from topokit.text.bounds import Inexact, possible_range, qualified_mean
+from topokit.text.inexact import Inexact, possible_range, qualified_mean
 from topokit.text.tables import is_number
 
 CONSENSUS_GOAL_TEXT = "reduce the consensus error 1000-fold"
@@ -52,7 +52,7 @@ def describe_best(values: dict[str, float], metric: str, superlative: str) -> st
 
     Examples
     --------
-    >>> from topokit.text.bounds import AtLeast
+    >>> from topokit.text.inexact import AtLeast
     >>> describe_best({"a": 0.5, "b": AtLeast(0.6)}, "gap", "largest")
     'b has the largest gap: at least 0.6'
     >>> describe_best({"a": 0.5, "b": AtLeast(0.4)}, "gap", "largest")

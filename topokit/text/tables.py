@@ -14,7 +14,7 @@ from math import floor, isclose, isfinite, log10
 from typing import TextIO, TypeGuard
 
 from topokit.errors import InputError, did_you_mean
-from topokit.text.bounds import Inexact
+from topokit.text.inexact import Inexact
 
 LATEX_REPLACEMENTS = {letter: f"\\{letter}" for letter in "{}&%$#_"}
 LATEX_REPLACEMENTS |= {"\\": r"\textbackslash{}", "^": r"\textasciicircum{}", "~": r"\textasciitilde{}"}

@@ -19,7 +19,7 @@ from topokit.network.parts import Host, Link, Site
 from topokit.network.quantities import format_size
 from topokit.network.tree_cost import cost_of_trees
 from topokit.schedule import Schedule
-from topokit.text.bounds import format_lower_bound
+from topokit.text.inexact import format_lower_bound
 from topokit.trees.certificate import PROVENANCE_KEY, stored_design
 from topokit.trees.packing import pack_trees
 from topokit.trees.time_bounds import latency_bound, narrowest_cut, price_bound

@@ -12,7 +12,7 @@ import topokit
 from topokit.errors import CheckError, InputError
 from topokit.system import shell
 from topokit.text.answers import format_number
-from topokit.text.bounds import Inexact, possible_range
+from topokit.text.inexact import Inexact, possible_range
 from topokit_cli.options.formats import Format
 from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import (

@@ -15,7 +15,7 @@ from topokit.analysis.lines import main_lines
 from topokit.analysis.report import answer, shown_gap
 from topokit.spectral import spectrum
 from topokit.text.answers import describe_best, format_number
-from topokit.text.bounds import About, AtLeast, AtMost
+from topokit.text.inexact import About, AtLeast, AtMost
 
 from support.cases.directed_graphs import circulant, kautz, line_graphs, shift_graph, with_jordan_block
 

@@ -30,7 +30,7 @@ from topokit.matrix import EPS
 from topokit.matrix.trace import stored_matrices
 from topokit.spectral.periods import Rounds
 from topokit.spectral.products import centre_and_normalise, log_or_minus_inf, sums_are_one
-from topokit.text.bounds import format_contraction_bound
+from topokit.text.inexact import format_contraction_bound
 
 MIN_SEARCHED_ROUNDS = 64  # minimum number of rounds to search, because a power of a static matrix may equal J
 MAX_WINDOW_WORK = 5e9  # limit on the multiplications for all start rounds of a period, which take a few seconds

@@ -30,7 +30,7 @@ from topokit.schedule.recipe import records_recipe
 from topokit.system.arguments import checks_keywords
 from topokit.system.search import Search, Tell
 from topokit.system.sizes import PLACEMENT_NODES_LIMIT
-from topokit.text.bounds import format_lower_bound
+from topokit.text.inexact import format_lower_bound
 
 SWAPS_PER_NODE = 8  # random swaps per node after each descent, judged by the predicted seconds
 

@@ -17,7 +17,7 @@ from topokit.schedule.origin import RECIPE_KEY
 from topokit.spectral import beta, is_symmetric
 from topokit.spectral.laplacians import without_diagonal
 from topokit.system.search import STOP_REASON_SUFFIXES
-from topokit.text.bounds import format_lower_bound, format_upper_bound
+from topokit.text.inexact import format_lower_bound, format_upper_bound
 from topokit.weights.optimal.certificate import Certificate, relative_duality_gap
 from topokit.weights.optimal.problem import WeightProblem, describe_weights
 

@@ -24,7 +24,7 @@ from topokit.system.arguments import checks_keywords
 from topokit.system.search import Progress as Progress
 from topokit.system.search import ProgressMessage, Search, Tell, deadline_of
 from topokit.system.threads import limit_blas_threads
-from topokit.text.bounds import format_lower_bound, format_upper_bound
+from topokit.text.inexact import format_lower_bound, format_upper_bound
 from topokit.weights.optimal.certificate import (
     DEFAULT_CERTIFICATE_WIDTH,
     MIN_USED_WEIGHT,

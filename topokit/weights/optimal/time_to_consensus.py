@@ -28,7 +28,7 @@ from topokit.network.quantities import parse_size
 from topokit.spectral import DENSE_LIMIT, beta
 from topokit.system.arguments import checks_keywords
 from topokit.system.search import STOP_REASON_SUFFIXES, Search, Stopped, ValueCallback, deadline_of
-from topokit.text.bounds import format_lower_bound
+from topokit.text.inexact import format_lower_bound
 from topokit.weights.optimal.certificate import MIN_USED_WEIGHT, Certificate
 from topokit.weights.optimal.interior_point import interior_point_iterates
 from topokit.weights.optimal.problem import WeightProblem, weight_problem

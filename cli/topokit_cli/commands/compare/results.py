@@ -13,7 +13,7 @@ from topokit.analysis.report import mark_like_rounds
 from topokit.analysis.winners import LOWER_BOUND_CAVEAT
 from topokit.errors import join_with_and
 from topokit.kinds.failing import describe_failures
-from topokit.text.bounds import AtLeast, qualified_mean
+from topokit.text.inexact import AtLeast, qualified_mean
 from topokit.text.tables import add_weightings_to_labels, format_for_display, is_number
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Table, TableResult, View

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import topokit
 from topokit.errors import count
 from topokit.text.answers import describe_rounds_to_consensus, describe_spectral_gap, format_number
-from topokit.text.bounds import format_lower_bound
 from topokit.text.commands import command_line
+from topokit.text.inexact import format_lower_bound
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Code, Result, Table, View
 from topokit_cli.printing.schedules import (

@@ -1,4 +1,7 @@
-"""Format proved bounds so that they still hold as printed. Rounding to the nearest digit could claim too much."""
+"""Mark inexact numbers, and format proved bounds so that they still hold as printed.
+
+Rounding to the nearest digit could claim too much.
+"""
 
 from __future__ import annotations
 
