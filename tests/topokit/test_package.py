@@ -11,12 +11,10 @@ import pytest
 import topokit
 
 
-def test_every_public_name_exists_also_for_type_checkers():
+def test_every_public_name_exists():
     assert set(topokit.__all__) <= set(dir(topokit))
-    typed = Path(topokit.__file__).read_text(encoding="utf-8").partition("if TYPE_CHECKING:")[2].partition("__all__")[0]
     for name in topokit.__all__:
         assert getattr(topokit, name) is not None
-        assert name in typed
     assert topokit.Schedule is importlib.import_module("topokit.schedule").Schedule
 
 

@@ -33,7 +33,7 @@ from topokit.kinds.rounding import undo_rounding
 from topokit.node_names import NodeNames
 from topokit.registry import TOPOLOGIES, WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.steps import rounds_per_step_of
+from topokit.schedule.model import rounds_per_step_of
 from topokit.skew import LabelCountsLike, data_disagreement
 from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell, estimate_distance, notes_on_rounds_per_step

@@ -63,8 +63,8 @@ from topokit.network.model import require_network
 from topokit.network.names import without_removed_hosts
 from topokit.readers.rate_matrices import is_rate_matrix_header
 from topokit.registry import Weighting, WeightsLike
+from topokit.schedule.model import rounds_per_step_of
 from topokit.schedule.notes import labelled_notes
-from topokit.schedule.steps import rounds_per_step_of
 from topokit.skew import LabelCountsLike
 from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell

@@ -39,7 +39,7 @@ from topokit.kinds.failing import Failing
 from topokit.network import Network, bytes_per_node, predict
 from topokit.network.allreduce import Algorithm, best_allreduce_seconds_or_none
 from topokit.schedule import Schedule
-from topokit.schedule.steps import rounds_per_step_of
+from topokit.schedule.model import rounds_per_step_of
 from topokit.skew.steady import notes_on_rounds_per_step
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit.trees import pack_trees

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-import warnings
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from topokit.errors import InputError
+from topokit.errors import InputError, warn_user
 
 if TYPE_CHECKING:
     from topokit.system.search import Tell
@@ -59,7 +58,7 @@ class Caller:
 
     def warn(self, text: str) -> None:
         """Tell the caller that an option has no effect."""
-        warnings.warn(text, stacklevel=6)  # the line that called `recommend`
+        warn_user(text, UserWarning)
 
     def advise(self, purpose: str, command: str) -> None:
         """Suggest a command to run next."""

@@ -49,7 +49,7 @@ from topokit.request.on_any_links import (
 from topokit.request.ranking import Candidate, Recommendation, candidate_from_schedule, why_outside_limits
 from topokit.request.settings import training_keywords
 from topokit.schedule import Schedule
-from topokit.schedule.steps import with_period_as_step
+from topokit.schedule.model import with_period_as_step
 from topokit.system.sizes import EXACT_MEAN_SIZE_LIMIT
 from topokit.topologies.base_k import base_graph
 from topokit.topologies.euclid import euclid_sequence

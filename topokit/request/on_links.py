@@ -22,7 +22,7 @@ from topokit.request.model import Request
 from topokit.request.ranking import Candidate, why_outside_limits
 from topokit.request.settings import amplification_reason
 from topokit.schedule import Schedule
-from topokit.schedule.steps import with_period_as_step
+from topokit.schedule.model import with_period_as_step
 from topokit.skew.decay_factors import AGREEMENT_DECAY, DEFAULT_DECAY
 from topokit.spectral import DENSE_LIMIT
 from topokit.system.search import NEGLIGIBLE_SECONDS, deadline_of

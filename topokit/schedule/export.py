@@ -23,8 +23,7 @@ from topokit.kinds import Kind, Teleport
 from topokit.matrix import FloatArray, Graph, MixingMatrix
 from topokit.matrix.tree_mean import tree_mean_rounds
 from topokit.readers.matrix_files import format_csv_header
-from topokit.schedule.model import Schedule
-from topokit.schedule.steps import with_period_as_step
+from topokit.schedule.model import Schedule, with_period_as_step
 from topokit.system.sizes import DENSE_FILE_ENTRIES_LIMIT
 from topokit.text.files import write_bytes
 

@@ -28,6 +28,7 @@ from topokit.kinds.failing import Failing, describe_failures
 from topokit.kinds.faults import check_connected, find_mixing_violation
 from topokit.kinds.kind import RoundEncoder, round_content
 from topokit.kinds.rounding import convert_user_rounds, notes_on_rounding, repair_if_sums_differ
+from topokit.kinds.steps import MAX_ROUNDS_PER_STEP, check_rounds_per_step
 from topokit.matrix import FloatArray, IntArray, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace, stored_matrices
 from topokit.node_names import NodeNames
@@ -556,3 +557,28 @@ def _check_placement(places: Iterable[Place], nodes: int) -> None:
 def require_schedule(schedule: object, name: str = "schedule") -> None:
     """Raise `InputError` unless an argument is a `Schedule`."""
     require_type(name, schedule, Schedule, "a Schedule, from topokit.design or topokit.as_schedule")
+
+
+def rounds_per_step_of(schedule: Schedule, given: int | None = None) -> int:
+    """Return the `given` rounds per step, or else those that the schedule was designed for, or else 1.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> four = design("ring", 8).recording(rounds_per_step=4)
+    >>> rounds_per_step_of(four), rounds_per_step_of(four, 1), rounds_per_step_of(design("ring", 8))
+    (4, 1, 1)
+    """
+    if given is not None:
+        return check_rounds_per_step(given)
+    recorded = schedule.origin.rounds_per_step
+    if recorded is None:
+        return 1
+    return check_rounds_per_step(recorded, f"provenance.rounds_per_step of {schedule.name}")
+
+
+def with_period_as_step(schedule: Schedule) -> Schedule:
+    """Record that each step runs a whole period, unless a step cannot have that many rounds."""
+    if schedule.period is None or not 1 < schedule.period <= MAX_ROUNDS_PER_STEP:
+        return schedule
+    return schedule.recording(rounds_per_step=schedule.period)

@@ -1,18 +1,23 @@
-"""Tell the user how a schedule came about: how its input was read, and whether Ctrl-C cut its design short."""
+"""Messages on a schedule: how its input was read, whether it was cut short, and how it differs from another."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
 from itertools import takewhile
+from typing import TYPE_CHECKING
 
 from topokit.errors import join_with_and, warn_user
 from topokit.graphs.links import ONE_WAY_HEADER_NOTE
 from topokit.schedule.model import Schedule
 
+if TYPE_CHECKING:
+    from topokit.schedule.model import Schedule
+
 READING_NOTE_PREFIXES = ("read as a directed ", "read as an undirected ", ONE_WAY_HEADER_NOTE)  # see `design_links`
 READING_OPTION_PATTERN = re.compile("--(header|round-length|weights|directed|undirected)")
 WEIGHTING_PLACEHOLDER = "\0"
+UNKNOWN_DIFFERENCE = "their links or weights differ"
 
 
 def without_reading_notes(saved: Schedule) -> Schedule:
@@ -64,3 +69,35 @@ def raise_if_interrupted(schedule: Schedule) -> Schedule:
     if was_interrupted(schedule):
         raise KeyboardInterrupt
     return schedule
+
+
+def describe_difference(first: Schedule, second: Schedule) -> str:
+    """Name the first thing in which two schedules with different hashes differ.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> describe_difference(design("ring", 4), design("star", 4))
+    'they differ in the topology: ring and star'
+    >>> describe_difference(design("random-groups", 6, peers=1), design("random-groups", 6, peers=2))
+    'they differ in the parameter peers: 1 and 2'
+    """
+    first_facts = _facts(first)
+    second_facts = _facts(second)
+    for name, value in first_facts.items():
+        other = second_facts.get(name)
+        if value is not None and other is not None and value != other:
+            return f"they differ in {name}: {value} and {other}"
+    if first.kind == "failures" or second.kind == "failures":
+        return "their links, weights or failures differ"
+    return UNKNOWN_DIFFERENCE
+
+
+def _facts(schedule: Schedule) -> dict[str, object]:
+    """Return what is known about a schedule and decides its rounds, the most basic first."""
+    origin = schedule.origin
+    facts: dict[str, object] = {"the number of nodes": schedule.nodes, "the topology": origin.topology}
+    for name, value in (origin.parameters or {}).items():
+        if isinstance(value, str | int | float):  # a graph would be too long to print
+            facts[f"the parameter {name}"] = value
+    return facts | {"the weights": origin.weights, "the seed": origin.seed, "the period": schedule.period}

@@ -22,7 +22,7 @@ from topokit.kinds.faults import find_wrong_sum
 from topokit.kinds.steps import LazyMatrixProduct, check_rounds_per_step, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
-from topokit.schedule.steps import rounds_per_step_of
+from topokit.schedule.model import rounds_per_step_of
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.skew.decay_factors import DEFAULT_DECAY, MAX_DECAY
 from topokit.skew.disagreement import OWN_BIAS_SQUARED_NORM

@@ -9,7 +9,7 @@ from numbers import Integral, Real
 from typing import Any, ParamSpec, TypeVar
 
 from topokit.errors import InputError
-from topokit.system.integers import converts_numpy_arguments, to_python_number
+from topokit.system.integers import to_python_number
 
 P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
@@ -44,9 +44,8 @@ def checks_keywords(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
     """
     keywords = inspect.signature(function).parameters
 
-    @converts_numpy_arguments
     @wraps(function)
-    def call(*args: P.args, **kwargs: P.kwargs) -> ResultT:
+    def call(*args: Any, **kwargs: Any) -> ResultT:
         for name in kwargs:
             own = [keyword for keyword in KEYWORDS_BY_OPTION.get(name, ()) if keyword in keywords]
             if own and name not in keywords:
@@ -54,6 +53,8 @@ def checks_keywords(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
                 raise TypeError(
                     f"{function.__name__}() got an unexpected keyword argument {name!r}; pass {own[0]}={advice}"
                 )
+        args = tuple(map(to_python_number, args))
+        kwargs = {name: to_python_number(value) for name, value in kwargs.items()}
         return function(*args, **kwargs)
 
     return call

@@ -13,7 +13,7 @@ from topokit.errors import InputError
 from topokit.kinds import Teleport
 from topokit.matrix.trace import stored_matrices
 from topokit.schedule import Schedule
-from topokit.schedule.difference import UNKNOWN_DIFFERENCE, describe_difference
+from topokit.schedule.notes import UNKNOWN_DIFFERENCE, describe_difference
 from topokit.schedule.recipe import recipe_of
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.same_design import match_by_rule

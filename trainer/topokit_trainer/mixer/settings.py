@@ -12,7 +12,7 @@ from topokit.errors import InputError
 from topokit.kinds.steps import check_rounds_per_step
 from topokit.network import strategies
 from topokit.schedule import Schedule
-from topokit.schedule.steps import rounds_per_step_of
+from topokit.schedule.model import rounds_per_step_of
 from topokit_trainer.common.logger import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.specs import (

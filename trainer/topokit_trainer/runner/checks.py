@@ -10,7 +10,7 @@ from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_fail
 from topokit.errors import InputError
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
-from topokit.schedule.steps import rounds_per_step_of
+from topokit.schedule.model import rounds_per_step_of
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.given_objects import as_links, load_network

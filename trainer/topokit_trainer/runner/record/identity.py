@@ -16,7 +16,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
-from topokit.schedule.difference import UNKNOWN_DIFFERENCE, describe_difference
+from topokit.schedule.notes import UNKNOWN_DIFFERENCE, describe_difference
 from topokit.text.commands import command_line
 from topokit_trainer.common.checksums import Checksums, differing_names
 from topokit_trainer.common.logger import warn
