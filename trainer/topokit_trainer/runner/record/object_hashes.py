@@ -470,6 +470,8 @@ def _is_from_topokit(value: Any) -> bool:
 
 def _is_report(value: Any) -> bool:
     """Return whether one of topokit's objects has metrics that it may compute when they are read."""
+    if type(value).__name__ == "Report":  # by name, so that a run does not import the analysis
+        return True
     return is_dataclass(type(value)) and any(field.metadata.get("lazy") for field in fields(value))
 
 
