@@ -13,7 +13,7 @@ import pytest
 from topokit import InputError, Schedule, recommend
 from topokit.network import Link, Network, seconds_per_step
 from topokit.pictures import plot_steady_distance
-from topokit.request import fast_links
+from topokit.request import on_network
 from topokit.skew import steady_distance
 
 from support.commands.words import with_options
@@ -29,8 +29,8 @@ DESIGN = "design --links links.csv --model-size 1MB --step-time 25ms --for train
 
 @pytest.fixture(autouse=True)
 def files(run, always_short_searches, monkeypatch):
-    monkeypatch.setattr(fast_links, "NUM_DELAY_THRESHOLDS", 3)
-    monkeypatch.setattr(fast_links, "PEER_COUNTS_TO_TRY", (1,))
+    monkeypatch.setattr(on_network, "NUM_DELAY_THRESHOLDS", 3)
+    monkeypatch.setattr(on_network, "PEER_COUNTS_TO_TRY", (1,))
     rows = [f"{u},{v},1Gbit/s,{abs(PLACES[u] - PLACES[v])}ms\n" for u, v in permutations(PLACES, 2)]
     Path("links.csv").write_text("from,to,bandwidth,latency\n" + "".join(rows))
     rows = [",".join(map(str, row)) for row in [["site", *range(10)], *([n, *c] for n, c in COUNTS.items())]]

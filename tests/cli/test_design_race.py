@@ -17,8 +17,8 @@ from topokit.network.losses import as_link_failures
 from topokit.pictures import plot_steady_distance
 from topokit.request import Request
 from topokit.request.ranking import Candidate
-from topokit.request.settings import settings_for
 from topokit.request.training import TrainingRecommendation
+from topokit.request.training_settings import settings_for
 from topokit.skew import as_label_counts
 from topokit_cli.commands.race_files import save_race
 from topokit_cli.commands.train.race import plan_race, tune_lr_and_repeat_seeds
@@ -185,7 +185,7 @@ def test_only_the_best_rate_is_repeated_with_further_seeds():
 
 @pytest.mark.parametrize(("limit", "is_corrected"), [(1.2 * MIN_GAIN_LIMIT, False), (2 * MIN_GAIN_LIMIT, True)])
 def test_the_correction_needs_a_margin_because_each_seed_draws_other_failures(monkeypatch, limit, is_corrected):
-    monkeypatch.setattr("topokit.request.settings.drift_rule", lambda *_, **__: SimpleNamespace(limit=limit))
+    monkeypatch.setattr("topokit.request.training_settings.drift_rule", lambda *_, **__: SimpleNamespace(limit=limit))
     assert (
         "correct_drift" in settings_for(with_failures(design("ring", 4), link_failures=0.1).rule, None)
     ) == is_corrected

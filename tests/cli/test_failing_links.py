@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import LinkLosses
 from topokit.network import Network
 
 pytestmark = pytest.mark.integration

@@ -18,10 +18,9 @@ from topokit import Schedule, design
 from topokit.network import Network
 from topokit.network.cost import exchange_seconds
 from topokit.request import Request
-from topokit.request.fast_links import SHORTEST_RING, SPANNING_TREE
-from topokit.request.on_network import DistanceCost
+from topokit.request.on_network import SHORTEST_RING, SPANNING_TREE, DistanceCost
 from topokit.request.recommender import rank_candidates
-from topokit.request.settings import heterogeneity, settings_for
+from topokit.request.training_settings import heterogeneity, settings_for
 from topokit.skew import steady_distance
 
 RESULTS = RESULTS_FOLDER / "link-costs.jsonl"

@@ -13,8 +13,7 @@ from topokit import InputError, Schedule, ScheduleError, analyze, design, with_f
 from topokit.analysis.report import answer
 from topokit.convergence import failing_round, failures
 from topokit.errors import InputWarning
-from topokit.kinds.failing import describe_failures
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import LinkLosses, describe_failures
 from topokit.network.losses import read_losses
 
 RATES = {("b", "a"): 0.07, ("a", "c"): 0.5, ("c", "b"): 0.0, ("c", "d"): 0.25}

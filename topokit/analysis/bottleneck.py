@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from topokit.errors import count, join_with_and
-from topokit.kinds.link_losses import LinkLosses, loss_rates
+from topokit.kinds.failing import LinkLosses, loss_rates
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit.node_names import Name, NamePair, describe_links
 from topokit.registry import TOPOLOGIES, WEIGHTS

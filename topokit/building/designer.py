@@ -28,8 +28,7 @@ from topokit.errors import InputError, warn_user
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import node_order_provenance
-from topokit.kinds.failing import Failing
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import Failing, LinkLosses
 from topokit.matrix import MatrixLike
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule import Schedule

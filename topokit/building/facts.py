@@ -13,8 +13,7 @@ from topokit.errors import InputError, prefixing_errors
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import graph_provenance, node_names_of, read_stored_positions
 from topokit.graphs.strays import are_already_removed, remove_named_nodes
-from topokit.kinds.failing import Failing, check_failure_probability, links_of_round
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import Failing, LinkLosses, check_failure_probability, links_of_round
 from topokit.matrix import FloatArray, IntArray
 from topokit.network.losses import LossTable, as_link_failures, measured_losses
 from topokit.node_names import NodeNames

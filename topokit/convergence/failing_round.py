@@ -15,8 +15,7 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from topokit.kinds.failing import Failing, links_of_round
-from topokit.kinds.link_losses import loss_rates
+from topokit.kinds.failing import Failing, links_of_round, loss_rates
 from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.mixing_matrix import MAX_DENSE_ROWS
 from topokit.matrix.trace import stored_matrices

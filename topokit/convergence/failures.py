@@ -23,9 +23,8 @@ from topokit.convergence.failing_round import FailingRound, estimate_work_per_ro
 from topokit.errors import ConvergenceError
 from topokit.errors import count as counted
 from topokit.kinds import Kind
-from topokit.kinds.failing import Failing, describe_failures
+from topokit.kinds.failing import Failing, LinkLosses, describe_failures, serialize_link_failures
 from topokit.kinds.faults import find_property_violation
-from topokit.kinds.link_losses import LinkLosses, serialize_link_failures
 from topokit.matrix import FloatArray, MixingMatrix
 
 DIVERGENCE_THRESHOLD = 1e30

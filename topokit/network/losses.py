@@ -15,8 +15,7 @@ from topokit import readers
 from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
 from topokit.graphs.links import Links
 from topokit.graphs.strays import node_labels_or_numbers
-from topokit.kinds.failing import check_failure_probability
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import LinkLosses, check_failure_probability
 from topokit.matrix import FloatArray, IntArray
 from topokit.node_names import NodeNames, canonical_name
 from topokit.text.cells import Table

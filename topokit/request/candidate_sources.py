@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import LinkLosses
 from topokit.learned.rounds.search import LEARNED_ROUNDS_NAME
-from topokit.request import exact_mean, fast_links, on_any_links, on_links
+from topokit.request import exact_mean, on_any_links, on_links, on_network
 from topokit.request.chosen import candidate_of_chosen_schedule
 from topokit.request.judge import Judge
 from topokit.request.model import Request, Scope, Task
@@ -128,7 +128,7 @@ SOURCES = (
     Source(on_links.graph_topology_candidates, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
     Source(on_links.colouring_and_random_pairs, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
     Source(_tree_candidates_on_links, Task.AGREEMENT, Scope.GIVEN_LINKS),
-    Source(fast_links.baseline_candidates, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS),
+    Source(on_network.baseline_candidates, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS),
     Source(
         on_any_links.tree_packing_candidates,
         Task.TRAINING_ON_NETWORK,
@@ -137,7 +137,7 @@ SOURCES = (
         _why_no_tree_packing,
     ),
     Source(
-        fast_links.search_on_fast_links, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS, searches=True
+        on_network.search_on_fast_links, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS, searches=True
     ),
     Source(candidate_of_chosen_schedule, ~Task.LEARN, Scope.OWN_CHOICE),
 )

@@ -47,7 +47,7 @@ from topokit.request.on_any_links import (
     shortest_exact_of_each_family,
 )
 from topokit.request.ranking import Candidate, Recommendation, candidate_from_schedule, why_outside_limits
-from topokit.request.settings import training_keywords
+from topokit.request.training_settings import training_keywords
 from topokit.schedule import Schedule
 from topokit.schedule.model import with_period_as_step
 from topokit.system.sizes import EXACT_MEAN_SIZE_LIMIT

@@ -23,7 +23,7 @@ from topokit.errors import InputError
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import node_names_of
 from topokit.graphs.strays import node_labels_or_numbers
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import LinkLosses
 from topokit.kinds.steps import check_rounds_per_step
 from topokit.matrix import Graph, IntArray
 from topokit.network import Network, parse_seconds

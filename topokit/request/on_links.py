@@ -20,7 +20,7 @@ from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.request.judge import MIN_SEARCH_SECONDS, Judge
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, why_outside_limits
-from topokit.request.settings import amplification_reason
+from topokit.request.training_settings import amplification_reason
 from topokit.schedule import Schedule
 from topokit.schedule.model import with_period_as_step
 from topokit.skew.decay_factors import AGREEMENT_DECAY, DEFAULT_DECAY

@@ -13,7 +13,7 @@ from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.failures import UnderFailures
 from topokit.errors import count, join_with_and
 from topokit.kinds.failing import describe_failures
-from topokit.request.settings import INT8_BYTES_RATIO
+from topokit.request.training_settings import INT8_BYTES_RATIO
 from topokit.schedule import Schedule
 from topokit.skew.steady import distance_cell
 from topokit.system.lazy_fields import lazy_field, unevaluated_fields, with_lazy_fields

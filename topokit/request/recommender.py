@@ -17,7 +17,7 @@ from topokit.building.source import ScheduleLike
 from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures
 from topokit.errors import InputError, prefixing_errors
 from topokit.graphs.attributes import is_weighted
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import LinkLosses
 from topokit.learned import LearnedGraph
 from topokit.network import Network
 from topokit.network.losses import LinkFailuresLike
@@ -40,8 +40,8 @@ from topokit.request.placing import (
     with_hosts,
 )
 from topokit.request.ranking import Candidate, Fewest, Recommendation
-from topokit.request.recipes import with_recipe_of_answer, with_recipes_of_candidates
 from topokit.request.refusals import check_option_combinations
+from topokit.request.request_hashes import with_recipe_of_answer, with_recipes_of_candidates
 from topokit.request.searches import learn_schedule
 from topokit.request.training import TrainingJudge
 from topokit.schedule import Schedule

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import LinkLosses
 from topokit.request.candidate_sources import sources_for
 from topokit.request.model import SEQUENCE_WEIGHTS, Request, Scope, Search, Task, options_that_are_set
 

@@ -13,14 +13,13 @@ from topokit.convergence.messages import expected_messages
 from topokit.convergence.stability import step_amplifies_error
 from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds import Kind
-from topokit.kinds.failing import Failing, describe_failures
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import Failing, LinkLosses, describe_failures
 from topokit.learned.rounds.search import LEARNED_ROUNDS_NAME
 from topokit.request.judge import Judge
 from topokit.request.model import Request, Task
 from topokit.request.on_links import ALL_LINKS, MATCHA
 from topokit.request.ranking import Candidate, Recommendation, candidate_from_schedule, why_outside_limits
-from topokit.request.settings import (
+from topokit.request.training_settings import (
     amplification_reason,
     may_drift,
     settings_for,

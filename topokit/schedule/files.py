@@ -21,9 +21,8 @@ import numpy as np
 
 from topokit.errors import InputError, ScheduleError, prefixing_errors
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport, Tree, Trees
-from topokit.kinds.failing import Failing
+from topokit.kinds.failing import Failing, LinkLosses
 from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, round_content, round_definition
-from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.null_filter import NullFilter
 from topokit.matrix.trace import Trace

@@ -23,8 +23,7 @@ from scipy import sparse
 
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Links, is_zero_weight
-from topokit.kinds.failing import Failing
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import Failing, LinkLosses
 from topokit.registry import WEIGHTS, Topology, Weighting
 from topokit.schedule.model import Schedule
 from topokit.schedule.origin import RECIPE_KEY

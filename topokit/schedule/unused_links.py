@@ -11,8 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from topokit.graphs.provenance import ENDPOINT_KEYS, read_certified_links, read_stored_links, read_stored_loss
-from topokit.kinds.failing import links_of_round
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import LinkLosses, links_of_round
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule.model import Schedule
 

@@ -10,7 +10,7 @@ import pytest
 
 from topokit import GraphError, Schedule
 from topokit.graphs.matchings import approximate_max_weight_matching
-from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.failing import LinkLosses
 from topokit.learned.rounds import objective as objective_module
 from topokit.learned.rounds import search as search_module
 from topokit.learned.rounds.baselines import edge_colouring_links, random_round_links, schedule_with_common_weight

@@ -6,7 +6,7 @@ import pytest
 
 from topokit import recommend, with_failures
 from topokit.network import Network
-from topokit.request import candidate_sources, fast_links, on_links
+from topokit.request import candidate_sources, on_links, on_network
 from topokit.request.ranking import Candidate
 from topokit.request.training import TrainingRecommendation
 from topokit.skew import steady_distance
@@ -34,7 +34,7 @@ def only(monkeypatch, *functions):
     ids=["labels", "labels on a network", "loss rates"],
 )
 def test_a_search_with_more_information_beats_one_without(known, where, short_searches, monkeypatch):
-    only(monkeypatch, on_links.search_rounds_per_peer_count, fast_links.search_on_fast_links)
+    only(monkeypatch, on_links.search_rounds_per_peer_count, on_network.search_on_fast_links)
     failures = {name: value for name, value in known.items() if name != "label_counts"}
 
     def distance(**told):

@@ -8,7 +8,7 @@ import pytest
 
 from topokit import InputError, design, recommend, with_failures
 from topokit.convergence.drift import MIN_GAIN_LIMIT, drift_rule
-from topokit.request.settings import settings_for
+from topokit.request.training_settings import settings_for
 from topokit_trainer import train
 
 pytestmark = pytest.mark.usefixtures("always_short_searches")

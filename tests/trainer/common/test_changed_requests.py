@@ -211,7 +211,7 @@ def test_a_request_on_a_function_keeps_the_hashes_of_its_search(options):
     def hashes():
         return set(recipe_of(answer(Request.of(f"{__name__}:own_graph", len(COUNTS), **options)).schedule).inputs)
 
-    with patch("topokit.request.recipes._hash_of_request", return_value=None):
+    with patch("topokit.request.request_hashes._hash_of_request", return_value=None):
         of_search = hashes()
     assert of_search < hashes()
 

@@ -18,7 +18,7 @@ from scipy.sparse import csgraph
 
 from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges, sorted_edges
 from topokit.graphs.matchings import approximate_max_weight_matching, decompose_into_matchings
-from topokit.kinds.link_losses import LinkLosses, loss_rates
+from topokit.kinds.failing import LinkLosses, loss_rates
 from topokit.learned.rounds.baselines import edge_colouring_links
 from topokit.learned.rounds.link_weights import connects_all_nodes, mixing_matrix, optimize_link_weights
 from topokit.learned.rounds.objective import EVALUATION_DTYPE, PeriodEvaluation, SteadyDistanceObjective

@@ -252,7 +252,7 @@ def _save_schedule(
     request: ActiveNodesOptions, inner: str, active: int, reason: str, predicted_from: Mapping[str, Any] | None = None
 ) -> None:
     from topokit.convergence.self_weights import describe_unstable_self_weight
-    from topokit.request.recipes import with_recipe_of_prediction
+    from topokit.request.request_hashes import with_recipe_of_prediction
 
     schedule = topokit.design(
         "teleportation", request.nodes, active=[active], inner=inner, weights=request.weights, seed=request.seeds[0]

@@ -146,7 +146,7 @@ class TrainingResult(Result):
 
     def _gossip_or_all_reduce(self) -> Iterator[Block]:
         """Yield when to choose gossip, and how to train with its strongest rival."""
-        from topokit.request.settings import may_drift
+        from topokit.request.training_settings import may_drift
 
         periodic = self._periodic
         if periodic is None:
@@ -190,7 +190,7 @@ class TrainingResult(Result):
 
     def _how_to_train(self) -> Iterator[Block]:
         """Yield how to train with the recommended schedule, in the command and in the user's own loop."""
-        from topokit.request.settings import may_drift
+        from topokit.request.training_settings import may_drift
 
         best = self.ranking.candidates[0]
         preparations = []
