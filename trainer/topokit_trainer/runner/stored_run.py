@@ -430,7 +430,8 @@ def keep_model_before_extension(folder: Path, steps: int) -> None:
     former_steps = stored.salvaged_settings().get("steps", 0)
     if former_steps >= steps:
         return
-    if not stored.summary()["finished"]:  # it has diverged, so the model is older, and has been copied already
+    has_diverged = _read_json(folder / SUMMARY_FILE).get("finished") is False
+    if has_diverged:  # the model is then an older one, which has been copied already
         return
     copy = folder / EARLIER_MODELS_FOLDER / f"step-{former_steps:08d}.pt"
     try:

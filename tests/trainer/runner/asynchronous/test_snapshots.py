@@ -72,7 +72,10 @@ def test_a_folder_is_resumed_extended_or_replaced(snapshots):
     (snapshots.out / "summary.json").write_text("{}")
     assert snapshots.prepare_folder({"steps": 10, "seed": 0}, overwrite=False)
     assert (snapshots.out / "summary.json").exists()
+    (snapshots.out / "config.json").write_text('{"steps": 10}')
+    (snapshots.out / "averaged-model.pt").write_text("finished")
     assert snapshots.prepare_folder({"steps": 20, "seed": 0}, overwrite=False)
+    assert (snapshots.out / "earlier-models" / "step-00000010.pt").read_text() == "finished"
     assert not (snapshots.out / "summary.json").exists(), "with more steps it is not finished any more"
     (snapshots.out / "summary.json").write_text("{}")
     assert not snapshots.prepare_folder({"steps": 10, "seed": 1}, overwrite=True)
