@@ -194,6 +194,11 @@ def test_an_old_table_has_todays_number_under_each_key(name):
     assert str(old) == str(new)
 
 
+def test_a_stored_heading_keeps_its_settings():
+    table = topokit.compare("ring", 4, goal="training", columns=["gap"], memory=0.5, rounds_per_step=2)
+    assert str(unpickled(pickle.dumps(table))) == str(table)
+
+
 def test_an_old_lower_bound_claims_nothing_about_more_peers():
     assert "without more peers" in load("2c6eb0be", "free-exact-mean").bound_sentence()
 

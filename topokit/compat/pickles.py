@@ -266,12 +266,15 @@ def _repair_candidate(state: State) -> None:
 
 
 def _repair_column(state: State) -> None:
-    """Let a column read the attributes that today's column of its key reads."""
+    """Give a column the heading and the attributes of today's column of its key. Settings in the heading stay."""
     from topokit.analysis.line_registry import metric_columns
+    from topokit.analysis.table import HEADING_SUFFIX
 
+    match = HEADING_SUFFIX.search(state["heading"])
+    settings = match.group() if match else ""
     for column in metric_columns():
         if column.key == state["key"]:
-            state.update(path=column.path, marked=column.marked)
+            state.update(heading=column.heading + settings, path=column.path, marked=column.marked)
 
 
 def _repair_config(state: State) -> None:
