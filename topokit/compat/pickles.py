@@ -193,7 +193,7 @@ class _Unpickler(pickle._Unpickler):
 
 
 def _present_module(module: str) -> str:
-    for old, new in MOVED_MODULES.items():
+    for old, new in sorted(MOVED_MODULES.items(), reverse=True):  # a submodule's own entry precedes its package's
         if module == old or module.startswith(f"{old}."):
             return new + module.removeprefix(old)
     return module
