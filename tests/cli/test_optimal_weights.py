@@ -26,7 +26,7 @@ def karate(tmp_path):
 def test_the_file_carries_a_certificate_that_analyze_checks(run, karate, weights, optimum):
     outcome = run("design", *KARATE, "--weights", weights, "-o", "s.json")
     assert outcome.status == 0
-    assert "optimal weights: proved: no " in outcome.stdout
+    assert "optimal weights  proved: no " in outcome.stdout
     shown = run("analyze", "s.json")
     assert shown.status == 0
     assert "optimal weights         proved: no " in shown.stdout
@@ -102,7 +102,7 @@ def test_on_a_network_the_fewest_seconds_count(run, tmp_path):
     assert outcome.status == 0
     stored = Schedule.load("s.json").provenance["optimality"]
     assert stored["seconds"] < 0.5 * stored["seconds_of_the_smallest_slem"]
-    assert f"optimal weights: {stored['seconds']:.4g} s" in outcome.stdout
+    assert f"optimal weights  {stored['seconds']:.4g} s" in outcome.stdout
     assert run("analyze", "s.json").status == 0
 
 

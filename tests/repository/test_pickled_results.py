@@ -20,6 +20,7 @@ from topokit.compat.only_bound import OnlyBound
 from topokit.compat.pickles import MOVED_MODULES, MOVED_NAMES
 from topokit.learned import Limits, learn
 from topokit.pictures import plot_active_nodes
+from topokit.text.tables import format_table
 from topokit.weights.optimal.solve import optimal_weights
 
 from support.released.commits import LAST_RELEASE, ROOT
@@ -191,7 +192,9 @@ def test_the_active_nodes_of_an_old_result_are_those_that_it_recommended():
 def test_an_old_table_has_todays_number_under_each_key(name):
     old, new = load("368d2d37", name), todays(name)
     assert old.rows == [pytest.approx(row) for row in new.rows]
-    assert str(old) == str(new)
+    (_, old_cells), (headings, cells) = old.table(), new.table()  # an old table keeps the headings that it stored
+    assert format_table(headings, old_cells) == format_table(headings, cells)
+    assert old.answer == new.answer
 
 
 def test_a_stored_heading_keeps_its_settings():

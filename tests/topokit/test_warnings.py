@@ -100,5 +100,5 @@ def test_the_table_of_a_ranking_for_training_always_has_the_same_columns():
     headings, rows = ranking.table()
     assert headings == ["", "topology", "peers", "messages", "distance", "why"]
     assert [row[5] for row in rows] == [candidate.why for candidate in ranking.candidates]
-    assert ranking.printed_table()[0][4:] == ["steady distance (memory 0.98)", "as trained", "why"]
+    assert ranking.printed_table()[0][4:] == ["distance (memory 0.98)", "as trained", "why"]
     assert topokit.steady_distance(ranking.best.schedule) > 0
