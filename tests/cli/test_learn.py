@@ -42,7 +42,7 @@ def test_the_best_graph_of_five_nodes_with_two_neighbours_each_is_the_ring(run):
     assert slem_of(schedule) == pytest.approx(5**-0.5)
     assert nx.is_isomorphic(nx.Graph(sorted(edges_of(schedule))), nx.cycle_graph(5))
     assert schedule.provenance["search"]["stopped"] == "bound"
-    assert "learned: gap 0.5528 with laplacian weights, by " in outcome.stdout
+    assert "learned gap 0.5528 with laplacian weights, by " in " ".join(outcome.stdout.split())
     shown = run("analyze", "learned.json").stdout
     assert "upper bound on the gap of such graphs is 0.5528 (not rechecked)" in shown
     assert run("compare", "learned.json", "ring", "-n", 5).status == 0
@@ -87,7 +87,7 @@ def test_six_nodes_average_exactly_in_three_rounds_of_pairs(run):
     schedule, outcome = learn(run, "-n", 6, "--period", "auto")
     assert schedule.period == 3
     assert schedule.claims.exact_averaging
-    assert "learned: 3 rounds, exact (at least 3 are needed with 1 peer per round)" in outcome.stdout
+    assert "learned 3 rounds, exact (at least 3 are needed with 1 peer per round)" in " ".join(outcome.stdout.split())
     assert run("analyze", "learned.json", "--require", "exact").status == 0
 
 

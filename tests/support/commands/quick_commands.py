@@ -32,6 +32,8 @@ def rank_once(monkeypatch):
         limits = (request.nodes, request.max_degree, request.undirected, request.form.for_training, request.fewest)
         key = (*limits, request.trees, request.seed, request.failures, request.network, request.message_bytes)
         key += (
+            request.goal == "exact-mean",
+            request.rounds_per_step,
             request.step_seconds,
             request.waiting,
             search.MOVES_PER_STAGE,
