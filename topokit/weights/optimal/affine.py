@@ -5,12 +5,13 @@ from __future__ import annotations
 import operator
 from dataclasses import dataclass, replace
 from functools import reduce
+from typing import Any
 
 import numpy as np
 from scipy import sparse
 
 from topokit.matrix import EPS, FloatArray, IntArray
-from topokit.weights.optimal.central_path import LinearConstraints, Matrices, PrimalDualPoint
+from topokit.weights.optimal.central_path import Basis, LinearConstraints, Matrices, PrimalDualPoint
 from topokit.weights.optimal.problem import WeightProblem
 
 # The Newton system is computed in blocks of rows that stay in the cache.
@@ -27,7 +28,7 @@ class LaplacianProgram:
     The Laplacian of edge e is a_e a_e^T, so the entries of the Newton system are sums of (a_e^T X a_f) (a_e^T Y a_f).
     """
 
-    basis: FloatArray | None = None
+    basis: Basis | None = None
 
     def __init__(
         self,
@@ -163,19 +164,20 @@ class SpectralNormProgram:
     """The constraint ||M(x)||_2 <= s for a matrix M that is affine in the weights x, as a `SemidefiniteProgram`.
 
     M(x) = constant + sum over i of x[group[i]] left_i right_i^T. The constraint holds if and only if the block matrix
-    [[s I, M], [M^T, s I]] is positive semidefinite.
+    [[s I, M], [M^T, s I]] is positive semidefinite. `left` and `right` are both dense, or both sparse.
     """
 
     constant: FloatArray
-    left: FloatArray
-    right: FloatArray
+    left: Any
+    right: Any
     group: IntArray
     limits: LinearConstraints
-    basis: FloatArray | None = None
+    basis: Basis | None = None
 
     def linear_part(self, x: FloatArray) -> FloatArray:
         """Return M(x) - M(0)."""
-        return np.asarray((self.left * x[self.group, None]).T @ self.right, dtype=np.float64)
+        product = (self.left * x[self.group, None]).T @ self.right
+        return np.asarray(product.toarray() if sparse.issparse(product) else product, dtype=np.float64)
 
     def norm(self, x: FloatArray) -> float:
         """Return ||M(x)||_2."""
@@ -183,7 +185,8 @@ class SpectralNormProgram:
 
     def gradient_of_inner_product(self, G: FloatArray) -> FloatArray:
         """Return the inner product <G, D_k> for each weight k, where D_k is the derivative of M with respect to x_k."""
-        return np.asarray(np.bincount(self.group, np.einsum("ri,ri->r", self.left @ G, self.right)), dtype=np.float64)
+        of_terms = (self.right * (self.left @ G)).sum(axis=1)
+        return np.asarray(np.bincount(self.group, of_terms), dtype=np.float64)
 
     def dual_lower_bound(self, point: PrimalDualPoint) -> float:
         """Return the lower bound on the norm that a dual point proves, minus an allowance for rounding errors.
@@ -230,23 +233,35 @@ class SpectralNormProgram:
 
     def newton_matrix(self, inverses: Matrices, duals: Matrices) -> FloatArray:
         """Return the matrix of the Newton system (the Schur complement); see `SemidefiniteProgram.newton_matrix`."""
-        n = len(self.constant)
         K = self.limits.low.size
-        left, right = self.left, self.right
-
-        def project_blocks(T: FloatArray) -> tuple[FloatArray, FloatArray, FloatArray]:
-            return left @ T[:n, :n] @ left.T, left @ T[:n, n:] @ right.T, right @ T[n:, n:] @ right.T
-
-        Xll, Xlr, Xrr = project_blocks(inverses[0])
-        Yll, Ylr, Yrr = project_blocks(duals[0])
-        H = Xlr.T * Ylr + Xrr * Yll + Xll * Yrr + Xlr * Ylr.T
-        if self.group.size > K:
+        m = self.group.size
+        X_left, X_right = self._rows_of_terms(inverses[0])
+        Y_left, Y_right = self._rows_of_terms(duals[0])
+        n = len(self.constant)
+        H = np.empty((m, m))
+        block_rows = max(2 * MIN_BLOCK_ROWS, MAX_BLOCK_ENTRIES // m)
+        for first in range(0, m, block_rows):
+            part = slice(first, first + block_rows)
+            left = self.left[first:]  # H is symmetric, so the entries of earlier terms are known
+            right = self.right[first:]
+            block = (right @ X_left[part, n:].T) * (left @ Y_right[part, :n].T)
+            block += (right @ X_right[part, n:].T) * (left @ Y_left[part, :n].T)
+            block += (left @ X_left[part, :n].T) * (right @ Y_right[part, n:].T)
+            block += (left @ X_right[part, :n].T) * (right @ Y_left[part, n:].T)
+            H[first:, part] = block
+            H[part, first:] = block.T
+        if m > K:
             sums = group_sum_matrix(self.group)
             H = sums @ (sums @ H).T
         system = np.empty((K + 1, K + 1))
         system[0] = system[:, 0] = self.apply_adjoint([inverses[0] @ duals[0]])
-        system[1:, 1:] = (H + H.T) / 2
+        system[1:, 1:] = H
         return system
+
+    def _rows_of_terms(self, matrix: FloatArray) -> tuple[FloatArray, FloatArray]:
+        """Return the rows (left_i, 0) T and (0, right_i) T for a matrix T of the block matrix's size."""
+        n = len(self.constant)
+        return self.left @ matrix[:n], self.right @ matrix[n:]
 
 
 def group_sum_matrix(group: IntArray) -> sparse.csc_array:

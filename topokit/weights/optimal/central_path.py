@@ -33,6 +33,7 @@ from scipy import linalg, sparse
 from topokit.matrix import EPS, FloatArray
 
 Matrices: TypeAlias = "Sequence[FloatArray]"
+Basis: TypeAlias = "FloatArray | sparse.csc_array"
 
 MAX_ITERATIONS = 100  # maximum number of steps
 STALL_WINDOW = 8  # the number of iterates over which progress is measured
@@ -50,7 +51,7 @@ class SemidefiniteProgram(Protocol):
     """A semidefinite program with the constraints C_k + s A_k0 + sum_i x_i A_ki >= 0, as the solver accesses it."""
 
     limits: LinearConstraints  # linear constraints on the weights
-    basis: FloatArray | None  # columns that span the null space of the equality constraints, if there are any
+    basis: Basis | None  # columns that span the null space of the equality constraints, if there are any
 
     @property
     def constant_terms(self) -> Matrices:
@@ -71,7 +72,8 @@ class SemidefiniteProgram(Protocol):
     def newton_matrix(self, inverses: Matrices, duals: Matrices) -> FloatArray:
         """Return the matrix of the Newton system, whose entry (i, j) is sum_k tr(A_ki X_k A_kj Y_k).
 
-        X_k are the `inverses` of the constraint matrices, and Y_k are the `duals`. Only the upper triangle counts.
+        X_k are the `inverses` of the constraint matrices, and Y_k are the `duals`. Only the upper triangle counts,
+        unless the `basis` is sparse.
         """
 
 
@@ -307,12 +309,15 @@ def _add_scaled(matrices: Matrices, directions: Matrices, length: float) -> list
     return [M + length * D for M, D in zip(matrices, directions, strict=True)]
 
 
-def _factorise_newton_system(system: FloatArray, basis: FloatArray | None) -> Callable[[FloatArray], FloatArray]:
+def _factorise_newton_system(system: FloatArray, basis: Basis | None) -> Callable[[FloatArray], FloatArray]:
     """Factorise the Newton system in place, from its upper triangle, and return a function that solves it."""
-    full_basis = None
-    if basis is not None:
-        full_basis = linalg.block_diag(np.ones((1, 1)), basis)  # the objective is not constrained
+    full_basis: Any = None  # has one more column for the objective, which is not constrained
+    if isinstance(basis, np.ndarray):
+        full_basis = linalg.block_diag(np.ones((1, 1)), basis)
         system = full_basis.T @ linalg.blas.dsymm(1.0, system.T, full_basis, lower=1)
+    elif basis is not None:
+        full_basis = sparse.block_diag((sparse.eye_array(1), basis), format="csc")
+        system = full_basis.T @ (full_basis.T @ system).T
     diagonal = np.maximum(system.diagonal(), np.finfo(np.float64).tiny)
     np.fill_diagonal(system, diagonal * (1 + len(system) * EPS))  # the shift offsets rounding errors
     factor, failed = linalg.lapack.dpotrf(system.T, lower=1, overwrite_a=1, clean=0)

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import scipy  # loads its subpackages on first use, which shortens the start of a command
 from scipy import linalg, sparse
+from scipy.sparse.csgraph import breadth_first_tree
 
 from topokit.errors import GraphError
 from topokit.matrix import BoolArray, FloatArray
@@ -27,7 +28,7 @@ INITIAL_BOUND_MARGIN = 0.1  # relative margin between the initial weights and th
 LP_TOLERANCE = 1e-10  # tolerance of the linear programs; a smaller slack counts as 0
 MAX_CENTRING_STEPS = 50
 CENTRING_TOLERANCE = 1e-8  # of a step, relative to the weights' distances from their bounds
-# The solver for directed graphs uses only dense matrices.
+# The solver for directed graphs factorises dense matrices of these sizes.
 MAX_DIRECTED_NODES = 1000
 MAX_DIRECTED_EDGES = 5000
 
@@ -192,7 +193,14 @@ def _directed_iterates(problem: WeightProblem) -> Iterator[SolverIterate]:
     start = initial_directed_weights(problem)
     eye = np.eye(n)
     incidence = eye[u] - eye[v]
-    program = SpectralNormProgram(eye - 1 / n, eye[v], incidence, np.arange(m), limits, linalg.null_space(incidence.T))
+    program = SpectralNormProgram(
+        eye - 1 / n,
+        left=sparse.csr_array(eye[v]),
+        right=sparse.csr_array(incidence),
+        group=np.arange(m),
+        limits=limits,
+        basis=_cycle_basis(problem, incidence),
+    )
     inverse = linalg.pinv(incidence)
     for point in follow_central_path(program, start, program.norm(start)):
         Y = -2 * point.duals[0][:n, n:]
@@ -209,6 +217,20 @@ def _directed_iterates(problem: WeightProblem) -> Iterator[SolverIterate]:
         certificate = partial(Certificate, problem, left * values, right.T, prices, potentials)
         upper = program.norm(point.x)
         yield SolverIterate(point.x, upper, certificate().bound(upper), certificate)
+
+
+def _cycle_basis(problem: WeightProblem, incidence: FloatArray) -> sparse.csc_array:
+    """Return sparse columns that span the circulations: each edge outside a spanning tree, and its way back in it."""
+    n, m = problem.nodes, len(problem.edges)
+    u, v = problem.edges.T
+    numbered_edges = sparse.csr_array((np.arange(1.0, m + 1), (u, v)), shape=(n, n))  # 0 would mean no edge
+    in_tree = breadth_first_tree(numbered_edges, 0, directed=False).data.astype(np.int64) - 1
+    others = np.setdiff1d(np.arange(m), in_tree)
+    basis = np.zeros((m, others.size))
+    basis[others, np.arange(others.size)] = 1
+    # The balance at node 0 follows from that at all other nodes.
+    basis[in_tree] = -np.linalg.solve(incidence[in_tree, 1:].T, incidence[others, 1:].T).round()
+    return sparse.csc_array(basis)
 
 
 def project_onto_circulations(problem: WeightProblem, weights: FloatArray) -> FloatArray:
