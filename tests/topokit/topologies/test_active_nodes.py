@@ -8,7 +8,7 @@ import pytest
 from topokit.building.find_topology import InnerTopology
 from topokit.errors import InputError
 from topokit.registry import TOPOLOGIES
-from topokit.topologies.teleportation.active_nodes import CandidatePlan, candidate_plan, optimal_active_nodes
+from topokit.topologies.teleportation.active_nodes import CandidatePlan, optimal_active_nodes
 from topokit.topologies.teleportation.mixing_times import MIXING_TIME_FORMULAS, mixing_times_by_size
 from topokit.topologies.underlying import underlying_rounds
 
@@ -105,7 +105,7 @@ def test_sizes_without_an_inner_topology_are_skipped():
     assert (found.counts.tolist(), found.plan.alone) == ([1, 2, 4, 8, 16, 32, 64], None)
     assert (found.growth, found.closed_form) == ("T^(1/3), up to logarithms", None)
     alone = optimal_active_nodes(1, iterations=100)
-    assert (alone.active, alone.plan) == (1, candidate_plan(1))
+    assert (alone.active, alone.plan) == (1, CandidatePlan(together=(1,), alone=1))
 
 
 @pytest.mark.parametrize(

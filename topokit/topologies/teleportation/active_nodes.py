@@ -34,7 +34,6 @@ from topokit.matrix import FloatArray, IntArray
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.system.arguments import checks_keywords, require_integer
-from topokit.system.integers import converts_numpy_arguments
 from topokit.system.sizes import ACTIVE_NODE_CHOICE_LIMIT
 from topokit.topologies.teleportation.mixing_times import mixing_times_by_size
 from topokit.topologies.teleportation.noise import (
@@ -47,8 +46,6 @@ from topokit.topologies.teleportation.noise import (
 )
 from topokit.topologies.teleportation.topology import search_plan
 from topokit.topologies.underlying import underlying_schedule
-
-__all__ = ["ActiveNodes", "CandidatePlan", "candidate_plan", "conclusion", "optimal_active_nodes"]
 
 BOUND_TIE_FACTOR = 1.25  # bounds within this factor count as equal, because their constants are unknown
 MAX_LISTED_COUNTS = 12  # a note lists up to this many numbers of active nodes
@@ -296,18 +293,6 @@ def conclusion(found: Sequence[ActiveNodes]) -> str:
         f"By the bound, {best.bound_active} of {on_inner} are best, "
         f"with {ratio:.4g} times the bound of {largest} active nodes"
     )
-
-
-@converts_numpy_arguments
-def candidate_plan(nodes: int) -> CandidatePlan:
-    """Return the plan of a two-run search: first the numbers from `search_plan` simultaneously, then n.
-
-    Examples
-    --------
-    >>> candidate_plan(25)
-    CandidatePlan(together=(1, 2, 4, 8), alone=25)
-    """
-    return CandidatePlan(search_plan(nodes), nodes)
 
 
 @checks_keywords
