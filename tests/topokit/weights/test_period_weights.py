@@ -56,6 +56,14 @@ def test_a_period_of_one_round_is_the_plain_problem(nonnegative, slem):
     assert (found.norm, found.bounds[0]) == pytest.approx((slem, slem), abs=1e-7)
 
 
+def test_all_rounds_together_get_close_enough_that_few_convex_problems_remain():
+    edges = np.array(nx.connected_watts_strogatz_graph(16, 4, 0.3, seed=0).edges)
+    found = period_weights([edges[t::3] for t in range(3)])
+    assert found.stopped == "optimum of every round"
+    assert found.norm < 0.9 * found.norm_before
+    assert found.steps <= 12
+
+
 def test_the_summary_mentions_the_time_limit():
     assert "stopped at the time limit" in period_weights([EIGHT], time_limit=1e-9).sentence()
 
