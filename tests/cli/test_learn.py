@@ -165,7 +165,7 @@ def test_json_progress_and_pipes(run, monkeypatch):
     assert lines
     assert all(": gap 0." in line and "with laplacian weights has a gap above 0.552787" in line for line in lines)
     piped = run("design", "--learn", "-n", 5, "--max-degree", 2, "-o", "-")
-    assert "learned: gap 0.5528 with laplacian weights, by " in piped.stderr
+    assert "learned gap 0.5528 with laplacian weights, by " in " ".join(piped.stderr.split())
     assert json.loads(run("analyze", "-", "--json", stdin=piped.stdout).stdout)["slem"] == pytest.approx(5**-0.5)
 
 
