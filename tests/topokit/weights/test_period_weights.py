@@ -51,7 +51,9 @@ def test_exact_averaging_is_found(rounds, nonnegative):
 
 
 @pytest.mark.parametrize(("nonnegative", "slem"), [(True, 0.6809606766), (False, 0.6433314028)])
-def test_a_period_of_one_round_is_the_plain_problem(nonnegative, slem):
+@pytest.mark.parametrize("max_dense_nodes", [0, 100])
+def test_a_period_of_one_round_is_the_plain_problem(nonnegative, slem, max_dense_nodes, monkeypatch):
+    monkeypatch.setattr("topokit.weights.optimal.period.MAX_DENSE_NODES", max_dense_nodes)
     found = period_weights([EIGHT], nonnegative=nonnegative, tolerance=1e-8)
     assert (found.norm, found.bounds[0]) == pytest.approx((slem, slem), abs=1e-7)
 

@@ -38,8 +38,10 @@ from topokit.weights.optimal.problem import WeightProblem, describe_weights
 from topokit.weights.optimal.time_limit import NoTimeError, norm_program_seconds, require_time
 
 RoundLike: TypeAlias = "MixingMatrix | GraphLike | IntArray"
+RoundMatrix: TypeAlias = Any  # a dense or a sparse array
 
 MAX_NODES = 2000  # maximum number of nodes; from 300 nodes on, a step takes seconds
+MAX_DENSE_NODES = 100  # on more nodes, sparse rounds are faster to multiply
 SNAP_DISTANCE = 1e-6  # weights this close to 0 or to a bound are snapped to it, unless the norm grows
 MAX_ABS_WEIGHT = 100.0  # maximum absolute weight, if negative weights are allowed
 SCHATTEN_EXPONENTS = 4.0 ** np.arange(2, 11)  # for the squared singular values; one stage of L-BFGS for each
@@ -381,12 +383,14 @@ class _PeriodOptimiser:
         if self.search.offer(weights, norm):
             self.bounds = [0.0] * len(self.rounds)
 
-    def _round_matrices(self, weights: FloatArray) -> list[FloatArray]:
+    def _round_matrices(self, weights: FloatArray) -> list[RoundMatrix]:
+        if self.nodes > MAX_DENSE_NODES:
+            return [graph.sparse_matrix(weights[group]) for graph, group in self.rounds]
         return [np.eye(self.nodes) - graph.laplacian(weights[group]) for graph, group in self.rounds]
 
-    def _error_matrix(self, matrices: Sequence[FloatArray]) -> FloatArray:
+    def _error_matrix(self, matrices: Sequence[RoundMatrix]) -> FloatArray:
         """Return the product of the rounds minus J."""
-        return _partial_products(matrices[1:], matrices[0])[-1] - 1 / self.nodes
+        return _partial_products(matrices, np.eye(self.nodes))[-1] - 1 / self.nodes
 
     def _period_norm(self, weights: FloatArray) -> float:
         return float(np.linalg.norm(self._error_matrix(self._round_matrices(weights)), 2))
@@ -525,7 +529,7 @@ class _PeriodOptimiser:
         return program
 
     def _derivative_terms(
-        self, matrices: Sequence[FloatArray], U: FloatArray, V: FloatArray
+        self, matrices: Sequence[RoundMatrix], U: FloatArray, V: FloatArray
     ) -> list[tuple[FloatArray, FloatArray]]:
         """Return two matrices for each round, `left` and `right`, with a row for each of its edges.
 
@@ -542,7 +546,7 @@ class _PeriodOptimiser:
         return terms
 
 
-def _partial_products(matrices: Sequence[FloatArray], start: FloatArray) -> list[FloatArray]:
+def _partial_products(matrices: Sequence[RoundMatrix], start: FloatArray) -> list[FloatArray]:
     """Return `start`, W_0 start, W_1 W_0 start, and so on up to the product with all matrices."""
     products = [start]
     for W in matrices:
