@@ -36,6 +36,22 @@ PlaceT = TypeVar("PlaceT", Host, Site)
 
 
 @dataclass(frozen=True)
+class Bottleneck:
+    """The parts of a network that limit its trees, and the fraction of time saved by doubling their bandwidth."""
+
+    parts: tuple[str, ...]
+    name: str
+    saving: float
+
+    def sentence(self) -> str:
+        """Describe the bottleneck and the possible saving in one sentence."""
+        if self.saving < MIN_BOTTLENECK_SAVING:
+            return "latency and the CPU time per piece; doubling the busiest bandwidths would save under 2%"
+        pronoun = "its" if len(self.parts) == 1 else "their"
+        return f"{self.name}: doubling {pronoun} bandwidth would save {self.saving:.0%}"
+
+
+@dataclass(frozen=True)
 class TreeBounds:
     """Time of one averaging on the network that the trees were designed for, and its bounds, recomputed from the file.
 
@@ -154,22 +170,6 @@ def _verify_stored_bounds(schedule: Schedule, trees: Sequence[Tree]) -> TreeBoun
         cut=tuple(node_display_name(stored.network, node) for node in cut.nodes),
         bottleneck=find_bottleneck(trees, capacities, prices, size, seconds),
     )
-
-
-@dataclass(frozen=True)
-class Bottleneck:
-    """The parts of a network that limit its trees, and the fraction of time saved by doubling their bandwidth."""
-
-    parts: tuple[str, ...]
-    name: str
-    saving: float
-
-    def sentence(self) -> str:
-        """Describe the bottleneck and the possible saving in one sentence."""
-        if self.saving < MIN_BOTTLENECK_SAVING:
-            return "latency and the CPU time per piece; doubling the busiest bandwidths would save under 2%"
-        pronoun = "its" if len(self.parts) == 1 else "their"
-        return f"{self.name}: doubling {pronoun} bandwidth would save {self.saving:.0%}"
 
 
 def find_bottleneck(

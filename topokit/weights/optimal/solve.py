@@ -63,7 +63,7 @@ SCALING_TOLERANCE = 1e-14  # such a self weight counts as a rounding error
 
 Stop = Literal["width", "end", "time", "interrupt"]
 
-MIN_GAIN = 0.002  # a step must lower the cost by this fraction, so a unique optimum keeps its digits
+MIN_STEADY_GAIN = 0.002  # a step must lower the cost by this fraction, so a unique optimum keeps its digits
 
 
 @dataclass(frozen=True)
@@ -224,7 +224,7 @@ def optimal_weights(
                 stored = _with_round_tripped_certificate(iterate)
                 if _is_within_width(stored, width):
                     max_slem = _allowed_slem(stored, width, STEADY_SLACK_SHARE)
-                    steady_weights = lower_steady_distance(problem, stored, max_slem)
+                    steady_weights = _lower_steady_distance(problem, stored, max_slem)
                     result = _prune_tiny_weights(
                         problem, replace(stored, weights=steady_weights), width, solver_name, search
                     )
@@ -424,7 +424,7 @@ def _require_convergent_and_feasible(
         raise ConvergenceError(f"the weights that were found violate their limits by {excess:.3g}; try another method")
 
 
-def lower_steady_distance(problem: WeightProblem, iterate: SolverIterate, max_slem: float) -> FloatArray:
+def _lower_steady_distance(problem: WeightProblem, iterate: SolverIterate, max_slem: float) -> FloatArray:
     """Return feasible weights with a lower steady distance and a SLEM of at most `max_slem`, or the iterate's own."""
     if iterate.precondition is None or max_slem >= 1:
         return iterate.weights
@@ -440,14 +440,14 @@ def lower_steady_distance(problem: WeightProblem, iterate: SolverIterate, max_sl
     change = problem.laplacian(direction)
     # The noise is convex, and curves at least as much as the squared Frobenius norm. That limits the useful lengths.
     length = slope / (2 * float(np.vdot(change, change)))
-    min_length = MIN_GAIN * _noise(values) / slope
+    min_length = MIN_STEADY_GAIN * _steady_noise(values) / slope
     best_weights = iterate.weights
-    best_cost = (1 - MIN_GAIN) * _cost(values, max_slem)
+    best_cost = (1 - MIN_STEADY_GAIN) * _distance_over_gap(values, max_slem)
     while length > min_length:
         weights = iterate.weights + length * direction
         if problem.excess(weights) <= FEASIBILITY_TOLERANCE:
             trial_values = np.asarray(np.linalg.eigvalsh(matrix - length * change), dtype=np.float64)
-            cost = _cost(trial_values, max_slem)
+            cost = _distance_over_gap(trial_values, max_slem)
             if cost < best_cost:
                 best_weights = weights
                 best_cost = cost
@@ -457,15 +457,15 @@ def lower_steady_distance(problem: WeightProblem, iterate: SolverIterate, max_sl
     return best_weights
 
 
-def _noise(values: FloatArray) -> float:
+def _steady_noise(values: FloatArray) -> float:
     """Return the noise term of the steady distance, up to a constant factor, from the eigenvalues of W - J."""
     return float(np.sum(values**2 / (1 - (DEFAULT_DECAY * values) ** 2)))
 
 
-def _cost(values: FloatArray, max_slem: float) -> float:
+def _distance_over_gap(values: FloatArray, max_slem: float) -> float:
     """Return the steady distance over the spectral gap: a step must gain more in one than it loses in the other."""
     slem = np.abs(values).max()
     if slem > max_slem:
         return np.inf
     bias = np.max((values / (1 - DEFAULT_DECAY * values)) ** 2)
-    return float(_noise(values) ** (1 - WORST_BIAS_EXPONENT) * bias**WORST_BIAS_EXPONENT / (1 - slem))
+    return float(_steady_noise(values) ** (1 - WORST_BIAS_EXPONENT) * bias**WORST_BIAS_EXPONENT / (1 - slem))
