@@ -48,7 +48,7 @@ class RankTransport:
         receiver's own outgoing data, so only one direction is busy at a time.
         """
         if self._world.backend == "gloo":  # NCCL needs the sends and receives of a stage in one batch
-            self._announced = iter(receives)
+            self._announced = filter(None, receives)
             self._post_early_receives()
 
     def _post_early_receives(self) -> None:
@@ -62,9 +62,11 @@ class RankTransport:
 
     def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Callable[[], list[Tensor]]:
         """Start the sends and receives. Return a function that waits for them, and returns the received bytes."""
+        if not sends and not receives:  # in a tree, a rank is idle in many stages
+            return lambda: []
         world = self._world
         outgoing = self._count_and_bundle(sends)
-        if self._posted:
+        if receives and self._posted:
             inboxes, receiving = self._posted.popleft()
             assert inboxes.receives == receives, "these receives differ from the announced receives"
             self._posted_bytes -= inboxes.size
