@@ -21,7 +21,6 @@ from topokit.matrix import MixingMatrix
 from topokit.network.tree_cost import tree_seconds
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds
-from topokit.trees.certificate import stored_design
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.mixing.finite import NonFiniteGuard, mark_nonfinite_rows_
 from topokit_trainer.common.mixing.rounding import NO_ROUNDING, Rounding
@@ -233,6 +232,8 @@ class RoundEngine:
         if not isinstance(self.rounds, Schedule) or self.rounds.trees is None:
             return inf
         if self._tree_seconds_per_byte is None:
+            from topokit.trees.certificate import stored_design  # runs without trees need not load their designer
+
             own = inf
             design = stored_design(self.rounds)
             if design is not None and design.message_bytes:
