@@ -17,7 +17,7 @@ from training_runs import RESULTS_FOLDER, Result, Run, rounded
 
 from topokit import Schedule, design, recommend, with_failures
 from topokit.convergence.drift import UncorrectableError
-from topokit.convergence.messages import expected_messages
+from topokit.convergence.message_cost import expected_messages
 from topokit.graphs.matchings import decompose_into_matchings
 from topokit.learned.rounds.baselines import edge_colouring_links, random_round_links, schedule_with_common_weight
 from topokit_trainer import Data, TrainConfig

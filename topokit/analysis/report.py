@@ -38,7 +38,7 @@ from topokit.convergence.averaging import AveragingProof, prove_exact_averaging,
 from topokit.convergence.consensus import MAX_SIMULATED_ROUNDS
 from topokit.convergence.expectation import Expectation, expectation_or_reason
 from topokit.convergence.failures import UnderFailures, convergence_under_failures, gap_under_failures, with_worst_case
-from topokit.convergence.messages import (
+from topokit.convergence.message_cost import (
     NUM_SAMPLED_ROUNDS,
     Counts,
     expected_rounds,
@@ -48,11 +48,10 @@ from topokit.convergence.messages import (
 from topokit.convergence.neighbours import EffectiveNeighbours, effective_neighbours
 from topokit.convergence.pairwise.agreement import PairwiseAgreement, pairwise_agreement
 from topokit.convergence.pairwise.clocks import AcidPairs
-from topokit.convergence.perron import perron_vector
 from topokit.convergence.proofs.numerical import Contraction, contraction_of, spectral_norm
 from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
-from topokit.convergence.push_sum import asymptotic_rate, dense_product, rounds_to_agree
+from topokit.convergence.push_sum import asymptotic_rate, dense_product, perron_vector, rounds_to_agree
 from topokit.convergence.stability import smallest_eigenvalue, step_amplifies_error
 from topokit.convergence.sustained import contraction_per_round_over_periods, sustained_contraction
 from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations

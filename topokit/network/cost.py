@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from topokit.convergence.messages import measured_round_indices
+from topokit.convergence.message_cost import measured_round_indices
 from topokit.errors import InputError, LinkError
 from topokit.kinds import Pairwise, Trees
 from topokit.matrix import BoolArray, FloatArray, IntArray, MatrixLike, MixingMatrix

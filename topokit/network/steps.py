@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple, get_args
 import numpy as np
 from numpy.typing import ArrayLike
 
-from topokit.convergence.messages import measured_round_indices
+from topokit.convergence.message_cost import measured_round_indices
 from topokit.errors import InputError
 from topokit.kinds import Pairwise
 from topokit.kinds.steps import check_rounds_per_step

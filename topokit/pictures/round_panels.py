@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from topokit.analysis.trace_time import Timeline
-from topokit.convergence.messages import message_counts_by_round
+from topokit.convergence.message_cost import message_counts_by_round
 from topokit.errors import InputError
 from topokit.pictures.figures import font_size, given_or_new_axes, wrap_schedule_label
 from topokit.schedule import Schedule

@@ -15,7 +15,7 @@ import numpy as np
 
 from topokit.building.designer import design, design_graph
 from topokit.convergence.disagreement import simulate_disagreement
-from topokit.convergence.messages import max_messages_per_round
+from topokit.convergence.message_cost import max_messages_per_round
 from topokit.errors import InputError, LinkError
 from topokit.graphs.matchings import decompose_into_matchings
 from topokit.kinds.kind import pair_averages

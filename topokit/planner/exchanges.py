@@ -10,7 +10,7 @@ import networkx as nx
 import numpy as np
 
 from topokit.building.designer import design
-from topokit.convergence.messages import measured_round_indices
+from topokit.convergence.message_cost import measured_round_indices
 from topokit.errors import LinkError
 from topokit.kinds.trees import even_trees
 from topokit.matrix import IntArray

@@ -13,7 +13,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.building.designer import design
-from topokit.convergence.messages import messages_of_busiest_node
+from topokit.convergence.message_cost import messages_of_busiest_node
 from topokit.errors import GraphError, count
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.graphs.message_lists import require_connected

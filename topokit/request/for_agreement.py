@@ -21,7 +21,7 @@ from topokit.convergence.consensus import MAX_APPLIED_ROUNDS
 from topokit.convergence.expectation import is_contraction_tight
 from topokit.convergence.failures import convergence_under_failures, with_worst_case
 from topokit.convergence.lower_bounds import error_stays_above
-from topokit.convergence.messages import expected_rounds, messages_of_busiest_node
+from topokit.convergence.message_cost import expected_rounds, messages_of_busiest_node
 from topokit.errors import ConvergenceError, LinkError, count
 from topokit.kinds.failing import Failing
 from topokit.network import round_seconds

@@ -13,7 +13,7 @@ import numpy as np
 from topokit.building.designer import design
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.lower_bounds import min_mean_degree
-from topokit.convergence.messages import expected_rounds
+from topokit.convergence.message_cost import expected_rounds
 from topokit.errors import ConvergenceError, GraphError, LinkError
 from topokit.learned import Limits, learn_for_data, place_for_data
 from topokit.learned.rounds.search import LEARNED_ROUNDS_NAME

@@ -9,7 +9,7 @@ from math import ceil, log2
 from typing import Any
 
 from topokit.convergence.drift import StepOperators
-from topokit.convergence.messages import expected_messages
+from topokit.convergence.message_cost import expected_messages
 from topokit.convergence.stability import step_amplifies_error
 from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds import Kind
@@ -27,9 +27,13 @@ from topokit.request.training_settings import (
     training_keywords,
 )
 from topokit.schedule import Schedule
-from topokit.skew.corrected import distance_with_drift_correction
 from topokit.skew.decay_factors import DEFAULT_DECAY, GIVEN_LINKS_DECAY, append_distance_settings
-from topokit.skew.steady import DISTANCE_RELATIVE_TOLERANCE, DISTANCE_TIE_FACTOR, estimate_distance
+from topokit.skew.steady import (
+    DISTANCE_RELATIVE_TOLERANCE,
+    DISTANCE_TIE_FACTOR,
+    distance_with_drift_correction,
+    estimate_distance,
+)
 
 MIN_GAIN_PER_PEER = 0.05  # each further peer should remove this share of the distance that the fewest peers leave
 MAX_TRAINING_PEERS = 32

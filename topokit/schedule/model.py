@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 import topokit
 from topokit.convergence.averaging import describe_contraction
-from topokit.convergence.messages import max_messages_per_round
+from topokit.convergence.message_cost import max_messages_per_round
 from topokit.convergence.proofs.exact import LONG_PERIOD_ROUNDS
 from topokit.errors import InputError, ScheduleError, count, prefixing_errors
 from topokit.graphs.provenance import read_stored_links, read_stored_positions

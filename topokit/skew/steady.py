@@ -4,16 +4,22 @@ On a quadratic loss, these deviations follow e <- W (decay e + g), where g is a 
 gradient. For independent noise g, their mean square is the excess variance behind the effective number of neighbours.
 For a constant g, it is the quadratic form of `topokit.skew.disagreement`, with a faster decay. Neither predicts
 training alone: noise overlooks unlucky placements of the data, and the worst constant sees only one direction.
+
+With the drift correction, the deviations get the correction d of `topokit.convergence.drift`, with its scale and gain:
+
+    y = decay e + d + g,    e+ = W y,    d+ = (1 - leak) d + gain (W y - y)
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import cycle, islice
 from math import ceil
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from topokit.convergence.drift import CORRECTION_LEAK, DriftRule, StepOperators
 from topokit.convergence.expectation import expected_contraction
 from topokit.convergence.steps import why_mean_changes
 from topokit.errors import ConvergenceError, InputError
@@ -51,6 +57,10 @@ MAX_NODES_TIMES_ROUNDS = 2**15  # nodes times random rounds, up to which more ar
 DENSE_SPEEDUP = 8  # a dense matrix multiplies at least this many times faster per entry than a sparse one
 
 ROUNDS_OPTION_TEMPLATE = "--rounds-per-step {0} (in Python, rounds_per_step={0})"
+
+BURN_IN_STEPS = 150  # three times as long as the correction takes to decay
+MEASURED_STEPS = 200
+NUM_RANDOM_DIRECTIONS = 16  # of the noise, and of the nodes' own biases
 
 
 class Estimate(NamedTuple):
@@ -412,3 +422,46 @@ def _measure_until_precise(measure: Callable[[int], Estimate], max_effort: int) 
         effort = min(max_effort, ceil(effort * (estimate.relative_error / (0.6 * DISTANCE_RELATIVE_TOLERANCE)) ** 2))
         estimate = measure(effort)
     return estimate
+
+
+def distance_with_drift_correction(
+    steps: StepOperators, drift: DriftRule | None, counts: LabelCounts | None, decay: float
+) -> float:
+    """Simulate the distance (N B)^(1/2) with the correction `drift`, or with plain steps if that is None.
+
+    N and B are the responses to noise and to the bias of the labels, or to a random bias without `counts`. All
+    schedules get the same random numbers, so their ratios are more accurate than their values.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> from topokit.convergence.drift import drift_rule
+    >>> ring = design("ring", 16).rule
+    >>> drifts = None, drift_rule(ring, "")
+    >>> [round(distance_with_drift_correction(StepOperators(ring, 1), drift, None, 0.9), 2) for drift in drifts]
+    [0.1, 0.01]
+    """
+    nodes = steps.rule.nodes
+    rng = np.random.default_rng(0)
+    scale = 1.0
+    gain = 0.0
+    if drift is not None:
+        scale = drift.scaling.scale
+        gain = drift.gain()
+    bias = zero_mean_directions(nodes, NUM_RANDOM_DIRECTIONS, rng)
+    if counts is not None:
+        bias = np.hstack((counts.bias, np.sqrt(OWN_BIAS_SQUARED_NORM) * bias))
+    g = np.hstack((np.zeros((nodes, NUM_RANDOM_DIRECTIONS)), bias / np.linalg.norm(bias)))
+    e = np.zeros_like(g)
+    d = np.zeros_like(g)
+    squares = []
+    measured_steps = steps.count * ceil(MEASURED_STEPS / steps.count)
+    for W in islice(cycle(steps.products(scale)), BURN_IN_STEPS + measured_steps):
+        noise = rng.standard_normal((nodes, NUM_RANDOM_DIRECTIONS))
+        g[:, :NUM_RANDOM_DIRECTIONS] = noise - noise.mean(axis=0)
+        y = decay * e + d + g
+        e = W @ y
+        d = (1 - CORRECTION_LEAK) * d + gain * (e - y)
+        squares.append(np.einsum("ij,ij->j", e, e))
+    to_noise, to_bias = np.split(np.mean(squares[BURN_IN_STEPS:], axis=0), [NUM_RANDOM_DIRECTIONS])
+    return float((1 - decay) * np.sqrt((1 - decay**2) * to_noise.mean() / (nodes - 1) * to_bias.sum()))

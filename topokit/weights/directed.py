@@ -135,7 +135,7 @@ def push_sum_weights(graph: GraphLike | Messages) -> MixingMatrix:
 
     The weights depend only on the sender's out-degree. The columns sum to 1, which preserves the sum of all values, but
     the rows do not. The values x_i therefore tend to n pi_i times the mean, where pi is the
-    `topokit.convergence.perron.perron_vector` of W. Push-sum also mixes a scalar w_i, initially 1, which tends to n
+    `topokit.convergence.push_sum.perron_vector` of W. Push-sum also mixes a scalar w_i, initially 1, which tends to n
     pi_i, so that x_i / w_i tends to the mean. Without this division, these weights do not compute the mean;
     `balanced_weights` needs no division.
 

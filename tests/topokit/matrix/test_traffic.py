@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from topokit import analyze, design
-from topokit.convergence.messages import messages_of_busiest_node
+from topokit.convergence.message_cost import messages_of_busiest_node
 from topokit.matrix import MixingMatrix
 from topokit.matrix.traffic import count_traffic
 

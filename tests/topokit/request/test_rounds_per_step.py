@@ -24,8 +24,7 @@ from topokit.learned.rounds.baselines import edge_colouring_links, schedule_with
 from topokit.network import Network, seconds_per_step
 from topokit.request.ranking import Candidate
 from topokit.request.training import TrainingRecommendation
-from topokit.skew.corrected import distance_with_drift_correction
-from topokit.skew.steady import estimate_distance
+from topokit.skew.steady import distance_with_drift_correction, estimate_distance
 from topokit_cli.main import main
 
 pytestmark = pytest.mark.usefixtures("always_short_searches")

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from scipy.optimize import linprog
 
 from topokit import design
-from topokit.convergence.perron import perron_vector
+from topokit.convergence.push_sum import perron_vector
 from topokit.errors import ConvergenceError, GraphError, InputError, InputWarning
 from topokit.matrix import MixingMatrix
 from topokit.registry import WEIGHTS

@@ -26,7 +26,7 @@ from scipy.linalg import expm
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.consensus import require_factor_above_one, smallest_integer_where
 from topokit.convergence.expectation import expected_contraction
-from topokit.convergence.messages import expected_rounds
+from topokit.convergence.message_cost import expected_rounds
 from topokit.convergence.pairwise.clocks import AcidPairs
 from topokit.convergence.pairwise.moments import AcidMoment, expand_squared_error, factors_after, with_poisson_rounds
 from topokit.errors import ConvergenceError

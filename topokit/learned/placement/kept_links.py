@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from topokit.convergence.messages import measured_round_indices
+from topokit.convergence.message_cost import measured_round_indices
 from topokit.errors import InputError, warn_user
 from topokit.learned.placement.assignment import search_assignment
 from topokit.learned.placement.renumbering import renumbered, require_renumberable, validate_pinned_nodes

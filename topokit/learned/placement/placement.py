@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from topokit.convergence.messages import measured_round_indices
+from topokit.convergence.message_cost import measured_round_indices
 from topokit.errors import InputError, LinkError
 from topokit.kinds import Pairwise
 from topokit.learned.placement.assignment import RELATIVE_TOLERANCE, search_assignment
