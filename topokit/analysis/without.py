@@ -23,7 +23,7 @@ from topokit.graphs.links import Links
 from topokit.graphs.message_lists import require_connected
 from topokit.graphs.provenance import node_names_of
 from topokit.graphs.strays import are_already_removed, find_node_to_remove, split_removals_into_names
-from topokit.registry import Weighting
+from topokit.registry import Weighting, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds, remove_lost_nodes
 
@@ -82,7 +82,7 @@ def schedule_after_node_loss(
     source: Source,
     without: Sequence[Hashable],
     must_connect: bool = False,
-    weights: Weighting | None = None,
+    weights: WeightsLike | None = None,
     facts: Facts | None = None,
 ) -> tuple[Schedule, NodeLoss | None]:
     """Return the schedule with which the trainer continues after losing nodes, and how its links differ.

@@ -416,12 +416,12 @@ class ReportResult(Result):
             lines = main_lines(report)
             if report.bottleneck is not None and report.bottleneck.is_narrow:
                 lines = _with_line_after_gap(lines, ("bottleneck", report.bottleneck.sentence()))
-            theory = []
+            yield Table.of_facts(lines)
         else:
-            lines, theory = split_off_theory_lines(report)
-        yield Table.of_facts(lines)
-        if theory:
-            yield Table.of_facts(theory, title="Theory:")
+            practice, theory = split_off_theory_lines(report)
+            yield Table.of_facts(practice)
+            if theory:
+                yield Table.of_facts(theory, title="Theory:")
         yield from matrix_appendix(self.schedule, view)
         if not self.is_last:
             yield ""

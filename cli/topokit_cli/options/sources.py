@@ -220,7 +220,6 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
     from topokit.building.find_topology import is_name
     from topokit.building.named import Name
 
-    topology_registry()  # `is_name` and `Name` find the built-in topologies only once it is filled
     if not name:
         raise InputError("the schedule is empty; pass the name of a topology or a file")
     topology, colon, _ = name.partition(":")

@@ -376,7 +376,9 @@ class NetworkTrainingResult(TrainingResult):
     def _faster_plan(self) -> Iterator[Block]:
         plan = self.ranking.plan
         if plan is not None and self.ranking.advises_plan:
-            yield Code(plan.command(self._plan_file, **self.conditions))
+            command = plan.command(self._plan_file, **self.conditions)
+            if command:
+                yield Code(command)
             mixer = plan.in_a_loop(self._plan_file)
             if mixer:
                 yield Code(f"mixer = {mixer}")
