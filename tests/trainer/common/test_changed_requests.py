@@ -19,7 +19,8 @@ from topokit.request.recommender import answer
 from topokit.schedule.recipe import hash_of_inputs, recipe_of, without_recipe
 from topokit.weights.optimal import optimal_weights
 from topokit_cli.main import main
-from topokit_trainer import TrainConfig, sweep, train
+from topokit_trainer import sweep, train
+from topokit_trainer.common.assignment import Claim
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.same_design import is_same_design
 from topokit_trainer.runner.asynchronous.worker import _agree_through_store
@@ -76,7 +77,8 @@ def schedules_of_ranks(schedules):
     store = HashStore()
 
     def start(rank):
-        return _agree_through_store(schedules[rank], TrainConfig(), World(rank, len(schedules), store=store))[0]
+        world = World(rank, len(schedules), store=store)
+        return _agree_through_store(world, schedules[rank], Claim.of(schedules[rank], None))[0]
 
     with ThreadPoolExecutor(len(schedules)) as ranks:
         return list(ranks.map(start, range(len(schedules))))

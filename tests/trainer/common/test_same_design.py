@@ -18,7 +18,8 @@ from topokit.learned import Limits, graph_schedule, learn, learn_sequence, seque
 from topokit.request import Request, answer
 from topokit.schedule.recipe import recipe_of, with_recipe
 from topokit_cli.main import main
-from topokit_trainer import TrainConfig, compare_runs, sweep, train
+from topokit_trainer import compare_runs, sweep, train
+from topokit_trainer.common.assignment import Claim
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.same_design import is_same_design, match_by_rule
 from topokit_trainer.gossip import schedule_from_state
@@ -119,7 +120,8 @@ def test_a_rank_that_restarts_with_another_graph_waits_for_no_other_rank():
     store.set_timeout(timedelta(seconds=20))
 
     def start(rank, graph="path"):
-        _, claims = _agree_through_store(design("pairwise", 3, graph=graph), TrainConfig(), World(rank, 3, store=store))
+        schedule = design("pairwise", 3, graph=graph)
+        _, claims = _agree_through_store(World(rank, 3, store=store), schedule, Claim.of(schedule, None))
         return len({claim.rounds for claim in claims})
 
     with ThreadPoolExecutor(3) as ranks:
