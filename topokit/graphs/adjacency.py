@@ -11,6 +11,7 @@ from scipy.sparse import csgraph
 
 from topokit.errors import GraphError, InputError
 from topokit.matrix import BoolArray, FloatArray, Graph, IntArray, MatrixLike, MixingMatrix
+from topokit.system.arguments import describe_value
 from topokit.text.frames import align_frames_by_name
 
 GraphLike: TypeAlias = "Graph | sparse.sparray | sparse.spmatrix"
@@ -53,6 +54,8 @@ def largest_row_sum(matrix: Any) -> float:
 def sparsity_pattern(graph: sparse.sparray | sparse.spmatrix) -> sparse.csr_array:
     """Return the sparsity pattern of an adjacency matrix: sorted entries, with 1 for every nonzero."""
     entries: Any = graph
+    if not hasattr(entries, "shape"):
+        raise InputError(f"graph must be a networkx graph or an adjacency matrix, got {describe_value(graph)}")
     if len(entries.shape) != 2 or entries.shape[0] != entries.shape[1]:
         raise GraphError(f"an adjacency matrix must be square, got shape {entries.shape}")
     matrix: Any = sparse.csr_array(entries, copy=True)

@@ -17,7 +17,7 @@ from topokit.errors import GraphError, InputError, count
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.learned.barrier import END_SLACK, START_SLACK, LocalSearch, barrier_search
 from topokit.learned.cost_bounds import lower_bound
-from topokit.learned.limits import Limits
+from topokit.learned.limits import Limits, require_limits
 from topokit.learned.moves import EdgeListGraph
 from topokit.learned.objectives import SLEM_OBJECTIVES, SPECTRAL_OBJECTIVES, GraphObjective, objective_by_name
 from topokit.learned.restarts import RestartResult, Restarts, ResultCallback, round_cost
@@ -228,8 +228,7 @@ def learn(
     >>> round(found.value, 6), found.stopped
     (0.428571, 'bound')
     """
-    if not isinstance(limits, Limits):
-        raise InputError(f"limits must be a topokit.learned.Limits, such as Limits(16, max_degree=4); got {limits!r}")
+    require_limits(limits)
     cost_function = objective_by_name(objective)
     for what, argument in (("workers", workers), ("searches", searches)):
         if argument is not None and argument < 1:

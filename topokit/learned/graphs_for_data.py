@@ -21,7 +21,7 @@ from scipy.sparse.csgraph import connected_components
 from topokit.building.apply_weights import apply_weights, design_plain_graph
 from topokit.building.find_weighting import find_weighting
 from topokit.errors import GraphError, InputError
-from topokit.learned.limits import Limits
+from topokit.learned.limits import Limits, require_limits
 from topokit.learned.moves import GraphBatch, candidate_moves
 from topokit.learned.placement.by_labels import place_for_data
 from topokit.learned.restarts import RestartResult, Restarts, ResultCallback
@@ -98,8 +98,7 @@ def learn_for_data(
     >>> ring.round(0).to_dense()[0].round(2).tolist()
     [0.33, 0.0, 0.33, 0.33]
     """
-    if not isinstance(limits, Limits):
-        raise InputError(f"limits must be a topokit.learned.Limits, such as Limits(16, max_degree=4); got {limits!r}")
+    require_limits(limits)
     if workers < 1:
         raise InputError(f"workers must be at least 1, got {workers}")
     if restarts is not None and restarts < 1:

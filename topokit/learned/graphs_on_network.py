@@ -19,7 +19,7 @@ from scipy.sparse.csgraph import minimum_spanning_tree
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.errors import GraphError, InputError
 from topokit.learned.graphs import LearnedGraph, learn
-from topokit.learned.limits import Limits
+from topokit.learned.limits import Limits, require_limits
 from topokit.matrix import FloatArray
 from topokit.network.cost import duplex_card_rates, exchange_seconds, message_seconds, require_same_node_count
 from topokit.network.model import Network, require_network
@@ -123,6 +123,7 @@ def learn_on_network(
     search = Search(deadline_of(time_limit), progress, on_better)
     size = parse_size(message_bytes, "the size of a message")
     user_limits = Limits(network.nodes) if limits is None else limits
+    require_limits(user_limits)
     require_same_node_count(user_limits.nodes, network)
     if (
         user_limits.host_of is not None

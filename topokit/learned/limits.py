@@ -16,6 +16,7 @@ from topokit.graphs.adjacency import adjacency_of_edges, reachable_mask
 from topokit.matrix import BoolArray, IntArray
 from topokit.network.model import Network
 from topokit.network.names import has_default_host_names, node_names
+from topokit.system.arguments import require_type
 from topokit.system.integers import convert_numpy_fields
 from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.sizes import SEARCH_NODES_LIMIT
@@ -296,6 +297,11 @@ class Limits(PickledWithoutCaches):
             return np.zeros(self.leaving.size, dtype=np.int64)
         ends = self.host_of[edges]
         return np.bincount(ends[ends[:, 0] != ends[:, 1]].ravel(), minlength=self.leaving.size)
+
+
+def require_limits(limits: object) -> None:
+    """Raise `InputError` unless an argument is a `Limits`."""
+    require_type("limits", limits, Limits, "a topokit.learned.Limits, such as Limits(16, max_degree=4)")
 
 
 def _as_array(given: Any, what: str) -> NDArray[Any]:

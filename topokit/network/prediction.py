@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from numbers import Real
 from typing import Any, Protocol
 
 from topokit.convergence.consensus import simulated_rounds
@@ -19,7 +20,7 @@ from topokit.network.steps import seconds_per_step
 from topokit.schedule import Schedule
 from topokit.schedule.claims import is_plain_averaging
 from topokit.schedule.model import require_schedule
-from topokit.system.arguments import checks_keywords
+from topokit.system.arguments import checks_keywords, require_type
 
 
 class HasRoundCounts(Protocol):
@@ -122,6 +123,7 @@ def consensus_seconds(
     (4, 3.2)
     """
     require_schedule(schedule)
+    require_type("factor", factor, Real, "a number")
     return _consensus_time(schedule, round_seconds(schedule, network, message_bytes).seconds, factor, report)
 
 

@@ -8,9 +8,10 @@ import pytest
 
 import topokit
 from topokit import InputError
-from topokit.learned import learn, place
-from topokit.network import Network, predict
+from topokit.learned import learn, learn_on_network, place
+from topokit.network import Network, consensus_seconds, predict
 from topokit.trees import pack_trees
+from topokit.weights.optimal import network_weights, optimal_weights
 
 GRAPH = nx.path_graph(5)
 RING = topokit.design("ring", 5)
@@ -53,6 +54,11 @@ def test_a_first_argument_of_the_wrong_type_is_refused(name, first):
         (place, (GRAPH, NETWORK, "1MB"), "topokit.as_schedule, got Graph"),
         (pack_trees, ("1MB", NETWORK), "network must be a Network"),
         (learn, (16, 3), "limits must be a topokit.learned.Limits"),
+        (learn_on_network, (NETWORK, "1MB", 3), "limits must be a topokit.learned.Limits"),
+        (consensus_seconds, (RING, NETWORK, "1MB", "10ms"), "factor must be a number, got '10ms'"),
+        (optimal_weights, ("ring",), "graph must be a networkx graph or an adjacency matrix, got 'ring'"),
+        (optimal_weights, (RING,), "graph must be a networkx graph or an adjacency matrix, got Schedule"),
+        (network_weights, (NETWORK, NETWORK, "1MB"), "graph must be a networkx graph or an adjacency matrix"),
     ],
 )
 def test_the_error_says_what_the_argument_must_be(function, arguments, message):
