@@ -150,7 +150,7 @@ def test_a_learned_graph_takes_keywords_like_any_topology():
     ("keywords", "message"),
     [
         ({"nodes": None}, "specify the number of nodes"),
-        ({"degree": 4}, "already sets degree = 3"),
+        ({"degree": 4}, "the name learned:degree=3 already sets degree = 3"),
         ({"edges": 7}, "exactly one limit"),
         ({"width": 7}, "learned has no parameter 'width'"),
         ({"seed": np.random.default_rng(0)}, "integer seed"),

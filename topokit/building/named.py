@@ -114,8 +114,10 @@ class Name:
         fixed = dict(self.preset)
         for given in (self.parameters, further):
             if duplicates := sorted(fixed.keys() & given.keys()):
+                key = duplicates[0]
+                name = self.title if key in self.preset else f"{self.title}:{key}={fixed[key]}"
                 raise InputError(
-                    f"the name {self.title} already sets {duplicates[0]} = {fixed[duplicates[0]]}: omit the parameter, "
+                    f"the name {name} already sets {key} = {fixed[key]}: omit the parameter, "
                     f"or use the topology {self.entry.name}"
                 )
             fixed |= given
