@@ -14,7 +14,7 @@ import networkx as nx
 import topokit
 from topokit.analysis.bottleneck import GraphDetails
 from topokit.analysis.report import Goal, Report, check_goal, compute_full_report, shown_gap, stated_rounds_to_agree
-from topokit.analysis.round_rates import MAX_GAP_UNCERTAINTY, lower_bound_note, rough_gap_note, upper_bound_on_gap
+from topokit.analysis.round_rates import lower_bound_note, rough_gap_note, upper_bound_on_gap
 from topokit.analysis.single_metrics import are_matrices
 from topokit.analysis.trace_time import Timeline
 from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss
@@ -37,6 +37,7 @@ from topokit.schedule.model import rounds_per_step_of
 from topokit.skew import LabelCountsLike, data_disagreement
 from topokit.skew.counts import label_count_reading_notes
 from topokit.skew.steady import choose_decay, distance_cell, estimate_distance, notes_on_rounds_per_step
+from topokit.spectral.intervals import MAX_GAP_UNCERTAINTY
 from topokit.system.arguments import P, checks_keywords, require_type
 from topokit.system.threads import limit_blas_threads
 from topokit.text.inexact import SHOWN_DIGITS, About, format_lower_bound, format_upper_bound

@@ -26,7 +26,6 @@ from topokit.analysis.round_rates import (
     SPECTRUM_SUBJECT,
     RoundRates,
     RoundReport,
-    is_slem_uncertain,
     qualify_gap,
     rates_by_dense_eigensolver,
     rough_gap_note,
@@ -78,6 +77,7 @@ from topokit.spectral import (
     spectrum,
 )
 from topokit.spectral.groups import translation_group_shape
+from topokit.spectral.intervals import is_slem_uncertain
 from topokit.spectral.not_normal import SlemEstimate, estimate_slem
 from topokit.spectral.one_matrix import spectrum_from_norm
 from topokit.spectral.periods import (

@@ -17,7 +17,6 @@ MAX_LISTED_ROUNDS = 8  # maximum number of rounds whose values are printed one b
 PUSH_SUM_RATE_SUBJECT = "the rate"  # the gap of push-sum, in a note that it is not known
 SLEM_SUBJECT = "the SLEM"
 SPECTRUM_SUBJECT = "the spectrum of a round"
-MAX_GAP_UNCERTAINTY = 0.1  # of one matrix, relative to the gap; beyond it, only a bound is known
 GAP_LOWER_BOUND_NOTE = (
     "the spectral gap may be larger: following the error far enough, with enough digits, takes too long"
 )
@@ -55,12 +54,6 @@ def rates_by_dense_eigensolver(W: MixingMatrix) -> RoundRates:
     if is_normal:
         return RoundRates(slem=beta, gap=1 - beta, beta=beta)
     return RoundRates(beta=beta)
-
-
-def is_slem_uncertain(spectrum: Spectrum) -> bool:
-    """Return whether an iteration on a normal matrix has stopped before it knew the gap to a tenth."""
-    has_stopped_early = spectrum.normal and spectrum.reason is not None
-    return has_stopped_early and spectrum.relative_width > MAX_GAP_UNCERTAINTY
 
 
 def upper_bound_on_gap(W: MixingMatrix, spectrum: Spectrum | None) -> float:

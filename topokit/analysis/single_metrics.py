@@ -187,6 +187,8 @@ def worst_case_rounds(
     ------
     InputError
         If `factor` is not above 1, the topology has random rounds, or links fail and `factor` is not 1000.
+    ConvergenceError
+        Above 1,000 nodes, if the count would take minutes, or if the gap of one matrix is uncertain by a tenth.
 
     See Also
     --------

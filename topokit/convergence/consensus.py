@@ -24,6 +24,7 @@ from topokit.kinds.rounding import convert_user_rounds, repair_if_sums_differ
 from topokit.matrix import FloatArray
 from topokit.matrix.trace import Trace, stored_matrices
 from topokit.spectral import DENSE_LIMIT, centred, is_symmetric, iterative_norm, period_product
+from topokit.spectral.intervals import require_certain_slem
 from topokit.spectral.lanczos import MatVec
 from topokit.spectral.one_matrix import spectrum_from_norm
 from topokit.spectral.periods import Rounds, apply_rounds, prefers_dense_product, squared_fourier_moduli
@@ -72,7 +73,8 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
     Raises
     ------
     ConvergenceError
-        If the product is too large to form, and the count would take more than some seconds.
+        If the product is too large to form, and the count would take more than some seconds. Also if the gap of
+        one normal matrix is uncertain by more than a tenth.
 
     Examples
     --------
@@ -90,6 +92,7 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
     squares = squared_fourier_moduli(rounds)
     if squares is None and len(rounds) == 1:
         round_spectrum = spectrum_from_norm(rounds[0])
+        require_certain_slem(round_spectrum)
         if round_spectrum.normal:
             squares = np.array([[round_spectrum.beta**2]])
     if squares is not None and squares.max() <= ROUNDING_SLACK**2:

@@ -5,10 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from math import ceil, log10
 
+from topokit.errors import ConvergenceError
+
 DENSE_LIMIT = 1000  # up to this many nodes, a dense eigendecomposition takes less than a second
 DEFAULT_TOLERANCE = 1e-3  # width of an interval, relative to the spectral gap
 FAILURE_PROBABILITY = 1e-6  # allowed probability that an interval is wrong because of the random start vector
 MAX_SECONDS = 60.0  # time limit of an iteration, after which its current interval is reported
+MAX_GAP_UNCERTAINTY = 0.1  # of one matrix, relative to the gap; beyond it, only a bound is known
 # Bounds that are closer than this, relative to the spectral gap, are printed as one number.
 MAX_WIDTH_SHOWN_AS_VALUE = 1e-5
 
@@ -132,3 +135,15 @@ class Spectrum:
         if self.reason:
             text += f"; {self.reason}"
         return text
+
+
+def is_slem_uncertain(spectrum: Spectrum) -> bool:
+    """Return whether an iteration on a normal matrix has stopped before it knew the gap to a tenth."""
+    has_stopped_early = spectrum.normal and spectrum.reason is not None
+    return has_stopped_early and spectrum.relative_width > MAX_GAP_UNCERTAINTY
+
+
+def require_certain_slem(spectrum: Spectrum) -> None:
+    """Raise `ConvergenceError` if `is_slem_uncertain`. The spectrum's values are then the optimistic bounds."""
+    if is_slem_uncertain(spectrum):
+        raise ConvergenceError(f"only bounds are known: {spectrum.sentence()}")

@@ -13,6 +13,7 @@ from topokit import Report, design
 from topokit.analysis.line_registry import key_metrics_as_text
 from topokit.analysis.lines import main_lines
 from topokit.analysis.report import answer, shown_gap
+from topokit.network import Network, consensus_seconds
 from topokit.spectral import spectrum
 from topokit.text.answers import describe_best, format_number
 from topokit.text.inexact import About, AtLeast, AtMost
@@ -124,6 +125,15 @@ def test_wide_bounds_of_a_symmetric_matrix_are_shown_as_a_bound(monkeypatch):
     with pytest.raises(topokit.ConvergenceError, match="only known to lie between") as error:
         topokit.spectral_gap(schedule)
     assert float(re.findall(r" and (\S+);", str(error.value))[0]) >= true_gap
+
+
+def test_wide_bounds_give_no_number_of_rounds(monkeypatch):
+    schedule = design(nx.random_regular_graph(3, 1200, seed=0))
+    stopped = spectrum(schedule.round(0), max_seconds=0)
+    monkeypatch.setattr("topokit.convergence.consensus.spectrum_from_norm", lambda _: stopped)
+    with pytest.raises(topokit.ConvergenceError, match=r"only bounds are known: SLEM \S+ to "):
+        topokit.worst_case_rounds(schedule)
+    assert consensus_seconds(schedule, Network.uniform(1200, "1Gbit/s"), "1MB").worst_rounds is None
 
 
 @pytest.mark.parametrize(
