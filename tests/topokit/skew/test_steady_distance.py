@@ -147,7 +147,7 @@ def test_the_package_takes_every_form_of_a_schedule(tmp_path):
     assert topokit.steady_distance("ring", label_counts=counts) == pytest.approx(expected, rel=1e-3)
     star = design("star", 6, weights="laplacian")
     assert topokit.steady_distance("star", 6, weights="laplacian", memory=0.5) == steady_distance(star, memory=0.5)
-    with pytest.raises(InputError, match="pass label_counts="):
+    with pytest.raises(InputError, match="the number of nodes must be an integer"):
         topokit.steady_distance("ring", counts)
 
 

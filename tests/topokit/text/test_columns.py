@@ -57,7 +57,7 @@ def suggested(read, path, option="--header", **options):
 @pytest.mark.parametrize("weights", [None, "metropolis"])
 def test_a_table_of_all_pairs_is_the_ring(file, header, on, off, asks, weights):
     path = file(header, *(f"{u},{v},{on.format(u) if (u, v) in RING else off}" for u, v in PAIRS))
-    roles = suggested(read_input, path, weights=weights) if asks else None
+    roles = suggested(read_input, path, weighting=choose_weighting(weights)) if asks else None
     assert set(read_input(path, header=roles, weighting=choose_weighting(weights)).graph.edges) == RING
 
 
