@@ -51,19 +51,9 @@ def test_exact_averaging_is_found(rounds, nonnegative):
 
 
 @pytest.mark.parametrize(("nonnegative", "slem"), [(True, 0.6809606766), (False, 0.6433314028)])
-@pytest.mark.parametrize("max_dense_nodes", [0, 100])
-def test_a_period_of_one_round_is_the_plain_problem(nonnegative, slem, max_dense_nodes, monkeypatch):
-    monkeypatch.setattr("topokit.weights.optimal.period.MAX_DENSE_NODES", max_dense_nodes)
+def test_a_period_of_one_round_is_the_plain_problem(nonnegative, slem):
     found = period_weights([EIGHT], nonnegative=nonnegative, tolerance=1e-8)
     assert (found.norm, found.bounds[0]) == pytest.approx((slem, slem), abs=1e-7)
-
-
-def test_all_rounds_together_get_close_enough_that_few_convex_problems_remain():
-    edges = np.array(nx.connected_watts_strogatz_graph(16, 4, 0.3, seed=0).edges)
-    found = period_weights([edges[t::3] for t in range(3)])
-    assert found.stopped == "optimum of every round"
-    assert found.norm < 0.9 * found.norm_before
-    assert found.steps <= 12
 
 
 def test_the_summary_mentions_the_time_limit():

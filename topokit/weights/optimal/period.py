@@ -1,10 +1,10 @@
 """Optimise the weights of all rounds of a period, by minimising the norm of their product minus J.
 
 Let W_t = I + sum_k w_tk D_tk, where D_tk is the update along edge k of round t. W_(p-1) ... W_0 - J is affine in the
-weights of any single round, so its norm is convex in them, but not in all weights together. The solver first improves
-all weights at once by L-BFGS. The norm has kinks where singular values meet, so it minimises the Schatten norm, which
-is smooth, for growing exponents. It then sweeps over the rounds, and solves the convex problem of each (`affine`). That
-either improves the result, or proves by the dual points that no single round can be improved.
+weights of any single round, so its norm is convex in them. In all weights together it is affine only to first order.
+Both cases lead to the same subproblem: minimising the spectral norm of an affine matrix (`affine`), whose dual point
+bounds the norm from below. The solver first takes trust-region steps in all weights. It then sweeps over the rounds one
+at a time, which either improves the result or proves that no single round can be improved.
 
 The result may be a local optimum; no known method rules that out. The only unconditional lower bound on the norm comes
 from how far values can travel in one period.
@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
 import numpy as np
-import scipy  # loads its subpackages on first use, which shortens the start of a command
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
@@ -38,15 +37,10 @@ from topokit.weights.optimal.problem import WeightProblem, describe_weights
 from topokit.weights.optimal.time_limit import NoTimeError, norm_program_seconds, require_time
 
 RoundLike: TypeAlias = "MixingMatrix | GraphLike | IntArray"
-RoundMatrix: TypeAlias = Any  # a dense or a sparse array
 
 MAX_NODES = 2000  # maximum number of nodes; from 300 nodes on, a step takes seconds
-MAX_DENSE_NODES = 100  # on more nodes, sparse rounds are faster to multiply
 SNAP_DISTANCE = 1e-6  # weights this close to 0 or to a bound are snapped to it, unless the norm grows
 MAX_ABS_WEIGHT = 100.0  # maximum absolute weight, if negative weights are allowed
-SCHATTEN_EXPONENTS = 4.0 ** np.arange(2, 11)  # for the squared singular values; one stage of L-BFGS for each
-MAX_STEPS_PER_STAGE = 200
-NEGLIGIBLE_DERIVATIVE = 1e-12  # singular values with a smaller effect on the Schatten norm are left out of its gradient
 
 
 @dataclass(frozen=True)
@@ -363,9 +357,8 @@ class _PeriodOptimiser:
         """Run a local search from `weights`, until no single round can be changed to lower the norm."""
         self._accept_weights(weights, self._period_norm(weights))
         if not self.steps and self.norm > self.negligible_norm:
-            edges = max(len(graph.edges) for graph, _ in self.rounds)
-            round_weights = int(np.bincount(self.round_of_weight).max())
-            require_time(self.search, "interior-point", norm_program_seconds(self.nodes, edges, round_weights))
+            edges = sum(len(graph.edges) for graph, _ in self.rounds)
+            require_time(self.search, "interior-point", norm_program_seconds(self.nodes, edges, weights.size))
         while self._should_continue:
             self._improve_all_rounds_jointly()
             self._snap_weights_to_bounds()
@@ -383,88 +376,37 @@ class _PeriodOptimiser:
         if self.search.offer(weights, norm):
             self.bounds = [0.0] * len(self.rounds)
 
-    def _round_matrices(self, weights: FloatArray) -> list[RoundMatrix]:
-        if self.nodes > MAX_DENSE_NODES:
-            return [graph.sparse_matrix(weights[group]) for graph, group in self.rounds]
-        return [np.eye(self.nodes) - graph.laplacian(weights[group]) for graph, group in self.rounds]
+    def _round_matrices(self, weights: FloatArray) -> list[sparse.csr_array]:
+        return [graph.sparse_matrix(weights[group]) for graph, group in self.rounds]
 
-    def _error_matrix(self, matrices: Sequence[RoundMatrix]) -> FloatArray:
-        """Return the product of the rounds minus J."""
-        return _partial_products(matrices, np.eye(self.nodes))[-1] - 1 / self.nodes
+    def _partial_products(self, matrices: Sequence[Any]) -> list[FloatArray]:
+        """Return the partial products I, W_0, W_1 W_0, and so on up to the product of all matrices."""
+        products = [np.eye(self.nodes)]
+        for W in matrices:
+            products.append(W @ products[-1])
+        return products
 
     def _period_norm(self, weights: FloatArray) -> float:
-        return float(np.linalg.norm(self._error_matrix(self._round_matrices(weights)), 2))
+        product = self._partial_products(self._round_matrices(weights))[-1]
+        return float(np.linalg.norm(product - 1 / self.nodes, 2))
 
     def _improve_all_rounds_jointly(self) -> None:
-        """Improve all rounds at once, in stages that approach the norm.
-
-        An augmented Lagrangian limits the nodes' sums of weights. Its `prices` pass from one stage to the next.
-        """
-        weights = self.weights
-        prices = np.zeros(self.sums.shape[0])
-        for exponent in SCHATTEN_EXPONENTS:
-            if not self._should_continue:
-                return
-            weights, prices = self._minimise_schatten_norm(weights, prices, exponent)
-            trial = self._with_feasible_sums(weights)
+        """Improve all rounds at once: minimise the norm of the product to first order, within a trust region."""
+        radius = 0.25
+        while self._should_continue and radius > 1e-9:
+            norm = self.norm
+            trial, predicted_norm, _ = self._minimise_linearised_norm(range(len(self.rounds)), radius, 0.05 * norm)
             trial_norm = self._period_norm(trial)
-            if trial_norm < self.norm * (1 - self.tolerance):  # so that optimal weights stay unchanged
+            # The actual gain over the predicted one.
+            gain_ratio = (norm - trial_norm) / max(norm - predicted_norm, EPS * norm)
+            if gain_ratio < 0.25:
+                radius /= 4
+            elif gain_ratio > 0.75:
+                radius *= 2
+            if trial_norm < norm * (1 - self.tolerance):
                 self._accept_weights(trial, trial_norm)
-
-    def _minimise_schatten_norm(
-        self, start: FloatArray, prices: FloatArray, exponent: float
-    ) -> tuple[FloatArray, FloatArray]:
-        """Run one stage of L-BFGS. Return the weights, and the new prices of the nodes' sums."""
-        scale = max(self._squared_schatten_norm(start, exponent)[0], self.negligible_norm**2)
-        penalty = np.sqrt(exponent) / self.nodes  # later stages keep the sums more strictly
-
-        def prices_at(weights: FloatArray) -> FloatArray:
-            return np.asarray(np.maximum(prices + penalty * (self.sums @ weights - 1), 0))
-
-        def lagrangian(weights: FloatArray) -> tuple[float, FloatArray]:
-            value, gradient = self._squared_schatten_norm(weights, exponent)
-            new_prices = prices_at(weights)
-            return value / scale + new_prices @ new_prices / (2 * penalty), gradient / scale + new_prices @ self.sums
-
-        def stop_at_deadline(_: FloatArray) -> None:
-            if self.search.timed_out:
-                raise StopIteration
-
-        minimise: Any = scipy.optimize.minimize
-        solution = minimise(
-            lagrangian,
-            start,
-            jac=True,
-            method="L-BFGS-B",
-            bounds=scipy.optimize.Bounds(self.low, self.high),
-            callback=stop_at_deadline,
-            options={"maxiter": MAX_STEPS_PER_STAGE, "maxcor": 30, "ftol": 1e-4 * self.tolerance, "gtol": 0},
-        )
-        return solution.x, prices_at(solution.x)
-
-    def _squared_schatten_norm(self, weights: FloatArray, exponent: float) -> tuple[float, FloatArray]:
-        """Return the norm of the squared singular values of the product minus J, for an exponent, and its gradient."""
-        matrices = self._round_matrices(weights)
-        error = self._error_matrix(matrices)
-        squares, vectors = np.linalg.eigh(error.T @ error)
-        if squares[-1] <= 0:
-            return 0.0, np.zeros_like(weights)
-        squares = np.maximum(squares, 0)
-        value = squares[-1] * np.sum((squares / squares[-1]) ** exponent) ** (1 / exponent)
-        derivatives = (squares / value) ** (exponent - 1)
-        matters = derivatives > NEGLIGIBLE_DERIVATIVE
-        vectors = vectors[:, matters]
-        terms = self._derivative_terms(matrices, 2 * derivatives[matters] * (error @ vectors), vectors)
-        of_edges = np.concatenate([np.vecdot(left, right) for left, right in terms])
-        groups = np.concatenate([group for _, group in self.rounds])
-        return float(value), np.asarray(np.bincount(groups, of_edges), dtype=np.float64)
-
-    def _with_feasible_sums(self, weights: FloatArray) -> FloatArray:
-        """Scale down the weights at each node whose self weight would be negative."""
-        rows, columns = self.sums.nonzero()
-        divisors = np.ones(weights.size)
-        np.maximum.at(divisors, columns, (self.sums @ weights)[rows])
-        return weights / divisors
+            elif trial_norm < norm or norm - predicted_norm <= 0.1 * self.tolerance * norm:
+                break  # ignore gains below the tolerance, so that optimal weights stay unchanged
 
     def _snap_weights_to_bounds(self) -> None:
         """Snap weights that are close to 0 or to a bound, unless the norm grows. Edges of weight 0 send no messages."""
@@ -484,7 +426,7 @@ class _PeriodOptimiser:
         for t in np.unique(self.round_of_weight).tolist():
             if not self._should_continue:
                 return False
-            trial, trial_norm, bounds[t] = self._minimise_norm_in_round(t)
+            trial, trial_norm, bounds[t] = self._minimise_linearised_norm([t], np.inf, 0.25 * self.norm)
             # Ignore gains below the tolerance, so that the bounds of all rounds refer to the same weights.
             if trial_norm < self.norm * (1 - self.tolerance):
                 self._accept_weights(trial, self._period_norm(trial))
@@ -493,11 +435,18 @@ class _PeriodOptimiser:
             self.bounds = bounds
         return improved
 
-    def _minimise_norm_in_round(self, t: int) -> tuple[FloatArray, float, float]:
-        """Minimise the norm by the weights of round t. Return all weights, their norm, and a lower bound on it."""
+    def _minimise_linearised_norm(
+        self, round_indices: Sequence[int], radius: float, scale: float
+    ) -> tuple[FloatArray, float, float]:
+        """Minimise the norm, linearised in the weights of the given rounds.
+
+        Return the weights, their linearised norm, and a lower bound on that norm.
+        """
         self.steps += 1
-        free = self.round_of_weight == t
-        program = self._program_of_round(t, free)
+        free = np.isin(self.round_of_weight, round_indices)
+        program = self._linearise_period(
+            round_indices, self._trust_region_constraints(free, radius), self.weights[free]
+        )
         trial = self.weights.copy()
         start = program.limits.interior_point_near(self.weights[free])
         best_norm = np.inf
@@ -508,47 +457,42 @@ class _PeriodOptimiser:
             if norm < best_norm:
                 trial[free] = point.x
                 best_norm = norm
-            if best_norm - bound <= 0.25 * self.norm * self.tolerance or self.search.timed_out:
+            if best_norm - bound <= scale * self.tolerance or self.search.timed_out:
                 break
         return trial, best_norm, bound
 
-    def _program_of_round(self, t: int, free: BoolArray) -> SpectralNormProgram:
-        """Return the product of the rounds minus J, as an affine function of the `free` weights of round t."""
-        weights = self.weights[free]
+    def _trust_region_constraints(self, free: BoolArray, radius: float) -> LinearConstraints:
+        """Return the constraints on the `free` weights, restricted to a trust region of the given radius."""
+        w = self.weights[free]
         sums = self.sums[:, free]
         sums = sums[sums.sum(axis=1) > 1]  # for a node with one edge, `high` already limits the sum
-        low = np.full(weights.size, self.low)
-        high = np.full(weights.size, self.high)
-        limits = LinearConstraints(low, high, sums, np.ones(sums.shape[0]))
-        matrices = self._round_matrices(self.weights)
-        eye = np.eye(self.nodes)
-        left, right = self._derivative_terms(matrices, eye, eye)[t]
-        _, group = self.rounds[t]
-        program = SpectralNormProgram(self._error_matrix(matrices), left, right, group - group.min(), limits)
-        program.constant -= program.linear_part(weights)
-        return program
+        low = np.maximum(self.low, w - radius)
+        high = np.minimum(self.high, w + radius)
+        return LinearConstraints(low, high, sums, np.ones(sums.shape[0]))
 
-    def _derivative_terms(
-        self, matrices: Sequence[RoundMatrix], U: FloatArray, V: FloatArray
-    ) -> list[tuple[FloatArray, FloatArray]]:
-        """Return two matrices for each round, `left` and `right`, with a row for each of its edges.
+    def _linearise_period(
+        self, round_indices: Sequence[int], limits: LinearConstraints, w: FloatArray
+    ) -> SpectralNormProgram:
+        """Linearise the product of the rounds minus J, around the weights `w` of the given rounds.
 
-        The derivative of U^T W_(p-1) ... W_0 V by the weight of edge k is the outer product of their rows k. The update
         D is (e_v - e_u) (e_u - e_v)^T for an exchange of u and v, and e_v (e_u - e_v)^T for a message from u to v.
         """
-        before = _partial_products(matrices[:-1], V)
-        after = _partial_products([W.T for W in matrices[:0:-1]], U)[::-1]  # transposed
-        terms = []
-        for t, (graph, _) in enumerate(self.rounds):
+        matrices = self._round_matrices(self.weights)
+        before = self._partial_products(matrices)
+        after = self._partial_products([W.T for W in reversed(matrices)])[-2::-1]  # transposed
+        left, right, groups = [], [], []
+        for t in round_indices:
+            graph, group = self.rounds[t]
             u, v = graph.edges.T
-            left = after[t][v] if graph.directed else after[t][v] - after[t][u]
-            terms.append((left, before[t][u] - before[t][v]))
-        return terms
-
-
-def _partial_products(matrices: Sequence[RoundMatrix], start: FloatArray) -> list[FloatArray]:
-    """Return `start`, W_0 start, W_1 W_0 start, and so on up to the product with all matrices."""
-    products = [start]
-    for W in matrices:
-        products.append(W @ products[-1])
-    return products
+            if graph.directed:
+                left.append(after[t][v])
+            else:
+                left.append(after[t][v] - after[t][u])
+            right.append(before[t][u] - before[t][v])
+            groups.append(group)
+        _, group = np.unique(np.concatenate(groups), return_inverse=True)
+        program = SpectralNormProgram(
+            before[-1] - 1 / self.nodes, np.concatenate(left), np.concatenate(right), group, limits
+        )
+        program.constant -= program.linear_part(w)
+        return program
