@@ -31,6 +31,8 @@ from topokit.kinds.kind import rounds_of
 from topokit.matrix import FloatArray
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
+from topokit.spectral.intervals import require_certain_slem
+from topokit.spectral.one_matrix import spectrum_from_norm
 from topokit.system.arguments import checks_keywords, require_integer, require_type
 from topokit.text.frames import align_frames_by_name
 
@@ -324,6 +326,8 @@ def slem(
     ------
     InputError
         If the schedule is not a single matrix, or its SLEM cannot be computed accurately.
+    ConvergenceError
+        If the matrix is normal, and 1 - SLEM is uncertain by more than a tenth. The message gives the interval.
 
     Warns
     -----
@@ -349,6 +353,7 @@ def slem(
     W = _as_single_matrix(matrix, nodes, weights, keywords)
     rule = as_one_sided_stochastic([W])
     if rule is None:
+        require_certain_slem(spectrum_from_norm(W))
         return spectral.slem(W)
     report = Report.of(rule)
     if report.contraction_per_round is None:

@@ -127,13 +127,16 @@ def test_wide_bounds_of_a_symmetric_matrix_are_shown_as_a_bound(monkeypatch):
     assert float(re.findall(r" and (\S+);", str(error.value))[0]) >= true_gap
 
 
-def test_wide_bounds_give_no_number_of_rounds(monkeypatch):
+def test_wide_bounds_give_no_number_of_rounds_and_no_slem(monkeypatch):
     schedule = design(nx.random_regular_graph(3, 1200, seed=0))
     stopped = spectrum(schedule.round(0), max_seconds=0)
     monkeypatch.setattr("topokit.convergence.consensus.spectrum_from_norm", lambda _: stopped)
     with pytest.raises(topokit.ConvergenceError, match=r"only bounds are known: SLEM \S+ to "):
         topokit.worst_case_rounds(schedule)
     assert consensus_seconds(schedule, Network.uniform(1200, "1Gbit/s"), "1MB").worst_rounds is None
+    monkeypatch.setattr("topokit.analysis.single_metrics.spectrum_from_norm", lambda _: stopped)
+    with pytest.raises(topokit.ConvergenceError, match=r"only bounds are known: SLEM \S+ to "):
+        topokit.slem(schedule)
 
 
 @pytest.mark.parametrize(
