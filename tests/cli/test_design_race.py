@@ -216,6 +216,16 @@ def test_the_verdict_needs_a_lead_beyond_the_noise_and_never_names_the_all_reduc
     assert said.endswith("a missed the target on 1 of 2 seeds.") == (a == [5, None])
 
 
+def test_the_exact_mean_is_no_rival_in_a_race_that_two_versions_have_trained():
+    ring = design("ring", 4)
+    records = [
+        Record(f"{name}{seed}", TrainConfig(seed=seed), ring, [{"node_loss_mean": loss}], method=name, version=version)
+        for name, loss in (("design", 0.5), ("exact mean", 0.1))
+        for seed, version in enumerate(["0.16.0", "0.17.0"])
+    ]
+    assert RaceResult(Runs(records), []).headline().startswith("design")
+
+
 @pytest.mark.integration
 def test_the_race_keeps_its_runs_and_resumes_them_after_a_move(run, monkeypatch):
     def kept():

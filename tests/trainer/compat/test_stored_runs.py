@@ -15,6 +15,7 @@ from topokit_cli.main import main
 from topokit_trainer import TrainConfig, Trainer, compare_runs, sweep, train
 from topokit_trainer.runner.local.data import digits, labels_of
 from topokit_trainer.runner.local.own_split import split_by_partition_file
+from topokit_trainer.runner.record.runs import Record, Runs
 
 from support.released import runs
 from support.released.older import as_older_release
@@ -107,3 +108,13 @@ def test_a_seed_that_is_added_to_an_old_sweep_gets_a_row_of_its_own(tmp_path, re
     for table in (run(seed=[0, 1, 2], steps=3), compare_runs(tmp_path)):
         seeds = {name: [each.config.seed for each in runs] for name, runs in table.methods.items()}
         assert seeds == {f"ring (topokit {shown})": [0, 1], f"ring (topokit {__version__})": [2]}
+
+
+def test_single_runs_of_an_old_version_still_share_a_row():
+    ring = design("ring", 4)
+    records = [
+        Record(name, TrainConfig(seed=seed), ring, [{"step": 1}], version=version)
+        for seed, (name, version) in enumerate([("first", "0.16.0"), ("second", "0.16.0"), ("third", "0.17.0")])
+    ]
+    seeds = {name: [each.config.seed for each in runs] for name, runs in Runs(records).methods.items()}
+    assert seeds == {"first (topokit 0.16.0)": [0, 1], "third (topokit 0.17.0)": [2]}

@@ -252,6 +252,7 @@ class _TableRow(NamedTuple):
 
     folder: str  # the part of the name that their folders share
     runs: list[Record]
+    suffix: str  # see `_version_suffixes`
 
 
 class Runs:
@@ -271,10 +272,11 @@ class Runs:
     """
 
     def __init__(self, records: Sequence[Record], labels: Sequence[str] = ()) -> None:
-        candidates = [candidate for run in records if run.rows for candidate in run.candidates()]
-        self.records = _separate_versions(candidates)
+        self.records = [candidate for run in records if run.rows for candidate in run.candidates()]
         self.notes = _notes_on_unfinished(records)
-        chosen = [self._choose_best_runs(choices) for choices in _group_by_method_and_hyperparameters(self.records)]
+        groups = _group_by_method_and_hyperparameters(self.records)
+        suffixes = _version_suffixes([next(iter(choices.values()))[0] for choices in groups])
+        chosen = [self._choose_best_runs(choices, suffix) for choices, suffix in zip(groups, suffixes, strict=True)]
         self.labels = self._name_rows(chosen, labels)
         self.methods = {name: row.runs for name, row in zip(self.labels, chosen, strict=True)}
         self.notes += _notes_on_rows(self.methods)
@@ -282,9 +284,11 @@ class Runs:
     def _name_rows(self, rows: Sequence[_TableRow], labels: Sequence[str]) -> dict[str, str]:
         """Return the label of each row by its name, in the order of `rows`. The user's `labels` replace both."""
         folders = [row.folder for row in rows]
-        names = make_labels_unique([row.runs[0].method or row.folder for row in rows], folders)
-        # A seed that was trained on its own has no label.
-        row_labels = [max(run.label for run in row.runs) or name for name, row in zip(names, rows, strict=True)]
+        names = make_labels_unique([(row.runs[0].method or row.folder) + row.suffix for row in rows], folders)
+        row_labels = []
+        for name, row in zip(names, rows, strict=True):
+            label = max(run.label for run in row.runs)  # a seed that was trained on its own has none
+            row_labels.append(label + row.suffix if label else name)
         row_labels = make_labels_unique(row_labels, folders)
         if labels:
             renamed = _match_labels_to_rows(names, row_labels, folders, labels)
@@ -294,12 +298,12 @@ class Runs:
             names = make_labels_unique([renamed.get(name, name) for name in names], folders)
         return dict(zip(names, row_labels, strict=True))
 
-    def _choose_best_runs(self, choices: dict[Hyperparameters, list[Record]]) -> _TableRow:
+    def _choose_best_runs(self, choices: dict[Hyperparameters, list[Record]], suffix: str) -> _TableRow:
         """Return a method's runs with the best choice, and add a note on why it is the best."""
         best = next(iter(choices))
         if len(choices) == 1:
             folder = re.sub(r"-seed\d+$", "", choices[best][0].name)
-            return _TableRow(folder, choices[best])
+            return _TableRow(folder, choices[best], suffix)
         # A race repeats only the best choice with further seeds, which must not count for it or against it.
         common_seeds = set.intersection(*({run.config.seed for run in seeds} for seeds in choices.values()))
         tried = {}
@@ -310,7 +314,7 @@ class Runs:
         best, reason = choose_hyperparameters(finals, choices[best][0].criteria, diverged)
         first = choices[best][0]
         folder = RATE_AND_SEED_SUFFIX.sub("", first.name)
-        name = first.method or folder
+        name = (first.method or folder) + suffix
         self.notes.append(f"{name}: {reason}")
         if first.active is not None and first.schedule is not None and len(team_sizes(first.schedule)) > 1:
             inner = (first.schedule.origin.parameters or {})["inner"]
@@ -318,7 +322,7 @@ class Runs:
                 f"{name}: the bytes and seconds include the candidates that trained at the same time; for those of "
                 f"the best one, train with teleportation:active={first.active},inner={inner}"
             )
-        return _TableRow(folder, choices[best])
+        return _TableRow(folder, choices[best], suffix)
 
     def table(
         self, columns: Sequence[str] | None = None, *, labelled: bool = False
@@ -509,25 +513,20 @@ def _notes_on_unfinished(records: Sequence[Record]) -> list[str]:
     return notes
 
 
-def _separate_versions(records: Sequence[Record]) -> list[Record]:
-    """Give a method one row for each version of topokit that began its runs, because the rules of training change."""
-    keys = [run.key_ignoring("seed", "lr", "active") for run in records]
+def _version_suffixes(runs: Sequence[Record]) -> list[str]:
+    """Given one run of each row, return what the names of the rows need to tell a method's versions apart."""
+    keys = [run.key_ignoring("seed", "lr", "active") for run in runs]
     versions = defaultdict(set)
-    for key, run in zip(keys, records, strict=True):
+    for key, run in zip(keys, runs, strict=True):
         versions[key].add(run.version)
-    separated = []
-    for key, run in zip(keys, records, strict=True):
-        if len(versions[key]) == 1:
-            separated.append(run)
-            continue
-        method = run.method or RATE_AND_SEED_SUFFIX.sub("", run.name)
-        suffix = f" (topokit {run.version})"
-        separated.append(replace(run, method=method + suffix, label=(run.label or method) + suffix))
-    return separated
+    return [f" (topokit {run.version})" if len(versions[key]) > 1 else "" for key, run in zip(keys, runs, strict=True)]
 
 
 def _group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[Hyperparameters, list[Record]]]:
-    """Group the runs by table row, and within each row by learning rate and number of active nodes."""
+    """Group the runs by table row, and within each row by learning rate and number of active nodes.
+
+    Each version of topokit that began runs gets a row of its own, because the rules of training change.
+    """
     keys = []
     for run in records:
         if run.criteria:  # the row shows only the best of the tuned values
@@ -535,15 +534,15 @@ def _group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict
         else:
             keys.append(run.key_ignoring("seed"))
     named = {key: run.method for key, run in zip(keys, records, strict=True) if run.method}
-    rows: dict[tuple[str, str, int], dict[Hyperparameters, list[Record]]] = {}
-    seen = Counter[tuple[str, str]]()
+    rows: dict[tuple[str, str, str, int], dict[Hyperparameters, list[Record]]] = {}
+    seen = Counter[tuple[str, str, str]]()
     for key, run in zip(keys, records, strict=True):
         method = run.method or named.get(key, "")  # a seed that was trained on its own joins its method
         # A run that repeats a seed is not an independent sample, so it gets its own table row.
-        seen[run.key_ignoring(), method] += 1
-        repeat = seen[run.key_ignoring(), method]
+        seen[run.key_ignoring(), method, run.version] += 1
+        repeat = seen[run.key_ignoring(), method, run.version]
         joined = replace(run, method=method) if repeat == 1 else run
-        choices = rows.setdefault((key, method, repeat), {})
+        choices = rows.setdefault((key, method, run.version, repeat), {})
         choices.setdefault(Hyperparameters(run.config.lr, run.active or 0), []).append(joined)
     return list(rows.values())
 
