@@ -61,6 +61,7 @@ CELLS = [
     "a = topokit.analyze('ring', 11, seed=77)\nf = lambda: a.spectral_gap",
     "a = [topokit.analyze('ring-lattice:degree=' + str(11 % 5 * 2), 7)]\nf = lambda: a[0].slem",
     "a, k = topokit.analyze(nx.circulant_graph(7, [1, 11 - 10])), 'slem'\nf = lambda: getattr(a, k)",
+    "a = topokit.compare(['ring'], 11, columns=['gap'])\nf = lambda: print(a)",
     "g = {1: topokit.slem, 0: topokit.beta}[11 % 2]\nf = lambda: g",
     "a = [np.exp, torch.exp, torch.float32, np.float32(11), re.compile('a')]\nf = lambda: a",
     "a = pathlib.Path('11')\nf = lambda: a",

@@ -244,8 +244,15 @@ class ObjectHashes:
         if isinstance(value, TrainConfig):
             self.reads_config = True
         if name is not None and _is_from_topokit(value) and _is_report(value):
-            self._queue_for_hashing(f"{name}.to_dict()".lstrip("."), value.to_dict())
+            self._queue_metrics(value, name)
         return _parts_of_other_object(value)
+
+    def _queue_metrics(self, report: Any, name: str) -> None:
+        """Give the metrics of a report, or of a table that compares schedules, a hash of their own."""
+        if hasattr(report, "to_dict"):
+            self._queue_for_hashing(f"{name}.to_dict()".lstrip("."), report.to_dict())
+        else:
+            self._queue_for_hashing(f"{name}.rows".lstrip("."), report.rows)
 
     def _record_weight(self, parameter: torch.nn.Parameter, name: str | None) -> list[Any]:
         """Add a trainable parameter to the hash of the initial weights. In its owner, only its shape counts."""
