@@ -56,16 +56,8 @@ class Measurements:
         if self.only_pairs and not has_bandwidths:
             bandwidth = math.inf
         linked = dict.fromkeys(self._linked_pairs())
-        untimed = [pair for pair in linked if not self._latencies_or_reverse(pair)]
         _check_default_values(has_bandwidths, has_latencies, bandwidth)
-        if latency is not None and not untimed:
-            raise InputError("the file already has latencies: remove --latency")
-        missing = [(u, v) for u, v in untimed if u != v or u is None]  # a host needs no latency to itself
-        if missing and has_latencies and latency is None and not self.only_pairs:
-            raise InputError(
-                f"line {self.pairs[missing[0]].line}: the link {_format_pair(missing[0])} has no latency, unlike other "
-                "links; write it into the file, or pass --latency for all links without one"
-            )
+        self._check_default_latency(list(linked), has_latencies, latency)
         links = []
         for pair in linked:
             measured = self.pairs[pair]
@@ -117,6 +109,18 @@ class Measurements:
         """Return the pairs that have a bandwidth; in a file without bandwidths, the pairs that have a latency."""
         with_bandwidth = [pair for pair, measured in self.pairs.items() if measured.bandwidths]
         return with_bandwidth or [pair for pair, measured in self.pairs.items() if measured.latencies]
+
+    def _check_default_latency(self, linked: Sequence[Pair], has_latencies: bool, latency: float | None) -> None:
+        """Raise `InputError` if no link needs `latency`, or if it is None although only some links have their own."""
+        untimed = [pair for pair in linked if not self._latencies_or_reverse(pair)]
+        if latency is not None and not untimed:
+            raise InputError("the file already has latencies: remove --latency")
+        missing = [(u, v) for u, v in untimed if u != v or u is None]  # a host needs no latency to itself
+        if missing and has_latencies and latency is None and not self.only_pairs:
+            raise InputError(
+                f"line {self.pairs[missing[0]].line}: the link {_format_pair(missing[0])} has no latency, unlike other "
+                "links; write it into the file, or pass --latency for all links without one"
+            )
 
     def _refuse_hidden_failures(self, failed: Sequence[Pair], linked: Sequence[Pair]) -> None:
         """Raise `InputError` if a pair's measurement failed, but a row with ``*`` would still give it a link."""
