@@ -338,12 +338,15 @@ class Topology:
         entry, _ = TOPOLOGIES.resolve(family)
         return key in entry.parameters or entry.nested is not None
 
+    def describe_unknown_parameter(self, key: str) -> str:
+        """Say that the family has no such parameter, and which ones it has."""
+        return f"{self.name} has no parameter {key!r}; {describe_choices(key, self.parameters, 'its parameters')}"
+
     def require(self, nodes: int, **parameters: Any) -> None:
         """Validate the size and the parameters. For an unsupported size, the error names the nearest valid ones."""
         SCHEDULE_NODES_LIMIT.check(nodes)
         if unknown := sorted(set(parameters) - set(self.parameters)):
-            known = describe_choices(unknown[0], self.parameters, "its parameters")
-            raise InputError(f"{self.name} has no parameter {unknown[0]!r}; {known}")
+            raise InputError(self.describe_unknown_parameter(unknown[0]))
         for name, least in self.least.items():
             value = parameters.get(name)
             if value is not None and value < least:

@@ -80,6 +80,10 @@ def test_the_seed_determines_a_random_topology():
 def test_invalid_design_arguments_are_refused():
     with pytest.raises(InputError, match="ring has no parameter 'degree'"):
         design("ring", 8, degree=3)
+    with pytest.raises(InputError, match=r"ring has no parameter 'n'.* keywords: nodes, "):
+        design("ring", n=16)
+    with pytest.raises(InputError, match=r"got 'weight'.* weights, "):
+        design([[0, 1], [1, 0]], weight="sdp")
     with pytest.raises(InputError, match="one-peer-exponential does not accept weights"):
         design("one-peer-exponential", 8, weights="uniform")
     with pytest.raises(InputError, match=r"the number of nodes must be an integer, got 8\.0"):

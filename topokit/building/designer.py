@@ -33,6 +33,7 @@ from topokit.matrix import MatrixLike
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.notes import warn_if_interrupted, was_interrupted
+from topokit.schedule.origin import RECIPE_KEY
 from topokit.system.arguments import checks_keywords
 from topokit.text.frames import Frame, frame_node_names, is_frame
 
@@ -147,18 +148,27 @@ def design(
     if name is not None:  # a topology may have a parameter of the same name, such as `directed`
         input_keywords -= set(name.entry.parameters)
     inputs = Inputs.of({keyword: parameters.pop(keyword) for keyword in input_keywords})
+    _refuse_unknown_keywords(name, parameters)
     if name is not None:
         built = design_named_topology(name, nodes, weighting, weight_options, seed, parameters, inputs)
         schedule = built.schedule
         facts = built.facts(inputs)
     else:
         facts = read_facts(read_links(topology, nodes, weighting, inputs), inputs)
-        if parameters:
-            raise InputError(f"a graph has no parameters, got {next(iter(parameters))!r}")
         schedule = design_from_facts(facts, weighting, weight_options)
     failure_seed = seed if isinstance(seed, int) else 0
     warn_if_interrupted(schedule)
     return facts.without_measured_rates().schedules_with_failures(schedule, failure_seed)[0]
+
+
+def _refuse_unknown_keywords(name: Name | None, parameters: Collection[str]) -> None:
+    """Refuse a keyword that is no parameter of the topology, and list the keywords that `design` accepts."""
+    own = ", ".join(["nodes", "weights", "weight_options", "seed", *Keywords.__annotations__])
+    if name is None:
+        if parameters:
+            raise InputError(f"a graph has no parameters, got {next(iter(parameters))!r}; design's keywords: {own}")
+    elif unknown := sorted(set(parameters) - {*name.entry.parameters, RECIPE_KEY}):
+        raise InputError(f"{name.entry.describe_unknown_parameter(unknown[0])} (design's own keywords: {own})")
 
 
 def design_from_facts(facts: Facts, weighting: Weighting | None, options: Mapping[str, Any] | None) -> Schedule:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 import topokit
 from topokit.building.find_weighting import choose_weighting
-from topokit.errors import InputError, describe_choices, warn_user
+from topokit.errors import InputError, warn_user
 from topokit.graphs.links import Links
 from topokit.graphs.strays import NodesToRemove, normalize_removals
 from topokit.kinds.steps import check_rounds_per_step
@@ -188,8 +188,8 @@ def check_edge_list_options(inputs: Iterable[object], header: str | None, round_
 def check_input_keywords(keywords: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the keywords, or raise `TypeError` for an unknown one, as Python does."""
     if unknown := sorted(keywords.keys() - Keywords.__optional_keys__):
-        known = describe_choices(unknown[0], Keywords.__annotations__, "those for the input are")
-        raise TypeError(f"got an unexpected keyword argument {unknown[0]!r}; {known}")
+        known = ", ".join(Keywords.__annotations__)
+        raise TypeError(f"got an unexpected keyword argument {unknown[0]!r}; those for the input are: {known}")
     return keywords
 
 

@@ -89,7 +89,7 @@ def _split_keywords(
     config: TrainConfig | None, keywords: Mapping[str, Any], schedule: Any = None
 ) -> tuple[TrainConfig, Keywords, Keywords]:
     """Split the keyword arguments of `train` into its settings, the options of its schedule, and the script's parts."""
-    require_type("config", config, TrainConfig | None, "a TrainConfig")
+    require_type("config", config, TrainConfig | None, "a TrainConfig (the number of nodes is the keyword nodes=)")
     for name in keywords:
         require_known_option(
             "train", name, [*SETTING_TYPES, *SCHEDULE_OPTIONS, *OVERRIDE_NAMES, "report"], see="TrainConfig"
