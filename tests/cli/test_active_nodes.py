@@ -165,7 +165,7 @@ def test_a_search_on_a_problem_prefers_the_rate_that_reaches_the_target(run):
         ("ring -n 12 --problem quadratic", "rule_active", "the recommended number"),
         ("ring -n 12 --zeta 2", "rule_active", "the recommended number"),
         ("base-2 -n 128", "rule_active", "the recommended number"),
-        ("base-2 -n 128 --sigma 100", "bound_active", "the bound's number"),
+        ("base-2 -n 128 --sigma 100", "bound_active", "the best number by the bound"),
     ],
 )
 def test_the_bound_decides_only_if_its_constants_ask_for_more_nodes(run, options, key, reason):
@@ -273,7 +273,7 @@ def test_tables_and_python_put_the_recommended_number_before_the_bounds(run):
     assert result.active != result.bound_active
     *_, bound_table, _ = run("active-nodes", "ring", "-n", 12, "-T", 100).stdout.split("\n\n")
     headings, row = (re.split("  +", line) for line in bound_table.splitlines())
-    assert (headings[1:3], row[1:3]) == (["recommended", "bound's number"], numbers)
+    assert (headings[1:3], row[1:3]) == (["recommended", "best by the bound"], numbers)
     assert re.findall(r"(?m)^(recommended|paper's bound): (\d+)", str(result)) == [
         ("recommended", numbers[0]),
         ("paper's bound", numbers[1]),

@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+import re
 from pathlib import Path
 
 import networkx as nx
@@ -163,7 +164,8 @@ def test_design_takes_a_graph_from_a_file(run, tmp_path):
 def test_the_number_of_active_nodes_is_found(run, tmp_path):
     best = optimal_active_nodes(25, "ring", iterations=10_000)
     outcome = run(*f"active-nodes --nodes 25 --iterations 10000 --inner ring --inner complete {CONSTANTS}".split())
-    answer, _, _, _, _, ring, *_, command = outcome.stdout.splitlines()
+    answer, _, _, _, _, ring, *_ = outcome.stdout.splitlines()
+    [command] = re.findall("(?m)^Save it: (.*)", outcome.stderr)
     assert answer == f"Recommended: {best.active} of 25 nodes active on ring."
     assert (ring.split()[:2], ring.split()[-1]) == (["ring", str(best.active)], str(best.bound_active))
     assert run(*command.split()[1:]).status == 0
@@ -182,7 +184,8 @@ def test_compare_and_analyze_report_the_same_values(run, monkeypatch):
     names = ["ring", "one-peer-exponential", "mine.json"]
     outcome = run("compare", *names, "--nodes", 16, "--plot", "c.svg")
     labels = ["ring-16 (ring)", "one-peer-exponential-16", "ring-16 (mine.json)"]
-    assert [" ".join(row.split()[:-14]) for row in outcome.stdout.splitlines()[1:]] == labels
+    table, _legend = outcome.stdout.split("\n\n")
+    assert [" ".join(row.split()[:-14]) for row in table.splitlines()[1:]] == labels
     assert outcome.stderr.endswith("wrote c.svg\n")
     reports = json.loads(run("compare", *names, "--nodes", 16, "--json").stdout)
     assert reports[2] == json.loads(run("analyze", "mine.json", "--json").stdout) | {"name": labels[2]}

@@ -109,7 +109,8 @@ def test_programs_find_the_rows_under_their_plain_names(run):
     line, names = ["compare", *MIXED, "-n", 4], ["ring-4", "star-4", "base-2-4"]
     assert [row["name"] for row in json.loads(run(*line, "--json").stdout)] == names
     assert [row["name"] for row in csv.DictReader(io.StringIO(run(*line, "--csv").stdout))] == names
-    assert [row.split("  ")[0] for row in run(*line).stdout.splitlines()[1:]] == names
+    table, _legend = run(*line).stdout.split("\n\n")
+    assert [row.split("  ")[0] for row in table.splitlines()[1:]] == names
 
 
 def test_latex_tells_parameters_and_weights_apart():

@@ -12,6 +12,7 @@ from topokit.network.losses import LossTable
 from topokit.schedule import Schedule
 
 ScheduleAndFacts = tuple[Schedule, Facts]
+OWN_RATES_PREFIX = "as in "  # before the name of the graph whose loss rates a schedule has
 UNEQUAL_FAILURES_WARNING = (
     "the schedules do not have the same failures; for equal ones, pass --link-failures (in Python, link_failures=)"
 )
@@ -46,7 +47,7 @@ def describe_differing_failures(designed: Sequence[ScheduleAndFacts]) -> list[st
     for schedule, facts in designed:
         rates = facts.measured or next((table for table in tables if _already_has_rates(schedule, table)), None)
         if rates:
-            description = f"as in {rates.origin}"
+            description = f"{OWN_RATES_PREFIX}{rates.origin}"
             distinct_failures.add(rates.rows or description)
         else:
             description = _describe_own_failures(schedule)

@@ -124,7 +124,8 @@ class UnderFailures:
         """Describe the result and how it was computed."""
         how = METHOD_DESCRIPTIONS[self.method]
         what = describe_failures(self.link_failures, self.node_failures)
-        return f"{self.rounds_text} from random values, if {what} fail in each round ({how})"
+        own_rates = ", each at its own rate" if isinstance(self.link_failures, LinkLosses) else ""
+        return f"{self.rounds_text} from random values, if {what} fail in each round{own_rates} ({how})"
 
     def drift_sentence(self) -> str | None:
         """Say how far the mean moves, if that is known."""

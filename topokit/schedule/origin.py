@@ -18,6 +18,7 @@ class Outcome:
     stopped: str | None
     amplification: float | None
     max_gap: float | None = None  # a search's upper bound on the spectral gap of the graphs within its limits
+    objective: str | None = None  # what a search has optimized, such as the gap with laplacian weights
 
     @classmethod
     def of(cls, entry: object) -> Outcome:
@@ -32,6 +33,7 @@ class Outcome:
             _get_if_type(entry, "stopped", str),
             _get_if_type(entry, "amplification", int | float),
             max_gap,
+            _get_if_type(entry, "objective", str),
         )
 
 

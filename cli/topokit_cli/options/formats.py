@@ -30,9 +30,14 @@ class Format:
         return flags
 
     @property
+    def is_text(self) -> bool:
+        """Whether the result is printed as text, on a terminal or in a pipe."""
+        return not self._export_flags
+
+    @property
     def on_terminal(self) -> bool:
         """Whether the result is printed as text on a terminal."""
-        return out.terminal and not self._export_flags
+        return out.terminal and self.is_text
 
     @property
     def is_brief(self) -> bool:

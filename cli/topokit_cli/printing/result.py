@@ -87,8 +87,13 @@ class TableResult(Result):
 
 def print_result(result: Result, view: View) -> None:
     """Print the headline and the blocks of a result. A terminal wraps them, and a pipe does not."""
-    previous: Block = _print_headline(result)
+    is_above_blocks = out.terminal or result.pipes_headline
+    headline = _print_headline(result, is_above_blocks)
+    previous: Block = headline if is_above_blocks else ""
     for block in result.blocks(view):
+        if headline and block == headline.removesuffix("."):  # a schedule without a gap has its description as both
+            previous = block
+            continue
         is_next_to_table = isinstance(block, Table) or isinstance(previous, Table)
         if is_next_to_table and block and previous:
             out.text()
@@ -96,12 +101,11 @@ def print_result(result: Result, view: View) -> None:
         previous = block
 
 
-def _print_headline(result: Result) -> str:
-    """Print the headline, and return the part that stands above the blocks.
+def _print_headline(result: Result, is_above_blocks: bool) -> str:
+    """Print the headline, and return it if it went to the same place as the blocks.
 
     If the result is piped, standard error gets the headline, so that the log of a batch job has the answer.
     """
-    is_above_blocks = out.terminal or result.pipes_headline
     is_note = not (out.terminal or out.quiet)
     if is_above_blocks and _notes_go_with_results():
         is_note = False
@@ -112,8 +116,7 @@ def _print_headline(result: Result) -> str:
         out.note(headline)
     if headline and is_above_blocks:
         out.answer(headline)
-        return headline
-    return ""
+    return headline if is_above_blocks or _notes_go_with_results() else ""
 
 
 def _notes_go_with_results() -> bool:

@@ -234,9 +234,9 @@ def _choose_without_training(
     request.form.show(result)
     result.note_caveats()
     if request.form.out is not None:
-        reason = "the bound's number" if result.bound_decides else "the recommended number"
+        reason = "the best number by the bound" if result.bound_decides else "the recommended number"
         _save_schedule(request, inner, result.chosen.active, reason, constants)
-    elif request.form.is_brief:
+    elif request.form.is_text:
         out.advise("Save it", _design_command(request, inner, result.chosen.active))
     if request.plot is not None:
         from topokit.pictures import plot_active_nodes

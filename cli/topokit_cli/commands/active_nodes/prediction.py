@@ -94,13 +94,11 @@ class PredictionResult(Result):
             yield Code(self.design_command(cheapest.inner, cheapest.active))
         rows = [self._table_row(optimum) for optimum in self.optima]
         yield Table.of_records(rows, title="Active nodes, by topokit's rule and by the paper's worst-case bound:")
-        if view is View.SHORT:
-            yield ""  # notes follow
-            return
-        unknown = " (unknown constants are set to 1)" if self.missing_flags else ""
-        yield f"{conclusion(self.optima)}{unknown}."
-        yield Table.of_records([_row_of_bound(optimum) for optimum in self.optima])
-        yield Code(self.design_command(self.chosen.inner, self.chosen.active))
+        if view is not View.SHORT:
+            unknown = " (unknown constants are set to 1)" if self.missing_flags else ""
+            yield f"{conclusion(self.optima)}{unknown}."
+            yield Table.of_records([_row_of_bound(optimum) for optimum in self.optima])
+        yield ""  # notes follow
 
     def _table_row(self, optimum: ActiveNodes) -> dict[str, object]:
         """Return a topology's row. The number that decides comes first."""
@@ -185,12 +183,12 @@ def _row_of_bound(result: ActiveNodes) -> dict[str, object]:
     return {
         "topology": result.inner,
         "recommended": result.active,
-        "bound's number": result.bound_active,
-        "bound": result.bound,
-        "its number grows like": result.growth,
-        "it falls like": result.rate,
+        "best by the bound": result.bound_active,
+        "value of the bound": result.bound,
+        "best number grows like": result.growth,
+        "bound falls like": result.rate,
         "paper's search tries": _format_search_plan(result),
-        "bound's pick of these": result.candidate,
+        "best of these by the bound": result.candidate,
     }
 
 

@@ -204,7 +204,7 @@ def compare(
         progress=ProgressPrinter() if shows_progress else None,
     )
     _print_comparison(table, form, is_sweep=is_sweep, has_failures=bool(links.failures), eigenvalues=eigenvalues)
-    if form.is_brief and not table.selected and plot is None and "-" not in names:
+    if form.is_text and not table.selected and plot is None and "-" not in names:
         out.advise("Plot it", f"{out.command} --plot comparison.png")
     if plot is not None:
         has_axis = is_sweep or any(all(map(is_number, values)) for values in links.failures.values())

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from topokit.analysis.line_registry import Column
 from topokit.analysis.lines import THEORY_COLUMNS
 from topokit.analysis.report import mark_like_rounds
+from topokit.analysis.shared_failures import OWN_RATES_PREFIX
 from topokit.analysis.winners import LOWER_BOUND_CAVEAT
 from topokit.errors import join_with_and
 from topokit.kinds.failing import describe_failures
@@ -85,15 +86,14 @@ class ComparisonResult(TableResult):
             main_columns, other_columns = _split_off_main_columns(table)
             columns = main_columns if view is View.SHORT else [*main_columns, *other_columns]
             yield Table(*replace(table, columns=tuple(columns)).table())
+            yield from _legends(table, main_columns)
             if view is View.SHORT:
-                yield from _legends(table, main_columns)
                 yield f"See {len(other_columns)} more columns with --all."
         if out.terminal:
             note_negative_weights((row.name, row.schedule) for row in table.compared)
         self._print_row_notes()
 
     def _print_row_notes(self) -> None:
-
         if self.is_sweep:
             return
         for row in self.table.compared:
@@ -132,6 +132,10 @@ def _legends(table: Comparison, columns: list[Column]) -> Iterator[str]:
         yield COSTS_LEGEND.replace("Rounds", "Steps") if table.has_pairs else COSTS_LEGEND
     if any(column.key == "steady_distance" for column in columns):
         yield DISTANCE_LEGEND
+    for failures in dict.fromkeys(str(row.cells.get("conditions")) for row in table.compared):
+        if failures.startswith(OWN_RATES_PREFIX):
+            origin = failures.removeprefix(OWN_RATES_PREFIX)
+            yield f'Failures "{failures}": each link fails at its own loss rate, from the graph {origin}.'
 
 
 class FailureProbabilities(NamedTuple):

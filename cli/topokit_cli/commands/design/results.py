@@ -191,7 +191,9 @@ class AddedLinksResult(Result):
         if not links.added:
             return f"No link was added to {name}, whose spectral gap stays {after}."
         gaps = f"from {format_number(links.gap_before)} to {after}"
-        return f"Adding {count(len(links.added), 'link')} raises the spectral gap of {name} {gaps}."
+        weights = self.schedule.origin.weights  # `analyze` may give the user's graph other weights by default
+        added = count(len(links.added), "link")
+        return f"With {weights} weights, adding {added} raises the spectral gap of {name} {gaps}."
 
     def _facts(self) -> list[tuple[str, str]]:
         links = self.links
@@ -202,6 +204,9 @@ class AddedLinksResult(Result):
             facts.append(("new links", ", ".join(links.describe_added())))
             rounds += f" (before: {_format_rounds(links.rounds_before)})"
             weights += ", both before and after"
+            objective = self.schedule.origin.search.objective
+            if objective != self.schedule.origin.weights:
+                weights += f"; the search compared links with {objective} weights"
         if links.why_fewer:
             facts.append(("why not more" if links.added else "why", links.why_fewer))
         facts += [("rounds to agree", rounds), ("weights", weights)]

@@ -41,7 +41,10 @@ CORRECTED_PAIRS_NOTE = (
     "SGD, and better with Adam on different labels."
 )
 TIME_LIMIT_HINT = "Some searches were cut short; raise --time-limit for better schedules."
-DRIFT_CORRECTION_NOTE = "The distance is for plain steps; the ranking also counts the drift correction."
+AS_TRAINED_LEGEND = (
+    "As trained: the distance with the settings for training, such as the drift correction, instead of plain steps, "
+    "and at the memory 0.9."
+)
 SEVERAL_ROUNDS_ADVICE = (
     "`--rounds-per-step 4` trains closer to an all-reduce, at 4 times the latency. With SGD, messages of 8 bits keep "
     "the bytes the same."
@@ -93,6 +96,7 @@ class TrainingResult(Result):
             yield from self._remarks_on_short_table({str(row[0]) for row in table.rows})
         else:
             yield Table(*self.ranking.printed_table(), keys=2)
+            yield from self._reference_table()
             yield self.legend
             yield from self._advice()
             if self._was_cut_short:
@@ -254,8 +258,6 @@ class TrainingResult(Result):
 
     def _short_table(self) -> Table:
         """Return the best topologies for some numbers of peers, the usual baselines and the exact references."""
-        from topokit.skew.decay_factors import append_distance_settings
-
         ranking = self.ranking
         cheaper = [self._cheaper] if self._cheaper is not None else []
         roles = {c.label: (c, f"best with {count(c.max_degree or 0, 'peer')}") for c in ranking.by_peers}
@@ -272,9 +274,19 @@ class TrainingResult(Result):
         for candidate, role in roles.values():
             if candidate.label in shown:
                 rows.append([candidate.label, role, _models_per_step(candidate, ranking), candidate.distance_cell])
+        return self._table_of_roles(rows + references)
+
+    def _reference_table(self) -> Iterator[Table]:
+        """Yield the exact references, which the full ranking does not list."""
+        yield self._table_of_roles(self._reference_rows())
+
+    def _table_of_roles(self, rows: list[list[Any]]) -> Table:
+        from topokit.skew.decay_factors import append_distance_settings
+
+        ranking = self.ranking
         sent = "models per step" if ranking.rounds_per_step > 1 else "messages"
         distance = append_distance_settings("distance", ranking.memory, ranking.rounds_per_step)
-        return Table(["topology", "role", sent, distance], rows + references)
+        return Table(["topology", "role", sent, distance], rows)
 
     def _reference_rows(self) -> list[list[Any]]:
         rows: list[list[Any]] = []
@@ -303,11 +315,11 @@ class TrainingResult(Result):
         ranking = self.ranking
         best = ranking.candidates[0]
         relative_bytes = self._relative_bytes
+        if best.score is not None:
+            yield AS_TRAINED_LEGEND
         yield "The ranking is by this distance, not by a measured loss."
         if ranking.rounds_per_step > 1:
             yield "An 8-bit message counts as about a quarter of a model in float32."
-        if best.score is not None:
-            yield DRIFT_CORRECTION_NOTE
         if relative_bytes > 1:
             yield (
                 f"{best.label} sends {relative_bytes:g} times the bytes of an all-reduce, "
@@ -395,6 +407,10 @@ class NetworkTrainingResult(TrainingResult):
         if ranking.plan is not None:
             rows.append([plan_label(ranking.plan), None, ranking.plan.step_seconds, None, 1 / ranking.plan_speedup])
         return Table(["topology", "peers", "step [s]", "distance", "time"], rows)
+
+    def _reference_table(self) -> Iterator[Table]:
+        """Yield nothing, because on a network the reference is the fastest plan."""
+        yield from ()
 
     def _advice(self) -> Iterator[Block]:
         best = self.ranking.candidates[0]
