@@ -28,7 +28,7 @@ def analyzed(run, source):
 
 def test_a_placed_ring_alternates_the_classes_and_analyze_reports_the_gain(run):
     outcome = run("design", "-t", "ring", "--place", "--label-counts", "counts.csv", "--pin", "b", "-o", "ring.json")
-    assert "read 6 nodes (a, b, c and 3 more) and 2 classes (cat and dog)" in outcome.stderr
+    assert "read 6 nodes (a and 5 more) and 2 classes (cat and dog)" in outcome.stderr
     ring = Schedule.load("ring.json")
     assert ring.labels == tuple("abcdef")
     assert np.count_nonzero(ring.round(0).to_dense()[:3, :3]) == 3  # no two nodes with cats are neighbours

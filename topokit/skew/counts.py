@@ -296,8 +296,8 @@ def _check_rows_are_nodes(raw: RawLabelCounts) -> RawLabelCounts:
             f"instance with np.bincount(labels[indices], minlength=classes), and save a table or {JSON_FORMAT_TEXT}"
         )
     counts, names, notes, classes = raw
-    of_nodes = f" ({join_with_and(names, most=4)})" if names else ""
-    of_classes = f" ({join_with_and(classes, most=4)})" if classes else ""
+    of_nodes = f" ({join_with_and(names, most=2)})" if names else ""
+    of_classes = f" ({join_with_and(classes, most=2)})" if classes else ""
     summary = f"read {count(len(counts), 'node')}{of_nodes} and {counts.shape[1]} classes{of_classes}"
     return RawLabelCounts(counts, names, [*notes, summary], classes)
 
