@@ -15,6 +15,7 @@ from topokit.kinds import Matchings, Pairwise, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
 from topokit.node_names import ID_BEFORE_NAME
+from topokit.pictures.edges import RoundEdges, curves_to_polylines, edge_bezier_curves, edges_of_round
 from topokit.pictures.figures import (
     CAPTIONS,
     Schedules,
@@ -26,7 +27,6 @@ from topokit.pictures.figures import (
     schedules_by_label,
 )
 from topokit.pictures.layouts import GraphLayout, compute_layout, positions_grouped_by_host, union_edges
-from topokit.pictures.panel import RoundEdges, curves_to_polylines, edge_bezier_curves, edges_of_round
 from topokit.pictures.round_panels import RoundPanel, is_long_trace, round_panels, rounds_to_draw
 from topokit.pictures.style import COLOURS
 from topokit.pictures.trace_activity import plot_activity
@@ -40,10 +40,6 @@ if TYPE_CHECKING:
 
 MAX_EDGES = 300_000  # drawing this many edges takes seconds
 MAX_NODES_WITH_NAMES = 40  # node names are shown only up to this many nodes
-
-if TYPE_CHECKING:
-    from topokit.pictures.panel import GraphPanel
-
 MAX_TREE_PANELS = 7  # maximum number of trees that get their own panel
 TREES_CAPTION = "Lines carry a share of the vector both ways; wider means a larger share; dark nodes are roots."
 

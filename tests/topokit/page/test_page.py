@@ -4,7 +4,6 @@ import json
 import re
 import shlex
 from base64 import b64decode
-from dataclasses import replace
 from html.parser import HTMLParser
 from itertools import pairwise
 from unittest.mock import patch
@@ -267,7 +266,7 @@ def test_names_and_notes_are_escaped(monkeypatch):
         design("ring", 3).rounds,
         provenance={"topology": HOSTILE, "parameters": {HOSTILE: HOSTILE}, "labels": [HOSTILE]},
     )
-    report = replace(analyze(schedule, HOSTILE), notes=(HOSTILE,), faults={HOSTILE: HOSTILE})
+    report = analyze(schedule, HOSTILE).having(notes=(HOSTILE,), faults={HOSTILE: HOSTILE})
     page = Document(render_page([PageEntry(schedule, report)], title=HOSTILE))
     assert not page.all("script")
     assert len(page.all("img")) == 4

@@ -15,13 +15,12 @@ from topokit.graphs.provenance import graph_provenance
 from topokit.learned.placement.renumbering import renumbered
 from topokit.matrix import MixingMatrix
 from topokit.pictures import caption, plot_graph, plot_weights
+from topokit.pictures.edges import _bezier_control_point, edges_of_round
 from topokit.pictures.layouts import LAYOUTS, compute_layout
 from topokit.pictures.panel import (
     FAILED_LINK_STYLE,
     SWAP_COLOURS,
     UNUSED_LINK_STYLE,
-    _bezier_control_point,
-    edges_of_round,
 )
 from topokit.pictures.style import COLOURS, FAINT_COLOUR, INK_COLOUR
 from topokit.readers.files import relabel

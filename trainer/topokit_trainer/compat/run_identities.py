@@ -14,7 +14,7 @@ import numpy as np
 from topokit.schedule import Schedule
 from topokit.schedule.compat import is_hash_of
 from topokit_trainer.common.checksums import Checksum, Checksums, checksum_of, checksum_of_readings
-from topokit_trainer.compat.stored_runs import todays_settings
+from topokit_trainer.compat.stored_settings import todays_settings
 
 TODAYS_HASH_SCHEME = 3  # topokit 0.13 introduced it, and marked it with "--names" instead of its number
 RECORD_KEYS = ("--python", "--scheme", "--names", "--floats")  # the entries among the hashes that are none

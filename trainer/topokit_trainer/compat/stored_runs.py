@@ -1,6 +1,6 @@
 """Convert what earlier versions have stored in the folder of a run of ``topokit train``.
 
-These are the settings, and in checkpoints and snapshots the file run.json and the states of the nodes.
+In checkpoints and snapshots, these are run.json and the states of the nodes. `stored_settings` has the settings.
 
 A run that topokit 0.10 or earlier began with the user's own split needs the data that each node had then. Those
 versions matched the rows of the file with the nodes by other rules, and tested on all classes of a dataset.
@@ -25,44 +25,12 @@ from topokit.skew.partitions import SampleLists, partition_of_json, read_partiti
 from topokit.text.columns import is_index_sequence
 from topokit.text.files import read_bytes
 
-# Up to topokit 0.16, a run that was not given one of these settings had this value.
-FORMER_DEFAULTS = {"lr": 0.1, "batch_size": 32, "rounds_per_step": 1, "validate": False}
-UNUSED_SLOWMO_DEFAULTS = {"outer_every": 0, "outer_lr": 1.0, "outer_momentum": 0.5}
-
 # They selected the arithmetic and the trees of a release, and identified the data.
 FORMER_PROGRESS_KEYS = ("arithmetic", "unscaled", "link_groups", "data")
 
 # Topokit 0.11 to 0.16 named the release whose rules a run followed, in this file and in this entry of config.json.
 RULES_FILE = ".partition-rule"
 RULES_KEY = "topokit_rules"
-
-
-def todays_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of a run's config.json or checkpoint in today's form."""
-    if not stored:
-        return {}
-    return {"rounds_per_step": 1} | without_unused_slowmo_defaults(stored)  # topokit 0.11 added this setting
-
-
-def without_unused_slowmo_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace SlowMo's defaults by None if they stand beside ``outer_every = 0``, as the first releases wrote them.
-
-    DiLoCo would otherwise treat them as values that the user chose.
-    """
-    if all(stored.get(name) == value for name, value in UNUSED_SLOWMO_DEFAULTS.items()):
-        return {**stored, "outer_lr": None, "outer_momentum": None}
-    return dict(stored)
-
-
-def version_of_run(stored: Mapping[str, Any]) -> str:
-    """Return the version that a run's config.json records. Those up to topokit 0.11 recorded none."""
-    return str(stored.get("topokit_version", "0.11 or earlier"))
-
-
-def defaults_of_old_run(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that a run without ``identity.json`` has, if its command leaves them out."""
-    settings = todays_settings(stored)
-    return {name: value for name, value in FORMER_DEFAULTS.items() if settings.get(name) == value}
 
 
 def averaged_local_layers(first_metrics: Mapping[str, Any], shared_bytes: int, algorithm: str) -> bool:

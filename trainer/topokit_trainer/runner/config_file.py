@@ -12,7 +12,7 @@ from typing import Any
 
 from topokit.errors import InputError, did_you_mean
 from topokit.text.files import read_bytes, write_bytes
-from topokit_trainer.compat.stored_runs import without_unused_slowmo_defaults
+from topokit_trainer.compat.stored_settings import without_unused_slowmo_defaults
 from topokit_trainer.runner.config import DILOCO_ALGORITHMS, SETTING_TYPES, SLOWMO_DEFAULTS, TrainConfig
 from topokit_trainer.runner.option_values import parse_outer_step
 from topokit_trainer.runner.settings import option_flag, shorten_value_in_errors

@@ -22,12 +22,8 @@ from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
 from topokit.text.files import parse_json, read_bytes
 from topokit.version import __version__
-from topokit_trainer.compat.stored_runs import (
-    defaults_of_old_run,
-    split_of_old_run,
-    trained_frozen_norms,
-    version_of_run,
-)
+from topokit_trainer.compat.stored_runs import split_of_old_run, trained_frozen_norms
+from topokit_trainer.compat.stored_settings import defaults_of_old_run, version_of_run
 from topokit_trainer.runner.config import TrainConfig, changed_settings
 from topokit_trainer.runner.given_objects import links_path, load_partition
 from topokit_trainer.runner.option_values import PARTITIONS

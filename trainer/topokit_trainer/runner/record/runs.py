@@ -35,7 +35,7 @@ from topokit.text.tables import (
     to_latex,
 )
 from topokit.version import __version__
-from topokit_trainer.compat.stored_runs import todays_settings
+from topokit_trainer.compat.stored_settings import todays_settings
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments
 from topokit_trainer.runner.record.criteria import (
     DIVERGENCE_FACTOR,
