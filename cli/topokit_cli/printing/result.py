@@ -55,6 +55,10 @@ Block: TypeAlias = str | Table | Code  # a string holds sentences, and an empty 
 class Result(ABC):
     """The result of a command. It describes itself as JSON, and as a headline and blocks for `print_result`."""
 
+    def warning(self) -> str:
+        """Return what must be read before the headline, or an empty string."""
+        return ""
+
     def headline(self) -> str:
         """Return the sentence that answers the command, or an empty string if there is none."""
         return ""
@@ -87,6 +91,8 @@ class TableResult(Result):
 
 def print_result(result: Result, view: View) -> None:
     """Print the headline and the blocks of a result. A terminal wraps them, and a pipe does not."""
+    if warning := result.warning():
+        out.answer(f"Warning: {warning}.")
     is_above_blocks = out.terminal or result.pipes_headline
     headline = _print_headline(result, is_above_blocks)
     previous: Block = headline if is_above_blocks else ""

@@ -49,6 +49,10 @@ class ScheduleResult(Result):
     file: str | None
     search: LearnedGraph | None
 
+    def warning(self) -> str:
+        """Return why the schedule's weights should not be used, if there is a reason."""
+        return self.schedule.origin.warning or ""
+
     def headline(self) -> str:
         """Return how well the schedule mixes."""
         out.status("computing the spectral gap")
@@ -66,8 +70,6 @@ class ScheduleResult(Result):
     def blocks(self, view: View) -> Iterator[Block]:
         """Yield what the schedule consists of, and how it was found. --all adds its analysis."""
         schedule = self.schedule
-        if schedule.origin.warning:
-            yield f"Warning: {schedule.origin.warning}."
         if view is not View.SHORT:
             yield self._reliable_links_prefix + schedule.sentence()
         yield Table.of_facts((label, text) for label, text in self._facts_by_label(view).items() if text)
