@@ -226,7 +226,8 @@ def in_a_mesh(sharded, nodes=None):
 def run(hosts, options):
     """Return the last metrics of `train`, the steps that this rank has reported, and the pairs."""
     steps = []
-    with on(hosts) as pairs:
+    # The ranks of a stored run gather 50 kB about it. The models of these runs take at least 180 kB.
+    with on(hosts, many=2 * MANY) as pairs:
         result = train(schedule_of("path"), **TASK | options, on_step=steps.append)
     return result.final, steps, pairs
 
