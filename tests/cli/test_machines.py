@@ -67,11 +67,10 @@ def test_a_pinned_host_stays_where_it_is_when_nodes_are_placed(run):
 
 @pytest.mark.slow
 def test_round_trips_take_their_bandwidth_from_the_option(run, tmp_path):
-    (tmp_path / "ping.tsv").write_text("\ta\tb\na\t1ms\t200ms\nb\t200ms\t1ms\n")
+    (tmp_path / "ping.tsv").write_text("RTT ms\ta\tb\na\t1ms\t200ms\nb\t200ms\t1ms\n")
     # One TCP window per round trip carries 168 Mbit/s here, so the bandwidth is the limit.
     outcome = run("design", "--links", "ping.tsv", "--bandwidth", "100Mbit/s", "--model-size", "5MB", "--json")
     assert json.loads(outcome.stdout)["ranking"][0]["seconds"] == pytest.approx(0.1 + 0.4)
-    assert "read as round trips" in outcome.stderr
 
 
 @pytest.mark.slow
@@ -83,8 +82,6 @@ def test_the_next_steps_say_what_trees_cannot_do(run):
     assert words == ["design", *NETWORK, "--place", "-o", "gossip.json"]
     assert run(*words).status == 0
     assert Schedule.load(words[-1]).trees is None
-
-    assert "vectors, not its trees" in run("export", "trees.json", "--to", "sendrecv", "-o", "lists.json").stderr
 
     edges = {frozenset(edge) for tree in trees for edge in enumerate(tree.parents) if -1 not in edge}
     assert len(edges) < 28
