@@ -177,7 +177,9 @@ class SpectralNormProgram:
     def linear_part(self, x: FloatArray) -> FloatArray:
         """Return M(x) - M(0)."""
         product = (self.left * x[self.group, None]).T @ self.right
-        return np.asarray(product.toarray() if sparse.issparse(product) else product, dtype=np.float64)
+        if not isinstance(product, np.ndarray):
+            product = product.toarray()
+        return np.asarray(product, dtype=np.float64)
 
     def norm(self, x: FloatArray) -> float:
         """Return ||M(x)||_2."""
