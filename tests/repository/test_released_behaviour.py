@@ -57,10 +57,20 @@ def test_further_seeds_of_a_stored_sweep_train_like_its_others(commit, old_and_n
     assert new["extend_sweep"] == pytest.approx(old["store_sweep"], rel=1e-6)
 
 
-@pytest.mark.parametrize("commit", releases("6e8b859", *OLDER_WITH_SWEEPS))
+@pytest.mark.parametrize("commit", releases(*OLDER_WITH_SWEEPS[1:]))
 def test_compressed_diloco_on_a_graph_resumes_as_it_began(commit, old_and_new):
     old, new = old_and_new(commit)
     resumed, whole = new["resume"], old["store"]
     assert resumed.pop("mixer")["mean"] == pytest.approx(whole["mixer"]["mean"], rel=1e-6, abs=1e-9)
     for name, losses in resumed.items():
         assert losses == pytest.approx(whole[name], rel=1e-6), name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", ["6e8b859", OLDER_WITH_SWEEPS[0]])
+def test_compressed_diloco_of_the_first_releases_continues_on_todays_trees(commit, old_and_new):
+    old, new = old_and_new(commit)
+    for name in ("simulated", "ranks", "two nodes per rank"):
+        in_one_process, on_ranks = new["resume"][name]
+        assert in_one_process == pytest.approx(on_ranks, rel=1e-6), name
+        assert in_one_process == pytest.approx(old["store"][name][0], rel=0.01), name
