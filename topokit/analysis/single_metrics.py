@@ -28,7 +28,7 @@ from topokit.graphs.links import Links
 from topokit.kinds import Cyclic, Kind
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import rounds_of
-from topokit.matrix import FloatArray
+from topokit.matrix import FloatArray, MixingMatrix
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.spectral.intervals import require_certain_slem
@@ -353,6 +353,7 @@ def slem(
     W = _as_single_matrix(matrix, nodes, weights, keywords)
     rule = as_one_sided_stochastic([W])
     if rule is None:
+        W = MixingMatrix.from_matrix(W)  # whose spectrum is cached, and so computed only once
         require_certain_slem(spectrum_from_norm(W))
         return spectral.slem(W)
     report = Report.of(rule)
