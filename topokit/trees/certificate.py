@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Annotated, Any, NamedTuple
 
 import numpy as np
-from pydantic import Field, ValidationError
+from pydantic import BeforeValidator, Field, ValidationError
 
 from topokit.errors import InputError, ScheduleError, prefixing_errors
 from topokit.kinds.trees import Trees as Trees
@@ -15,6 +15,7 @@ from topokit.matrix import FloatArray
 from topokit.network.capacities import Capacities, Direction, Limit, NetworkPart
 from topokit.network.model import Network
 from topokit.network.names import has_default_host_names, node_names, subnetwork
+from topokit.network.quantities import parse_size
 from topokit.schedule import Schedule
 from topokit.schedule.file_models import FileModel
 from topokit.schedule.recipe import hash_of_inputs, with_further_requests
@@ -35,8 +36,13 @@ class _CertificateFile(FileModel):
     prices: list[_PriceFile]
 
 
+def _size_in_bytes(size: Any) -> Any:
+    """Convert a size such as "1MB", which `trees_among` stores as it was given."""
+    return parse_size(size) if isinstance(size, str) else size
+
+
 class _PackingFile(FileModel):
-    message_bytes: Annotated[float, Field(ge=0, le=1e30)]
+    message_bytes: Annotated[float, Field(ge=0, le=1e30), BeforeValidator(_size_in_bytes)]
     seconds: float
     bound: float
     certificate: _CertificateFile

@@ -199,3 +199,8 @@ def test_the_picture_draws_larger_shares_wider():
     unit = widths[2][0]
     assert [sorted((each / unit).round(6)) for each in widths] == [[1, 2, 3], [2, 2], [1, 1]]
     assert larger.get_xlabel() == "66.7%, depth 1"
+
+
+def test_redesigned_trees_read_a_size_that_was_given_as_text():
+    whole = topokit.design("tree-packing", 4, network=Network.uniform(4, "1Gbit/s"), message_bytes="1GB")
+    assert stored_design(trees_among(whole, [0, 1, 2], "2MB")).message_bytes == 2e6
