@@ -4,6 +4,7 @@ The kinds come from the registries. NumPy checks the matrices of each pair. Each
 of these matrices, or refuse them for one of the `MATHEMATICAL` reasons.
 """
 
+import gc
 import json
 import re
 import warnings
@@ -271,6 +272,14 @@ CROSS = [pair for pair in ALL_PAIRS if pair[1] in ("default", "function") or pai
 QUICK = [("shuffled_path", "function"), ("graph", "path")]
 
 
+@pytest.fixture(scope="module")
+def unfrozen_objects():
+    """Undo the freezing by conftest.py, with which a sweep would search all objects for garbage after each run."""
+    gc.unfreeze()
+    yield
+    gc.freeze()
+
+
 @pytest.mark.parametrize(
     "pairs",
     [
@@ -280,6 +289,7 @@ QUICK = [("shuffled_path", "function"), ("graph", "path")]
     ],
 )
 @pytest.mark.parametrize("entry", CROSSED)
+@pytest.mark.usefixtures("unfrozen_objects")
 def test_each_entry_point_uses_the_matrices_of_each_pair(ask, entry, pairs):
     faults = []
     for topology, weighting in cells(entry, pairs):
