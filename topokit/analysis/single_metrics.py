@@ -31,7 +31,7 @@ from topokit.kinds.kind import rounds_of
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
-from topokit.spectral.intervals import require_certain_slem
+from topokit.spectral.intervals import require_certain_beta, require_certain_slem
 from topokit.spectral.one_matrix import spectrum_from_norm
 from topokit.system.arguments import checks_keywords, require_integer, require_type
 from topokit.text.frames import align_frames_by_name
@@ -393,6 +393,8 @@ def beta(
     ------
     InputError
         If the schedule is not a single matrix.
+    ConvergenceError
+        If 1 - beta is uncertain by more than a tenth. The message gives the interval.
 
     See Also
     --------
@@ -411,7 +413,9 @@ def beta(
     """
     W = _as_single_matrix(matrix, nodes, weights, keywords)
     _warn_if_one_sided([W], "beta")
-    return spectral.beta(W)
+    result = spectrum_from_norm(W)
+    require_certain_beta(result)
+    return result.beta
 
 
 @checks_keywords

@@ -137,13 +137,24 @@ class Spectrum:
         return text
 
 
-def is_slem_uncertain(spectrum: Spectrum) -> bool:
-    """Return whether an iteration on a normal matrix has stopped before it knew the gap to a tenth."""
-    has_stopped_early = spectrum.normal and spectrum.reason is not None
+def is_beta_uncertain(spectrum: Spectrum) -> bool:
+    """Return whether the iteration of `spectrum_from_norm` has stopped before it knew 1 - beta to a tenth."""
+    has_stopped_early = spectrum.reason is not None
     return has_stopped_early and spectrum.relative_width > MAX_GAP_UNCERTAINTY
 
 
-def require_certain_slem(spectrum: Spectrum) -> None:
-    """Raise `ConvergenceError` if `is_slem_uncertain`. The spectrum's values are then the optimistic bounds."""
-    if is_slem_uncertain(spectrum):
+def is_slem_uncertain(spectrum: Spectrum) -> bool:
+    """Return whether beta is uncertain, and the matrix is normal, so that the SLEM equals beta."""
+    return spectrum.normal and is_beta_uncertain(spectrum)
+
+
+def require_certain_beta(spectrum: Spectrum) -> None:
+    """Raise `ConvergenceError` if `is_beta_uncertain`. The spectrum's values are then the optimistic bounds."""
+    if is_beta_uncertain(spectrum):
         raise ConvergenceError(f"only bounds are known: {spectrum.sentence()}")
+
+
+def require_certain_slem(spectrum: Spectrum) -> None:
+    """Raise `ConvergenceError` if `is_slem_uncertain`."""
+    if spectrum.normal:
+        require_certain_beta(spectrum)

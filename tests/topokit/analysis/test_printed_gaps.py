@@ -15,6 +15,8 @@ from topokit.analysis.lines import main_lines
 from topokit.analysis.report import answer, shown_gap
 from topokit.network import Network, consensus_seconds
 from topokit.spectral import spectrum
+from topokit.spectral.lanczos import LanczosSettings
+from topokit.spectral.one_matrix import spectrum_from_norm
 from topokit.text.answers import describe_best, format_number
 from topokit.text.inexact import About, AtLeast, AtMost
 
@@ -137,6 +139,19 @@ def test_wide_bounds_give_no_number_of_rounds_and_no_slem(monkeypatch):
     monkeypatch.setattr("topokit.analysis.single_metrics.spectrum_from_norm", lambda _: stopped)
     with pytest.raises(topokit.ConvergenceError, match=r"only bounds are known: SLEM \S+ to "):
         topokit.slem(schedule)
+
+
+@pytest.mark.parametrize("is_normal", [True, False])
+def test_wide_bounds_give_no_beta(monkeypatch, is_normal):
+    W = design(nx.random_regular_graph(3, 1200, seed=0)).round(0).to_dense()
+    if not is_normal:
+        W = np.roll(W, 1, axis=0)
+    assert topokit.beta(W) == pytest.approx(np.linalg.norm(W - 1 / 1200, 2), abs=1e-4)
+    stopped = spectrum_from_norm(W, LanczosSettings(max_seconds=0))
+    assert stopped.normal == is_normal
+    monkeypatch.setattr("topokit.analysis.single_metrics.spectrum_from_norm", lambda _: stopped)
+    with pytest.raises(topokit.ConvergenceError, match=r"only bounds are known: (SLEM|beta) \S+ to "):
+        topokit.beta(W)
 
 
 @pytest.mark.parametrize(
