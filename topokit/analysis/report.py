@@ -123,7 +123,8 @@ NO_DISTANCE_REASON = (
     "periods that are not very long or dense, and for pairs up to 1,024 nodes"
 )
 # What a report needs besides its figures: for their text, and to compute those that it lacks.
-CONTEXT_NAMES = ("memory", "rounds_per_step", "is_lower_bound", "unknown", "gap_error")
+SETTING_NAMES = ("memory", "rounds_per_step")
+CONTEXT_NAMES = (*SETTING_NAMES, "is_lower_bound", "unknown", "gap_error")
 SOURCE_NAMES = ("_rule", "_label_counts", "_labels", "_graph_details")
 
 
@@ -256,9 +257,15 @@ class Report:
             if name == "notes":
                 self.notes_so_far = tuple(value)
             elif name in FIGURE_NAMES or name in CONTEXT_NAMES:
-                setattr(self, name, value)
+                vars(self)[name] = value
             else:
                 raise TypeError(f"a report has no field {name!r}; see the attributes of Report")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Refuse to change a figure or a setting, because the metrics that were computed from it would not follow."""
+        if name in FIGURE_NAMES or name in SETTING_NAMES:
+            raise AttributeError(f"cannot assign to {name!r}; report.having({name}=...) returns a changed copy")
+        super().__setattr__(name, value)
 
     # The figures, in the order of JSON and of their notes. First, the structure of the rounds.
 

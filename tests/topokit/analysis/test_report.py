@@ -285,6 +285,12 @@ def test_having_computes_nothing_and_leaves_the_original_unchanged():
     assert (lazy.name, lazy.spectral_gap) == ("matrix", analyze(with_sensitive_slem()).spectral_gap)
 
 
+@pytest.mark.parametrize("name", ["name", "slem", "memory"])
+def test_a_report_refuses_assignments(name):
+    with pytest.raises(AttributeError, match=rf"report.having\({name}=...\) returns a changed copy"):
+        setattr(analyze("ring", 4), name, 0.5)
+
+
 @pytest.mark.parametrize("create", [analyze, lambda schedule: Report.of(schedule.rule)])
 def test_having_refuses_an_unknown_field(create):
     with pytest.raises(TypeError, match="gap_per_rund"):
