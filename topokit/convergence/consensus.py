@@ -409,7 +409,8 @@ def _count_rounds_matrix_free(rounds: Rounds, limit: float) -> int | None:
 
     # The worst case needs at least the rounds of any start. A norm takes 100 passes through the rounds, so it is only
     # computed to confirm that number, and otherwise gives a slower start.
-    t = steps_of_slow_start(centred_round, nodes, limit, last_round + 1)
+    slow_start_rounds = steps_of_slow_start(centred_round, nodes, limit, last_round + 1)
+    t = max(slow_start_rounds, 1)  # the count is 0 if the factor is 1 up to rounding
     while t <= last_round:
         contraction, worst_start = iterative_norm(*centred(list(islice(cycle(rounds), t))), nodes)
         if contraction <= limit:

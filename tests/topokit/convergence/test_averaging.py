@@ -114,8 +114,10 @@ def test_worst_case_rounds_by_every_method(monkeypatch):
     rounds.append(uniform_weights(graphs.exponential_graph(30)))
     expected = step_by_step(rounds, 1e4)
     assert worst_case_rounds(rounds, 1e4) == expected
+    assert worst_case_rounds(rounds, 1 + 1e-10) == 1
     monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", 5)
     assert worst_case_rounds(rounds, 1e4) == expected
+    assert worst_case_rounds(rounds, 1 + 1e-10) == 1
     # A round that enlarges errors, followed by one that mends them.
     enlarging = MixingMatrix.from_matrix(np.eye(3) * 2.2 - 0.4)
     shrinking = metropolis_hastings_weights(graphs.star_graph(3))
