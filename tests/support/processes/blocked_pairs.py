@@ -149,7 +149,7 @@ def under_both_trainers(folder):
     from transformers import Trainer as HuggingFaceTrainer
     from transformers import TrainingArguments
 
-    from topokit_trainer.gossip import hugging_face, lightning
+    from topokit_trainer.callbacks import hugging_face, lightning
 
     class Line(LightningModule):
         def __init__(self):

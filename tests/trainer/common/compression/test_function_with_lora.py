@@ -48,7 +48,8 @@ def test_the_tuned_step_is_within_two_points_of_the_best_one_or_has_warned(compr
         warnings.simplefilter("always")
         tuned = final_metrics(compressor, "tuned")
     with warnings.catch_warnings(action="ignore"):  # the largest steps may diverge
-        accuracies = {step: final_metrics(compressor, step)["accuracy"] for step in STEP_SIZES}
+        finals = {step: final_metrics(compressor, step) for step in STEP_SIZES}
+    accuracies = {step: 0.0 if "diverged" in final else final["accuracy"] for step, final in finals.items()}
     print(compressor.__name__, f"tuned {tuned['consensus_step']:.3g}: {tuned['accuracy']:.3f}", accuracies)
     assert any("--consensus-step" in str(warning.message) for warning in caught) == warns
     assert max(accuracies.values()) > min(accuracies.values()) + 0.02  # the step matters
