@@ -192,6 +192,9 @@ class Topology:
         How to interpret names with a number, such as ``base-3``; None if the family has no such names.
     takes_graph : bool
         Whether its parameter ``graph`` accepts a user's graph.
+    period_is_step : bool
+        Whether a training step must run a whole period, because single rounds amplify errors. Its schedules record
+        the period as their rounds per step.
     ranked : bool
         Whether `topokit.recommend` considers it; False for curiosities and for special cases of another family.
     least : mapping from str to int
@@ -223,6 +226,7 @@ class Topology:
     instead: tuple[str, ...] = ("base-2",)
     numbered: Numbered | None = None
     takes_graph: bool = False
+    period_is_step: bool = False
     ranked: bool = True
     least: Mapping[str, int] = field(default_factory=dict)
     searches: bool = False

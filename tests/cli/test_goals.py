@@ -76,10 +76,12 @@ def test_training_is_judged_with_the_most_failures(screen):
 
 
 def test_training_leaves_out_what_amplifies_or_has_no_distance():
-    answer = topokit.compare(["star", "chebyshev:graph=hypercube", "ceca-2p"], 16, goal="training").answer
+    training = {"goal": "training", "rounds_per_step": 1}
+    answer = topokit.compare(["star", "chebyshev:graph=hypercube", "ceca-2p"], 16, **training).answer
     assert answer.startswith("star-16 has a steady distance")
     assert answer.endswith("each step adds: chebyshev-16.")
-    assert "does not suit training" in str(topokit.analyze("chebyshev", 8, goal="training"))
+    assert "does not suit training" in str(topokit.analyze("chebyshev", 8, **training))
+    assert "does not suit training" not in str(topokit.analyze("chebyshev", 8, goal="training"))
     assert "has no steady distance" in str(topokit.analyze("ceca-2p", 4, goal="training"))
     with pytest.raises(InputError, match="goal must be"):
         topokit.analyze("ring", 4, goal="speed")

@@ -46,6 +46,7 @@ def test_provenance_reproduces_the_schedule(name):
     assert origin.pop("topokit")
     origin.pop("connectivity", None)  # how good the choice is: a result
     origin.pop("search", None)
+    assert origin.pop("rounds_per_step", None) == (schedule.period if entry.period_is_step else None)
     assert ("weights" in origin) == entry.leaves_weights
     assert ("seed" in origin) == ("seed" in entry.parameters and not entry.searches)
     parameters = {key: value for key, value in origin.pop("parameters").items() if key not in preset}

@@ -46,6 +46,7 @@ from topokit.matrix import Graph, MixingMatrix
 from topokit.network.losses import LossTable, measured_losses
 from topokit.registry import TOPOLOGIES, WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
+from topokit.schedule.model import with_period_as_step
 from topokit.schedule.notes import raise_if_interrupted
 from topokit.schedule.origin import RECIPE_KEY
 from topokit.schedule.recipe import is_part_of_topokit
@@ -294,7 +295,8 @@ def _schedule_from_builder_result(
         kind = reweight_period(kind, provenance["topology"], weighting, weight_options, provenance)
     else:
         warn_of_unused_options(weight_options)
-    return Schedule.of(kind, provenance=with_topokit_version({**provenance, **kind.remarks}))
+    schedule = Schedule.of(kind, provenance=with_topokit_version({**provenance, **kind.remarks}))
+    return with_period_as_step(schedule) if entry.period_is_step else schedule
 
 
 def warn_of_unused_options(weight_options: Mapping[str, Any] | None) -> None:

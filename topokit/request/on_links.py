@@ -22,7 +22,6 @@ from topokit.request.model import Request
 from topokit.request.ranking import Candidate, why_outside_limits
 from topokit.request.training_settings import amplification_reason
 from topokit.schedule import Schedule
-from topokit.schedule.model import with_period_as_step
 from topokit.skew.decay_factors import AGREEMENT_DECAY, DEFAULT_DECAY
 from topokit.spectral import DENSE_LIMIT
 from topokit.system.search import NEGLIGIBLE_SECONDS, deadline_of
@@ -187,7 +186,7 @@ def graph_topology_candidates(judge: Judge) -> Iterator[Candidate]:
     for entry in TOPOLOGIES.values():
         if not entry.takes_graph or "rate" in entry.parameters:  # asynchronous pairs have a rate, and no common rounds
             continue
-        if entry.name == "chebyshev" and request.form.for_training:
+        if entry.period_is_step and request.form.for_training:
             yield Candidate(entry.name, {}, False, amplification_reason(request.rounds_per_step))
             continue
         if entry.name == MATCHA and request.nodes > MAX_MATCHA_NODES:
@@ -202,8 +201,6 @@ def graph_topology_candidates(judge: Judge) -> Iterator[Candidate]:
         excluded = _exclude_if_too_many_peers(judge, entry.name)
         if excluded is None:
             candidate = judge.try_build(entry.name, {}, build)
-            if entry.name == "chebyshev":  # its single rounds amplify errors, so training with them would diverge
-                candidate = candidate.edited(with_period_as_step)
             yield replace(candidate, max_degree=request.possible_peers)
         elif request.form.for_training and entry.name == MATCHA:
             budget = float(f"{judge.peer_counts[-1] / request.possible_peers:.2g}")

@@ -60,7 +60,7 @@ def _chebyshev_promise(
 @topology(
     "chebyshev",
     "sequence",
-    summary="fast agreement on a given graph; single rounds amplify errors, so a training step must run all",
+    summary="fast agreement on a given graph; single rounds amplify errors, so a training step runs all",
     source="Scaman, Bach, Bubeck, Lee, Massoulié 2017 (arXiv 1702.08704)",
     obstacle=_chebyshev_size_error,
     sizes="as its graph",
@@ -70,6 +70,7 @@ def _chebyshev_promise(
     promise=_chebyshev_promise,
     ranked=False,
     takes_graph=True,
+    period_is_step=True,
     least={"rounds": 1},
 )
 def chebyshev_topology(
@@ -78,7 +79,8 @@ def chebyshev_topology(
     """Build rounds that use all links of a graph, with weights that change so that the nodes agree sooner.
 
     Only the values at the end of a period are close to the mean. Single rounds have negative weights and amplify
-    errors, so the schedule suits training only with a whole period in each step, and does not suit links that fail.
+    errors, so the schedule does not suit links that fail. By default, a training step runs the whole period. A period
+    of more than 64 rounds does not fit into a step, and does not suit training.
 
     Parameters
     ----------

@@ -1,5 +1,6 @@
 """Loops with several rounds per step that count, fail, or disagree."""
 
+import warnings
 from io import BytesIO
 
 import torch
@@ -67,6 +68,16 @@ def designed(ranks, saved_rounds):
     value, mixer = mixer_of(schedule, None)
     if saved_rounds:
         mixer.load_state_dict(mixer_of(schedule, saved_rounds)[1].state_dict())
+    mixer.mix()
+    return mixer.rounds, float(value()[0])
+
+
+def named(name, saved_rounds):
+    """Return the rounds and the value after a step on a topology's name, perhaps in a resumed run."""
+    value, mixer = mixer_of(name, None)
+    if saved_rounds:
+        with warnings.catch_warnings(action="ignore"):  # a part of the period may amplify errors
+            mixer.load_state_dict(mixer_of(name, saved_rounds)[1].state_dict())
     mixer.mix()
     return mixer.rounds, float(value()[0])
 

@@ -163,6 +163,20 @@ def test_a_mixer_has_the_rounds_of_its_design_or_of_its_saved_run():
         assert values == pytest.approx(np.linalg.matrix_power(W, rounds) @ np.arange(RANKS))
 
 
+@pytest.mark.integration
+@pytest.mark.dist
+def test_a_step_of_chebyshev_is_its_period_unless_a_saved_run_had_fewer_rounds():
+    name = "chebyshev:graph=path"  # which is exact after one round for each nonzero eigenvalue
+    found = run_all(RANKS, {saved: (several_rounds.named, name, saved) for saved in (None, 1)}, timeout=300)
+    assert list(found[None]) == [(RANKS - 1, pytest.approx((RANKS - 1) / 2))] * RANKS
+    assert [rounds for rounds, _ in found[1]] == [1] * RANKS
+
+
+def test_a_run_with_chebyshev_agrees_after_each_step():
+    last = train("chebyshev:graph=path", steps=2, **QUADRATIC).final
+    assert (last["round"], last["consensus_distance"]) == (2 * 7, pytest.approx(0, abs=1e-10))
+
+
 def test_a_run_has_the_rounds_of_its_design_by_default():
     mean = recommend("path", 8, goal="exact-mean").best.schedule
     last = sweep(mean, steps=2, **QUADRATIC).records[0].last()

@@ -86,6 +86,7 @@ def test_the_mixer_warns_of_a_whole_chebyshev_step_only_if_messages_are_rounded(
     chebyshev = design("chebyshev:graph=ring,rounds=4", 16)
     with warnings.catch_warnings(action="error"):
         mixer_of(chebyshev, rounds_per_step=4)
+        mixer_of("chebyshev:graph=path")
     with pytest.warns(RuntimeWarning, match="amplify the rounding errors"):
         mixer_of(chebyshev, rounds_per_step=4, message_dtype="int8")
 

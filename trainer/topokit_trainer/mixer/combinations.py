@@ -250,14 +250,15 @@ def combine(
         if settings.acid and schedule.kind != "pairwise":
             raise InputError(NEEDS_PAIRS)
         is_rounded = settings.message_dtype is not None
+        rounds_per_step = settings.with_rounds_of(schedule).rounds_per_step  # one rank tries a name at several sizes
         if way == "round" and settings.outer is None:
-            _require_whole_steps(schedule, settings.rounds_per_step, has_rounded_messages=is_rounded)
+            _require_whole_steps(schedule, rounds_per_step, has_rounded_messages=is_rounded)
         if settings.correct_drift:
-            _require_constant_mean(schedule, settings.rounds_per_step)
+            _require_constant_mean(schedule, rounds_per_step)
         if schedule.kind == "teleport":
             _require_one_team(schedule)
         elif schedule.kind != "pairwise":
-            require_schedule(schedule, way, settings.rounds_per_step, has_rounded_messages=is_rounded)
+            require_schedule(schedule, way, rounds_per_step, has_rounded_messages=is_rounded)
 
     if group == 1:
         way = _way_on_ranks(settings, along_trees=_is_along_trees(topology), has_mesh=has_mesh)
@@ -269,6 +270,7 @@ def combine(
             f"{schedule.name} has {schedule.nodes} nodes, but {group} ranks gossip, and each rank is one node; start "
             f"{schedule.nodes} ranks, or use a schedule of {group} nodes"
         )
+    settings = settings.with_rounds_of(schedule)
     way = _way_on_ranks(settings, along_trees=schedule.trees is not None, has_mesh=has_mesh)
     require(schedule, way)
     if way == "trees" and settings.outer is None:
