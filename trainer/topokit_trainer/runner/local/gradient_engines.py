@@ -196,7 +196,7 @@ class VmapGradients:
         """Return the losses, or None if these batches need the loop."""
         if isinstance(inputs, list):
             return None
-        index = None if rows is None else torch.tensor(rows, device=targets.device)
+        index = None if rows is None else list(rows)
         while not self.lacks_memory:
             size = self._fitting_nodes or self._nodes_per_pass(len(targets))
             try:
@@ -208,7 +208,7 @@ class VmapGradients:
             logger.info(f"note: vmap ran out of memory; computing gradients {self._fitting_nodes} at a time")
         return None
 
-    def _compute_in_passes(self, rows: Tensor | None, inputs: Any, targets: Tensor, size: int) -> Tensor:
+    def _compute_in_passes(self, rows: list[int] | None, inputs: Any, targets: Tensor, size: int) -> Tensor:
         count = targets.shape[0]
         if size >= count:
             return self._run_pass(rows, inputs, targets)
@@ -224,7 +224,7 @@ class VmapGradients:
         passes_for_activations = ceil(count / self._limits.nodes)
         return ceil(count / max(passes_for_gradients, passes_for_activations, 1))
 
-    def _run_pass(self, rows: Tensor | slice | None, inputs: Any, targets: Tensor) -> Tensor:
+    def _run_pass(self, rows: list[int] | slice | None, inputs: Any, targets: Tensor) -> Tensor:
         if self._layers.image_rules:
             try:
                 return self._forward_and_backward(rows, inputs, targets)
@@ -235,12 +235,13 @@ class VmapGradients:
                 self._layers.image_rules = False
         return self._forward_and_backward(rows, inputs, targets)
 
-    def _forward_and_backward(self, rows: Tensor | slice | None, inputs: Any, targets: Tensor) -> Tensor:
+    def _forward_and_backward(self, rows: list[int] | slice | None, inputs: Any, targets: Tensor) -> Tensor:
         if self._limits.changes_batch:  # a pass that fails is repeated
             inputs, targets = clone_tensors((inputs, targets))
         leaves, gradient_views = self._parameter_and_gradient_views()
-        if rows is not None:
-            leaves = [_select_rows(x.detach(), rows).requires_grad_() for x in leaves]
+        on_device = torch.tensor(rows, device=targets.device) if isinstance(rows, list) else rows
+        if on_device is not None:
+            leaves = [_select_rows(x.detach(), on_device).requires_grad_() for x in leaves]
         if isinstance(inputs, ModelArguments):
             inputs = inputs.values  # vmap maps over dictionaries, but not over `ModelArguments`
         # vmap loops over operators that have no batching rule, and `choose_engine` measures whether it still pays.
@@ -248,10 +249,10 @@ class VmapGradients:
             losses = self._compute_losses(leaves, inputs, targets)
         # Nodes share no parameters, so the gradient of the sum gives each node its own gradient.
         gradients = torch.autograd.grad(losses.sum(), leaves, allow_unused=True)
-        index = ... if rows is None else rows
+        index = ... if on_device is None else on_device
         for view, gradient in zip(gradient_views, gradients, strict=True):
             view[index] = 0 if gradient is None else gradient
-        host_index = rows.tolist() if isinstance(rows, Tensor) else index
+        host_index = ... if rows is None else rows  # reading the index back from a GPU would wait for it
         self.stacks.is_used[host_index] = [gradient is not None for gradient in gradients]
         return losses.detach()
 
