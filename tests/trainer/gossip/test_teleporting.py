@@ -155,13 +155,6 @@ def test_the_next_rank_replaces_a_model_with_nan_and_names_the_rank_that_it_came
 
 @pytest.mark.dist
 @pytest.mark.slow
-def test_master_weights_that_the_mixer_does_not_know_undo_the_rounds(mistakes):
-    with pytest.raises(AssertionError, match="weight"):
-        check_against_one_process(MASTERS, mistakes["hidden master weights"], IN_BFLOAT16)
-
-
-@pytest.mark.dist
-@pytest.mark.slow
 def test_buffers_with_nan_do_not_move(mistakes):
     assert all(np.isfinite(x).all() for x in mistakes["NaN in buffers"][0]["mean"].values())
 

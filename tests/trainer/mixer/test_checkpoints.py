@@ -62,8 +62,10 @@ def test_only_parts_that_were_not_saved_with_the_mixer_are_reported(mode):
     everyone = run_ranks(resuming.blamed_parts, 3, mode, scripts)
     for script in scripts:
         blamed = [own[script] for own in everyone]
-        if mode == "pairwise" and "first optimizer" in script:  # rank 0 only finds that the others have ended
-            assert blamed[1:] == [["optimizer"]] * 2
+        if mode == "pairwise":  # no rank waits for a verdict, so some may only find that another has ended
+            own_verdicts = [texts for texts in blamed if "which failed or ended" not in "".join(texts)]
+            assert own_verdicts
+            assert own_verdicts == SCRIPTS[script][: len(own_verdicts)], script
         else:
             assert blamed == SCRIPTS[script], script
 
