@@ -117,7 +117,7 @@ def main(release):
         store(release, Path(top), Path())
         with tarfile.open(runs.RELEASED / f"{release}.tar.xz", "w:xz") as archive:
             archive.add(top, ".", filter=without_owner)
-        store_code_hashes(Path())
+        store_code_hashes()
 
 
 if __name__ == "__main__":
