@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
+import torch
 import torch.distributed as dist
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
@@ -72,8 +73,15 @@ def store_at(host: str, port: int = 0) -> TCPStore:
     """Host a store that listens only at `host`, by default on a free port."""
     listener = open_listener(host, port)
     port = listener.getsockname()[1]
-    descriptor = listener.detach()  # the store closes it
-    return TCPStore(host, port, is_master=True, wait_for_workers=False, multi_tenant=True, master_listen_fd=descriptor)
+    return TCPStore(
+        host,
+        port,
+        is_master=True,
+        wait_for_workers=False,
+        multi_tenant=True,
+        master_listen_fd=listener.detach(),  # the store closes it
+        use_libuv=torch.__version__ >= "2.8",  # before 2.8, only the older server accepts a socket
+    )
 
 
 def local_rank_variables(rank: int, size: int, store: TCPStore) -> dict[str, str]:

@@ -108,7 +108,7 @@ def host_store(host: str, port: int, is_private: bool) -> TCPStore:
     # If the port is taken, PyTorch shares the store that this process has there. It fails for any other listener.
     try:
         return TCPStore(host, port, is_master=True, wait_for_workers=False, multi_tenant=True)
-    except dist.DistNetworkError as error:
+    except RuntimeError as error:  # PyTorch 2.6 does not raise its subclass DistNetworkError here
         why = str(error).splitlines()[0].rpartition("message: ")[2]
         raise TopokitError(f"{failure}: {why}") from error
 
