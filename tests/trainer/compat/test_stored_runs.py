@@ -110,6 +110,17 @@ def test_a_seed_that_is_added_to_an_old_sweep_gets_a_row_of_its_own(tmp_path, re
         assert seeds == {f"ring (topokit {shown})": [0, 1], f"ring (topokit {__version__})": [2]}
 
 
+def test_rows_name_their_versions_if_a_default_has_changed(tmp_path):
+    run = partial(sweep, "chebyshev:graph=path", nodes=3, problem="quadratic", lr=0.001, steps=2, out=tmp_path)
+    run(seed=[0, 1], rounds_per_step=1)
+    as_older_release(tmp_path)
+    for file in tmp_path.glob("*/config.json"):
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"topokit_version": "0.16.0"}))
+    methods = run(seed=[0, 1, 2]).methods
+    rounds = {name.partition(" ")[2]: runs[0].config.rounds_per_step for name, runs in methods.items()}
+    assert rounds == {"(topokit 0.16.0)": 1, f"(topokit {__version__})": 2}
+
+
 def test_single_runs_of_an_old_version_still_share_a_row():
     ring = design("ring", 4)
     records = [

@@ -515,7 +515,8 @@ def _notes_on_unfinished(records: Sequence[Record]) -> list[str]:
 
 def _version_suffixes(runs: Sequence[Record]) -> list[str]:
     """Given one run of each row, return what the names of the rows need to tell a method's versions apart."""
-    keys = [run.key_ignoring("seed", "lr", "active") for run in runs]
+    # A sweep's method keeps its name when a new version changes its defaults.
+    keys = [run.method or run.key_ignoring("seed", "lr", "active") for run in runs]
     versions = defaultdict(set)
     for key, run in zip(keys, runs, strict=True):
         versions[key].add(run.version)
