@@ -263,7 +263,9 @@ class Report:
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Refuse to change a figure or a setting, because the metrics that were computed from it would not follow."""
-        if name in FIGURE_NAMES or name in SETTING_NAMES:
+        if name in SETTING_NAMES:
+            raise AttributeError(f"cannot assign to {name!r}; call analyze(..., {name}=...) again")
+        if name in FIGURE_NAMES:
             raise AttributeError(f"cannot assign to {name!r}; report.having({name}=...) returns a changed copy")
         super().__setattr__(name, value)
 

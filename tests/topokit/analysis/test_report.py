@@ -285,9 +285,9 @@ def test_having_computes_nothing_and_leaves_the_original_unchanged():
     assert (lazy.name, lazy.spectral_gap) == ("matrix", analyze(with_sensitive_slem()).spectral_gap)
 
 
-@pytest.mark.parametrize("name", ["name", "slem", "memory"])
-def test_a_report_refuses_assignments(name):
-    with pytest.raises(AttributeError, match=rf"report.having\({name}=...\) returns a changed copy"):
+@pytest.mark.parametrize(("name", "remedy"), [("name", "having"), ("slem", "having"), ("memory", "analyze")])
+def test_a_report_refuses_assignments(name, remedy):
+    with pytest.raises(AttributeError, match=rf"{remedy}\(.*{name}="):
         setattr(analyze("ring", 4), name, 0.5)
 
 
