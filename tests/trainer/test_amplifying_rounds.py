@@ -20,6 +20,13 @@ def test_train_notes_it_if_the_algorithm_gossips(tmp_path, capsys, algorithm, wa
     assert ("amplify the differences" in "".join(capsys.readouterr())) == warns
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_a_whole_period_gets_a_note_only_with_16_bits(capsys, dtype):
+    assert main(["train", "chebyshev:graph=path", "-n", "6", "--steps", "2", "--dtype", dtype]) == 0
+    assert ("amplify" in "".join(capsys.readouterr())) == (dtype == "bfloat16")
+
+
 def test_a_mixer_warns_only_of_such_rounds():
     with pytest.warns(RuntimeWarning, match="single rounds of this schedule amplify"):
         require_schedule(NAMELESS, "round")

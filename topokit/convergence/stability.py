@@ -56,8 +56,8 @@ SCALE_SHRINK_FACTOR = 0.9  # the ratio of two scales that are tried
 
 POWER_ITERATIONS = 30  # of the iteration that looks for an error that a step amplifies
 AMPLIFIED_ROUNDING_WARNING = (
-    "single rounds of this schedule amplify the rounding errors of the messages, so training can diverge; omit the "
-    "message dtype"
+    "single rounds of this schedule amplify the rounding errors of 16-bit parameters and of rounded messages, so "
+    "training can diverge; use float32 parameters, and no message dtype"
 )
 
 MixFunction: TypeAlias = Callable[[Any], Any]  # applies the rounds of a step to an array with one value per node
@@ -226,24 +226,25 @@ def step_amplifies_error(rule: Kind, rounds_per_step: int = 1) -> bool:
     return any(_amplifies_an_error(run) for run in guaranteed_round_sequences(rule, rounds_per_step))
 
 
-def amplification_warning(rule: Kind, rounds_per_step: int, *, has_rounded_messages: bool = False) -> str:
+def amplification_warning(rule: Kind, rounds_per_step: int, *, is_rounded: bool = False) -> str:
     """Say that training can diverge if a step amplifies errors, or else return an empty string.
+
+    `is_rounded` says whether the messages or the parameters have less precision than float32.
 
     Examples
     --------
     >>> from topokit import design
     >>> amplification_warning(design("chebyshev:graph=ring,rounds=4", 16).rule, 1)  # doctest: +ELLIPSIS
-    'single rounds of this schedule amplify ...; use it with 4 rounds per step, or choose a schedule with ...'
+    'single rounds of this schedule amplify ...; use it in plain gossip with 4 rounds per step, or choose ...'
     """
     if not step_amplifies_error(rule, rounds_per_step):
-        if has_rounded_messages and step_amplifies_error(
-            rule
-        ):  # unlike gradient steps, rounding adds an error in every round
+        # Unlike gradient steps, rounding adds an error in every round.
+        if is_rounded and step_amplifies_error(rule):
             return AMPLIFIED_ROUNDING_WARNING
         return ""
     advice = "only to agree on values, and"
     if rule.period is not None and rule.period <= MAX_ROUNDS_PER_STEP and not step_amplifies_error(rule, rule.period):
-        advice = f"with {rule.period} rounds per step, or"
+        advice = f"in plain gossip with {rule.period} rounds per step, or"
     return (
         "single rounds of this schedule amplify the differences between the nodes, which each training step adds, so "
         f"training can diverge; use it {advice} choose a schedule with `topokit design --for training`"

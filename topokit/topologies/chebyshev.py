@@ -60,7 +60,7 @@ def _chebyshev_promise(
 @topology(
     "chebyshev",
     "sequence",
-    summary="fast agreement on a given graph; single rounds amplify errors, so a training step runs all",
+    summary="fast agreement on a given graph; single rounds amplify errors, so plain gossip runs all in each step",
     source="Scaman, Bach, Bubeck, Lee, Massoulié 2017 (arXiv 1702.08704)",
     obstacle=_chebyshev_size_error,
     sizes="as its graph",
@@ -79,8 +79,8 @@ def chebyshev_topology(
     """Build rounds that use all links of a graph, with weights that change so that the nodes agree sooner.
 
     Only the values at the end of a period are close to the mean. Single rounds have negative weights and amplify
-    errors, so the schedule does not suit links that fail. By default, a training step runs the whole period. A period
-    of more than 64 rounds does not fit into a step, and does not suit training.
+    errors, so the schedule does not suit links that fail. Plain gossip runs the whole period in each step, if it
+    has at most 64 rounds. Other algorithms, and longer periods, do not suit training.
 
     Parameters
     ----------

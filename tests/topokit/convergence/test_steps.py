@@ -43,14 +43,14 @@ def test_a_step_amplifies_if_its_product_does():
     expected = [max(np.linalg.norm(P - 1 / 16, 2) for P in products(CHEBYSHEV, k)) > 1 for k in range(1, 9)]
     assert [step_amplifies_error(CHEBYSHEV.rule, k) for k in range(1, 9)] == expected
     assert (expected[0], expected[3]) == (True, False)
-    assert "use it with 4 rounds per step" in amplification_warning(CHEBYSHEV.rule, 1)
+    assert "in plain gossip with 4 rounds per step" in amplification_warning(CHEBYSHEV.rule, 1)
     assert not amplification_warning(CHEBYSHEV.rule, 4)
     assert [bool(cause_of_divergence(CHEBYSHEV.rule, "", k)) for k in (1, 4)] == [True, False]
 
 
 def test_failures_and_rounding_break_the_product():
     assert step_amplifies_error(topokit.with_failures(CHEBYSHEV, link_failures=0.1).rule, 4)
-    assert "rounding errors" in amplification_warning(CHEBYSHEV.rule, 4, has_rounded_messages=True)
+    assert "rounding errors" in amplification_warning(CHEBYSHEV.rule, 4, is_rounded=True)
     failing = topokit.with_failures(TREE, node_failures=0.1).rule
     assert not preserves_mean(failing, 6)
     assert "every message arrives" in why_mean_changes(failing, 6, "{}")

@@ -80,15 +80,19 @@ def test_the_mixer_refuses_steps_that_change_the_mean(schedule, options, reason)
 def test_the_rounds_of_a_step_cannot_overlap():
     with pytest.raises(InputError, match="works only with mix"):
         mixer_of(TREE, rounds_per_step=ROUNDS).start()
+    with pytest.raises(InputError, match="works only with mix"):
+        mixer_of("chebyshev:graph=path").start()
 
 
-def test_the_mixer_warns_of_a_whole_chebyshev_step_only_if_messages_are_rounded():
+def test_the_mixer_warns_of_a_whole_chebyshev_step_only_if_values_are_rounded():
     chebyshev = design("chebyshev:graph=ring,rounds=4", 16)
     with warnings.catch_warnings(action="error"):
         mixer_of(chebyshev, rounds_per_step=4)
         mixer_of("chebyshev:graph=path")
     with pytest.warns(RuntimeWarning, match="amplify the rounding errors"):
         mixer_of(chebyshev, rounds_per_step=4, message_dtype="int8")
+    with pytest.warns(RuntimeWarning, match="amplify the rounding errors"):
+        GossipMixer(nn.Linear(2, 2).bfloat16(), chebyshev)
 
 
 def run_of(**options):

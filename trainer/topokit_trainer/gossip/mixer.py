@@ -223,7 +223,14 @@ class GossipMixer(Mixer[FixedGroup]):
         self.model = tensors.model
         self.rank = world.rank
         self.size = world.size
-        combination = combine(schedule, settings, world.size, has_mesh=mesh is not None, has_optimizer=bool(optimizers))
+        combination = combine(
+            schedule,
+            settings,
+            world.size,
+            has_mesh=mesh is not None,
+            has_optimizer=bool(optimizers),
+            has_16_bits=any(x.requires_grad and x.element_size() == 2 for x in tensors.parameters),
+        )
         self.schedule = combination.schedule
         self.is_asynchronous = combination.kind == "pairwise"
         self._combination = combination

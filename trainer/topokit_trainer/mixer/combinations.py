@@ -154,7 +154,8 @@ class Combination:
                 "trigger= works only with mix(), as all compressed gossip does; replace start() and finish() with "
                 "mix(), or remove overlap=True"
             )
-        if self.settings.rounds_per_step > 1:
+        settings = self.settings if self.example is None else self.settings.with_rounds_of(self.example)
+        if settings.rounds_per_step > 1:
             raise InputError(
                 "rounds_per_step= works only with mix(), because each round sends the result of the one before; "
                 "replace start() and finish() with mix(), remove overlap=True, or pass rounds_per_step=1"
@@ -215,6 +216,7 @@ def combine(
     *,
     has_mesh: bool = False,
     has_optimizer: bool = False,
+    has_16_bits: bool = False,
 ) -> Combination:
     """Return how a group averages on a topology with these settings, or raise `InputError` if it cannot.
 
@@ -229,6 +231,8 @@ def combine(
         Whether the fixed ranks are one axis of a device mesh.
     has_optimizer : bool
         Whether the mixer of the fixed ranks was given the optimizer.
+    has_16_bits : bool
+        Whether the fixed ranks train any parameter in a 16-bit dtype.
 
     Examples
     --------
@@ -258,7 +262,7 @@ def combine(
         if schedule.kind == "teleport":
             _require_one_team(schedule)
         elif schedule.kind != "pairwise":
-            require_schedule(schedule, way, rounds_per_step, has_rounded_messages=is_rounded)
+            require_schedule(schedule, way, rounds_per_step, is_rounded=is_rounded or has_16_bits)
 
     if group == 1:
         way = _way_on_ranks(settings, along_trees=_is_along_trees(topology), has_mesh=has_mesh)
@@ -362,9 +366,7 @@ def _require_weighted_mean(settings: Settings, way: Way, advice: str = "") -> No
         )
 
 
-def require_schedule(
-    schedule: Schedule, way: Way, rounds_per_step: int = 1, *, has_rounded_messages: bool = False
-) -> None:
+def require_schedule(schedule: Schedule, way: Way, rounds_per_step: int = 1, *, is_rounded: bool = False) -> None:
     """Raise `InputError` unless a mixer can average on `schedule` in this way. Warn if it is likely to diverge."""
     if schedule.kind == "teleport":
         raise InputError(NEEDS_OPTIMIZER)
@@ -391,7 +393,7 @@ def require_schedule(
             "train` provides; a mixer needs rounds that preserve the mean, such as those of 'one-peer-exponential'"
         )
     if way in ("round", "compressed round"):
-        note = amplification_warning(schedule.rule, rounds_per_step, has_rounded_messages=has_rounded_messages)
+        note = amplification_warning(schedule.rule, rounds_per_step, is_rounded=is_rounded)
         if note:
             warn(note)
     if way == "compressed round":

@@ -34,8 +34,8 @@ def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algori
     steps_between_rounds = _is_gossip_algorithm(config) or facts is None  # a user's algorithm may take such steps too
     notes = []
     if steps_between_rounds:
-        is_rounded = config.message_dtype != "auto"
-        if note := amplification_warning(schedule.rule, config.rounds_per_step, has_rounded_messages=is_rounded):
+        is_rounded = config.message_dtype != "auto" or config.dtype == "bfloat16"
+        if note := amplification_warning(schedule.rule, config.rounds_per_step, is_rounded=is_rounded):
             notes.append(note)
     if algorithm.instability:
         notes.append(algorithm.instability)
