@@ -246,7 +246,7 @@ class Report:
         return report
 
     def having(self, **figures: Any) -> Self:
-        """Return a copy with some attributes replaced. This computes nothing; later computations use the new values."""
+        """Return a copy with some attributes replaced. Metrics that were already computed do not follow them."""
         report = type(self).__new__(type(self))
         vars(report).update(vars(self))
         report._set(figures)

@@ -121,6 +121,16 @@ def test_rows_name_their_versions_if_a_default_has_changed(tmp_path):
     assert rounds == {"(topokit 0.16.0)": 1, f"(topokit {__version__})": 2}
 
 
+def test_rows_name_their_versions_if_only_their_names_differ(tmp_path):
+    run = partial(sweep, "ring", problem="quadratic", lr=0.001, steps=2, seed=[0, 1])
+    run(nodes=4, out=tmp_path / "old")
+    for file in tmp_path.glob("old/*/config.json"):
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"topokit_version": "0.16.0"}))
+    run(nodes=[4, 6], out=tmp_path / "new")
+    names = compare_runs([tmp_path / "old", tmp_path / "new"]).methods
+    assert set(names) == {"ring (topokit 0.16.0)", f"ring-n=4 (topokit {__version__})", "ring-n=6"}
+
+
 def test_single_runs_of_an_old_version_still_share_a_row():
     ring = design("ring", 4)
     records = [

@@ -515,12 +515,14 @@ def _notes_on_unfinished(records: Sequence[Record]) -> list[str]:
 
 def _version_suffixes(runs: Sequence[Record]) -> list[str]:
     """Given one run of each row, return what the names of the rows need to tell a method's versions apart."""
-    # A sweep's method keeps its name when a new version changes its defaults.
-    keys = [run.method or run.key_ignoring("seed", "lr", "active") for run in runs]
+    # Rows show the same method if they have the same settings, or the same name, whose defaults may have changed.
+    keys = [{run.key_ignoring("seed", "lr", "active"), run.method} - {""} for run in runs]
     versions = defaultdict(set)
-    for key, run in zip(keys, runs, strict=True):
-        versions[key].add(run.version)
-    return [f" (topokit {run.version})" if len(versions[key]) > 1 else "" for key, run in zip(keys, runs, strict=True)]
+    for own_keys, run in zip(keys, runs, strict=True):
+        for key in own_keys:
+            versions[key].add(run.version)
+    has_several = [any(len(versions[key]) > 1 for key in own_keys) for own_keys in keys]
+    return [f" (topokit {run.version})" if several else "" for several, run in zip(has_several, runs, strict=True)]
 
 
 def _group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[Hyperparameters, list[Record]]]:
