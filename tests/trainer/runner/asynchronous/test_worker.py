@@ -104,7 +104,7 @@ def test_runs_reach_their_accuracy_and_report_their_metrics(tmp_path, size, opti
 @pytest.mark.dist
 @pytest.mark.timed
 def test_an_interrupted_run_resumes_and_a_finished_one_says_so(tmp_path):
-    config = settings(tmp_path / "run", steps=150, momentum=0.5, lr=0.2, lr_schedule="cosine")
+    config = settings(tmp_path / "run", steps=150, momentum=0.5, lr=0.1)
     with mortal_ranks(train_here, 4, RING, config, SOON) as ranks:
         eventually(lambda: last_step(config.out) >= 60)
         for rank in range(4):
@@ -128,7 +128,7 @@ def test_an_interrupted_run_resumes_and_a_finished_one_says_so(tmp_path):
     assert rows[-1]["accuracy"] > 0.8  # 0.06 at the start; how far it gets depends on when averagings come
     assert third[0]["lines"] == ["the run is already finished, with 150 steps"]
     assert third[3]["metrics"] == rows[:-1]
-    assert longer[0]["lines"][0].startswith("note: the run was started with 150 steps")
+    assert len(list((config.out / "earlier-models").iterdir())) == 1
     assert all("holds a run with seed 0, not 1" in result["error"] for result in fourth)
 
 
