@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
-LAST_RELEASE = "368d2d37"  # 0.16.0
+LAST_RELEASE = "1281826d"  # 0.17.0
 PACKAGES = ("topokit", "trainer", "cli")
 
 
