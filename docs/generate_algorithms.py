@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config.catalog import ALGORITHMS
 
 PAGE = Path(__file__).with_name("algorithms.md")
 HEAD = "| `--algorithm` | method | extra copies |\n"

@@ -44,7 +44,7 @@ from topokit.network import Network, allreduce_seconds, round_seconds
 from topokit.schedule import Schedule
 from topokit.text.tables import format_table
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.ranks.measure import MeasureSettings, measure
 from topokit_trainer.runner.ranks.process_group import open_world
 

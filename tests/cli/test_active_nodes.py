@@ -13,7 +13,7 @@ from topokit import Schedule, design
 from topokit.topologies.teleportation.active_nodes import optimal_active_nodes
 from topokit_cli.commands.active_nodes.search import Trial, TrialsResult, lowest_losses
 from topokit_cli.printing.result import View, print_result
-from topokit_trainer.runner.catalog import DIGIT_SAMPLES
+from topokit_trainer.runner.config.catalog import DIGIT_SAMPLES
 
 CONSTANTS = "--smoothness 1 --initial-gap 2 --sigma 5 --zeta 3"
 

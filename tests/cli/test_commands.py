@@ -19,7 +19,7 @@ from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
 from topokit.text.tables import format_for_display
 from topokit.topologies.teleportation.active_nodes import optimal_active_nodes
-from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config.catalog import ALGORITHMS
 
 from support.commands.quick_commands import leave_unpainted
 

@@ -25,7 +25,7 @@ from topokit_cli.commands.train.race import plan_race, tune_lr_and_repeat_seeds
 from topokit_cli.commands.train.race_result import RaceResult
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED
 from topokit_trainer import TrainConfig, compare_runs, plot_runs, sweep
-from topokit_trainer.runner.config_file import settings_to_toml
+from topokit_trainer.runner.config.file import settings_to_toml
 from topokit_trainer.runner.record.runs import Record, Runs
 
 from support.commands.quick_commands import leave_unpainted

@@ -92,7 +92,7 @@ def test_algorithms_that_need_every_message_are_refused(run, algorithm):
 
 @pytest.mark.parametrize("name", ["ring", pytest.param("one-peer-exponential", marks=pytest.mark.slow)])
 def test_four_processes_equal_the_simulated_nodes(run, tmp_path, name):
-    from topokit_trainer.runner.stored_run import read_metrics
+    from topokit_trainer.runner.folder.stored_run import read_metrics
 
     def curves(folder, *more):
         outcome = run("train", name, "-n", 4, "--steps", 12, "--eval-every", 3, "--device=cpu", "--out", folder, *more)

@@ -14,8 +14,8 @@ from typer.main import get_command
 from topokit import design
 from topokit_cli.main import app, root
 from topokit_cli.options.help import SHORT_HELPS
-from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.settings import option_flag
+from topokit_trainer.runner.config.settings import option_flag
+from topokit_trainer.runner.config.train_config import TrainConfig
 
 from .conftest import ROOT
 from support.commands.quick_commands import leave_unpainted, once

@@ -12,8 +12,8 @@ import pytest
 from scipy import sparse
 
 import topokit
+from topokit_trainer.runner.folder.stored_run import read_metrics
 from topokit_trainer.runner.launch.command import main
-from topokit_trainer.runner.stored_run import read_metrics
 
 from support.commands.quick_commands import leave_unpainted
 

@@ -12,7 +12,7 @@ from topokit_cli.commands.train.command import _note_repeated_options
 from topokit_cli.commands.train.sweep import parse_sweep_values
 from topokit_cli.main import app
 from topokit_cli.options.help import REPEATED_OPTIONS_KEY
-from topokit_trainer.runner.config import SETTING_CHOICES, SETTING_TYPES
+from topokit_trainer.runner.config.train_config import SETTING_CHOICES, SETTING_TYPES
 
 COMMANDS = typer.main.get_command(app).commands
 # Each other option that takes text must keep all its values. A new option fails the test until it does, or is listed.

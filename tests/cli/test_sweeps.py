@@ -15,7 +15,7 @@ from topokit_cli.commands.train.sweep import merge_method_settings, parse_sweep_
 from topokit_cli.main import main
 from topokit_cli.printing.output import out
 from topokit_trainer import TrainConfig, train
-from topokit_trainer.runner.config_file import COMMAND_OPTIONS, read_settings
+from topokit_trainer.runner.config.file import COMMAND_OPTIONS, read_settings
 from topokit_trainer.runner.sweeps.execution import TimeLeft
 
 from support.commands.quick_commands import leave_unpainted

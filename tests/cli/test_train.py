@@ -9,7 +9,7 @@ import pytest
 from topokit import design
 from topokit.pictures import plot_consensus
 from topokit.schedule import Schedule
-from topokit_trainer.runner.stored_run import read_metrics
+from topokit_trainer.runner.folder.stored_run import read_metrics
 
 from support.commands.quick_commands import leave_unpainted
 from support.runner.breaking import without_time

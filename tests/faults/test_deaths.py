@@ -7,7 +7,7 @@ from statistics import median
 import pytest
 
 from topokit import design
-from topokit_trainer.runner.stored_run import read_metrics
+from topokit_trainer.runner.folder.stored_run import read_metrics
 
 from support.commands.words import with_options
 from support.processes.launched import launched

@@ -9,7 +9,7 @@ from results_file import ResultsFile
 
 from topokit_cli.commands.train.sweep import merge_method_settings, plan_runs
 from topokit_trainer import train
-from topokit_trainer.runner.config_file import COMMAND_OPTIONS, read_settings
+from topokit_trainer.runner.config.file import COMMAND_OPTIONS, read_settings
 from topokit_trainer.runner.search import search_active
 from topokit_trainer.runner.sweeps.planning import MethodSweep, SweepRun
 

@@ -32,11 +32,11 @@ from topokit import design, design_graph
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer import Data, TrainConfig, train
+from topokit_trainer.runner.config.option_values import text_length
 from topokit_trainer.runner.local.data import digits, mnist
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.optimizers import configured_optimizer
 from topokit_trainer.runner.local.text import read_texts
-from topokit_trainer.runner.option_values import text_length
 
 DOCS = Path(__file__).parents[2] / "docs"
 FIGURES = DOCS / "figures"

@@ -7,7 +7,7 @@ import shutil
 import pytest
 import torch
 
-from topokit_trainer.runner.stored_run import read_metrics
+from topokit_trainer.runner.folder.stored_run import read_metrics
 
 from support.processes.launched import ROOT
 from support.processes.slurm import slurm  # noqa: F401

@@ -79,16 +79,18 @@ MOVED_MODULES = {
     "topokit.weights.optimal.on_network": "topokit.weights.optimal.time_to_consensus",
     "topokit.weights.optimal.weights": "topokit.weights.optimal.solve",
     "topokit_trainer.algorithms": "topokit_trainer.runner.algorithms",
-    "topokit_trainer.catalog": "topokit_trainer.runner.catalog",
-    "topokit_trainer.config": "topokit_trainer.runner.config",
+    "topokit_trainer.catalog": "topokit_trainer.runner.config.catalog",
+    "topokit_trainer.config": "topokit_trainer.runner.config.train_config",
     "topokit_trainer.gossip.hugging_face": "topokit_trainer.callbacks.hugging_face",
     "topokit_trainer.gossip.lightning": "topokit_trainer.callbacks.lightning",
     "topokit_trainer.local.gpt": "topokit_trainer.runner.local.gpt",
     "topokit_trainer.local.text": "topokit_trainer.runner.local.text",
     "topokit_trainer.outer": "topokit_trainer.common.outer",
-    "topokit_trainer.runner.given_algorithm": "topokit_trainer.runner.given_objects",
-    "topokit_trainer.runner.given_network": "topokit_trainer.runner.given_objects",
-    "topokit_trainer.runner.given_partition": "topokit_trainer.runner.given_objects",
+    "topokit_trainer.runner.given_algorithm": "topokit_trainer.runner.config.given_objects",
+    "topokit_trainer.runner.given_network": "topokit_trainer.runner.config.given_objects",
+    "topokit_trainer.runner.given_partition": "topokit_trainer.runner.config.given_objects",
+    "topokit_trainer.runner.given_objects": "topokit_trainer.runner.config.given_objects",
+    "topokit_trainer.runner.settings": "topokit_trainer.runner.config.settings",
     "topokit_trainer.search": "topokit_trainer.runner.search",
 }
 # Old modules and names, with their present places in the notation of `pkgutil.resolve_name`.
@@ -119,6 +121,7 @@ MOVED_NAMES = {
     ("topokit_trainer.loop", "RunResult"): "topokit_trainer:RunResult",
     ("topokit_trainer.record.result", "RunResult"): "topokit_trainer:RunResult",
     ("topokit_trainer.record.telemetry", "RunResult"): "topokit_trainer:RunResult",
+    ("topokit_trainer.runner.config", "TrainConfig"): "topokit_trainer:TrainConfig",
 }
 
 
@@ -279,7 +282,7 @@ def _repair_column(state: State) -> None:
 
 
 def _repair_config(state: State) -> None:
-    settings = resolve_name("topokit_trainer.runner.settings")  # found by name, like the class in the pickle
+    settings = resolve_name("topokit_trainer.runner.config.settings")  # found by name, like the class in the pickle
     state.setdefault("lr", settings.DEFAULT_LR)  # up to 0.16, all optimizers had this default, and pickles omitted it
     state.setdefault("_default_batch", False)
     if isinstance(state["batch_size"], settings.AutomaticSize):  # as 0.11 marked the default

@@ -1,7 +1,7 @@
 from .common.outer import OuterStep as OuterStep
 from .elastic.mixer import ElasticMixer as ElasticMixer
 from .gossip.mixer import GossipMixer as GossipMixer
-from .runner.config import TrainConfig as TrainConfig
+from .runner.config.train_config import TrainConfig as TrainConfig
 from .runner.local.data import Data as Data
 from .runner.loop import Trainer as Trainer
 from .runner.problems.problem import Problem as Problem

@@ -18,8 +18,8 @@ from topokit_cli.options.sources import topology_registry, weighting_registry
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Result, Table, View
 from topokit_trainer.common import specs
-from topokit_trainer.runner import catalog
-from topokit_trainer.runner.settings import option_flag
+from topokit_trainer.runner.config import catalog
+from topokit_trainer.runner.config.settings import option_flag
 
 if TYPE_CHECKING:
     from topokit.registry import Topology

@@ -17,8 +17,8 @@ from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
 from topokit_trainer.common.ranks.exported import given
 from topokit_trainer.common.ranks.launchers import current_task, given_ranks
-from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.settings import option_flag
+from topokit_trainer.runner.config.settings import option_flag
+from topokit_trainer.runner.config.train_config import TrainConfig
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -15,7 +15,7 @@ from topokit.errors import InputError
 from topokit.system.own_files import checksum, is_sealed, sealed
 from topokit.text.files import read_bytes, write_bytes
 from topokit.text.tables import escape_formulas_in_plain_csv, escape_spreadsheet_formula
-from topokit_trainer.runner.config_file import settings_to_toml
+from topokit_trainer.runner.config.file import settings_to_toml
 
 if TYPE_CHECKING:
     from topokit.planner import Plan

@@ -232,7 +232,7 @@ class TimingOptions:
 
     def check(self, against: str | None) -> None:
         """Reject incomplete options, and values that cannot be read."""
-        from topokit_trainer.runner.option_values import parse_model_size, parse_step_time
+        from topokit_trainer.runner.config.option_values import parse_model_size, parse_step_time
 
         network = self.bandwidth or self.links
         details = self.latency or self.model_size or self.tcp_window or self.waiting != "mixer"

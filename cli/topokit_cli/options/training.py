@@ -7,14 +7,14 @@ from dataclasses import fields, make_dataclass
 from typing import get_type_hints
 
 from topokit_cli.options.shared import option
-from topokit_trainer.runner.config import (
+from topokit_trainer.runner.config.settings import option_flag
+from topokit_trainer.runner.config.train_config import (
     SETTING_CHOICES,
     SETTING_TYPES,
     TIMING_SETTINGS,
     TrainConfig,
     setting_help_text,
 )
-from topokit_trainer.runner.settings import option_flag
 
 
 def make_settings_dataclass(only: Collection[str] = ()) -> type:

@@ -13,7 +13,7 @@ from topokit.text.answers import describe_best, finite_means
 from topokit.text.tables import format_for_display, is_number
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Table, TableResult, View
-from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config.catalog import ALGORITHMS
 from topokit_trainer.runner.record.criteria import (
     PREDICTED_SECONDS,
     QUALITY_METRICS,

@@ -6,7 +6,7 @@ import numpy as np
 from topokit import design, design_graph
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
-from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config.catalog import ALGORITHMS
 
 # Options that algorithms cannot do without; on several ranks clocks are real, unless simulated ones are asked for.
 NEEDED = {

@@ -55,7 +55,7 @@ def load(source=SOURCE):
     sys.modules["torch"] = SimpleNamespace(Tensor=absent, device=absent, nn=SimpleNamespace(Parameter=absent))
     sys.modules["topokit.schedule"] = SimpleNamespace(Schedule=absent)
     sys.modules["topokit.schedule.recipe"] = SimpleNamespace(hash_of_inputs=None, is_hashed_by_request=None)
-    sys.modules["topokit_trainer.runner.config"] = SimpleNamespace(TrainConfig=absent)
+    sys.modules["topokit_trainer.runner.config.train_config"] = SimpleNamespace(TrainConfig=absent)
     spec = spec_from_file_location("object_hashes", source)
     module = sys.modules[spec.name] = module_from_spec(spec)
     spec.loader.exec_module(module)

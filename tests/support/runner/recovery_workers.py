@@ -9,7 +9,7 @@ import torch
 from topokit import design
 from topokit.schedule.survivors import SurvivorRounds
 from topokit_trainer.common.ranks.run_store import open_store
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.ranks.process_group import open_world
 

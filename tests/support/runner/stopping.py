@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner import loop
-from topokit_trainer.runner.ranks.folder_lock import locking_folder
+from topokit_trainer.runner.folder.lock import locking_folder
 from topokit_trainer.runner.ranks.process_group import open_world
 from topokit_trainer.runner.ranks.signals import StallLimit
 from topokit_trainer.runner.record.checkpoint import RunCheckpoints

@@ -4,7 +4,7 @@ import pytest
 
 from topokit.errors import InputError
 from topokit_trainer.common.specs import COMPRESSORS, Stage, parse_compressor, parse_trigger
-from topokit_trainer.runner.option_values import parse_consensus_step
+from topokit_trainer.runner.config.option_values import parse_consensus_step
 
 GOOD = {
     "identity": [("identity", ())],

@@ -12,7 +12,7 @@ from torch import nn, optim
 from topokit import design
 from topokit_cli.main import main
 from topokit_trainer import Trainer, train
-from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config.catalog import ALGORITHMS
 from topokit_trainer.runner.local.models import cnn, mlp
 from topokit_trainer.runner.local.samples import BatchRequest
 

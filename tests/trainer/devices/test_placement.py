@@ -14,7 +14,7 @@ from torch.nn.functional import cross_entropy
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.algorithms.push_sum import PushSum
-from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config.catalog import ALGORITHMS
 from topokit_trainer.runner.local.data import NodeBatches
 from topokit_trainer.runner.local.gradient_engines import LoopGradients, VmapGradients
 from topokit_trainer.runner.local.optimizers import StackedOptimizer, parameter_names_by_group

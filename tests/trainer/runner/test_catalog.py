@@ -14,8 +14,8 @@ from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.outer.methods import METHODS
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import algorithm_for, make_algorithm
-from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.config import DILOCO_ALGORITHMS, algorithms_with_option
+from topokit_trainer.runner.config.catalog import ALGORITHMS
+from topokit_trainer.runner.config.train_config import DILOCO_ALGORITHMS, algorithms_with_option
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.nodes import Nodes
 

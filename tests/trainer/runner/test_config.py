@@ -19,8 +19,10 @@ from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import train
 from topokit_trainer.runner.algorithms import make_algorithm
-from topokit_trainer.runner.catalog import DATASETS, MODELS, OPTIMIZERS
-from topokit_trainer.runner.config import (
+from topokit_trainer.runner.config.catalog import DATASETS, MODELS, OPTIMIZERS
+from topokit_trainer.runner.config.file import read_run_settings, write_run_settings
+from topokit_trainer.runner.config.settings import option_flag
+from topokit_trainer.runner.config.train_config import (
     DILOCO_ALGORITHMS,
     TrainConfig,
     add_arguments,
@@ -28,12 +30,10 @@ from topokit_trainer.runner.config import (
     config_from_arguments,
     setting_help_text,
 )
-from topokit_trainer.runner.config_file import read_run_settings, write_run_settings
+from topokit_trainer.runner.folder.stored_run import read_metrics
 from topokit_trainer.runner.launch.command import main as rank_main
 from topokit_trainer.runner.launch.command import main as run_rank
 from topokit_trainer.runner.record import plots
-from topokit_trainer.runner.settings import option_flag
-from topokit_trainer.runner.stored_run import read_metrics
 
 from support.processes.launched import python
 
@@ -318,7 +318,8 @@ def test_the_trajectory_omits_only_the_changeable_settings():
 
 def test_options_are_listed_without_loading_pytorch():
     code = (
-        "import sys, argparse, topokit_trainer.runner.config as c; c.add_arguments(argparse.ArgumentParser());"
+        "import sys, argparse, topokit_trainer.runner.config.train_config as c;"
+        "c.add_arguments(argparse.ArgumentParser());"
         "sys.exit(any(m in sys.modules for m in ('torch', 'matplotlib', 'cvxpy', 'sklearn', 'numba')))"
     )
     assert python("-c", code).returncode == 0

@@ -18,8 +18,8 @@ from torch import nn
 from topokit import Schedule, design, recommend
 from topokit.errors import InputError
 from topokit_trainer import Problem, train
-from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.problem_specs import MATRIX_ONLY_METHODS
+from topokit_trainer.runner.config.catalog import ALGORITHMS
+from topokit_trainer.runner.config.problem_specs import MATRIX_ONLY_METHODS
 
 from support.cases.problems import CLASSES, FEATURES, blobs
 

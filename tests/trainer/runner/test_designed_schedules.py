@@ -20,7 +20,7 @@ from topokit.learned import Limits, host_sequence, learn_for_data, learn_sequenc
 from topokit.network import Network
 from topokit.registry import WEIGHTS
 from topokit_trainer import Data, train
-from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config.catalog import ALGORITHMS
 
 from support.cases.problems import settings
 

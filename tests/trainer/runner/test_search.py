@@ -14,9 +14,9 @@ from topokit.errors import InputError, TopokitError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer import Trainer
+from topokit_trainer.runner.folder.stored_run import read_metrics
 from topokit_trainer.runner.local.data import split_validation
 from topokit_trainer.runner.search import plan_search, search_active
-from topokit_trainer.runner.stored_run import read_metrics
 
 from support.cases.problems import CLASSES, blobs, linear, settings
 from support.processes.ranks import run_ranks

@@ -7,9 +7,9 @@ import pytest
 import topokit
 from topokit import design
 from topokit.errors import InputError
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.stored_run import KeptChoices, StoredRun
 from topokit_trainer.runner.record.telemetry import RunFolder
-from topokit_trainer.runner.stored_run import KeptChoices, StoredRun
 
 RING = design("ring", 3)
 

@@ -29,7 +29,10 @@ from topokit_trainer.common.torch_private import (
 from topokit_trainer.compat.stored_runs import averaged_local_layers
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.checks import check_failures, require_known_optimum
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.config.option_values import PARTITIONS
+from topokit_trainer.runner.config.problem_specs import USER_PROBLEM_NAME
+from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.folder.stored_run import StoredRun, kept_choices
 from topokit_trainer.runner.for_data import design_schedule_for_data
 from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.data import (
@@ -71,8 +74,6 @@ from topokit_trainer.runner.local.samples import BatchRequest, Samples
 from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
 from topokit_trainer.runner.node_weights import loss_factors, set_loss_factors, statistics_weights
 from topokit_trainer.runner.nodes import Nodes
-from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.problems.distances import ProblemEvaluator
 from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, ProblemGradients
 from topokit_trainer.runner.problems.linear import Linear
@@ -80,7 +81,6 @@ from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
 from topokit_trainer.runner.record.identity import DataAndModel
 from topokit_trainer.runner.record.telemetry import EvaluationCallback
-from topokit_trainer.runner.stored_run import StoredRun, kept_choices
 
 AVERAGED_LOCAL_LAYERS_NOTE = (
     f"the stored run averages the layers in {DDP_IGNORED_NAMES_ATTRIBUTE}; to keep them local, pass --overwrite"

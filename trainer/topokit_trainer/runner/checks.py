@@ -11,11 +11,11 @@ from topokit.errors import InputError
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
 from topokit.schedule.model import rounds_per_step_of
-from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.config import ASYNCHRONOUS, NESTEROV_ALGORITHMS, TrainConfig
-from topokit_trainer.runner.given_objects import as_links, load_network
-from topokit_trainer.runner.option_values import parse_algorithm
-from topokit_trainer.runner.settings import DefaultRounds
+from topokit_trainer.runner.config.catalog import ALGORITHMS
+from topokit_trainer.runner.config.given_objects import as_links, load_network
+from topokit_trainer.runner.config.option_values import parse_algorithm
+from topokit_trainer.runner.config.settings import DefaultRounds
+from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, NESTEROV_ALGORITHMS, TrainConfig
 
 
 def algorithm_for(schedule: Schedule) -> str:

@@ -8,7 +8,7 @@ from pathlib import Path
 from torch import Tensor
 
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation
 from topokit_trainer.runner.run_notes import likely_cause_of_divergence

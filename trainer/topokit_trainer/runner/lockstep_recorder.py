@@ -16,6 +16,12 @@ from topokit_trainer.runner.divergence import (
     describe_divergence,
     last_finite_evaluation,
 )
+from topokit_trainer.runner.folder.stored_run import (
+    AVERAGED_MODEL_FILE,
+    SUMMARY_FILE,
+    StoredRun,
+    remove_states_and_results,
+)
 from topokit_trainer.runner.record.criteria import STEPS_TO_TARGET
 from topokit_trainer.runner.record.estimates import FULL_TEST_SET, SampleSizes
 from topokit_trainer.runner.record.evaluation import predicted_contraction
@@ -26,7 +32,6 @@ from topokit_trainer.runner.run_notes import (
     notes_on_missing_traffic,
 )
 from topokit_trainer.runner.run_setup import LockstepSetup
-from topokit_trainer.runner.stored_run import AVERAGED_MODEL_FILE, SUMMARY_FILE, StoredRun, remove_states_and_results
 
 
 class LockstepRecorder:

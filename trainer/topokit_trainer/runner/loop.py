@@ -19,8 +19,10 @@ from topokit_trainer.common.mixing.operators import preload_mixing_kernels
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import synchronized_time
 from topokit_trainer.runner.assembly import Overrides
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.divergence import FiniteCheck
+from topokit_trainer.runner.folder.lock import locking_folder, locking_folder_for_ranks
+from topokit_trainer.runner.folder.stored_run import FolderInUseError
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.local.models import ModelFactory
@@ -29,7 +31,6 @@ from topokit_trainer.runner.local.stacks import LossFunction
 from topokit_trainer.runner.lockstep_recorder import LockstepRecorder
 from topokit_trainer.runner.nodes import Losses
 from topokit_trainer.runner.problems.loading import ProblemLike
-from topokit_trainer.runner.ranks.folder_lock import locking_folder, locking_folder_for_ranks
 from topokit_trainer.runner.ranks.recovery import Recovery
 from topokit_trainer.runner.ranks.signals import ALONE_SECONDS, StallLimit, deferring_signals
 from topokit_trainer.runner.record import telemetry
@@ -39,7 +40,6 @@ from topokit_trainer.runner.record.telemetry import EvaluationCallback, Metrics,
 from topokit_trainer.runner.run_notes import notes_on_divergence
 from topokit_trainer.runner.run_setup import LockstepSetup, describe_start
 from topokit_trainer.runner.stop_step import StopStep, signals_to_defer
-from topokit_trainer.runner.stored_run import FolderInUseError
 
 Result = TypeVar("Result")
 

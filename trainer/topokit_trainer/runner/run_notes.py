@@ -13,8 +13,8 @@ from topokit.kinds import Pairwise
 from topokit.schedule import Schedule
 from topokit_trainer.common.mixing.rounding import Rounding
 from topokit_trainer.runner.algorithms.algorithm import Algorithm, why_step_changes_mean
-from topokit_trainer.runner.catalog import ALGORITHMS, ANY_SCHEDULE
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.config.catalog import ALGORITHMS, ANY_SCHEDULE
+from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.record.criteria import DIVERGENCE_FACTOR, PROBLEM_METRICS, metric_in_words
 from topokit_trainer.runner.record.runs import notes_on_choice_by_test_set

@@ -19,8 +19,9 @@ from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.algorithms.seeded_algorithm import SeededAlgorithm
 from topokit_trainer.runner.assembly import Assembly, Overrides, assemble, perturb_initial_parameters, with_problem
 from topokit_trainer.runner.checks import resolve_auto_algorithm
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.defaults import with_run_defaults
+from topokit_trainer.runner.folder.stored_run import StoredRun, refuse_foreign_files, with_kept_defaults
 from topokit_trainer.runner.for_data import adopt_design_of_rank_0
 from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.ranks.process_group import describe_device
@@ -31,7 +32,6 @@ from topokit_trainer.runner.record.loadable import LoadableStateCheck
 from topokit_trainer.runner.record.seed_draws import notes_on_kept_schedule, schedule_to_resume
 from topokit_trainer.runner.record.telemetry import evaluation_callbacks
 from topokit_trainer.runner.run_notes import notes_on_schedule
-from topokit_trainer.runner.stored_run import StoredRun, refuse_foreign_files, with_kept_defaults
 
 # Takes this rank's schedule and claim, and returns the schedule and the claims that all ranks have agreed on.
 ScheduleExchange = Callable[[Schedule, Claim], tuple[Schedule, list[Claim]]]

@@ -9,10 +9,10 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from topokit.errors import InputError
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
-from topokit_trainer.runner.config_file import FAILURE_OPTIONS, GRAPH_READING_OPTIONS, SCHEDULE_OPTIONS
-from topokit_trainer.runner.given_objects import as_partition, partition_of_counts
-from topokit_trainer.runner.option_values import PARTITIONS
+from topokit_trainer.runner.config.file import FAILURE_OPTIONS, GRAPH_READING_OPTIONS, SCHEDULE_OPTIONS
+from topokit_trainer.runner.config.given_objects import as_partition, partition_of_counts
+from topokit_trainer.runner.config.option_values import PARTITIONS
+from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 
 if TYPE_CHECKING:
     from topokit.building.facts import Facts

@@ -31,11 +31,8 @@ from topokit.topologies.underlying import inner_topology_size_error, is_size_dep
 from topokit_trainer.common.logger import NoteLogger
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.assembly import with_problem
-from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.loop import Trainer
-from topokit_trainer.runner.record.runs import split_metrics_by_team, team_sizes
-from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key, write_json
-from topokit_trainer.runner.stored_run import (
+from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.stored_run import (
     AVERAGED_MODEL_FILE,
     SCHEDULE_FILE,
     SEARCH_FILE,
@@ -43,6 +40,9 @@ from topokit_trainer.runner.stored_run import (
     kept_choices,
     refuse_foreign_files,
 )
+from topokit_trainer.runner.loop import Trainer
+from topokit_trainer.runner.record.runs import split_metrics_by_team, team_sizes
+from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key, write_json
 
 
 class DivergenceError(TopokitError):

@@ -18,7 +18,7 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 from topokit_trainer.common.logger import NoteLogger
 from topokit_trainer.common.ranks.waits import format_ranks
 from topokit_trainer.common.ranks.world import PeerLostError, World
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.ranks.signals import StoppedBySignal, StopSignals, report_stop
 from topokit_trainer.runner.record.telemetry import Reporter, advice_after_interruption
 

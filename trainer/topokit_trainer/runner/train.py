@@ -12,10 +12,10 @@ from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES, Overrides
 from topokit_trainer.runner.asynchronous.worker import AsyncWorker
 from topokit_trainer.runner.checks import uses_real_clock
-from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig
-from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, passed_objects, require_known_option
+from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, passed_objects, require_known_option
+from topokit_trainer.runner.config.problem_specs import USER_PROBLEM_NAME
+from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig
 from topokit_trainer.runner.loop import Trainer
-from topokit_trainer.runner.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.ranks.process_group import open_world
 from topokit_trainer.runner.record.progress import notebook_progress
 from topokit_trainer.runner.record.telemetry import RunResult

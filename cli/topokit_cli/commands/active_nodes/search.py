@@ -17,9 +17,9 @@ from topokit_cli.commands.train.sweep import merge_method_settings
 from topokit_cli.options.shared import refuse
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Result, Table, View
-from topokit_trainer.runner.config import TrainConfig, config_from_arguments
-from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.settings import option_flag
+from topokit_trainer.runner.config.option_values import PARTITIONS
+from topokit_trainer.runner.config.settings import option_flag
+from topokit_trainer.runner.config.train_config import TrainConfig, config_from_arguments
 
 if TYPE_CHECKING:
     from topokit.building.find_topology import InnerTopology

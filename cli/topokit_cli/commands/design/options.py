@@ -29,7 +29,7 @@ from topokit_cli.options.shared import (
     refuse,
 )
 from topokit_cli.options.sources import is_topology_name
-from topokit_trainer.runner.settings import option_flag
+from topokit_trainer.runner.config.settings import option_flag
 
 LEARNED = "learned"  # as in topokit.topologies, which is too slow to import for a usage error
 

@@ -15,7 +15,7 @@ from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.options.shared import header_for_table, refuse
 from topokit_cli.options.sources import read_links, read_schedule, refuse_graph_options_for_names
 from topokit_cli.printing.output import ProgressPrinter, out
-from topokit_trainer.runner.settings import option_flag
+from topokit_trainer.runner.config.settings import option_flag
 
 if TYPE_CHECKING:
     from topokit.building.facts import Facts

@@ -23,7 +23,7 @@ from topokit_cli.options.shared import header_for_table
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Code, Result, Table, View
 from topokit_cli.printing.schedules import DISTANCE_LEGEND, matrix_appendix
-from topokit_trainer.runner.catalog import DIGIT_CLASSES, DIGIT_SAMPLES
+from topokit_trainer.runner.config.catalog import DIGIT_CLASSES, DIGIT_SAMPLES
 
 if TYPE_CHECKING:
     from topokit import Schedule

@@ -16,7 +16,7 @@ from topokit_cli.options.shared import MAX_DEGREE, SEED, STEP_TIME, SYMMETRIC, o
 from topokit_cli.options.sources import check_schedule_path, note_written_file, write_schedule
 from topokit_cli.printing.output import out
 from topokit_cli.printing.schedules import format_node_numbers
-from topokit_trainer.runner.option_values import parse_speeds
+from topokit_trainer.runner.config.option_values import parse_speeds
 
 if TYPE_CHECKING:
     from topokit.planner import Plans

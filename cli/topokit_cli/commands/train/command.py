@@ -51,17 +51,17 @@ from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Result, Table, View
 from topokit_cli.printing.runs import RunsResult
 from topokit_trainer.common.ranks.launchers import current_task, given_ranks
-from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig
-from topokit_trainer.runner.config_file import (
+from topokit_trainer.runner.config.file import (
     COMMAND_OPTIONS,
     UNSWEPT_OPTIONS,
     is_settings_file,
     read_settings,
     require_schedule,
 )
-from topokit_trainer.runner.given_objects import as_links, is_given_partition, save_links, save_partition
+from topokit_trainer.runner.config.given_objects import as_links, is_given_partition, save_links, save_partition
+from topokit_trainer.runner.config.settings import option_flag
+from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig
 from topokit_trainer.runner.record.criteria import MIXING_METRICS, MODEL_METRICS, PREDICTED_SECONDS, PROBLEM_METRICS
-from topokit_trainer.runner.settings import option_flag
 from topokit_trainer.runner.sweeps.execution import Evaluations, check_sweep_runs, record_of_run, train_unfinished_runs
 from topokit_trainer.runner.sweeps.planning import SweepRun
 
@@ -113,10 +113,10 @@ class LaunchOptions:
         `noted` collects the notes of a sweep, so that each is printed once. `advice` says how to resume if Ctrl-C
         stops several ranks.
         """
+        from topokit_trainer.runner.folder.stored_run import read_metrics
         from topokit_trainer.runner.launch.command import run_schedule
         from topokit_trainer.runner.launch.forked import start_server
         from topokit_trainer.runner.record.telemetry import make_folder
-        from topokit_trainer.runner.stored_run import read_metrics
 
         config = run.config
         report = None if out.quiet else partial(_print_trainer_line, noted)
@@ -133,8 +133,8 @@ class LaunchOptions:
                 run_schedule(run.schedule, config, report, brief=brief)
             else:
                 start_server()  # the fork server imports PyTorch in parallel with this process
+                from topokit_trainer.runner.folder.lock import locking_folder
                 from topokit_trainer.runner.launch.launcher import start_ranks
-                from topokit_trainer.runner.ranks.folder_lock import locking_folder
 
                 lock.enter_context(locking_folder(folder))
                 file = str(Path(scratch, "schedule.json"))
@@ -224,7 +224,9 @@ def _load_settings_file(context: typer.Context, file: str | None) -> None:
     """Store a settings file's run settings in the context, and use its other entries as defaults of the options."""
     if file is None or context.resilient_parsing:
         return
-    from topokit_trainer.runner.stored_run import resolve_run_paths  # not at the top, so that --help needs no NumPy
+    from topokit_trainer.runner.folder.stored_run import (
+        resolve_run_paths,  # not at the top, so that --help needs no NumPy
+    )
 
     settings = resolve_run_paths(read_settings(file), file)
     if "race" in settings:

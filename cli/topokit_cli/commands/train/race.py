@@ -17,8 +17,8 @@ from topokit.text.files import decode_text, read_bytes
 from topokit_cli.commands.race_files import WINNER_COMMENT, race_folder
 from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_settings
 from topokit_cli.printing.output import out
-from topokit_trainer.runner.config import changed_settings
-from topokit_trainer.runner.given_objects import partition_of_counts
+from topokit_trainer.runner.config.given_objects import partition_of_counts
+from topokit_trainer.runner.config.train_config import changed_settings
 from topokit_trainer.runner.sweeps.execution import Evaluations, record_of_run
 from topokit_trainer.runner.sweeps.planning import (
     OWN_LOSS_RATES_SUFFIX,
@@ -151,8 +151,8 @@ def _clamp_warmup_to_steps(method: MethodSweep) -> MethodSweep:
 def _folder_of_runs(parent: Path, runs: Sequence[SweepRun], settings_in_names: set[str]) -> Path:
     """Return the folder that is named by `_hash_runs`, also if a solver gave other results when the race began."""
     from topokit.schedule.files import SCHEDULE_SUFFIXES
+    from topokit_trainer.runner.folder.stored_run import StoredRun
     from topokit_trainer.runner.record.seed_draws import stored_result_of_design, stored_schedules_of_row, with_draws_of
-    from topokit_trainer.runner.stored_run import StoredRun
 
     own = parent / _hash_runs(runs, settings_in_names)
     # A race judges the schedule files as they are, so a file that was designed again gets a new folder.

@@ -10,11 +10,11 @@ from topokit.errors import InputError
 from topokit_cli.options.shared import parse_node_counts, parse_probabilities, refuse
 from topokit_cli.options.sources import combine_sources, design_source, read_source
 from topokit_cli.printing.output import out
-from topokit_trainer.runner.config import SETTING_CHOICES, SETTING_TYPES
-from topokit_trainer.runner.config_file import FAILURE_OPTIONS, TOML_KEY_TYPES, UNSWEPT_OPTIONS
-from topokit_trainer.runner.given_objects import GivenPartition
+from topokit_trainer.runner.config.file import FAILURE_OPTIONS, TOML_KEY_TYPES, UNSWEPT_OPTIONS
+from topokit_trainer.runner.config.given_objects import GivenPartition
+from topokit_trainer.runner.config.settings import option_flag
+from topokit_trainer.runner.config.train_config import SETTING_CHOICES, SETTING_TYPES
 from topokit_trainer.runner.schedules import ScheduleCache
-from topokit_trainer.runner.settings import option_flag
 from topokit_trainer.runner.sweeps.planning import (
     MethodSweep,
     NoteCallback,

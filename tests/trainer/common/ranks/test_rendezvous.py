@@ -5,7 +5,7 @@ import socket
 import pytest
 import torch
 
-from topokit_trainer.runner.stored_run import read_metrics
+from topokit_trainer.runner.folder.stored_run import read_metrics
 
 from support.processes import task_programs as programs
 from support.processes.tasks import LAUNCHERS, cray, mpich, new_job, open_mpi, run_tasks, srun

@@ -18,7 +18,7 @@ from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer import Trainer
 from topokit_trainer.common.outer.methods import METHODS
-from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config.catalog import ALGORITHMS
 
 from support.cases.algorithms import CASES, HYPERCUBE, case_of, push_pull, schedule_of, train_cases
 from support.cases.own_schedules import ASYNCHRONOUS, PACKED

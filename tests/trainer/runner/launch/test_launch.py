@@ -16,7 +16,7 @@ from topokit_trainer.common.ranks.error_file import install_error_hook
 from topokit_trainer.common.ranks.run_store import launcher_store
 from topokit_trainer.common.ranks.world import CollectiveFailedError, PeerLostError, World
 from topokit_trainer.gossip import GossipMixer
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.launch import command
 from topokit_trainer.runner.launch.command import main as run_rank
 from topokit_trainer.runner.launch.rank_processes import RankProcesses

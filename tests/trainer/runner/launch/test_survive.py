@@ -13,7 +13,7 @@ import pytest
 from topokit import design
 from topokit.errors import InputError, TopokitError
 from topokit_cli.main import main
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.launch import forked, launcher
 from topokit_trainer.runner.launch.forked import start_program
 from topokit_trainer.runner.launch.launcher import Launcher, SurvivalPolicy, survival_policy

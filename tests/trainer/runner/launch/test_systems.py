@@ -6,7 +6,7 @@ import pytest
 
 from topokit import design
 from topokit.errors import InputError
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.launch.launcher import start_ranks
 
 from support.processes.launched import python

@@ -10,11 +10,11 @@ import torch
 from topokit import InputError, design
 from topokit.compat import load_pickle
 from topokit_trainer import TrainConfig, Trainer, sweep, train
-from topokit_trainer.runner.config import arguments_from_config, config_from_arguments
+from topokit_trainer.runner.config.settings import AutomaticSize
+from topokit_trainer.runner.config.train_config import arguments_from_config, config_from_arguments
 from topokit_trainer.runner.defaults import with_default_batch
 from topokit_trainer.runner.local.data import digits, labels_of, split_validation
 from topokit_trainer.runner.local.own_split import split_by_partition_file
-from topokit_trainer.runner.settings import AutomaticSize
 
 RING = design("ring", 48)
 

@@ -16,7 +16,7 @@ from topokit.errors import InputError
 from topokit.learned import place_for_data
 from topokit.skew.partitions import partition_of_json
 from topokit_trainer import Trainer
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.local import own_split
 from topokit_trainer.runner.local.data import Data, NodeBatches, split_validation
 from topokit_trainer.runner.local.own_split import split_by_partition_file

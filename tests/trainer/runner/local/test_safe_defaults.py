@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, sweep, train
-from topokit_trainer.runner.config import changed_settings
+from topokit_trainer.runner.config.train_config import changed_settings
 
 
 @pytest.mark.parametrize("name", ["Adam", "AdamW", "Muon"])

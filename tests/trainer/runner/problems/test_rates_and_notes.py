@@ -11,7 +11,7 @@ from sklearn.datasets import dump_svmlight_file
 from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Problem, TrainConfig, sweep, train
-from topokit_trainer.runner.config import arguments_from_config
+from topokit_trainer.runner.config.train_config import arguments_from_config
 from topokit_trainer.runner.defaults import with_default_lr
 
 pytestmark = pytest.mark.integration

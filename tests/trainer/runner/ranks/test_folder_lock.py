@@ -17,8 +17,8 @@ from topokit import design
 from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import TrainConfig, Trainer, train
-from topokit_trainer.runner.ranks.folder_lock import LOCK_FILE
-from topokit_trainer.runner.stored_run import StoredRun
+from topokit_trainer.runner.folder.lock import LOCK_FILE
+from topokit_trainer.runner.folder.stored_run import StoredRun
 
 from support.processes.ranks import error_of, mortal_ranks, run_ranks
 from support.runner.async_workers import eventually, whole_lines

@@ -8,11 +8,11 @@ import pytest
 from topokit import design
 from topokit.errors import InputError
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.stored_run import read_metrics
 from topokit_trainer.runner.launch.launcher import start_ranks
 from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.ranks.recovery import require_recoverable
-from topokit_trainer.runner.stored_run import read_metrics
 
 from support.processes.ranks import KILL, STOP, error_of, mortal_ranks
 from support.runner.recovery_workers import check_rounds, train_and_note

@@ -12,7 +12,7 @@ import pytest
 
 from topokit import design
 from topokit_trainer import TrainConfig, train
-from topokit_trainer.runner.stored_run import StoredRun
+from topokit_trainer.runner.folder.stored_run import StoredRun
 
 from support.processes.ranks import mortal_ranks, run_ranks
 from support.runner.stopping import data_with_workers, end_a_forked_child, send, terminate_all_processes, train_with

@@ -9,9 +9,9 @@ import pytest
 
 from topokit import design
 from topokit_trainer import TrainConfig, Trainer, train
+from topokit_trainer.runner.folder.stored_run import StoredRun
 from topokit_trainer.runner.ranks import signals
 from topokit_trainer.runner.ranks.signals import StallLimit
-from topokit_trainer.runner.stored_run import StoredRun
 
 from support.processes.ranks import mortal_ranks
 from support.runner.stopping import send, train_impatiently, train_with

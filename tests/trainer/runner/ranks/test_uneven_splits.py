@@ -11,7 +11,7 @@ from topokit.kinds.trees import Tree, Trees
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig
 from topokit_trainer.common.ranks.node_split import NodeSplit
-from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config.catalog import ALGORITHMS
 
 from support.cases.algorithms import CASES, cases_by_node
 from support.cases.own_schedules import ASYNCHRONOUS

@@ -16,8 +16,8 @@ from torch.optim import lr_scheduler
 from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
-from topokit_trainer.runner.config import config_from_arguments
-from topokit_trainer.runner.stored_run import read_metrics
+from topokit_trainer.runner.config.train_config import config_from_arguments
+from topokit_trainer.runner.folder.stored_run import read_metrics
 
 from support.cases.problems import CLASSES, FEATURES, batch_norm, blobs, dropout, linear, settings
 from support.processes.ranks import run_ranks

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from topokit import design
 from topokit_trainer import Trainer
 from topokit_trainer.runner.asynchronous.snapshots import Snapshots
-from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config.catalog import ALGORITHMS
 from topokit_trainer.runner.local.activations import ActivationSizes
 from topokit_trainer.runner.record import evaluation
 

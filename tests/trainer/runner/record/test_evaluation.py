@@ -12,9 +12,9 @@ from torch.utils.data import Dataset, TensorDataset
 from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
+from topokit_trainer.runner.folder.stored_run import read_metrics
 from topokit_trainer.runner.record.evaluation import Evaluator
 from topokit_trainer.runner.record.telemetry import format_evaluation_line
-from topokit_trainer.runner.stored_run import read_metrics
 
 from support.cases.problems import CLASSES, FEATURES, Softmax, blobs, linear, settings
 from support.runner.workers import final_parameters

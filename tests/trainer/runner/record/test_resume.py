@@ -14,8 +14,8 @@ import torch
 from safetensors.torch import load_file
 
 from topokit import design
+from topokit_trainer.runner.folder.stored_run import read_metrics
 from topokit_trainer.runner.launch.forked import start_program
-from topokit_trainer.runner.stored_run import read_metrics
 
 from support.processes.ranks import start_server
 from support.runner.breaking import without_time

@@ -13,10 +13,10 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.drift import has_second_moment
 from topokit_trainer.common.momentum import HUB_REPAIR_NOTE, describe_unstable_hub, has_momentum
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.option_values import parse_algorithm
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
-from topokit_trainer.runner.option_values import parse_algorithm
 from topokit_trainer.runner.record.evaluation import AveragingWeights
 
 ROUNDS_OPTION_TEMPLATE = "--rounds-per-step {}"

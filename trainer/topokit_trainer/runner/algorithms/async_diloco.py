@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 
 

@@ -39,11 +39,11 @@ from topokit_trainer.common.compression.compressor import CompressorFactory
 from topokit_trainer.common.compression.function import CompressorFunction
 from topokit_trainer.common.specs import name_of_function, parse_trigger
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
-from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
+from topokit_trainer.runner.config.option_values import parse_consensus_step
+from topokit_trainer.runner.config.train_config import NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.nodes import Nodes
-from topokit_trainer.runner.option_values import parse_consensus_step
 
 DISPLAY_NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuARM-SGD"}
 DECLARED_BITS_NOTE = (

@@ -35,7 +35,7 @@ from topokit_trainer.runner.algorithms.algorithm import (
 )
 from topokit_trainer.runner.algorithms.drift import CorrectedDsgd
 from topokit_trainer.runner.algorithms.momentum import QuasiGlobalMomentum, require_momentum
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes, Overlap
 

@@ -19,7 +19,7 @@ from topokit_trainer.common.mixing.consensus import sum_of_rows
 from topokit_trainer.common.outer import OuterStep, OuterSteps
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
 from topokit_trainer.runner.algorithms.compressed import CompressedGossip
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
 

@@ -11,8 +11,8 @@ import torch
 from topokit_trainer.common.logger import warn
 from topokit_trainer.common.seeding import generator_states, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
-from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.catalog import ALGORITHMS
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 
 GENERATOR_TYPES = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)

@@ -36,8 +36,8 @@ from topokit_trainer.runner.algorithms.pairwise.timeline import (
     LinkTimes,
     Timeline,
 )
-from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_objects import load_network
+from topokit_trainer.runner.config.given_objects import load_network
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.local.data import NodeBatches
 from topokit_trainer.runner.local.gradient_engines import VmapGradients
 from topokit_trainer.runner.local.optimizers import StackedSgd

@@ -26,13 +26,19 @@ from topokit_trainer.common.ranks.world import backend_error_reason
 from topokit_trainer.common.saved_state import load_saved_state
 from topokit_trainer.compat.stored_runs import upgrade_node_state
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.stored_run import (
+    AVERAGED_MODEL_FILE,
+    SUMMARY_FILE,
+    StoredRun,
+    read_lines,
+    read_metrics,
+)
 from topokit_trainer.runner.record.criteria import BOOKKEEPING_METRICS
 from topokit_trainer.runner.record.estimates import SampleSizes
 from topokit_trainer.runner.record.evaluation import MEASURED_METRICS, Evaluator, summarize_metrics
 from topokit_trainer.runner.record.identity import IdentityCheck, RankInputs
 from topokit_trainer.runner.record.telemetry import DIVERGED, Metrics, RunFolder, append_line, why_diverged, write_json
-from topokit_trainer.runner.stored_run import AVERAGED_MODEL_FILE, SUMMARY_FILE, StoredRun, read_lines, read_metrics
 
 EVENT_MESSAGES = {
     "lost": "was lost after {gradients} gradients",

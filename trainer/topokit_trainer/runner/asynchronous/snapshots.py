@@ -18,14 +18,14 @@ from topokit.errors import InputError
 from topokit.text.files import open_atomic_write
 from topokit_trainer.common.saved_state import RefusedTypeError
 from topokit_trainer.compat.stored_runs import upgrade_snapshots_header
-from topokit_trainer.runner.record.checkpoint import read_header, read_node_states_file
-from topokit_trainer.runner.record.telemetry import make_folder, write_json
-from topokit_trainer.runner.stored_run import (
+from topokit_trainer.runner.folder.stored_run import (
     SNAPSHOTS_FOLDER,
     StoredRun,
     keep_model_before_extension,
     remove_states_and_results,
 )
+from topokit_trainer.runner.record.checkpoint import read_header, read_node_states_file
+from topokit_trainer.runner.record.telemetry import make_folder, write_json
 
 VERSION = 2
 Snapshot = dict[str, Any]

@@ -36,15 +36,15 @@ from topokit_trainer.runner.asynchronous.learner import Learner
 from topokit_trainer.runner.asynchronous.recorder import Recorder
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
 from topokit_trainer.runner.checks import check_real_clock
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.divergence import advice_on_divergence, are_finite, describe_divergence
+from topokit_trainer.runner.folder.lock import locking_folder
+from topokit_trainer.runner.folder.stored_run import FolderInUseError
 from topokit_trainer.runner.local.pace import slowdown_for_rank
-from topokit_trainer.runner.ranks.folder_lock import locking_folder
 from topokit_trainer.runner.ranks.signals import StallLimit, StoppedBySignal, deferring_signals, report_stop
 from topokit_trainer.runner.record.loadable import LoadableStateCheck, require_loadable_model
 from topokit_trainer.runner.record.telemetry import Reporter, RunResult, advice_after_interruption, evaluation_callbacks
 from topokit_trainer.runner.run_setup import RunSetup, agree_on_run, describe_start
-from topokit_trainer.runner.stored_run import FolderInUseError
 
 POLL_SECONDS = 0.2  # seconds between checks on the other ranks while idle
 LOCK_RETRY_SECONDS = 1.0

@@ -12,7 +12,7 @@ from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.runner.algorithms.compressed import compressor_for_nodes
 from topokit_trainer.runner.assembly import AVERAGED_LOCAL_LAYERS_NOTE, Overrides
 from topokit_trainer.runner.checks import resolve_auto_algorithm
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.launch.launcher import check_launch
 from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.record.telemetry import evaluation_callbacks

@@ -19,14 +19,19 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.runner.asynchronous.snapshots import Snapshots
 from topokit_trainer.runner.checks import algorithm_for, check_real_clock, uses_real_clock
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option, arguments_from_config
+from topokit_trainer.runner.config.train_config import (
+    ASYNCHRONOUS,
+    TrainConfig,
+    algorithms_with_option,
+    arguments_from_config,
+)
+from topokit_trainer.runner.folder.lock import locking_folder
+from topokit_trainer.runner.folder.stored_run import LAUNCHER_LOG, SUMMARY_FILE, StoredRun
 from topokit_trainer.runner.launch.command import FAILED, INTERRUPTED, REFUSED
 from topokit_trainer.runner.launch.rank_processes import POLL_SECONDS, RankExit, RankProcesses
-from topokit_trainer.runner.ranks.folder_lock import locking_folder
 from topokit_trainer.runner.ranks.process_group import configured_device
 from topokit_trainer.runner.ranks.signals import TERMINATED, StopSignals
 from topokit_trainer.runner.record.telemetry import Reporter, append_line, how_to_resume, make_folder, write_json
-from topokit_trainer.runner.stored_run import LAUNCHER_LOG, SUMMARY_FILE, StoredRun
 
 DEFAULT_MAX_RESTARTS = 3  # the default maximum number of restarts per rank in an asynchronous run
 FIRST_BACKOFF_SECONDS = 1.0  # seconds before a rank's first restart; doubles with each restart

@@ -17,7 +17,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import synchronized_time
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.ranks.measure import StepCost
 

@@ -28,7 +28,8 @@ from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.logger import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_generator, keyed_seed, seeded_global_rngs
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.option_values import PARTITIONS, text_length
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.local import downloads
 from topokit_trainer.runner.local.calls import Batch, move_batch, stack_batches
 from topokit_trainer.runner.local.cifar import AugmentedImages, read_cifar10
@@ -36,7 +37,6 @@ from topokit_trainer.runner.local.epochs import EpochShuffler
 from topokit_trainer.runner.local.forms import lacks_targets
 from topokit_trainer.runner.local.samples import BatchKey, BatchRequest, Prefetcher, Samples, is_unmodified_dataset
 from topokit_trainer.runner.local.text import read_texts
-from topokit_trainer.runner.option_values import PARTITIONS, text_length
 
 DEBIAN_FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")  # from the package dataset-fashion-mnist
 SPOT_CHECKED_TARGETS = 64  # the attribute `targets` is trusted if so many samples agree with it

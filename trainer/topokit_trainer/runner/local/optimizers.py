@@ -24,7 +24,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.parameters.layout import embeddings_of
 from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.common.torch_private import has_replaced_step, has_step_hooks
-from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
+from topokit_trainer.runner.config.train_config import NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.local.calls import map_leaves
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.local.unused import hiding_unused_gradients, restoring_unused_values

@@ -22,12 +22,12 @@ from topokit.skew.counts import counts_of_csv
 from topokit.skew.partitions import SampleLists, partition_of_json, read_partition
 from topokit.text.files import read_bytes
 from topokit_trainer.common.seeding import keyed_generator
-from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_objects import GivenPartition, is_given_partition
+from topokit_trainer.runner.config.given_objects import GivenPartition, is_given_partition
+from topokit_trainer.runner.config.option_values import PARTITIONS
+from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.stored_run import StoredRun, kept_choices
 from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_indices
 from topokit_trainer.runner.local.samples import Samples
-from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.stored_run import StoredRun, kept_choices
 
 # A heading such as class_3.
 NUMBERED_CLASS_PATTERN = re.compile(r"(?:(?:class|label|digit)[\W_]*)?([0-9]+)(?:\.0)?", re.IGNORECASE)

@@ -13,8 +13,8 @@ from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import synchronized_time
-from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.option_values import parse_speeds
+from topokit_trainer.runner.config.option_values import parse_speeds
+from topokit_trainer.runner.config.train_config import TrainConfig
 
 MAX_TIME_GROWTH = 10  # a gradient's measured time is capped at this multiple of the previous gradient's time
 BURN_MATRIX_SIZE = 96  # size of the matrices that "burn" multiplies; a product takes tens of microseconds

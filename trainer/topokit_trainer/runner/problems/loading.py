@@ -21,12 +21,12 @@ from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_generator, keyed_seed, seeded_global_rngs
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.option_values import PARTITIONS
+from topokit_trainer.runner.config.problem_specs import PROBLEM_SETTINGS, USER_PROBLEM_NAME, parse_problem
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.local.data import Data, partition
 from topokit_trainer.runner.local.own_split import split_by_partition_file
 from topokit_trainer.runner.node_weights import loss_factors
-from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.problem_specs import PROBLEM_SETTINGS, USER_PROBLEM_NAME, parse_problem
 from topokit_trainer.runner.problems.linear import LOSSES, Linear
 from topokit_trainer.runner.problems.problem import ARRAY_SIZE_LIMIT, Problem
 from topokit_trainer.runner.problems.quadratic import Quadratic

@@ -30,7 +30,7 @@ from topokit.text.tables import escape_formulas_in_plain_csv
 from topokit_trainer.common.batches import group_by
 from topokit_trainer.common.ranks.launchers import given_ranks
 from topokit_trainer.common.ranks.world import CollectiveFailedError, PeerLostError, World, backend_error_reason
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.ranks.probes import MIN_ROUND_TRIPS_PER_MESSAGE, Flow, LinkTiming, NetworkProbes
 from topokit_trainer.runner.ranks.process_group import open_world
 

@@ -46,8 +46,8 @@ from topokit_trainer.common.ranks.world import (
     collective,
     using_store,
 )
-from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.ranks.folder_lock import locking_folder_for_ranks
+from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.lock import locking_folder_for_ranks
 
 THREAD_COUNT_VARIABLES = {"OMP_NUM_THREADS", "MKL_NUM_THREADS"}  # PyTorch reads these
 ROLL_CALL_SECONDS = 3.0  # seconds to wait for a lost rank's process to exit, and for the other ranks to check in

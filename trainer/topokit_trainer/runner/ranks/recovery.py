@@ -40,7 +40,7 @@ from topokit_trainer.common.ranks.loopback import groups_on_loopback, store_at
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.waits import format_ranks
 from topokit_trainer.common.ranks.world import RESTART_ADVICE, PeerLostError, World, collective, is_lost_contact
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.ranks.process_group import duplicate_socket, tcp_connections
 
 Result = TypeVar("Result")

@@ -29,14 +29,14 @@ from topokit_trainer.common.parameters.state_dicts import why_not_safetensors, w
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.saved_state import RefusedTypeError, load_saved_state
 from topokit_trainer.compat.stored_runs import upgrade_checkpoint_header, upgrade_node_state
-from topokit_trainer.runner.nodes import Losses, Nodes
-from topokit_trainer.runner.record.telemetry import make_folder, write_json
-from topokit_trainer.runner.stored_run import (
+from topokit_trainer.runner.folder.stored_run import (
     CHECKPOINTS_FOLDER,
     UNFINISHED_CHECKPOINT_PATTERN,
     StoredRun,
     remove_entries,
 )
+from topokit_trainer.runner.nodes import Losses, Nodes
+from topokit_trainer.runner.record.telemetry import make_folder, write_json
 
 VERSION = 4
 NOT_AVERAGED = {"unsaved buffers"}  # the entries of a node's state that a revived node copies from the first one

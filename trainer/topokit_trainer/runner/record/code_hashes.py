@@ -18,10 +18,10 @@ from topokit.text.files import read_bytes
 from topokit_trainer.common.checksums import Checksum, Checksums, differing_names, float_sums
 from topokit_trainer.common.seeding import import_with_fixed_seed
 from topokit_trainer.common.specs import name_of_function
-from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_objects import is_given_partition
+from topokit_trainer.runner.config.given_objects import is_given_partition
+from topokit_trainer.runner.config.option_values import PARTITIONS
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.local.losses import cross_entropy
-from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.record.object_hashes import INITIAL_WEIGHTS_KEY, ObjectHashes, is_library
 
 # The checksums have the hash of each module's file under its name, and those of objects under "part: name".

@@ -23,7 +23,7 @@ from topokit_trainer.common.parameters.buffers import UnsavedBuffers, modules_wi
 from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_seed, seeded_global_rngs
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.local.activations import (
     ActivationSizes,
     SampleShape,

@@ -21,10 +21,10 @@ from topokit.text.commands import command_line
 from topokit_trainer.common.checksums import Checksums, differing_names
 from topokit_trainer.common.logger import warn
 from topokit_trainer.compat.run_identities import identity_of_old_run
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.stored_run import IDENTITY_FILE, RUN_FILE, SCHEDULE_FILE, StoredRun, kept_choices
 from topokit_trainer.runner.record.code_hashes import PARTITION_KEY, UserCodeHashes, partition_hash
 from topokit_trainer.runner.record.telemetry import NEW_RUN_ADVICE, why_diverged
-from topokit_trainer.runner.stored_run import IDENTITY_FILE, RUN_FILE, SCHEDULE_FILE, StoredRun, kept_choices
 
 VERSION = 1
 MAX_LISTED_NAMES = 4

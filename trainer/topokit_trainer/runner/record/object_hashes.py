@@ -37,7 +37,7 @@ import torch
 
 from topokit.schedule import Schedule
 from topokit.schedule.recipe import hash_of_inputs, is_hashed_by_request
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config.train_config import TrainConfig
 
 LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
 PRIMITIVE_TYPES = {type(None), bool, int, float, complex, str, bytes}

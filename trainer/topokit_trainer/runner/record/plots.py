@@ -25,6 +25,7 @@ from topokit.pictures.figures import (
 )
 from topokit.pictures.style import SCREEN_DPI, line_styles, save_figure
 from topokit.schedule import Schedule
+from topokit_trainer.runner.folder.stored_run import read_metrics
 from topokit_trainer.runner.record.criteria import (
     MIXING_METRICS,
     MODEL_METRICS,
@@ -37,7 +38,6 @@ from topokit_trainer.runner.record.criteria import (
 from topokit_trainer.runner.record.predicted import exchange_count_metric, uses_all_reduce, with_predicted_seconds
 from topokit_trainer.runner.record.runs import Record, Runs, align_evaluations, metric_column
 from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric
-from topokit_trainer.runner.stored_run import read_metrics
 
 X_AXIS_LABELS = {
     "step": "step",

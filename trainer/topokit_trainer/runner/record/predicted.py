@@ -18,10 +18,10 @@ from topokit.network.steps import Waiting
 from topokit.planner.exchanges import Exchanges
 from topokit.planner.timing import all_reduce_step
 from topokit.schedule import Schedule
-from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_clock
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option
-from topokit_trainer.runner.given_objects import as_links, load_network
+from topokit_trainer.runner.config.catalog import ALGORITHMS
+from topokit_trainer.runner.config.given_objects import as_links, load_network
+from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig, algorithms_with_option
 from topokit_trainer.runner.local.pace import parse_node_speeds
 from topokit_trainer.runner.record.criteria import (
     PREDICTED_SECONDS,

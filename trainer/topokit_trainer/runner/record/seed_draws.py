@@ -16,8 +16,8 @@ from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
 from topokit.schedule.recipe import recipe_of, with_recipe
 from topokit_trainer.common.same_design import differ_by_rounding, is_same_design, match_by_rule
-from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.stored_run import StoredRun
+from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.stored_run import StoredRun
 
 SOLVER_TOLERANCE = 1e-3  # stored weights that differ from today's by less get no note
 

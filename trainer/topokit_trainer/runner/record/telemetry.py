@@ -14,10 +14,10 @@ from topokit.schedule import Schedule
 from topokit.text.files import write_text
 from topokit.text.tables import to_csv
 from topokit.version import __version__
-from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.config_file import write_run_settings
-from topokit_trainer.runner.given_objects import save_links, save_partition
-from topokit_trainer.runner.stored_run import (
+from topokit_trainer.runner.config.file import write_run_settings
+from topokit_trainer.runner.config.given_objects import save_links, save_partition
+from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.stored_run import (
     DESIGNED_FILE,
     IDENTITY_FILE,
     METHOD_FILE,

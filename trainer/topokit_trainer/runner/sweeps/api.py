@@ -21,9 +21,9 @@ from topokit.text.tables import make_labels_unique
 from topokit_trainer.common.logger import NoteLogger, warn
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES
-from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig, changed_settings
-from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, UNSWEPT_OPTIONS, require_known_option
-from topokit_trainer.runner.given_objects import as_given_algorithm, as_partition, load_network
+from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, UNSWEPT_OPTIONS, require_known_option
+from topokit_trainer.runner.config.given_objects import as_given_algorithm, as_partition, load_network
+from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig, changed_settings
 from topokit_trainer.runner.launch.dry_run import check_run
 from topokit_trainer.runner.record.comparison import SweepResult
 from topokit_trainer.runner.record.criteria import Criterion

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError, join_with_and
 from topokit.system.garbage import collecting_new_garbage
-from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_objects import is_given_partition
-from topokit_trainer.runner.option_values import PARTITIONS
+from topokit_trainer.runner.config.given_objects import is_given_partition
+from topokit_trainer.runner.config.option_values import PARTITIONS
+from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.sweeps.planning import NoteCallback, SweepRun
 
 if TYPE_CHECKING:
@@ -164,8 +164,8 @@ def resolved_config(run: SweepRun) -> TrainConfig:
 
 def record_of_run(run: SweepRun, rows: Evaluations) -> Record:
     """Return a finished run in the form that tables and plots read."""
+    from topokit_trainer.runner.folder.stored_run import StoredRun
     from topokit_trainer.runner.record.runs import Record
-    from topokit_trainer.runner.stored_run import StoredRun
 
     row: dict[str, Any] = {"method": run.method, "search": run.search, "label": run.label, "criterion": run.criterion}
     if run.config.out is not None:
@@ -227,8 +227,8 @@ class TimeLeft:
 @contextmanager
 def _write_method_file_on_exit(run: SweepRun, position: int) -> Iterator[None]:
     """Store the name of the run's method in its folder after the block, even if training is interrupted."""
+    from topokit_trainer.runner.folder.stored_run import FolderInUseError, StoredRun
     from topokit_trainer.runner.record.runs import write_method_file
-    from topokit_trainer.runner.stored_run import FolderInUseError, StoredRun
 
     folder = run.config.out
     try:
@@ -243,8 +243,8 @@ def _write_method_file_on_exit(run: SweepRun, position: int) -> Iterator[None]:
 
 def _stored_metrics_if_finished(run: SweepRun) -> Evaluations | None:
     """Return the stored evaluations if this run already finished with the same schedule and settings, else None."""
+    from topokit_trainer.runner.folder.stored_run import StoredRun
     from topokit_trainer.runner.record.runs import read_record
-    from topokit_trainer.runner.stored_run import StoredRun
 
     stored = StoredRun.to_resume(run.config.out, run.config.overwrite)
     if stored is None or run.parts or not stored.is_finished:

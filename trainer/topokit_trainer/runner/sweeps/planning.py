@@ -13,14 +13,19 @@ from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError, join_with_and
 from topokit.text.tables import weightings_differ
-from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option, config_from_arguments
-from topokit_trainer.runner.config_file import override_settings, passed_objects
-from topokit_trainer.runner.given_objects import GivenAlgorithm
-from topokit_trainer.runner.problem_specs import USER_PROBLEM_NAME
+from topokit_trainer.runner.config.catalog import ALGORITHMS
+from topokit_trainer.runner.config.file import override_settings, passed_objects
+from topokit_trainer.runner.config.given_objects import GivenAlgorithm
+from topokit_trainer.runner.config.problem_specs import USER_PROBLEM_NAME
+from topokit_trainer.runner.config.settings import option_flag
+from topokit_trainer.runner.config.train_config import (
+    ASYNCHRONOUS,
+    TrainConfig,
+    algorithms_with_option,
+    config_from_arguments,
+)
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.schedules import ScheduleCache, with_label_counts
-from topokit_trainer.runner.settings import option_flag
 from topokit_trainer.runner.sweeps.row_names import has_own_label, row_label, row_name
 
 if TYPE_CHECKING:
@@ -54,8 +59,8 @@ class SweepRun:
 
     def with_schedule_of_seed(self) -> SweepRun:
         """Return the run with the schedule of its seed, and with the defaults of a run that its folder holds."""
+        from topokit_trainer.runner.folder.stored_run import with_kept_defaults
         from topokit_trainer.runner.record.seed_draws import schedule_of_seed
-        from topokit_trainer.runner.stored_run import with_kept_defaults
 
         schedule = schedule_of_seed(self.draw, self.config.seed)
         return replace(self, schedule=schedule, config=with_kept_defaults(self.config))
@@ -270,8 +275,8 @@ def _expand_active_node_searches(runs: Sequence[SweepRun], note: NoteCallback) -
     """Replace each search for active nodes by its runs. The table chooses among their candidates."""
     if not any(run.config.search_active for run in runs):
         return list(runs)
+    from topokit_trainer.runner.folder.stored_run import RATE_AND_SEED_SUFFIX
     from topokit_trainer.runner.search import SearchPlan, config_of_search_runs, plan_search
-    from topokit_trainer.runner.stored_run import RATE_AND_SEED_SUFFIX
 
     plans: dict[tuple[int, int], SearchPlan] = {}  # by identity, because equal rounds may name different topologies
 
@@ -407,7 +412,7 @@ def _options_of_algorithm(options: Mapping[str, Any], schedules: ScheduleCache) 
 
 def place_in_sweep_folders(runs: Sequence[SweepRun], note: NoteCallback) -> list[SweepRun]:
     """Return the runs as a sweep trains them: each search as several runs, and each run in a subfolder of ``--out``."""
-    from topokit_trainer.runner.stored_run import StoredRun, refuse_foreign_files
+    from topokit_trainer.runner.folder.stored_run import StoredRun, refuse_foreign_files
 
     runs = _expand_active_node_searches(runs, note)
     folder = runs[0].config.out
@@ -431,8 +436,8 @@ def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list
     record of that request. The two rows then share that result, so that they can be compared.
     """
     from topokit_trainer.common.same_design import is_same_design
+    from topokit_trainer.runner.folder.stored_run import RATE_AND_SEED_SUFFIX, StoredRun
     from topokit_trainer.runner.record import seed_draws
-    from topokit_trainer.runner.stored_run import RATE_AND_SEED_SUFFIX, StoredRun
 
     rows = {run: RATE_AND_SEED_SUFFIX.sub("", run.name) for run in runs}
     stored_by_row: dict[str, list[Schedule]] = {}

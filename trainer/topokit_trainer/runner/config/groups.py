@@ -8,8 +8,8 @@ from typing import Literal
 
 from topokit.errors import InputError
 from topokit_trainer.common.specs import name_of_function, parse_compressor, parse_trigger
-from topokit_trainer.runner.catalog import ALGORITHMS, DATASETS, MODELS, OPTIMIZERS
-from topokit_trainer.runner.option_values import (
+from topokit_trainer.runner.config.catalog import ALGORITHMS, DATASETS, MODELS, OPTIMIZERS
+from topokit_trainer.runner.config.option_values import (
     check_partition,
     parse_algorithm,
     parse_consensus_step,
@@ -19,8 +19,8 @@ from topokit_trainer.runner.option_values import (
     parse_step_time,
     text_length,
 )
-from topokit_trainer.runner.problem_specs import parse_problem
-from topokit_trainer.runner.settings import (
+from topokit_trainer.runner.config.problem_specs import parse_problem
+from topokit_trainer.runner.config.settings import (
     DEFAULT_LR,
     Automatic,
     AutomaticSize,

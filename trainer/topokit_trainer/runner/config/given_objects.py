@@ -26,7 +26,7 @@ from topokit.errors import InputError
 from topokit.system.own_code import import_path_of
 from topokit.text.files import read_bytes, write_bytes, write_text
 from topokit.text.frames import is_frame
-from topokit_trainer.runner.option_values import parse_algorithm
+from topokit_trainer.runner.config.option_values import parse_algorithm
 
 if TYPE_CHECKING:
     from topokit.network import Network

@@ -9,7 +9,7 @@ from reprlib import repr as brief
 from typing import Any
 
 from topokit.errors import InputError, join_with_and
-from topokit_trainer.runner.settings import option_flag
+from topokit_trainer.runner.config.settings import option_flag
 
 USER_PROBLEM_NAME = "own"  # the stored value of --problem, if a script passed its own
 _LINEAR_MODEL_SETTINGS = ("dimension", "samples", "batch", "l2", "sigma", "zeta")

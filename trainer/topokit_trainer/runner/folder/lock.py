@@ -21,7 +21,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from topokit.errors import InputError
 from topokit_trainer.common.logger import NoteLogger
 from topokit_trainer.common.ranks.world import ALL_RANKS_ERROR_MARK, World, using_store
-from topokit_trainer.runner.stored_run import FolderInUseError, refuse_foreign_files
+from topokit_trainer.runner.folder.stored_run import FolderInUseError, refuse_foreign_files
 
 LOCK_FILE = ".topokit.lock"
 LOCKED_FOLDER_VARIABLE = "TOPOKIT_LOCKED_FOLDER"  # tells a rank which folder its launcher has locked

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_h
 
 from topokit.errors import InputError, join_with_and
 from topokit_trainer.common.specs import as_compressor_text, name_of_function
-from topokit_trainer.runner import config_groups as groups
-from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.given_objects import GivenAlgorithm, as_given_algorithm, as_links, as_partition
-from topokit_trainer.runner.option_values import canonical_model_size, canonical_step_time, parse_outer_step
-from topokit_trainer.runner.problem_specs import check_problem_settings
-from topokit_trainer.runner.settings import (
+from topokit_trainer.runner.config import groups
+from topokit_trainer.runner.config.catalog import ALGORITHMS
+from topokit_trainer.runner.config.given_objects import GivenAlgorithm, as_given_algorithm, as_links, as_partition
+from topokit_trainer.runner.config.option_values import canonical_model_size, canonical_step_time, parse_outer_step
+from topokit_trainer.runner.config.problem_specs import check_problem_settings
+from topokit_trainer.runner.config.settings import (
     DEFAULT_ADAPTIVE_LR,
     DEFAULT_LR,
     Automatic,

@@ -24,9 +24,9 @@ from topokit.text.files import parse_json, read_bytes
 from topokit.version import __version__
 from topokit_trainer.compat.stored_runs import split_of_old_run, trained_frozen_norms
 from topokit_trainer.compat.stored_settings import defaults_of_old_run, version_of_run
-from topokit_trainer.runner.config import TrainConfig, changed_settings
-from topokit_trainer.runner.given_objects import links_path, load_partition
-from topokit_trainer.runner.option_values import PARTITIONS
+from topokit_trainer.runner.config.given_objects import links_path, load_partition
+from topokit_trainer.runner.config.option_values import PARTITIONS
+from topokit_trainer.runner.config.train_config import TrainConfig, changed_settings
 
 SETTINGS_KEYS = {"engine", "keep_checkpoints"}  # every release has written them to config.json
 HEADER_KEYS = {"version", "trajectory"}  # and these to the header of checkpoints and snapshots

@@ -13,9 +13,9 @@ from typing import Any
 from topokit.errors import InputError, did_you_mean
 from topokit.text.files import read_bytes, write_bytes
 from topokit_trainer.compat.stored_settings import without_unused_slowmo_defaults
-from topokit_trainer.runner.config import DILOCO_ALGORITHMS, SETTING_TYPES, SLOWMO_DEFAULTS, TrainConfig
-from topokit_trainer.runner.option_values import parse_outer_step
-from topokit_trainer.runner.settings import option_flag, shorten_value_in_errors
+from topokit_trainer.runner.config.option_values import parse_outer_step
+from topokit_trainer.runner.config.settings import option_flag, shorten_value_in_errors
+from topokit_trainer.runner.config.train_config import DILOCO_ALGORITHMS, SETTING_TYPES, SLOWMO_DEFAULTS, TrainConfig
 
 FAILURE_OPTIONS = {"link_failures": float, "node_failures": float}
 GRAPH_READING_OPTIONS = {"directed": bool, "header": str, "round_length": str, "without": str}
