@@ -6,7 +6,7 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
-SOURCE = Path(__file__).parents[3] / "trainer/topokit_trainer/runner/record/object_hashes.py"
+SOURCE = Path(__file__).parents[3] / "trainer/topokit_trainer/runner/folder/object_hashes.py"
 IMPORTS = "import abc, dataclasses, enum, functools, typing\n"
 # Each cell defines f. Its edit replaces the text before the bar by the text after it, between the $ signs.
 EDITS = [

@@ -32,6 +32,7 @@ from topokit_trainer.runner.checks import check_failures, require_known_optimum
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.folder.identity import DataAndModel
 from topokit_trainer.runner.folder.stored_run import StoredRun, kept_choices
 from topokit_trainer.runner.for_data import design_schedule_for_data
 from topokit_trainer.runner.local.copies import ModelCopier
@@ -79,7 +80,6 @@ from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, Pro
 from topokit_trainer.runner.problems.linear import Linear
 from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
-from topokit_trainer.runner.record.identity import DataAndModel
 from topokit_trainer.runner.record.telemetry import EvaluationCallback
 
 AVERAGED_LOCAL_LAYERS_NOTE = (

@@ -18,14 +18,16 @@ from topokit_trainer.runner.divergence import (
 )
 from topokit_trainer.runner.folder.stored_run import (
     AVERAGED_MODEL_FILE,
+    DIVERGED,
     SUMMARY_FILE,
     StoredRun,
     remove_states_and_results,
 )
+from topokit_trainer.runner.folder.writer import RunFolder, write_json
 from topokit_trainer.runner.record.criteria import STEPS_TO_TARGET
 from topokit_trainer.runner.record.estimates import FULL_TEST_SET, SampleSizes
 from topokit_trainer.runner.record.evaluation import predicted_contraction
-from topokit_trainer.runner.record.telemetry import DIVERGED, Metrics, RunFolder, evaluation_sort_key, write_json
+from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key
 from topokit_trainer.runner.run_notes import (
     notes_on_averaging_rate,
     notes_on_message_rounding,

@@ -21,13 +21,13 @@ from topokit_trainer.runner.assembly import Assembly, Overrides, assemble, pertu
 from topokit_trainer.runner.checks import resolve_auto_algorithm
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.defaults import with_run_defaults
+from topokit_trainer.runner.folder.identity import IdentityCheck
 from topokit_trainer.runner.folder.stored_run import StoredRun, refuse_foreign_files, with_kept_defaults
 from topokit_trainer.runner.for_data import adopt_design_of_rank_0
 from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.ranks.process_group import describe_device
 from topokit_trainer.runner.ranks.recovery import require_recoverable
 from topokit_trainer.runner.record.checkpoint import RunCheckpoints, RunProgress
-from topokit_trainer.runner.record.identity import IdentityCheck
 from topokit_trainer.runner.record.loadable import LoadableStateCheck
 from topokit_trainer.runner.record.seed_draws import notes_on_kept_schedule, schedule_to_resume
 from topokit_trainer.runner.record.telemetry import evaluation_callbacks

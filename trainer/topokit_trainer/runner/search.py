@@ -40,9 +40,10 @@ from topokit_trainer.runner.folder.stored_run import (
     kept_choices,
     refuse_foreign_files,
 )
+from topokit_trainer.runner.folder.writer import write_json
 from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.record.runs import split_metrics_by_team, team_sizes
-from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key, write_json
+from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key
 
 
 class DivergenceError(TopokitError):

@@ -114,9 +114,9 @@ class LaunchOptions:
         stops several ranks.
         """
         from topokit_trainer.runner.folder.stored_run import read_metrics
+        from topokit_trainer.runner.folder.writer import make_folder
         from topokit_trainer.runner.launch.command import run_schedule
         from topokit_trainer.runner.launch.forked import start_server
-        from topokit_trainer.runner.record.telemetry import make_folder
 
         config = run.config
         report = None if out.quiet else partial(_print_trainer_line, noted)
@@ -439,8 +439,8 @@ def _train_one(
     run: SweepRun, launch: LaunchOptions, curves: CurveOptions, form: Format, add_seconds: Callable[[Runs], Runs]
 ) -> None:
     from topokit_trainer.runner.checks import check_settings
+    from topokit_trainer.runner.folder.stored_run import NEW_RUN_ADVICE, why_diverged
     from topokit_trainer.runner.record.runs import Runs
-    from topokit_trainer.runner.record.telemetry import NEW_RUN_ADVICE, why_diverged
 
     check_settings(run.schedule, run.config)
     rows = launch.train(run)

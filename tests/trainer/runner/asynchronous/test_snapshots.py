@@ -15,7 +15,7 @@ from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble
 from topokit_trainer.runner.asynchronous.recorder import Recorder, merge_rank_logs
 from topokit_trainer.runner.asynchronous.snapshots import Snapshots
-from topokit_trainer.runner.record.identity import DataAndModel, IdentityCheck
+from topokit_trainer.runner.folder.identity import DataAndModel, IdentityCheck
 
 
 def snapshot(rank, step, x=0.0, **other):

@@ -14,8 +14,8 @@ from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.common.checksums import Checksum, Checksums
 from topokit_trainer.compat.run_identities import identity_of_old_run
-from topokit_trainer.runner.record.code_hashes import UserCodeHashes
-from topokit_trainer.runner.record.object_hashes import is_library
+from topokit_trainer.runner.folder.code_hashes import UserCodeHashes
+from topokit_trainer.runner.folder.object_hashes import is_library
 
 from support.processes.launched import environment
 
@@ -143,7 +143,7 @@ def test_only_an_edit_that_matters_is_a_change(cell, code):
 def test_new_processes_give_the_same_hashes():
     cells = [*CELLS, "f = torch.compile(lambda x: 11 * x)"]
     script = (
-        f"{IMPORTS}from topokit_trainer.runner.record.code_hashes import UserCodeHashes\n"
+        f"{IMPORTS}from topokit_trainer.runner.folder.code_hashes import UserCodeHashes\n"
         f"for code in {cells}:\n exec(code)\n print(UserCodeHashes(TrainConfig(), dict(loss=f)).checksums)"
     )
     command = [sys.executable, "-c", script]

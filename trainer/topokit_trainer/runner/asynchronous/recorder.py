@@ -27,18 +27,21 @@ from topokit_trainer.common.saved_state import load_saved_state
 from topokit_trainer.compat.stored_runs import upgrade_node_state
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.identity import IdentityCheck, RankInputs
 from topokit_trainer.runner.folder.stored_run import (
     AVERAGED_MODEL_FILE,
+    DIVERGED,
     SUMMARY_FILE,
     StoredRun,
     read_lines,
     read_metrics,
+    why_diverged,
 )
+from topokit_trainer.runner.folder.writer import RunFolder, append_line, write_json
 from topokit_trainer.runner.record.criteria import BOOKKEEPING_METRICS
 from topokit_trainer.runner.record.estimates import SampleSizes
 from topokit_trainer.runner.record.evaluation import MEASURED_METRICS, Evaluator, summarize_metrics
-from topokit_trainer.runner.record.identity import IdentityCheck, RankInputs
-from topokit_trainer.runner.record.telemetry import DIVERGED, Metrics, RunFolder, append_line, why_diverged, write_json
+from topokit_trainer.runner.record.telemetry import Metrics
 
 EVENT_MESSAGES = {
     "lost": "was lost after {gradients} gradients",

@@ -24,8 +24,8 @@ from topokit_trainer.runner.folder.stored_run import (
     keep_model_before_extension,
     remove_states_and_results,
 )
+from topokit_trainer.runner.folder.writer import make_folder, write_json
 from topokit_trainer.runner.record.checkpoint import read_header, read_node_states_file
-from topokit_trainer.runner.record.telemetry import make_folder, write_json
 
 VERSION = 2
 Snapshot = dict[str, Any]

@@ -67,6 +67,8 @@ RUN_NAMES = (
     *RESULT_FILES,
     *ENTRY_PATTERNS,
 )
+DIVERGED = "diverged"  # the entry with which the last evaluation of a diverged run says what happened
+NEW_RUN_ADVICE = "to try other settings, pass another --out, or --overwrite to delete this run and its checkpoints"
 
 
 class FolderInUseError(InputError):
@@ -288,6 +290,12 @@ class StoredRun:
             return []
         runs = [StoredRun(file.parent) for file in self.folder.parent.glob(f"*-seed*/{METHOD_FILE}")]
         return [run for run in runs if RATE_AND_SEED_SUFFIX.sub("", run.folder.name) == row and run.has_settings]
+
+
+def why_diverged(row: Mapping[str, Any]) -> str:
+    """Return the message of a run that has diverged at this evaluation, or else an empty string."""
+    message = row.get(DIVERGED)
+    return message if isinstance(message, str) else ""  # a user's metric may have the same name
 
 
 def keys_of_json(file: Path) -> set[str]:

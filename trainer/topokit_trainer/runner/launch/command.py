@@ -22,9 +22,9 @@ from topokit_trainer.common.ranks.launchers import JOIN_TIMEOUT_SECONDS, current
 from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, is_settings_file, override_settings, read_run_settings
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig, add_arguments, config_from_arguments
-from topokit_trainer.runner.folder.stored_run import StoredRun, resolve_run_paths
+from topokit_trainer.runner.folder.stored_run import NEW_RUN_ADVICE, StoredRun, resolve_run_paths, why_diverged
 from topokit_trainer.runner.launch.forked import exit_when_parent_exits
-from topokit_trainer.runner.record.telemetry import NEW_RUN_ADVICE, Metrics, Reporter, how_to_resume, why_diverged
+from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
 from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
 
 # Exit statuses

@@ -24,13 +24,13 @@ from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_generat
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.problem_specs import PROBLEM_SETTINGS, USER_PROBLEM_NAME, parse_problem
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.code_hashes import partition_hash
 from topokit_trainer.runner.local.data import Data, partition
 from topokit_trainer.runner.local.own_split import split_by_partition_file
 from topokit_trainer.runner.node_weights import loss_factors
 from topokit_trainer.runner.problems.linear import LOSSES, Linear
 from topokit_trainer.runner.problems.problem import ARRAY_SIZE_LIMIT, Problem
 from topokit_trainer.runner.problems.quadratic import Quadratic
-from topokit_trainer.runner.record.code_hashes import partition_hash
 
 ProblemLike = str | Problem | Callable[[int], Problem]
 TARGET_NOISE_STD = 0.1  # the standard deviation of the generated targets of least squares around the true model

@@ -35,8 +35,8 @@ from topokit_trainer.runner.folder.stored_run import (
     StoredRun,
     remove_entries,
 )
+from topokit_trainer.runner.folder.writer import make_folder, write_json
 from topokit_trainer.runner.nodes import Losses, Nodes
-from topokit_trainer.runner.record.telemetry import make_folder, write_json
 
 VERSION = 4
 NOT_AVERAGED = {"unsaved buffers"}  # the entries of a node's state that a revived node copies from the first one

@@ -37,7 +37,13 @@ from topokit.text.tables import (
 from topokit.version import __version__
 from topokit_trainer.compat.stored_settings import todays_settings
 from topokit_trainer.runner.config.train_config import TrainConfig, config_from_arguments
-from topokit_trainer.runner.folder.stored_run import METHOD_FILE, RATE_AND_SEED_SUFFIX, StoredRun, read_metrics
+from topokit_trainer.runner.folder.stored_run import (
+    METHOD_FILE,
+    RATE_AND_SEED_SUFFIX,
+    StoredRun,
+    read_metrics,
+    why_diverged,
+)
 from topokit_trainer.runner.record.criteria import (
     DIVERGENCE_FACTOR,
     PREDICTED_SECONDS,
@@ -51,7 +57,7 @@ from topokit_trainer.runner.record.criteria import (
     metric_in_words,
 )
 from topokit_trainer.runner.record.seed_draws import hash_of_seed_0_draw, notes_on_shared_draws
-from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric, why_diverged
+from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric
 
 MB_SENT_HEADING = "MB sent per node"
 ACTIVE_NODES_HEADING = "active nodes"

@@ -97,7 +97,7 @@ def _find_startup_errors(
     Return the errors that stop the sweep, and those of the methods to leave out.
     """
     from topokit.convergence.drift import UncorrectableError
-    from topokit_trainer.runner.record.identity import IdentityCheck
+    from topokit_trainer.runner.folder.identity import IdentityCheck
     from topokit_trainer.runner.record.telemetry import folder_to_resume
 
     faults: ErrorsByMethod = {}

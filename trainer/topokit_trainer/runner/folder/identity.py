@@ -22,9 +22,16 @@ from topokit_trainer.common.checksums import Checksums, differing_names
 from topokit_trainer.common.logger import warn
 from topokit_trainer.compat.run_identities import identity_of_old_run
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.stored_run import IDENTITY_FILE, RUN_FILE, SCHEDULE_FILE, StoredRun, kept_choices
-from topokit_trainer.runner.record.code_hashes import PARTITION_KEY, UserCodeHashes, partition_hash
-from topokit_trainer.runner.record.telemetry import NEW_RUN_ADVICE, why_diverged
+from topokit_trainer.runner.folder.code_hashes import PARTITION_KEY, UserCodeHashes, partition_hash
+from topokit_trainer.runner.folder.stored_run import (
+    IDENTITY_FILE,
+    NEW_RUN_ADVICE,
+    RUN_FILE,
+    SCHEDULE_FILE,
+    StoredRun,
+    kept_choices,
+    why_diverged,
+)
 
 VERSION = 1
 MAX_LISTED_NAMES = 4

@@ -21,8 +21,8 @@ from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.runner.config.given_objects import is_given_partition
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.object_hashes import INITIAL_WEIGHTS_KEY, ObjectHashes, is_library
 from topokit_trainer.runner.local.losses import cross_entropy
-from topokit_trainer.runner.record.object_hashes import INITIAL_WEIGHTS_KEY, ObjectHashes, is_library
 
 # The checksums have the hash of each module's file under its name, and those of objects under "part: name".
 PARTITION_KEY = "--partition"  # the name of that file's hash, which no module can have

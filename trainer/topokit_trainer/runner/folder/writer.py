@@ -1,0 +1,149 @@
+"""Write the settings and the evaluations of a run to its folder."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from math import inf, isfinite
+from pathlib import Path
+from typing import Any
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit.text.files import write_text
+from topokit.text.tables import to_csv
+from topokit.version import __version__
+from topokit_trainer.runner.config.file import write_run_settings
+from topokit_trainer.runner.config.given_objects import save_links, save_partition
+from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.stored_run import (
+    DESIGNED_FILE,
+    IDENTITY_FILE,
+    METHOD_FILE,
+    METRICS_FILE,
+    RUN_FILE,
+    SCHEDULE_FILE,
+    SETTINGS_FILE,
+    SUMMARY_FILE,
+    StoredRun,
+    keep_model_before_extension,
+    read_metrics,
+)
+
+
+def write_json(path: Path, content: Mapping[str, Any]) -> None:
+    """Write a JSON file of a run, atomically."""
+    write_text(path, json.dumps(content, indent=1, sort_keys=True) + "\n")
+
+
+def append_line(path: Path, entry: Mapping[str, Any]) -> None:
+    """Append to a file of JSON lines."""
+    _append_text(path, json.dumps(entry) + "\n")
+
+
+def _append_text(path: Path, text: str) -> None:
+    try:
+        with path.open("ab") as file:
+            file.write(text.encode())
+    except OSError as error:
+        raise InputError(f"cannot write {path}: {error.strerror}") from error
+
+
+def make_folder(out: Path) -> None:
+    """Create the folder of a run."""
+    try:
+        out.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InputError(f"cannot create the folder --out {out}: {error.strerror}") from error
+
+
+class RunFolder:
+    """The folder of a run. If the path is None, metrics are only kept in memory."""
+
+    def __init__(self, path: Path | None) -> None:
+        self.path = path
+        self.rows: list[dict[str, Any]] = []
+        self.identity: Mapping[str, Any] = {}  # see `IdentityCheck.content`
+        self._columns: list[str] = []  # of metrics.csv
+
+    def open(
+        self, config: TrainConfig, schedule: Schedule, step: int, engine: str, given: Mapping[str, str], ranks: int = 1
+    ) -> None:
+        """Prepare the folder for a run that starts or resumes at ``step``, and drop later evaluations."""
+        if self.path is None:
+            return
+        make_folder(self.path)
+        keep_model_before_extension(self.path, config.steps)
+        config = config.canonical()
+        version = StoredRun(self.path).first_version() if step else __version__
+        settings = config.to_dict() | {"topokit_version": version, "engine": engine}
+        if given:
+            settings["given"] = dict(given)
+        write_json(self.path / SETTINGS_FILE, settings)
+        write_text(self.path / IDENTITY_FILE, json.dumps(self.identity) + "\n")
+        schedule.save(self.path / SCHEDULE_FILE)
+        save_partition(config.partition, self.path)
+        save_links(config.links, self.path)
+        write_run_settings(self.path / RUN_FILE, config, self.path / SCHEDULE_FILE, ranks)
+        if step < config.steps:
+            (self.path / SUMMARY_FILE).unlink(missing_ok=True)  # the run is being extended or replaced
+        if step == 0:
+            (self.path / METHOD_FILE).unlink(missing_ok=True)  # it named the run that is being replaced
+        self.take_over(self.path, step)
+
+    def store_designed(self, schedule: Schedule | None) -> None:
+        """Save the schedule that was designed for the data, or remove that of a run that is being replaced."""
+        if self.path is None:
+            return
+        if schedule is None:
+            (self.path / DESIGNED_FILE).unlink(missing_ok=True)
+        else:
+            schedule.save(self.path / DESIGNED_FILE)
+
+    def truncate(self, step: float) -> None:
+        """Drop the evaluations after a step, and rewrite the files."""
+        self.rows = [row for row in self.rows if row["step"] <= step]
+        if self.path is not None:
+            write_text(self.path / METRICS_FILE, "".join(json.dumps(row) + "\n" for row in self.rows))
+            self._write_csv(self.path / "metrics.csv")
+
+    def take_over(self, path: Path | None, step: float = inf) -> None:
+        """Start writing to the folder `path`. Keep its existing evaluations up to `step`, and drop later ones."""
+        self.path = path
+        if step and path is not None and StoredRun(path).has_metrics:
+            self.rows = read_metrics(path)
+        self.truncate(step)
+
+    def _write_csv(self, path: Path) -> None:
+        """Write the metrics as CSV. Nested dictionaries, such as the metrics of TELEPORTATION's teams, are left out."""
+        cells = [_scalar_metrics(row) for row in self.rows]
+        columns = dict.fromkeys(name for row in cells for name in row)
+        self._columns = list(columns)
+        write_text(path, to_csv(self._columns, [columns | row for row in cells]))
+
+    def add(self, row: dict[str, Any]) -> None:
+        """Append one evaluation. NaN and Inf become None, because JSON cannot represent them."""
+        self.rows.append(nonfinite_to_none(row))
+        if self.path is None:
+            return
+        append_line(self.path / METRICS_FILE, self.rows[-1])
+        cells = _scalar_metrics(self.rows[-1])
+        if list(cells) != self._columns:
+            self._write_csv(self.path / "metrics.csv")
+            return
+        heading = to_csv(self._columns, [])
+        # Rewriting the file would make long curves take quadratic time.
+        _append_text(self.path / "metrics.csv", to_csv(self._columns, [cells]).removeprefix(heading))
+
+
+def _scalar_metrics(row: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in row.items() if not isinstance(value, dict)}
+
+
+def nonfinite_to_none(value: Any) -> Any:
+    """Replace NaN and Inf by None, including inside dictionaries."""
+    if isinstance(value, dict):
+        return {name: nonfinite_to_none(v) for name, v in value.items()}
+    if isinstance(value, float) and not isfinite(value):
+        return None
+    return value
