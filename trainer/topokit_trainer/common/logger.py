@@ -9,6 +9,8 @@ import warnings
 
 from tqdm import tqdm
 
+from topokit_trainer.common.notes import Note
+
 # A warning skips the frames of these packages. Decorators and hooks put the last three between the trainer's frames.
 SKIPPED_PACKAGES = frozenset({"topokit_trainer", "topokit", "torch", "contextlib"})
 
@@ -66,6 +68,6 @@ class NoteLogger:
 
     def __call__(self, line: str) -> None:
         """Log the line if it is a new note."""
-        if line.startswith("note: ") and line not in self._logged:
+        if isinstance(line, Note) and line not in self._logged:
             self._logged.add(line)
             logger.info(line)

@@ -16,6 +16,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds
 from topokit_trainer.common.logger import NoteLogger
 from topokit_trainer.common.mixing.operators import preload_mixing_kernels
+from topokit_trainer.common.notes import DivergenceNote, Note
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import synchronized_time
 from topokit_trainer.runner.assembly import Overrides
@@ -135,7 +136,7 @@ class Trainer:
         self._has_diverged = False
         self._checked_step = -1  # the last step whose parameters were checked
         for note in setup.notes:
-            self.report(f"note: {note}")
+            self.report(Note(note))
 
     def run(self) -> RunResult:
         """Train to the last step and return the result. An interrupted run resumes from its checkpoint.
@@ -188,7 +189,7 @@ class Trainer:
             with self._stall_limit.saving():
                 self._run_collective(self._save_results)
         for note in self._recorder.notes_on_result(self._has_diverged):
-            self.report(f"note: {note}")
+            self.report(DivergenceNote(note) if self._has_diverged else Note(note))
         return RunResult(self.folder.rows, self.evaluator.average, self.progress.seconds, self._setup.engine_reason)
 
     def _take_steps(self, stop: StopStep) -> None:
@@ -375,7 +376,7 @@ class Trainer:
             self.report(telemetry.format_evaluation_line(row))
             if not self._has_diverged:
                 for note in notes_on_divergence(self.folder.rows, self.nodes, self.config, self.algorithm):
-                    self.report(f"note: {note}")
+                    self.report(Note(note))
             for observe in self.observers:
                 observe(dict(self.folder.rows[-1]))
 
@@ -431,4 +432,4 @@ class Trainer:
         self.lost.append({"step": step, "ranks": ranks, "nodes": nodes, "seconds": seconds, "sentence": sentence})
         who = " and ".join(f"rank {rank}" for rank in ranks)
         verb = "was" if len(ranks) == 1 else "were"
-        self.report(f"note: {who} {verb} lost in step {step}; the others continued after {seconds:.2f} s; {sentence}")
+        self.report(Note(f"{who} {verb} lost in step {step}; the others continued after {seconds:.2f} s; {sentence}"))

@@ -9,6 +9,7 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from topokit.errors import InputError
+from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.config.file import FAILURE_OPTIONS, GRAPH_READING_OPTIONS, SCHEDULE_OPTIONS
 from topokit_trainer.runner.config.given_objects import as_partition, partition_of_counts
 from topokit_trainer.runner.config.option_values import PARTITIONS
@@ -100,7 +101,7 @@ class ScheduleCache:
             try:
                 name.require_repeatable(self.of(options).nodes)
             except InputError as error:
-                self._report_note(f"note: the seeds share one draw of the graph: {error}")
+                self._report_note(Note(f"the seeds share one draw of the graph: {error}"))
 
     def measured_loss_rates(self, options: Mapping[str, Any]) -> Hashable:
         """Return the rates that came with a run's graph, if its links fail at them, and otherwise None."""

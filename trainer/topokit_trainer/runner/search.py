@@ -29,6 +29,7 @@ from topokit.topologies import search_plan
 from topokit.topologies.learned import LEARNED
 from topokit.topologies.underlying import inner_topology_size_error, is_size_dependent_error, underlying_rounds
 from topokit_trainer.common.logger import NoteLogger
+from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config.train_config import TrainConfig
@@ -304,7 +305,7 @@ def search_active(
         run_config = replace(settings, out=folder)
         metrics[name] = Trainer(run_schedule, run_config, world, report=report, **parts).run().metrics
     for note in plan.notes:
-        say(f"note: {note}")
+        say(Note(note))
     result = _choose_best_candidate(plan, metrics)
     if config.out and world.rank == 0:
         _save_result(config.out, plan, result)

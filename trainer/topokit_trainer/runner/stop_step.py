@@ -16,6 +16,7 @@ from typing import NoReturn
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from topokit_trainer.common.logger import NoteLogger
+from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.waits import format_ranks
 from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.runner.config.train_config import TrainConfig
@@ -151,7 +152,7 @@ class StopStep:
 
     def _report_silent_ranks(self, ranks: list[int]) -> None:
         if ranks and self._signals.received is not None and not self._survives_losses:
-            NoteLogger()(f"note: this step cannot be saved, because {format_ranks(ranks)} did not answer")
+            NoteLogger()(Note(f"this step cannot be saved, because {format_ranks(ranks)} did not answer"))
 
     def _cannot_save(self) -> bool:
         if self._last_step is None:

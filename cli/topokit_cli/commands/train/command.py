@@ -50,6 +50,7 @@ from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Result, Table, View
 from topokit_cli.printing.runs import RunsResult
+from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.launchers import current_task, given_ranks
 from topokit_trainer.runner.config.file import (
     COMMAND_OPTIONS,
@@ -164,7 +165,7 @@ class LaunchOptions:
 
 
 def _print_trainer_line(noted: set[str] | None, line: str) -> None:
-    if noted is not None and line.startswith("note: "):
+    if noted is not None and isinstance(line, Note):
         if line in noted:
             return
         noted.add(line)

@@ -17,6 +17,7 @@ from topokit.text.files import decode_text, read_bytes
 from topokit_cli.commands.race_files import WINNER_COMMENT, race_folder
 from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_settings
 from topokit_cli.printing.output import out
+from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.config.given_objects import partition_of_counts
 from topokit_trainer.runner.config.train_config import changed_settings
 from topokit_trainer.runner.sweeps.execution import Evaluations, record_of_run
@@ -219,7 +220,7 @@ def learning_rate_notes(table: Runs) -> list[str]:
             side = "lower" if chosen.config.lr == min(rates) else "higher"
             names_by_side[side].append(name)
     return [
-        f"note: {join_with_and(names)} may do better with a {side} --lr"
+        Note(f"{join_with_and(names)} may do better with a {side} --lr")
         for side, names in names_by_side.items()
         if names
     ]
@@ -230,7 +231,7 @@ def notes_on_diverged_runs(table: Runs) -> list[str]:
     names = [run.name for run in table.records if run.divergence]
     if not names:
         return []
-    return [f"note: {join_with_and(names, most=3)} diverged"]
+    return [Note(f"{join_with_and(names, most=3)} diverged")]
 
 
 class QuietTrainer:
@@ -266,4 +267,4 @@ class QuietTrainer:
             out.note(RESUME_ADVICE)
             raise
         finally:
-            self.notes[run.name] = [line for line in lines if line.startswith("note: ")]
+            self.notes[run.name] = [line for line in lines if isinstance(line, Note)]

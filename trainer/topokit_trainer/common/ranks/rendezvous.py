@@ -20,6 +20,7 @@ import torch.distributed as dist
 
 from topokit.errors import TopokitError, join_with_and
 from topokit_trainer.common.addresses import LOOPBACK
+from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks import exported, launchers
 from topokit_trainer.common.ranks.launchers import APART_ADVICE, Task
 from topokit_trainer.common.ranks.run_store import host_store, require_multi_rank_support
@@ -56,7 +57,7 @@ def join_tasks(timeout: float, report: Callable[[str], None], settings: Mapping[
         raise TopokitError(outcome.error)
     tasks = f"the {task.size} tasks of {task.launcher}"
     if outcome.differences:
-        line = f"note: {tasks} are separate runs, because they differ in {join_with_and(outcome.differences)}"
+        line = Note(f"{tasks} are separate runs, because they differ in {join_with_and(outcome.differences)}")
     else:
         launchers.set_torchrun_variables(task, outcome.host, outcome.port)
         line = f"{tasks} form one process group"

@@ -13,6 +13,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.runner.asynchronous.recorder import Recorder
 from topokit_trainer.runner.record.telemetry import EvaluationCallback, Reporter, format_evaluation_line
@@ -180,8 +181,10 @@ class Evaluations:
             return
         for rank in sorted(awaited):
             self._report(
-                f"note: the evaluation leaves out rank {rank}, which has not saved step {step} within "
-                f"{self._timeout:g} seconds; raise --timeout to wait longer"
+                Note(
+                    f"the evaluation leaves out rank {rank}, which has not saved step {step} within "
+                    f"{self._timeout:g} seconds; raise --timeout to wait longer"
+                )
             )
         self._late_ranks = {rank: self._status(rank, "step") for rank in late}
         left_out = [rank for rank in range(self._peers.size) if rank not in ready]

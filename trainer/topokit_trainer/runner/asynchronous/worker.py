@@ -25,6 +25,7 @@ from topokit_trainer.common.assignment import Claim, exchange_schedule
 from topokit_trainer.common.averaging.acid import mixing_interval
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
 from topokit_trainer.common.logger import NoteLogger
+from topokit_trainer.common.notes import DivergenceNote, Note
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.run_store import gather
 from topokit_trainer.common.ranks.world import World
@@ -174,7 +175,7 @@ class AsyncWorker:
             self._fetch_neighbour_model()
         elif self.rank == 0:
             for note in self._assembly.notes:
-                self.report(f"note: {note}")
+                self.report(Note(note))
             for line in describe_start(self._assembly, self.engine):
                 self.report(line)
             if resumed:
@@ -270,7 +271,7 @@ class AsyncWorker:
             phases = {self.peers.status_of(rank).get("phase") for rank in living_ranks(self.peers)}
             if is_leader(self.peers) and (phases == {"diverged"} or time.monotonic() > deadline):
                 self.recorder.finish_as_diverged(divergence["step"], divergence["message"], self.engine)
-                self.report(f"note: {divergence['message']}")
+                self.report(DivergenceNote(divergence["message"]))
                 self.peers.publish(phase="done")
                 return True
             time.sleep(POLL_SECONDS)
@@ -281,7 +282,7 @@ class AsyncWorker:
         ranks = self.evaluations.ranks_with_snapshot(self.config.steps)
         left_out = self.recorder.finish(ranks, self.engine, self.counts)
         for rank in left_out:
-            self.report(f"note: the saved model and the last metrics leave out rank {rank}")
+            self.report(Note(f"the saved model and the last metrics leave out rank {rank}"))
         self._report_if_few_averagings()
 
     def _any_rank_in_phase(self, phase: str) -> bool:
@@ -320,9 +321,11 @@ class AsyncWorker:
         actual_rate = self.recorder.rows()[-1]["averagings_per_gradient"]
         if actual_rate is not None and actual_rate < 0.8 * self.target_averaging_rate:
             self.report(
-                f"note: {actual_rate:.2g} averagings per gradient, against a target of "
-                f"{self.target_averaging_rate:.2g}: averaging could not keep up with the gradients, which happens "
-                "with small models or when processes share few cores"
+                Note(
+                    f"{actual_rate:.2g} averagings per gradient, against a target of "
+                    f"{self.target_averaging_rate:.2g}: averaging could not keep up with the gradients, which happens "
+                    "with small models or when processes share few cores"
+                )
             )
 
     def _load_result(self) -> RunResult:

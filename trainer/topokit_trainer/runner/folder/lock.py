@@ -20,6 +20,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
 from topokit_trainer.common.logger import NoteLogger
+from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.world import ALL_RANKS_ERROR_MARK, World, using_store
 from topokit_trainer.runner.folder.stored_run import FolderInUseError, refuse_foreign_files
 
@@ -104,7 +105,7 @@ def _acquire(out: Path, path: Path) -> BaseFileLock | None:
             f"another run is writing to {out}; give each run its own --out, or wait until that run has ended"
         ) from None
     except OSError as error:  # the file stays, because a run on a host with locks may hold it
-        NoteLogger()(f"note: cannot lock {out} ({error.strerror}); make sure that no other run writes to it")
+        NoteLogger()(Note(f"cannot lock {out} ({error.strerror}); make sure that no other run writes to it"))
         return None
     return lock
 

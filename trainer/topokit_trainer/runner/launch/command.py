@@ -40,10 +40,10 @@ def run_schedule(
     source: str | Schedule, config: TrainConfig, report: Reporter | None, *, brief: bool = False
 ) -> list[Metrics]:
     """Train with a schedule or a schedule file, and return the evaluations. The environment sets the rank."""
+    from topokit_trainer.common.notes import DivergenceNote
     from topokit_trainer.common.ranks.default_group import count_ranks
     from topokit_trainer.runner.assembly import Overrides
     from topokit_trainer.runner.checks import uses_real_clock
-    from topokit_trainer.runner.divergence import DIVERGENCE_PREFIX
     from topokit_trainer.runner.loop import Trainer
     from topokit_trainer.runner.ranks.process_group import open_world
     from topokit_trainer.runner.record.progress import ProgressLine
@@ -54,7 +54,7 @@ def run_schedule(
     with closing(ProgressLine(report, config.steps, brief=brief)) as progress:
 
         def say(line: str) -> None:
-            if brief or not line.startswith(f"note: {DIVERGENCE_PREFIX}"):  # a single run ends with it as an error
+            if brief or not isinstance(line, DivergenceNote):  # a single run ends with it as an error
                 progress.say(line)
 
         if preloaded is not None and uses_real_clock(preloaded, config, count_ranks()):

@@ -26,6 +26,7 @@ from topokit.errors import InputError
 from topokit.system.threads import usable_cores
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.logger import logger
+from topokit_trainer.common.notes import Note
 from topokit_trainer.common.precision import tf32
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_default_group, make_group
 from topokit_trainer.common.ranks.error_file import install_error_hook
@@ -99,8 +100,10 @@ def describe_device(config: TrainConfig, world: World, nodes: int) -> list[str]:
     usable = min(gpus, nodes)
     if world.size < usable and ":" not in config.device:
         lines.append(
-            f"note: this run uses {world.size} of {gpus} GPUs; pass --processes {usable}, or start a script with "
-            f"torchrun --nproc-per-node {usable}"
+            Note(
+                f"this run uses {world.size} of {gpus} GPUs; pass --processes {usable}, or start a script with "
+                f"torchrun --nproc-per-node {usable}"
+            )
         )
     return lines
 

@@ -24,6 +24,7 @@ from threading import Event, RLock, Thread, current_thread, main_thread
 from typing import Any, NoReturn
 
 from topokit_trainer.common.logger import NoteLogger
+from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.launchers import MPICH, OPEN_MPI
 from topokit_trainer.common.ranks.world import CollectiveFailedError, is_lost_contact
 
@@ -176,7 +177,7 @@ class StopSignals:
     def _end_if_stuck(self, limit: StallLimit) -> None:
         if not limit.wait_for_stall(self._has_exited):
             return
-        note = f"note: terminated without saving, because the run has made no progress for {limit.seconds:.0f} s"
+        note = Note(f"terminated without saving, because the run has made no progress for {limit.seconds:.0f} s")
         writer = Thread(target=_log_and_flush, args=(note,), daemon=True)  # the run may be stuck in writing to the log
         writer.start()
         writer.join(NOTE_SECONDS)
@@ -230,7 +231,7 @@ def deferring_signals(*numbers: int, stall_limit: StallLimit) -> Iterator[StopSi
             raise
         # A caller, such as a sweep, would go on after the error. A lost rank is for the launcher to report.
         if not isinstance(error, CollectiveFailedError) and not is_lost_contact(error):
-            NoteLogger()(f"note: the run failed after SIGTERM: {type(error).__name__}: {error}")
+            NoteLogger()(Note(f"the run failed after SIGTERM: {type(error).__name__}: {error}"))
     finally:
         if signals.received == signal.SIGTERM:
             _terminate()
@@ -243,7 +244,7 @@ def report_stop(number: int, text: str, report: Callable[[str], None]) -> None:
     if number == signal.SIGINT:
         report(f"interrupted {text}")
     else:  # the process ends, so a caller that collects the lines of `report` could not show this one
-        NoteLogger()(f"note: terminated {text}")
+        NoteLogger()(Note(f"terminated {text}"))
 
 
 def _log_and_flush(note: str) -> None:

@@ -25,6 +25,7 @@ from topokit.pictures.figures import (
 )
 from topokit.pictures.style import SCREEN_DPI, line_styles, save_figure
 from topokit.schedule import Schedule
+from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.folder.stored_run import read_metrics
 from topokit_trainer.runner.record.criteria import (
     MIXING_METRICS,
@@ -68,7 +69,7 @@ def plot_run(folder: Path, report: Callable[[str], None]) -> None:
     try:
         save_figure(plot_single_run(folder.resolve().name, read_metrics(folder)), folder / "plot.png", SCREEN_DPI)
     except InputError as error:
-        report(f"note: no plot was drawn: {error}")
+        report(Note(f"no plot was drawn: {error}"))
 
 
 def plot_single_run(name: str, rows: Sequence[Metrics]) -> Any:

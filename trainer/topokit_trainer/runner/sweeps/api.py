@@ -19,6 +19,7 @@ from topokit.readers.objects import is_table_or_edge_data
 from topokit.text.frames import is_frame
 from topokit.text.tables import make_labels_unique
 from topokit_trainer.common.logger import NoteLogger, warn
+from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES
 from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, UNSWEPT_OPTIONS, require_known_option
@@ -112,7 +113,7 @@ def sweep(
 
     def note_and_warn(note: str) -> None:
         notes.append(note)
-        warn(note.removeprefix("note: ").removeprefix("warning: "))
+        warn(_without_prefix(note))
 
     def check(run: SweepRun) -> int | None:
         size_of_loader = check_run(run.schedule, run.config, ranks, False, None, **run.parts)
@@ -140,11 +141,15 @@ def sweep(
         result = with_predicted_seconds(result, networks, timing.step_time, model_size=timing.model_size)
         if timing.links is None:
             notes.append(NO_NETWORK_NOTE)
-    result.notes += dict.fromkeys(note.removeprefix("note: ") for note in notes)
+    result.notes += dict.fromkeys(map(_without_prefix, notes))
     for text, names in remarks.items():
         if not any(note.endswith(f": {text}") for note in result.notes):  # the table may say it of a whole row
             result.notes.append(f"{join_with_and(names, most=3)}: {text}")
     return result
+
+
+def _without_prefix(line: str) -> str:
+    return line.text if isinstance(line, Note) else line
 
 
 def _criterion_of(minimize: str | None, maximize: str | None) -> Criterion | None:
@@ -173,11 +178,11 @@ def _train_and_collect_notes(run: SweepRun, remarks: dict[str, list[str]], log: 
     lines: list[str] = []
     result = train(run.schedule, run.config, report=lines.append, **run.parts)
     # The notes on the set-up come first. Later ones, such as on divergence, mean little without the run's name.
-    for note in takewhile(lambda line: line.startswith("note: "), lines):
+    for note in takewhile(lambda line: isinstance(line, Note), lines):
         log(note)
     for line in lines:
-        if line.startswith("note: "):
-            remarks.setdefault(line.removeprefix("note: "), []).append(run.name)
+        if isinstance(line, Note):
+            remarks.setdefault(line.text, []).append(run.name)
     if run.criterion:
         run.criterion.require_in(result.final)
     return result.metrics

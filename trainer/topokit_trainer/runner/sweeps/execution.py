@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError, join_with_and
 from topokit.system.garbage import collecting_new_garbage
+from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.config.given_objects import is_given_partition
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
@@ -48,7 +49,7 @@ def check_sweep_runs(runs: Sequence[SweepRun], check: RunCheck, note: NoteCallba
         message = "\n".join([*lines.values(), f"none of the {len(runs)} runs was started"])
         raise InputError(message) from next(iter(faults.values()))
     for method, reason in left_out.items():
-        note(f"note: {method} is left out: {reason}")
+        note(Note(f"{method} is left out: {reason}"))
     _warn_if_test_classes_differ(runnable, note)
     return [_with_size_of_loader(run, loader_sizes.get(run.method)) for run in _label_lowered_batch_sizes(runnable)]
 
@@ -148,9 +149,12 @@ def _warn_if_test_classes_differ(runs: Sequence[SweepRun], note: NoteCallback) -
         if len(by_classes) > 1:
             names = join_with_and([run.name for run in by_classes.values()])
             note(
-                f"warning: {names} are tested on different classes of {data}, so their losses and accuracies cannot "
-                "be compared. A run is tested on the classes that its nodes have, and a stored run keeps its test set; "
-                "use splits with the same classes, or pass --overwrite"
+                Note(
+                    f"{names} are tested on different classes of {data}, so their losses and accuracies cannot "
+                    "be compared. A run is tested on the classes that its nodes have, and a stored run keeps its "
+                    "test set; use splits with the same classes, or pass --overwrite",
+                    "warning",
+                )
             )
 
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError, join_with_and
 from topokit.text.tables import weightings_differ
+from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.config.catalog import ALGORITHMS
 from topokit_trainer.runner.config.file import override_settings, passed_objects
 from topokit_trainer.runner.config.given_objects import GivenAlgorithm
@@ -309,7 +310,7 @@ def _expand_active_node_searches(runs: Sequence[SweepRun], note: NoteCallback) -
             )
             expanded.append(part_run)
     for text in notes:
-        note(f"note: {text}")
+        note(Note(text))
     return expanded
 
 
@@ -347,7 +348,7 @@ def _drop_ignored_options(
                 left_out.setdefault(name, {})[row] = None
         result.append((method, remaining))
     for name, rows in left_out.items():
-        note(f"note: {option_flag(name)} does not apply to {join_with_and(list(rows))}")
+        note(Note(f"{option_flag(name)} does not apply to {join_with_and(list(rows))}"))
     return result, set(left_out)
 
 
@@ -472,7 +473,7 @@ def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list
             first_draws.setdefault(row, seed_draws.hash_of_seed_0_draw(kept))
             notes |= dict.fromkeys(seed_draws.notes_on_kept_schedule(schedules[run], run.schedule))
     for text in notes:
-        note(f"note: {text}")
+        note(Note(text))
     for run, row in rows.items():
         if row in first_draws:
             schedules[run] = seed_draws.as_draw_of(first_draws[row], schedules[run])
