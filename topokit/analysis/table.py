@@ -12,7 +12,6 @@ from typing import Any
 from topokit.analysis.in_steps import COSTS_PER_ROUND, cell_in_steps, heading_with_unit, lockstep_cell_in_steps
 from topokit.analysis.line_registry import Cell, Column, metric_columns
 from topokit.analysis.report import Goal, Report
-from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.system.lazy_fields import lazy_field, with_lazy_fields
@@ -26,6 +25,7 @@ from topokit.text.tables import (
     format_table,
     is_number,
     to_csv,
+    to_data_frame,
     to_html,
     to_latex,
 )
@@ -290,11 +290,7 @@ class Comparison(PickledWithoutCaches):
 
     def to_pandas(self) -> Any:
         """Return the rows as a pandas DataFrame. Raise `InputError` if pandas is not installed."""
-        try:
-            import pandas
-        except ImportError:
-            raise InputError("a DataFrame needs pandas, which is not installed: pip install pandas") from None
-        return pandas.DataFrame(self.rows, columns=self._exported_keys)
+        return to_data_frame(self._exported_keys, self.rows)
 
     def table(self) -> tuple[list[str], list[list[Cell | Mean]]]:
         """Return the headings and the rows of the printed table."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from html import escape
 from itertools import accumulate
 from math import floor, isclose, isfinite, log10
-from typing import TextIO, TypeGuard
+from typing import Any, TextIO, TypeGuard
 
 from topokit.errors import InputError, did_you_mean
 from topokit.text.inexact import Inexact
@@ -269,6 +269,15 @@ def to_html(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 def _html_row(tag: str, texts: Iterable[str]) -> str:
     cells = "".join(f"<{tag}>{escape(text)}</{tag}>" for text in texts)
     return f"<tr>{cells}</tr>"
+
+
+def to_data_frame(keys: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> Any:
+    """Return the rows as a pandas DataFrame. Raise `InputError` if pandas is not installed."""
+    try:
+        import pandas
+    except ImportError:
+        raise InputError("a DataFrame needs pandas, which is not installed: pip install pandas") from None
+    return pandas.DataFrame(rows, columns=keys)
 
 
 def make_labels_unique(names: Sequence[str], sources: Sequence[str]) -> list[str]:

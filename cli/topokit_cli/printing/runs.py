@@ -70,6 +70,9 @@ class RunsResult(TableResult):
 
     def headline(self) -> str:
         """Return the best run, and what limits the comparison."""
+        reason = self.runs.why_incomplete
+        if reason and (len(self.runs.methods) > 1 or self.runs.missing):
+            return f"No row is called the best, because {reason}."
         last_rows = [run.rows[-1] for run in self.runs.records]
         if self.runs.has(SECONDS_TO_TARGET) and all(row.get(STEPS_TO_TARGET) is None for row in last_rows):
             return TARGET_MISSED_MESSAGE  # the losses after equally many steps say nothing about the seconds

@@ -73,7 +73,7 @@ def test_the_same_figure_gives_the_same_bytes():
 
 def test_several_runs_are_told_apart_by_name(runs):
     figure = plot_runs(compare_runs([runs / "allreduce", runs / "ring"]))
-    assert {"ring", "allreduce", "consensus error", "test loss"} <= {text.get_text() for text in figure.findobj(Text)}
+    assert {"D-SGD", "all-reduce", "consensus error", "test loss"} <= {text.get_text() for text in figure.findobj(Text)}
 
 
 def test_a_topology_has_the_colour_that_a_comparison_gives_it(runs):
@@ -81,7 +81,7 @@ def test_a_topology_has_the_colour_that_a_comparison_gives_it(runs):
     trained = plot_runs(compare_runs(runs), "loss").axes[0].lines
     compared = plot_comparison({name: name for name in ("star", *names)}, nodes=4).axes[0].lines
     colours = [{line.get_label(): line.get_color() for line in lines} for lines in (trained, compared)]
-    assert [colours[0][name] for name in names] == [colours[1][name] for name in names]
+    assert [colours[0][f"{name}, D-SGD"] for name in names] == [colours[1][name] for name in names]
     assert len(set(colours[0].values())) == 3
 
 
@@ -90,7 +90,11 @@ def test_predicted_seconds_have_their_closed_forms(runs):
     network = Network.uniform(4, 1000.0, 0.5)
     [axes] = plot_runs(compare_runs(runs), "loss", "predicted", network=network, step_time=2).axes
     # A message of the all-reduce takes two latencies, since its receiver first asks for it. Gossip has asked early.
-    rounds = {"allreduce": 6 * (1 + size / 4000), "one-peer-exponential": 0.5 + size / 1000, "ring": 0.5 + size / 500}
+    rounds = {
+        "ring, all-reduce": 6 * (1 + size / 4000),
+        "one-peer-exponential, D-SGD": 0.5 + size / 1000,
+        "ring, D-SGD": 0.5 + size / 500,
+    }
     found = {line.get_label(): line.get_xdata()[-1] for line in axes.lines}
     assert found == pytest.approx({name: 6 * (2 + seconds) for name, seconds in rounds.items()})
 

@@ -36,7 +36,8 @@ def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[st
         Run folders, or folders that contain run folders.
     labels : sequence of str, optional
         ``NAME=LABEL`` for each row to rename, or one label per row, in order. Default: the names and the order of
-        ``topokit train``'s table for a sweep, and otherwise the folder names.
+        ``topokit train``'s table for a sweep, and otherwise the settings in which the rows differ. NAME may also be a
+        row's folder.
 
     Returns
     -------

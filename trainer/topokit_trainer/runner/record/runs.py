@@ -12,13 +12,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import attrgetter
+from os import PathLike
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from topokit.errors import InputError, join_with_and
+from topokit.errors import InputError, count, join_with_and
 from topokit.kinds import Teleport
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
@@ -31,6 +32,7 @@ from topokit.text.tables import (
     is_number,
     make_labels_unique,
     to_csv,
+    to_data_frame,
     to_html,
     to_latex,
 )
@@ -56,11 +58,14 @@ from topokit_trainer.runner.record.criteria import (
     further_metrics,
     metric_in_words,
 )
+from topokit_trainer.runner.record.differences import are_only_numbered, distinguishing_options, options_of_run
+from topokit_trainer.runner.record.row_names import row_label, row_name
 from topokit_trainer.runner.record.seed_draws import hash_of_seed_0_draw, notes_on_shared_draws
 from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric
 
 MB_SENT_HEADING = "MB sent per node"
 ACTIVE_NODES_HEADING = "active nodes"
+SEEDS_HEADING = "seeds"
 
 
 @dataclass(frozen=True)
@@ -275,9 +280,14 @@ class Runs:
     notes : list of str
         How the learning rates were chosen, which runs were skipped, which seeds share a draw, and which row
         has which label.
+    missing : sequence of str
+        The names of the sweep's runs that have not finished, and are not among the records.
     """
 
-    def __init__(self, records: Sequence[Record], labels: Sequence[str] = ()) -> None:
+    missing: Sequence[str] = ()
+
+    def __init__(self, records: Sequence[Record], labels: Sequence[str] = (), missing: Sequence[str] = ()) -> None:
+        self.missing = [*missing, *(run.name for run in records if not run.rows)]
         self.records = [candidate for run in records if run.rows for candidate in run.candidates()]
         self.notes = _notes_on_unfinished(records)
         groups = _group_by_method_and_hyperparameters(self.records)
@@ -286,16 +296,29 @@ class Runs:
         self.labels = self._name_rows(chosen, labels)
         self.methods = {name: row.runs for name, row in zip(self.labels, chosen, strict=True)}
         self.notes += _notes_on_rows(self.methods)
+        if missing:
+            self.notes.append(f"the table lacks {count(len(missing), 'run')}: {join_with_and(missing, most=3)}")
+
+    @property
+    def why_incomplete(self) -> str:
+        """Why the rows cannot be ranked yet, or an empty string if they can."""
+        if self.missing:
+            return f"{count(len(self.missing), 'run')} {'is' if len(self.missing) == 1 else 'are'} missing"
+        unfinished = {run.name for run in self.records if run.schedule and not (run.finished or run.divergence)}
+        if unfinished:
+            return f"{count(len(unfinished), 'run')} {'is' if len(unfinished) == 1 else 'are'} unfinished"
+        if self._seed_counts_differ:
+            return "the rows have different numbers of seeds"
+        return ""
+
+    @property
+    def _seed_counts_differ(self) -> bool:
+        return len({len(runs) for runs in self.methods.values()}) > 1
 
     def _name_rows(self, rows: Sequence[_TableRow], labels: Sequence[str]) -> dict[str, str]:
         """Return the label of each row by its name, in the order of `rows`. The user's `labels` replace both."""
         folders = [row.folder for row in rows]
-        names = make_labels_unique([(row.runs[0].method or row.folder) + row.suffix for row in rows], folders)
-        row_labels = []
-        for name, row in zip(names, rows, strict=True):
-            label = max(run.label for run in row.runs)  # a seed that was trained on its own has none
-            row_labels.append(label + row.suffix if label else name)
-        row_labels = make_labels_unique(row_labels, folders)
+        names, row_labels = _default_names_and_labels(rows)
         if labels:
             renamed = _match_labels_to_rows(names, row_labels, folders, labels)
             self.notes += [f"{name} is labelled {label}" for name, label in renamed.items()]
@@ -348,6 +371,15 @@ class Runs:
 
     def to_csv(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as CSV at full precision. Each mean is followed by its sample standard deviation."""
+        return to_csv(*self._flat_rows(columns))
+
+    def to_pandas(self, columns: Sequence[str] | None = None) -> Any:
+        """Return the columns of `to_csv` as a pandas DataFrame. Raise `InputError` if pandas is not installed."""
+        headings, lines = self._flat_rows(columns)
+        return to_data_frame(headings, lines)
+
+    def _flat_rows(self, columns: Sequence[str] | None) -> tuple[list[str], list[dict[str, Any]]]:
+        """Return the headings and the rows, with a column of its own for each standard deviation."""
         (_, *headings), rows = self._headings_and_rows(columns)
         lines = []
         for name, *cells in rows:
@@ -364,10 +396,12 @@ class Runs:
             lines.append(line)
         csv_columns = ["run", "seeds"]
         for heading in headings:
+            if heading == SEEDS_HEADING:
+                continue
             csv_columns.append(heading)
             if heading not in ("lr", ACTIVE_NODES_HEADING):  # all seeds share these
                 csv_columns.append(f"{heading} std")
-        return to_csv(csv_columns, lines)
+        return csv_columns, [{key: line[key] for key in csv_columns} for line in lines]
 
     def curves(self, metric: str) -> dict[str, tuple[FloatArray, FloatArray]]:
         """Return the steps of each row's evaluations, and a metric's mean over the seeds. Missing values are NaN."""
@@ -468,16 +502,23 @@ class Runs:
         keys = []
         for name in columns or ():
             key = name
-            if key not in readers:
+            if key not in readers and key != SEEDS_HEADING:
                 key = find_column(key, {heading: heading for heading in usual})
             keys.append(key)
         if not keys:
             rates_differ = len({run.config.lr for run in self.records}) > 1
             keys = [key for key in usual if key != "lr" or rates_differ]
+        if self._seed_counts_differ and SEEDS_HEADING not in keys:
+            keys.insert(0, SEEDS_HEADING)
         rows = []
         for name, runs in self.methods.items():
             title = self.labels[name] if labelled else name
-            cells = [_mean_over_seeds([readers[key](run) for run in runs]) for key in keys]
+            cells = []
+            for key in keys:
+                if key == SEEDS_HEADING:
+                    cells.append(len(runs))
+                else:
+                    cells.append(_mean_over_seeds([readers[key](run) for run in runs]))
             rows.append([title, *cells])
         return ["run", *keys], rows
 
@@ -486,6 +527,37 @@ class Runs:
 
     def _repr_html_(self) -> str:
         return to_html(*self.table(labelled=True))
+
+
+def _default_names_and_labels(rows: Sequence[_TableRow]) -> tuple[list[str], list[str]]:
+    """Return the name and the label of each row.
+
+    A sweep has named its rows. Any other row is labelled by the settings in which it differs from the rest. Its name,
+    by which scripts find it, is its folder's, unless the folders are only numbered, as those of a job array are.
+    """
+    firsts = [row.runs[0] for row in rows]
+    options = {k: options_of_run(run.schedule, run.config, run.given) for k, run in enumerate(firsts) if run.schedule}
+    differences = dict(zip(options, distinguishing_options(list(options.values())), strict=True))
+    folders = [row.folder for row in rows]
+    methods = Counter(row.runs[0].method + row.suffix for row in rows)
+    names = []
+    labels = []
+    for k, (row, is_numbered) in enumerate(zip(rows, are_only_numbered(folders), strict=True)):
+        method = row.runs[0].method
+        name = method or row.folder
+        label = max(run.label for run in row.runs) or name  # a seed that was trained on its own has no label
+        is_named_by_sweep = method and methods[method + row.suffix] == 1  # several sweeps may use the same name
+        if k in differences and not is_named_by_sweep:
+            shown = differences[k]
+            if not shown and not method and is_numbered:
+                shown = {"schedule": options[k]["schedule"]}
+            if shown:
+                label = row_label(label if method else "", shown)
+            if shown and is_numbered:
+                name = row_name(method, shown)
+        names.append(name + row.suffix)
+        labels.append(label + row.suffix)
+    return make_labels_unique(names, folders), make_labels_unique(labels, folders)
 
 
 def _notes_on_rows(methods: Mapping[str, Sequence[Record]]) -> list[str]:
@@ -638,9 +710,16 @@ def _read_records(folder: Path, *, short_names: bool) -> list[Record]:
 
 def read_records(folders: str | Path | Iterable[str | Path]) -> list[Record]:
     """Read run folders, or folders that contain run folders."""
-    if isinstance(folders, str | Path):
+    if isinstance(folders, str) or not isinstance(folders, Iterable):
         folders = [folders]
-    paths = [Path(folder) for folder in folders]
+    paths = []
+    for folder in folders:
+        if not isinstance(folder, str | PathLike):
+            raise InputError(
+                f"runs are compared by their folders, but got a {type(folder).__name__}; train each run with "
+                "out=FOLDER and pass those folders, or let sweep() train and compare them"
+            )
+        paths.append(Path(folder))
     records: list[Record] = []
     for path in paths:
         records += _read_records(path, short_names=len(paths) == 1)

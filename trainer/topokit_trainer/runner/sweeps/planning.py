@@ -26,8 +26,8 @@ from topokit_trainer.runner.config.train_config import (
     config_from_arguments,
 )
 from topokit_trainer.runner.record.criteria import Criterion
+from topokit_trainer.runner.record.row_names import has_own_label, row_label, row_name
 from topokit_trainer.runner.schedules import ScheduleCache, with_label_counts
-from topokit_trainer.runner.sweeps.row_names import has_own_label, row_label, row_name
 
 if TYPE_CHECKING:
     from topokit.schedule import Schedule
