@@ -70,7 +70,7 @@ def test_options_that_do_not_fit_the_counts_are_refused(run, words, message):
 
 @pytest.mark.slow
 def test_each_seed_trains_on_a_schedule_for_its_own_split_and_the_seeds_share_a_row(run):
-    from topokit_trainer import TrainConfig, compare_runs
+    from topokit_trainer import compare_runs
     from topokit_trainer.runner.local.data import digits, dirichlet_partition, labels_of
 
     sweep = ("--for-data", "no,place", "--seed", "0,1", "--steps", 12, "--out", "runs")
@@ -79,7 +79,7 @@ def test_each_seed_trains_on_a_schedule_for_its_own_split_and_the_seeds_share_a_
     assert {name: len(seeds) for name, seeds in rows.items()} == {"ring-for-data=no": 2, "ring-for-data=place": 2}
     labels = labels_of(digits().train)
     for plain, placed in zip(*rows.values(), strict=True):
-        shares = dirichlet_partition(labels, 10, TrainConfig.alpha, placed.config.seed)
+        shares = dirichlet_partition(labels, 10, placed.config.alpha, placed.config.seed)
         counts = [np.bincount(labels[share], minlength=10) for share in shares]
         predicted = data_disagreement(placed.designed, counts).value
         assert predicted == pytest.approx(placed.designed.provenance["search"]["value"])

@@ -173,6 +173,8 @@ class _Unpickler(pickle._Unpickler):
     stack: list[Any]
 
     def find_class(self, module: str, name: str) -> Any:
+        if module.startswith("topokit_trainer.") and name in OLD_DEFAULT_MARKS:  # they have been in several modules
+            return OLD_DEFAULT_MARKS[name]
         try:
             if (module, name) in MOVED_NAMES:
                 return resolve_name(MOVED_NAMES[module, name])
@@ -224,6 +226,21 @@ def _repaired(cls: type, state: State) -> State:
             if isinstance(member, cached_property):
                 state.pop(name, None)
     return state
+
+
+class _OldDefaultText(str):
+    """A setting's default, as versions up to 0.17 marked it."""
+
+
+class _OldDefaultNumber(int):
+    """A setting's default, as versions up to 0.17 marked it."""
+
+
+OLD_DEFAULT_MARKS = {
+    "Automatic": _OldDefaultText,
+    "AutomaticSize": _OldDefaultNumber,
+    "DefaultRounds": _OldDefaultNumber,
+}
 
 
 class _OldPlanMethod:
@@ -282,11 +299,16 @@ def _repair_column(state: State) -> None:
 
 
 def _repair_config(state: State) -> None:
-    settings = resolve_name("topokit_trainer.runner.config.settings")  # found by name, like the class in the pickle
-    state.setdefault("lr", settings.DEFAULT_LR)  # up to 0.16, all optimizers had this default, and pickles omitted it
-    state.setdefault("_default_batch", False)
-    if isinstance(state["batch_size"], settings.AutomaticSize):  # as 0.11 marked the default
-        state.update(batch_size=int(state["batch_size"]), _default_batch=True)
+    """Up to 0.17, a setting that was not passed had its default, and a mark."""
+    if "lr" not in state:  # up to 0.16, all optimizers had this default, and pickles omitted it
+        state["lr"] = None if state["optimizer"] == "sgd" else 0.1
+    if state.pop("_has_default_lr", False):
+        state["lr"] = None
+    if state.pop("_default_batch", False):
+        state["batch_size"] = None
+    for name, value in state.items():
+        if isinstance(value, _OldDefaultText | _OldDefaultNumber):
+            state[name] = None
 
 
 def _repair_exact_mean_ranking(state: State) -> None:
@@ -320,6 +342,10 @@ def _repair_plans(state: State) -> None:
 def _repair_ranking(state: State) -> None:
     if state["all_reduce"] is not None:  # 0.1 ranked by seconds on any network
         state.setdefault("fewest", "seconds")
+
+
+def _repair_record(state: State) -> None:
+    state["config"] = state["config"].with_defaults()  # a finished run has used those that `_repair_config` removes
 
 
 def _repair_report(state: State) -> None:
@@ -368,6 +394,7 @@ REPAIRS: dict[str, Callable[[State], None]] = {
     "Plan": _repair_plan,
     "Plans": _repair_plans,
     "Recommendation": _repair_ranking,
+    "Record": _repair_record,
     "Report": _repair_report,
     "TrainConfig": _repair_config,
 }

@@ -9,6 +9,7 @@ from typing import get_type_hints
 from topokit_cli.options.shared import option
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import (
+    DEFAULTS,
     SETTING_CHOICES,
     SETTING_TYPES,
     TIMING_SETTINGS,
@@ -37,7 +38,7 @@ def make_settings_dataclass(only: Collection[str] = ()) -> type:
         elif SETTING_TYPES[field.name] is bool:
             option_fields.append((field.name, bool, option(False, option_flag(field.name), text, heading=heading)))
         else:  # declared as a string, because a sweep passes several values
-            default = None if field.default is None else str(field.default)
+            default = None if DEFAULTS[field.name] is None else str(DEFAULTS[field.name])
             metavar = "|".join(SETTING_CHOICES.get(field.name, [SETTING_TYPES[field.name].__name__.lower()]))
             flags = "--out -o" if field.name == "out" else option_flag(field.name)
             option_fields.append((field.name, str | None, option(default, flags, text, f"<{metavar}>", heading)))

@@ -6,7 +6,6 @@ import re
 from dataclasses import fields, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import get_args, get_type_hints
 
 import numpy as np
 import pytest
@@ -23,7 +22,9 @@ from topokit_trainer.runner.config.catalog import DATASETS, MODELS, OPTIMIZERS
 from topokit_trainer.runner.config.file import read_run_settings, write_run_settings
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import (
+    DEFAULTS,
     DILOCO_ALGORITHMS,
+    SETTING_CHOICES,
     TrainConfig,
     add_arguments,
     arguments_from_config,
@@ -50,8 +51,8 @@ def test_every_option_is_documented():
         action = actions.pop(option_flag(f.name))
         assert len(f.metadata["help"]) > 8
         assert action.help.startswith(setting_help_text(f))
-        if f.default not in (None, False):
-            assert action.help.endswith(f"(default: {f.default})")
+        if DEFAULTS[f.name] not in (None, False):
+            assert action.help.endswith(f"(default: {DEFAULTS[f.name]})")
     assert list(actions) == ["--help"]
 
 
@@ -96,11 +97,7 @@ ANYTHING = {
     "warmup": st.integers(0, 1),
     "split_eval": st.booleans(),
     "exact_eval": st.booleans(),
-    **{
-        name: st.sampled_from(get_args(hint))
-        for name, hint in get_type_hints(TrainConfig).items()
-        if get_args(hint) and isinstance(get_args(hint)[0], str)
-    },
+    **{name: st.sampled_from(choices) for name, choices in SETTING_CHOICES.items()},
 }
 
 
@@ -163,7 +160,7 @@ def test_arguments_that_are_not_settings_are_ignored():
         ({"algorithm": "sgp"}, "--algorithm must be one of auto, .*, dsgd, .*, or package.module:Class; got 'sgp'"),
         ({"algorithm": "own:Sgp,b=1,b=2"}, "settings are written like 'beta=0.9', each at most once; got 'b=2'"),
         ({"optimizer": "lbfgs"}, "--optimizer must be one of sgd, adam, adamw, muon; got 'lbfgs'. For any other"),
-        ({"data": None}, "--data must be text, got None"),
+        ({"data": 3}, "--data must be text, got 3"),
         ({"data": "mnist"}, "--data mnist needs --data-path"),
         ({"optimizer": "adam", "momentum": 0.9}, "--momentum only applies to sgd; adam would ignore it"),
         ({"nesterov": True}, "--nesterov needs momentum: also pass --momentum"),

@@ -11,10 +11,13 @@ UNUSED_SLOWMO_DEFAULTS = {"outer_every": 0, "outer_lr": 1.0, "outer_momentum": 0
 
 
 def todays_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of a run's config.json or checkpoint in today's form."""
+    """Return the settings of a run's config.json, identity.json or checkpoint in today's form."""
     if not stored:
         return {}
-    return {"rounds_per_step": 1} | without_unused_slowmo_defaults(stored)  # topokit 0.11 added this setting
+    settings = {"rounds_per_step": 1} | without_unused_slowmo_defaults(stored)  # topokit 0.11 added this setting
+    if settings.get("partition", "dirichlet") != "dirichlet":  # up to 0.17, a run stored an alpha that it ignored
+        settings["alpha"] = 0.1
+    return settings
 
 
 def without_unused_slowmo_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:

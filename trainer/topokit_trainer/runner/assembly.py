@@ -183,7 +183,7 @@ def assemble(
     """
     config = with_problem(config, given.problem)
     if config.problem:
-        return _assemble_problem(schedule, config, world, given, algorithm)
+        return _assemble_problem(schedule, config.with_defaults(), world, given, algorithm)
     require_known_optimum(config)
 
     # Load the data, and split it among the nodes.
@@ -191,7 +191,7 @@ def assemble(
         data = load_data(config)
     else:
         data = as_data(given.data, config.seed)
-    config = with_batch_size_of_loader(config, data)
+    config = with_batch_size_of_loader(config, data).with_defaults()
     local_nodes = world.local_nodes(schedule.nodes)
     dtype = getattr(torch, config.dtype)
     readable = with_workers(data, config, world)

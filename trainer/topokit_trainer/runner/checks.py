@@ -14,7 +14,6 @@ from topokit.schedule.model import rounds_per_step_of
 from topokit_trainer.runner.config.catalog import ALGORITHMS
 from topokit_trainer.runner.config.given_objects import as_links, load_network
 from topokit_trainer.runner.config.option_values import parse_algorithm
-from topokit_trainer.runner.config.settings import DefaultRounds
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, NESTEROV_ALGORITHMS, TrainConfig
 
 
@@ -61,11 +60,11 @@ def _with_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConfig:
 
 def _with_designed_rounds(config: TrainConfig, schedule: Schedule) -> TrainConfig:
     """Use the rounds per step of the design, if the algorithm has that option."""
-    if not isinstance(config.rounds_per_step, DefaultRounds):
+    if not config.omits("rounds_per_step"):
         return config
     rounds = rounds_per_step_of(schedule)
     if rounds == 1 or "rounds_per_step" not in _options_of(config.algorithm):
-        return config
+        return config.with_defaults("rounds_per_step")
     try:
         return replace(config, rounds_per_step=rounds)
     except InputError as error:

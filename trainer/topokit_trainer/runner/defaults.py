@@ -1,4 +1,4 @@
-"""The defaults of a run that depend on its schedule, its problem or its data."""
+"""Fill in the settings that were not passed. Some defaults depend on the schedule, the problem or the data."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_clock
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.problem_specs import PROBLEM_SETTINGS, parse_problem
-from topokit_trainer.runner.config.settings import DEFAULT_LR
-from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.config.train_config import DEFAULTS, TrainConfig
 from topokit_trainer.runner.folder.stored_run import kept_choices
 from topokit_trainer.runner.local.data import digits, split_validation
 from topokit_trainer.runner.local.own_split import largest_share_size
@@ -35,6 +34,8 @@ def with_run_defaults(
 ) -> tuple[TrainConfig, list[str]]:
     """Return the settings as a run uses and stores them, and notes. `parts` are the objects that a script has passed.
 
+    Only the batch size for the user's own data stays None, until `assemble` has seen whether it is a DataLoader.
+
     Examples
     --------
     >>> from topokit import design
@@ -42,6 +43,7 @@ def with_run_defaults(
     >>> config.algorithm, config.batch_size
     ('dsgd', 29)
     """
+    config = config.with_defaults("partition", "alpha", "dtype")
     config = resolve_auto_algorithm(config, schedule)
     config = resolve_timed_clock(config, schedule)
     config = with_validation_for_teams(config, schedule)
@@ -80,11 +82,11 @@ def with_default_lr(config: TrainConfig, schedule: Schedule, optimizer: object =
     """
     is_built_in = config.problem and parse_problem(config.problem)[0] in PROBLEM_SETTINGS
     # The steps of Adam do not grow with the curvature.
-    if config.lr is not DEFAULT_LR or not is_built_in or config.optimizer != "sgd" or optimizer:
-        return config, []
+    if not config.has_default_lr or not is_built_in or config.optimizer != "sgd" or optimizer:
+        return config.with_defaults("lr"), []
     curvature = _problem_curvature(config, schedule)
-    if DEFAULT_LR * curvature <= MAX_LR_TIMES_CURVATURE:
-        return config, []
+    if DEFAULTS["lr"] * curvature <= MAX_LR_TIMES_CURVATURE:
+        return config.with_defaults("lr"), []
     rate = _round_down_to_1_2_5(MAX_LR_TIMES_CURVATURE / curvature)
     note = f"the default --lr is {rate:g}, because the problem's curvature reaches {curvature:.3g}"
     if config.data_path is not None and curvature > UNSCALED_FEATURES_CURVATURE:
@@ -94,7 +96,7 @@ def with_default_lr(config: TrainConfig, schedule: Schedule, optimizer: object =
 
 def _problem_curvature(config: TrainConfig, schedule: Schedule) -> float:
     """Return the curvature for seed 0, so that all seeds share one rate, and thus one row of a table."""
-    config = replace(config, seed=0)
+    config = replace(config, seed=0).with_defaults()
     key = problem_cache_key(config, schedule)
     if key not in _CURVATURE_CACHE:
         problem, _ = load_problem(config, schedule)
@@ -122,8 +124,11 @@ def with_default_batch(config: TrainConfig, schedule: Schedule, data: object = N
     >>> with_default_batch(TrainConfig(), design("ring", 48))[0].batch_size
     29
     """
-    is_digits = config.data == "digits" and data is None and not config.problem
-    if not (is_digits and config.has_default_batch):
+    may_have_loader = not config.problem and (data is not None or ":" in config.data)
+    if not config.omits_batch_size or may_have_loader:
+        return config, []
+    config = config.with_defaults("partition", "alpha", "batch_size")
+    if config.data != "digits" or config.problem:
         return config, []
     if config.partition in PARTITIONS:
         dataset = _cached_digits()

@@ -12,7 +12,7 @@ from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES, Overrides
 from topokit_trainer.runner.asynchronous.worker import AsyncWorker
 from topokit_trainer.runner.checks import uses_real_clock
-from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, passed_objects, require_known_option
+from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, passed_objects, require_known_option, without_omitted
 from topokit_trainer.runner.config.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig
 from topokit_trainer.runner.loop import Trainer
@@ -96,14 +96,12 @@ def _split_keywords(
         )
     keywords = with_label_counts({**keywords, "schedule": schedule})
     parts = passed_objects(keywords, [*OVERRIDE_NAMES, "report"])
-    # None is a value only for a setting. For anything else, it means that the argument was left out.
-    accepts_none = SETTING_TYPES.keys() - OVERRIDE_NAMES
     others = {name: value for name, value in keywords.items() if name not in parts}
-    given = {name: value for name, value in others.items() if value is not None or name in accepts_none}
+    given = without_omitted(others)
+    if given.get("problem") is None:  # like data=None, this passes no object
+        given.pop("problem", None)
     settings = {name: value for name, value in given.items() if name in SETTING_TYPES}
     if "problem" in parts:
         settings["problem"] = USER_PROBLEM_NAME
-    if "batch_size" in settings:
-        settings["_default_batch"] = None  # if it equals the default, whichever size `config` has
     options = {name: value for name, value in given.items() if name in SCHEDULE_OPTIONS}
     return replace(config or TrainConfig(), **settings), options, parts

@@ -19,7 +19,7 @@ from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Result, Table, View
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.settings import option_flag
-from topokit_trainer.runner.config.train_config import TrainConfig, config_from_arguments
+from topokit_trainer.runner.config.train_config import DEFAULTS, TrainConfig, config_from_arguments
 
 if TYPE_CHECKING:
     from topokit.building.find_topology import InnerTopology
@@ -46,7 +46,7 @@ class Trial:
     @property
     def lr(self) -> float:
         """The learning rate."""
-        default = TrainConfig(optimizer=self.options.get("optimizer", TrainConfig.optimizer)).lr
+        default = TrainConfig(optimizer=self.options.get("optimizer", TrainConfig.optimizer)).with_defaults().lr
         return float(self.options.get("lr", default))
 
     @property
@@ -111,7 +111,7 @@ class Trial:
                 candidate[metric] = None if mean is None else mean.value
         batch_size = None
         if "problem" not in self.options:
-            batch_size = self.options.get("batch_size", TrainConfig.batch_size)
+            batch_size = self.options.get("batch_size", DEFAULTS["batch_size"])
         return {
             "inner": self.inner,
             "nodes": self.nodes,
@@ -143,7 +143,7 @@ def run_trials(
         if method.varies(name) and name != "lr":
             refuse(option_flag(name), "a search is for one task; only --lr and --seed accept several values")
     tasks = list(method.combinations())
-    configs = [config_from_arguments(task) for task in tasks]
+    configs = [config_from_arguments(task).with_defaults("partition", "alpha") for task in tasks]
     out.status("loading the data")
     batch: dict[str, int] = {}
     if "batch_size" not in options and "problem" not in options:
@@ -211,7 +211,7 @@ def _reduced_batch_option(nodes: int, config: TrainConfig) -> dict[str, int]:
         raise InputError(f"{config.data} has {samples} training samples, too few for {nodes} nodes; pass other --data")
     if config.partition not in PARTITIONS:
         samples_per_node = with_default_batch(config, topokit.design("no-communication", nodes))[0].batch_size
-    if samples_per_node < config.batch_size:
+    if samples_per_node < DEFAULTS["batch_size"]:
         return {"batch_size": samples_per_node}
     return {}
 
@@ -251,12 +251,13 @@ def _search_with_seed(
     schedule = topokit.design("teleportation", nodes, active=[1], seed=config.seed)
     out.status(f"designing the candidates on {inner.name}")
     total = len(plan_search(schedule, all_powers=True, inner=inner, extra=recommended).runs) * config.steps
+    rate = config.with_defaults().lr
     done = 0
 
     def on_step(_: int) -> None:
         nonlocal done
         done += 1
-        out.status(f"searching on {inner.name} at rate {config.lr:g}, seed {config.seed}: step {done} of {total}")
+        out.status(f"searching on {inner.name} at rate {rate:g}, seed {config.seed}: step {done} of {total}")
 
     with open_world(config) as world:
         return search_active(
@@ -336,7 +337,7 @@ class TrialsResult(Result):
     def blocks(self, view: View) -> Iterator[Block]:
         """Yield the losses of all candidates, and how close smaller numbers come."""
         best_trial = self.trials[0]
-        config = config_from_arguments(best_trial.options)
+        config = config_from_arguments(best_trial.options).with_defaults()
         rows: list[list[object]] = []
         for trial in self.trials:
             rows += _table_rows(trial, self._fewest_in(trial), is_best=trial is best_trial)

@@ -19,7 +19,7 @@ from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_sett
 from topokit_cli.printing.output import out
 from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.config.given_objects import partition_of_counts
-from topokit_trainer.runner.config.train_config import changed_settings
+from topokit_trainer.runner.config.train_config import DEFAULTS, changed_settings
 from topokit_trainer.runner.sweeps.execution import Evaluations, record_of_run
 from topokit_trainer.runner.sweeps.planning import (
     OWN_LOSS_RATES_SUFFIX,
@@ -177,6 +177,7 @@ def _hash_runs(runs: Sequence[SweepRun], settings_in_names: set[str]) -> str:
     rows = set()
     for run in runs:
         names = changed_settings(run.config).keys() - settings_in_names
+        names -= {name for name in ("partition", "alpha") if getattr(run.config, name) == DEFAULTS[name]}
         settings = {name: value for name, value in run.config.trajectory().items() if name in names}
         settings |= dict.fromkeys(names & {"average_only", "split_eval"}, True)  # these change the last evaluation
         row = run.method

@@ -5,12 +5,9 @@ from dataclasses import InitVar, dataclass, replace
 
 import numpy as np
 import pytest
-import torch
 
 from topokit import InputError, design
-from topokit.compat import load_pickle
 from topokit_trainer import TrainConfig, Trainer, sweep, train
-from topokit_trainer.runner.config.settings import AutomaticSize
 from topokit_trainer.runner.config.train_config import arguments_from_config, config_from_arguments
 from topokit_trainer.runner.defaults import with_default_batch
 from topokit_trainer.runner.local.data import digits, labels_of, split_validation
@@ -24,28 +21,12 @@ def test_only_the_default_batch_is_lowered():
     configs = [default, replace(default, validate=True), config_from_arguments({"batch_size": 32})]
     assert [with_default_batch(config, RING)[0].batch_size for config in configs] == [1437 // 48, 1293 // 48, 32]
     assert with_default_batch(default, RING, digits) == (default, [])
-    assert type(default.to_dict()["batch_size"]) is int
     assert arguments_from_config(configs[-1]) == ["--batch-size", "32"]
     with pytest.raises(InputError, match="fewer than --batch-size 32"):
         train(RING, configs[-1])
     with pytest.raises(InputError, match="fewer than --batch-size 31"):
         train(RING, default, batch_size=31)
     assert with_default_batch(replace(default, batch_size=31), RING)[0].batch_size == 31
-
-
-def test_torch_loads_a_checkpoint_with_the_default_batch(tmp_path):
-    torch.save({"batch_size": TrainConfig().batch_size}, tmp_path / "checkpoint.pt")
-    assert torch.load(tmp_path / "checkpoint.pt", weights_only=True) == {"batch_size": 32}
-
-
-def test_a_pickle_of_0_11_0_keeps_its_default_batch(tmp_path):
-    released = TrainConfig()
-    del vars(released)["_default_batch"]
-    vars(released)["batch_size"] = AutomaticSize(32)
-    (tmp_path / "old.pickle").write_bytes(pickle.dumps(released))
-    config = load_pickle(tmp_path / "old.pickle")
-    assert type(config.batch_size) is int
-    assert with_default_batch(config, RING)[0].batch_size == 1437 // 48
 
 
 @pytest.mark.integration
@@ -75,16 +56,14 @@ def test_nodes_are_tested_on_their_classes(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_forwarded_default_is_lowered_unless_it_is_swept():
-    size = TrainConfig().batch_size
+def test_a_passed_size_stays_even_if_it_equals_the_default():
     short = {"steps": 1, "gradients": "vmap", "average_only": True}
-    assert with_default_batch(TrainConfig(batch_size=size), RING)[0].batch_size == 29
-    lines = []
-    train(RING, TrainConfig(batch_size=8), batch_size=size, report=lines.append, **short)
-    assert any("the default --batch-size is 29" in line for line in lines)
-    assert sweep(RING, batch_size=size, **short).records[0].config.batch_size == 29
-    with pytest.raises(InputError, match="fewer than --batch-size 32"):
-        sweep(RING, batch_size=[16, size], **short)
+    assert sweep(RING, batch_size=TrainConfig().batch_size, **short).records[0].config.batch_size == 29
+    for start in (train, sweep):
+        with pytest.raises(InputError, match="fewer than --batch-size 32"):
+            start(RING, TrainConfig(batch_size=8), batch_size=32, **short)
+        with pytest.raises(InputError, match="fewer than --batch-size 32"):
+            start(RING, TrainConfig(batch_size=32), **short)
 
 
 class Checked(TrainConfig):
@@ -103,16 +82,10 @@ class WithOwnArgument(Checked):
         assert limit == 10
 
 
-@dataclass(frozen=True)
-class WithPrivateArgument(Checked):  # as 0.12.0 required
-    def __post_init__(self, _default_batch):
-        super().__post_init__(_default_batch)
-
-
-@pytest.mark.parametrize("subclass", [Checked, WithOwnArgument, WithPrivateArgument])
+@pytest.mark.parametrize("subclass", [Checked, WithOwnArgument])
 def test_a_subclass_adds_its_checks_and_keeps_the_default_batch(subclass):
-    assert replace(subclass(steps=2), steps=4).has_default_batch
-    assert not subclass(steps=2, batch_size=8).has_default_batch
+    assert replace(subclass(steps=2), steps=4).omits_batch_size
+    assert not subclass(steps=2, batch_size=8).omits_batch_size
     with pytest.raises(ValueError, match="odd steps"):
         subclass(steps=3)
     with pytest.raises(InputError, match="--lr must be at least 0"):

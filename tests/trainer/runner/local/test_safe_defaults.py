@@ -19,8 +19,8 @@ def test_adaptive_optimizers_have_the_default_rate_of_pytorch(name):
     if not hasattr(torch.optim, name):
         pytest.skip(f"this PyTorch has no {name}")
     config = TrainConfig(optimizer=name.lower())
-    assert config.lr == getattr(torch.optim, name)([torch.zeros(2, 2)]).defaults["lr"]
-    assert replace(pickle.loads(pickle.dumps(config)), optimizer="sgd").lr == 0.1
+    assert config.with_defaults().lr == getattr(torch.optim, name)([torch.zeros(2, 2)]).defaults["lr"]
+    assert replace(pickle.loads(pickle.dumps(config)), optimizer="sgd").with_defaults().lr == 0.1
     assert "lr" not in changed_settings(config)
     assert changed_settings(replace(config, lr=0.1))["lr"] == 0.1
     assert replace(config, lr=0.001, optimizer="sgd").lr == 0.001

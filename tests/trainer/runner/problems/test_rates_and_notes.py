@@ -65,7 +65,7 @@ def test_only_the_default_rate_of_sgd_is_lowered():
         assert (rate(copied(TrainConfig())), rate(copied(TrainConfig(lr=0.1)))) == (0.005, 0.1)
     assert rate(TrainConfig(optimizer="adam")) == 0.001
     assert rate(TrainConfig(problem="quadratic:smoothness=5")) == 0.1
-    assert type(TrainConfig().lr) is float
+    assert type(TrainConfig().with_defaults().lr) is float
     assert (arguments_from_config(TrainConfig()), arguments_from_config(TrainConfig(lr=0.1))) == ([], ["--lr", "0.1"])
 
 

@@ -4,7 +4,7 @@ import argparse
 import csv
 import os
 from copy import deepcopy
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -186,6 +186,5 @@ def test_the_settings_reach_other_ranks_with_their_dtype(passed, used):
     parser = argparse.ArgumentParser()
     add_arguments(parser)
     assert config_from_arguments(parser.parse_args(arguments_from_config(config))) == config
-    assert config.dtype == used
-    assert type(asdict(config)["dtype"]) is str
-    assert TrainConfig.dtype == TrainConfig().dtype == "float32"
+    assert config.with_defaults().dtype == used
+    assert TrainConfig().with_defaults().dtype == "float32"

@@ -47,7 +47,7 @@ def make_algorithm(config: TrainConfig) -> Algorithm:
     >>> make_algorithm(TrainConfig(algorithm="dsgd", order="awc", local_steps=4)).local_steps
     4
     """
-    config = config.canonical()
+    config = config.with_defaults().canonical()
     if config.has_timed_clock:
         algorithm_class = import_object(f"{__name__}.timed_gossip:TimedGossip", "--algorithm")
     elif config.algorithm in ALGORITHMS:

@@ -112,7 +112,7 @@ class AsyncWorker:
         else:
             self.target_averaging_rate = 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
         epoch = assembly.nodes.batches.batches_per_epoch
-        self.recorder = Recorder(schedule, config, self.out, self.learner.evaluator, epoch)
+        self.recorder = Recorder(schedule, self.config, self.out, self.learner.evaluator, epoch)
         self.snapshots = self.recorder.snapshots
         self.counts = [0] * world.size  # the number of gradients of each rank, including lost ranks
         self.step = -1  # the step of this rank's last snapshot

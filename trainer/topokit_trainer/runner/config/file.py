@@ -15,7 +15,13 @@ from topokit.text.files import read_bytes, write_bytes
 from topokit_trainer.compat.stored_settings import without_unused_slowmo_defaults
 from topokit_trainer.runner.config.option_values import parse_outer_step
 from topokit_trainer.runner.config.settings import option_flag, shorten_value_in_errors
-from topokit_trainer.runner.config.train_config import DILOCO_ALGORITHMS, SETTING_TYPES, SLOWMO_DEFAULTS, TrainConfig
+from topokit_trainer.runner.config.train_config import (
+    DEFAULTS,
+    DILOCO_ALGORITHMS,
+    SETTING_TYPES,
+    SLOWMO_DEFAULTS,
+    TrainConfig,
+)
 
 FAILURE_OPTIONS = {"link_failures": float, "node_failures": float}
 GRAPH_READING_OPTIONS = {"directed": bool, "header": str, "round_length": str, "without": str}
@@ -144,6 +150,8 @@ def override_settings(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> d
     splits = ("partition", "label_counts")
     if later.keys() & splits:
         remove(splits)
+    elif "alpha" in later and merged.get("partition") == "iid":  # every run.toml has this, so it excuses nothing
+        remove(["partition"])
     outer_step = merged.get("outer_step", "auto")
     is_one_pair = isinstance(outer_step, str) and outer_step != "auto" and ";" not in outer_step  # a sweep has ";"
     if "outer_step" in later:
@@ -174,6 +182,12 @@ def require_known_option(function: str, name: str, known: Collection[str], see: 
 def passed_objects(options: Mapping[str, Any], parts: Collection[str]) -> dict[str, Any]:
     """Return the options among `parts` for which a script has passed an object. A name, such as "mlp", is a setting."""
     return {name: options[name] for name in parts if not isinstance(options.get(name), str | Path | None)}
+
+
+def without_omitted(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out the keywords that are None, unless None turns a setting off, as it does for ``clip`` and ``out``."""
+    can_be_off = {name for name, default in DEFAULTS.items() if default is None}
+    return {name: value for name, value in options.items() if value is not None or name in can_be_off}
 
 
 def require_schedule(path: str | Path, settings: dict[str, Any]) -> None:

@@ -9,6 +9,17 @@ from typing import Literal
 from topokit.errors import InputError
 from topokit_trainer.common.specs import name_of_function, parse_compressor, parse_trigger
 from topokit_trainer.runner.config.catalog import ALGORITHMS, DATASETS, MODELS, OPTIMIZERS
+from topokit_trainer.runner.config.conditions import (
+    ADAM,
+    AUTOGRAD,
+    DIRICHLET,
+    HELD_OUT_DATA,
+    MODEL,
+    MOMENTUM,
+    SAMPLES,
+    SGD,
+    no_problem,
+)
 from topokit_trainer.runner.config.option_values import (
     check_partition,
     parse_algorithm,
@@ -20,15 +31,7 @@ from topokit_trainer.runner.config.option_values import (
     text_length,
 )
 from topokit_trainer.runner.config.problem_specs import parse_problem
-from topokit_trainer.runner.config.settings import (
-    DEFAULT_LR,
-    Automatic,
-    AutomaticSize,
-    DefaultRounds,
-    NameOrCode,
-    NameOrSplit,
-    option,
-)
+from topokit_trainer.runner.config.settings import Deferred, NameOrCode, NameOrSplit, option
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +69,7 @@ class RunSettings:
         False,
         "evaluate each virtual node on its own share of the test set; this estimates the nodes' mean in one pass over "
         "the test set, but not the worst node",
+        only_with=[HELD_OUT_DATA],
         changeable=True,
     )
     checkpoint_every: int = option(
@@ -87,9 +91,10 @@ class DataSettings:
         "'text:LENGTH' (characters per sample; 64 by default) or 'package.module:function'",
         known=DATASETS,
         own="package.module:function",
+        only_with=[MODEL],
         group="Data and model",
     )
-    data_path: Path | None = option(None, "folder with images or text, or a problem's LIBSVM file")
+    data_path: Path | None = option(None, "folder with images or text, or a problem's LIBSVM file", only_with=[SAMPLES])
     problem: str | None = option(
         None,
         "convex problem in place of the data and the model: 'quadratic', 'least-squares' or 'logistic', with settings "
@@ -101,28 +106,41 @@ class DataSettings:
         None, "stop when the nodes are this close to the problem's optimum, and report steps_to_target", above=0
     )
     target_loss: float | None = option(
-        None, "stop when the mean test loss of the nodes' own models is this low, and report steps_to_target"
+        None,
+        "stop when the mean test loss of the nodes' own models is this low, and report steps_to_target",
+        only_with=[no_problem("its target is --target-distance")],
     )
     partition: NameOrSplit = option(
         "iid",
         "split of the training data: 'iid', 'dirichlet', 'sorted' (by label), or a file of label counts or indices",
         read=check_partition,
+        deferred=True,
+        only_with=[SAMPLES],
     )
-    alpha: float = option(0.1, "Dirichlet concentration; smaller values make the data more heterogeneous", above=0)
+    alpha: Deferred[float] = option(
+        0.1,
+        "concentration of --partition dirichlet; smaller values make the data more heterogeneous",
+        above=0,
+        deferred=True,
+        only_with=[DIRICHLET],
+    )
     node_weights: Literal["equal", "samples"] = option(
         "equal",
         "'samples' multiplies each node's loss by N times its share of the samples, so that the run minimizes the "
         "loss over all samples; 'equal' minimizes the mean of the nodes' losses",
+        only_with=[SAMPLES],
     )
     for_data: Literal["no", "place", "learn", "learn-undirected"] = option(
         "no",
         "design the schedule for this run's split of the data: 'place' renumbers its nodes; 'learn' replaces a static "
         "graph by one of the same degree, which may be directed",
+        only_with=[MODEL],
     )
     validate: bool = option(
         False,
         "hold out 10 percent of the training data, and report validation_loss on it; a run that chooses among several "
         "numbers of active nodes does so by itself",
+        only_with=[HELD_OUT_DATA],
     )
     model: NameOrCode = option(
         "mlp",
@@ -130,6 +148,7 @@ class DataSettings:
         "returns a torch module",
         known=MODELS,
         own="package.module:function",
+        only_with=[MODEL],
     )
     loss: NameOrCode = option(
         "auto",
@@ -137,21 +156,26 @@ class DataSettings:
         "targets; 'auto' uses the model's own loss, or the one that fits the targets",
         known=("auto", "cross-entropy", "bce", "mse", "l1"),
         own="package.module:function",
+        only_with=[MODEL],
     )
-    batch_size: int = option(
-        AutomaticSize(32),
+    batch_size: Deferred[int] = option(
+        32,
         "number of samples per node and step; the default is that of your training DataLoader if it is above 1, and "
         "is lowered on 'digits' if the nodes have fewer samples",
         at_least=1,
+        deferred=True,
+        only_with=[no_problem("batches are one of its own settings, as in logistic:batch=8")],
     )
     perturb: float = option(0.0, "standard deviation of the noise added to each node's initial model", at_least=0)
-    dtype: Literal["float32", "float64", "bfloat16"] = option(
-        Automatic("float32"), "dtype of the parameters; with --problem, the default is float64"
+    dtype: Deferred[Literal["float32", "float64", "bfloat16"]] = option(
+        "float32", "dtype of the parameters; with --problem, the default is float64", deferred=True
     )
-    autocast: bool = option(False, "run the training's forward passes in bfloat16; the parameters stay in float32")
+    autocast: bool = option(
+        False, "run the training's forward passes in bfloat16; the parameters stay in float32", only_with=[AUTOGRAD]
+    )
 
     def _check_data(self) -> None:
-        if self.autocast and self.dtype != "float32":
+        if self.autocast and self.dtype not in (None, "float32"):
             raise InputError(f"--autocast needs float32 parameters; omit --dtype {self.dtype}")
         if self.data == "mnist" and self.data_path is None:
             raise InputError("--data mnist needs --data-path, a folder with files in MNIST format")
@@ -171,12 +195,13 @@ class OptimizerSettings:
         advice="For any other, pass optimizer= to topokit_trainer.train in Python",
         group="Optimizer",
     )
-    lr: float = option(
-        DEFAULT_LR,
+    lr: Deferred[float] = option(
+        0.1,
         "learning rate; the default is 0.001 for adam, adamw and muon, and a --problem may lower sgd's",
         at_least=0,
+        deferred=True,
     )
-    momentum: float = option(0.0, "momentum of sgd", at_least=0)
+    momentum: float = option(0.0, "momentum of sgd", at_least=0, only_with=[SGD])
     lr_schedule: Literal["constant", "cosine", "step"] = option(
         "constant",
         "learning rate schedule; 'step' divides the rate by 10 after 1/2 and after 3/4 of the run, and 'cosine' "
@@ -185,21 +210,22 @@ class OptimizerSettings:
     warmup: int = option(
         0, "number of steps in which the learning rate rises linearly to that of the schedule", at_least=0
     )
-    nesterov: bool = option(False, "use Nesterov momentum (always on for squarm-sgd)")
-    beta2: float = option(0.999, "decay rate of the second moment in adam and adamw", at_least=0, below=1)
-    scale_beta2: bool = option(
-        False, "use beta2^(1/N) on N nodes, for a --beta2 that was tuned on the total batch of all nodes"
+    nesterov: bool = option(False, "use Nesterov momentum (always on for squarm-sgd)", only_with=[MOMENTUM])
+    beta2: float = option(
+        0.999, "decay rate of the second moment in adam and adamw", at_least=0, below=1, only_with=[ADAM]
     )
-    weight_decay: float = option(0.0, "weight decay", at_least=0)
+    scale_beta2: bool = option(
+        False,
+        "use beta2^(1/N) on N nodes, for a --beta2 that was tuned on the total batch of all nodes",
+        only_with=[ADAM],
+    )
+    weight_decay: float = option(
+        0.0,
+        "weight decay",
+        at_least=0,
+        only_with=[no_problem("that would move the optimum; use a penalty, as in logistic:l2=0.01")],
+    )
     clip: float | None = option(None, "clip each node's gradient to this norm", above=0)
-
-    def _check_optimizer(self) -> None:
-        if self.momentum and self.optimizer != "sgd":
-            raise InputError(f"--momentum only applies to sgd; {self.optimizer} would ignore it, so pass --momentum 0")
-        if self.optimizer == "sgd" and (self.scale_beta2 or self.beta2 != OptimizerSettings.beta2):
-            raise InputError("--beta2 and --scale-beta2 only apply to adam, adamw and muon; sgd would ignore them")
-        if self.nesterov and not self.momentum:
-            raise InputError("--nesterov needs momentum: also pass --momentum")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -215,11 +241,12 @@ class AlgorithmSettings:
         group="Algorithm",
     )
     local_steps: int = option(1, "number of gradient steps per node between two mixing rounds", at_least=1)
-    rounds_per_step: int = option(
-        DefaultRounds(1),
+    rounds_per_step: Deferred[int] = option(
+        1,
         "number of mixing rounds after each gradient step, by default those that the schedule was designed for; each "
         "adds its latency, and four with --message-dtype int8 send about the bytes of one in float32",
         at_least=1,
+        deferred=True,
     )
     order: Literal["atc", "awc", "cta"] = option(
         "atc",
@@ -418,10 +445,15 @@ class MachineSettings:
         "auto",
         "how a rank computes the gradients of several nodes; 'auto' times 'vmap' and 'loop' and uses the faster; "
         "'compiled' is 'vmap' with torch.compile, which pays off in long runs, and needs a C++ compiler on a CPU",
+        only_with=[AUTOGRAD],
     )
     tf32: bool = option(False, "let GPUs use TensorFloat-32 in float32 matrix products", changeable=True)
     loader_workers: int = option(
-        0, "number of DataLoader processes per rank that read the samples of your dataset", at_least=0, changeable=True
+        0,
+        "number of DataLoader processes per rank that read the samples of your dataset",
+        at_least=0,
+        only_with=[MODEL],
+        changeable=True,
     )
     threads: int | None = option(
         None, "number of threads per process; default: the usable cores, or 1 for a problem", above=0, changeable=True

@@ -12,25 +12,16 @@ from topokit.errors import InputError, join_with_and
 from topokit_trainer.runner.config.settings import option_flag
 
 USER_PROBLEM_NAME = "own"  # the stored value of --problem, if a script passed its own
-_LINEAR_MODEL_SETTINGS = ("dimension", "samples", "batch", "l2", "sigma", "zeta")
+LINEAR_PROBLEMS = ("least-squares", "logistic")
 PROBLEM_SETTINGS = {
     "quadratic": ("dimension", "smoothness", "sigma", "zeta"),
-    "least-squares": _LINEAR_MODEL_SETTINGS,
-    "logistic": _LINEAR_MODEL_SETTINGS,
+    **dict.fromkeys(LINEAR_PROBLEMS, ("dimension", "samples", "batch", "l2", "sigma", "zeta")),
 }
 INTEGER_SETTINGS = ("dimension", "samples", "batch")
 POSITIVE_SETTINGS = (*INTEGER_SETTINGS, "smoothness")
 # Several values for one key, as in sigma=0,1,3.
 VALUE_LIST_PATTERN = re.compile(r"(?P<key>\w+)=(?P<first>[^,]*), *(?P<second>[-+.\d][^,]*)(, *[-+.\d][^,]*)*")
 MAX_SETTING_VALUE = 1e100  # the square of a setting must be finite
-WHY_OPTION_IS_UNUSED = {
-    **dict.fromkeys(("data", "model", "loss", "loader_workers", "for_data"), "it replaces the data and the model"),
-    **dict.fromkeys(("validate", "split_eval"), "it has no held-out data"),
-    **dict.fromkeys(("autocast", "gradients"), "its gradients come from a formula"),
-    "target_loss": "its target is --target-distance",
-    "batch_size": "batches are one of its own settings, as in logistic:batch=8",
-    "weight_decay": "that would move the optimum; use a penalty, as in logistic:l2=0.01",
-}
 # These pass vectors through unchanged, so they would silently become other methods.
 MATRIX_ONLY_METHODS = {
     "algorithm": ("power-gossip", "isotropic", "isoloco", "gossip-isoloco", "sparse-isoloco"),
@@ -80,16 +71,8 @@ def parse_problem(text: str) -> tuple[str, dict[str, Any]]:
 
 
 def check_problem_settings(passed: Mapping[str, Any]) -> None:
-    """Raise `InputError` if one of the settings that differ from their defaults does not work with the problem."""
-    unused = WHY_OPTION_IS_UNUSED
-    problem, _ = parse_problem(passed["problem"])
-    if PROBLEM_SETTINGS.get(problem) is not _LINEAR_MODEL_SETTINGS:
-        unused = unused | dict.fromkeys(
-            ("data_path", "partition", "node_weights"), "only least-squares and logistic use it"
-        )
+    """Raise `InputError` if one of the passed settings chooses a method that does not work with a problem."""
     for name, value in passed.items():
-        if name in unused:
-            raise InputError(f"{option_flag(name)} does not apply to this --problem: {unused[name]}")
         if name in MATRIX_ONLY_METHODS and value.partition(":")[0] in MATRIX_ONLY_METHODS[name]:
             raise InputError(
                 f"{option_flag(name)} {value} needs matrices, but a --problem has one vector of parameters"

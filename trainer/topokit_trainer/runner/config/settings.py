@@ -5,17 +5,26 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import Field, field
+from dataclasses import Field, dataclass, field
 from difflib import get_close_matches
 from inspect import isfunction
 from math import isfinite
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic, Optional, TypeVar
 
 from topokit.errors import InputError
 from topokit.system.own_code import import_path_of, with_module_name
 
+Value = TypeVar("Value")
+
 if TYPE_CHECKING:
+
+    class Deferred(Generic[Value]):
+        """The type of a setting that may be None. The code that reads it gets the settings with their defaults."""
+
+        def __get__(self, instance: object, owner: object) -> Value: ...
+
+        def __set__(self, instance: object, value: Value | None) -> None: ...
 
     class NameOrCode:
         """The type of a setting that accepts a name, a class or a function, and stores a name."""
@@ -29,37 +38,34 @@ if TYPE_CHECKING:
 
         def __get__(self, instance: object, owner: object) -> str: ...
 
-        def __set__(self, instance: object, value: Path | Iterable[Any]) -> None: ...
+        def __set__(self, instance: object, value: Path | Iterable[Any] | None) -> None: ...
 
 else:
+    Deferred = Optional
     NameOrCode = NameOrSplit = str
 
 MAX_VALUE_CHARACTERS = 60  # characters of a value in a message
 MAX_MESSAGE_CHARACTERS = 700
-# The identity of these objects tells a default from a passed number. A subclass like `Automatic` would reach the states
-# of optimizers, which ``torch.load`` would then refuse.
-DEFAULT_LR = float("0.1")  # of SGD
-DEFAULT_ADAPTIVE_LR = float("0.001")  # PyTorch's default for Adam, AdamW and Muon
 
 
-class Automatic(str):
-    """A default that depends on other settings. `dataclasses.replace` chooses it again, unlike a passed value."""
+@dataclass(frozen=True)
+class Condition:
+    """When a setting has an effect.
 
-    def __deepcopy__(self, memo: object) -> str:
-        """Give `dataclasses.asdict` a plain text, which YAML and ``torch.load`` accept."""
-        return str(self)
+    Attributes
+    ----------
+    holds
+        Gets the values of all settings by their names. In a sweep, some may be a script's objects.
+    otherwise
+        The error's text after the name of the option. It may name settings in braces, as in ``{optimizer}``.
+    excused_by
+        A deferred setting. If that is passed, the option is ignored without an error, so that a loop over that setting
+        can pass the option each time. The error waits until a run starts, because `train` may still add the setting.
+    """
 
-
-class AutomaticSize(int):
-    """A default size that a run may lower. `TrainConfig` stores a plain number, which ``torch.load`` accepts."""
-
-
-class DefaultRounds(int):
-    """The default of ``rounds_per_step``, which yields to the number that a schedule was designed for."""
-
-    def __deepcopy__(self, memo: object) -> int:
-        """Give `dataclasses.asdict` a plain number, which YAML and ``torch.load`` accept."""
-        return int(self)
+    holds: Callable[[Mapping[str, Any]], bool]
+    otherwise: str
+    excused_by: str = ""
 
 
 def option(
@@ -73,6 +79,8 @@ def option(
     own: str = "",
     advice: str = "",
     read: Callable[[str], object] | None = None,
+    deferred: bool = False,
+    only_with: Sequence[Condition] = (),
     changeable: bool = False,
     group: str = "",
 ) -> Any:
@@ -83,12 +91,17 @@ def option(
 
     A number is checked against the bounds `at_least`, `above` and `below`. A name must be in `known`, or have the
     user-defined form `own`, such as ``package.module:function``; the error for another name ends with `advice`. `read`
-    parses a text value, and raises if it is invalid. A `changeable` setting does not affect the training results, so a
-    run can resume with a different value.
+    parses a text value, and raises if it is invalid.
+
+    A `deferred` setting stays None unless it is passed, and gets its `default` when a run starts. A setting has an
+    effect `only_with` all of its conditions: otherwise a single run refuses any value but the default, and a sweep
+    leaves it out of that row. A `changeable` setting does not affect the training results, so a run can resume with a
+    different value.
     """
     rules = {"at_least": at_least, "above": above, "below": below, "known": known, "own": own, "read": read}
     shown = {"help": text, "group": group, "advice": advice}
-    return field(default=default, metadata={"changeable": changeable, **shown, **rules})
+    use = {"default": default, "only_with": only_with, "changeable": changeable}
+    return field(default=None if deferred else default, metadata={**use, **shown, **rules})
 
 
 def option_flag(name: str) -> str:
@@ -116,7 +129,7 @@ def validate_setting(setting: Field[Any], value: Any, kind: type, choices: Seque
     """Validate the value of a setting of type `kind`, and return it in its stored form. `choices` may be empty."""
     name = option_flag(setting.name)
     rules = setting.metadata
-    if value is None and setting.default is None:
+    if value is None:
         return None
     if kind in (int, float):
         number = _to_finite_number(name, value, is_integer=kind is int)

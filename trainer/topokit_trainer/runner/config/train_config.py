@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Collection, Mapping, Sequence
-from copy import copy
-from dataclasses import Field, InitVar, asdict, dataclass, fields, replace
-from inspect import signature
+from dataclasses import Field, asdict, dataclass, fields, replace
 from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
@@ -22,11 +20,8 @@ from topokit_trainer.runner.config.given_objects import GivenAlgorithm, as_given
 from topokit_trainer.runner.config.option_values import canonical_model_size, canonical_step_time, parse_outer_step
 from topokit_trainer.runner.config.problem_specs import check_problem_settings
 from topokit_trainer.runner.config.settings import (
-    DEFAULT_ADAPTIVE_LR,
-    DEFAULT_LR,
-    Automatic,
-    AutomaticSize,
-    DefaultRounds,
+    Condition,
+    Deferred,
     NameOrCode,
     NameOrSplit,
     option_flag,
@@ -41,6 +36,7 @@ DILOCO_ALGORITHMS = tuple(name for name, facts in ALGORITHMS.items() if "outer_s
 NESTEROV_ALGORITHMS = tuple(name for name, facts in ALGORITHMS.items() if facts.nesterov)
 SLOWMO_DEFAULTS = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
 TIMING_SETTINGS = ("step_time", "links", "model_size")  # they change the results only on the timed clock
+DEFAULT_ADAPTIVE_LR = 0.001  # PyTorch's default for Adam, AdamW and Muon
 MAX_ALGORITHMS_IN_HELP = 5  # an option's help text names the algorithms that use it, if there are at most this many
 
 
@@ -56,6 +52,9 @@ class TrainConfig(  # dataclasses take the fields of the last base first
     groups.RunSettings,
 ):
     """Settings of one training run; each is also an option of `topokit train` and `python -m topokit_trainer`.
+
+    None means that a setting was not passed. `lr`, `batch_size`, `rounds_per_step`, `dtype`, `partition` and `alpha`
+    stay None until a run fills in their defaults; see `with_defaults`. A run never changes a value that was passed.
 
     With ``node_weights="samples"``, each gradient is multiplied by n times its node's share of the training samples:
 
@@ -74,7 +73,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     Examples
     --------
-    >>> TrainConfig(steps=10).batch_size
+    >>> TrainConfig(steps=10).with_defaults().batch_size
     32
     >>> TrainConfig(lr=-1)
     Traceback (most recent call last):
@@ -82,50 +81,26 @@ class TrainConfig(  # dataclasses take the fields of the last base first
     topokit.errors.InputError: --lr must be at least 0, got -1.0
     """
 
-    if TYPE_CHECKING:  # for inherited fields, mypy would forget that the stored value is a name
+    if TYPE_CHECKING:  # for inherited fields, mypy would forget that the stored value has another type
         data: NameOrCode = NameOrCode()
         model: NameOrCode = NameOrCode()
         loss: NameOrCode = NameOrCode()
         partition: NameOrSplit = NameOrSplit()
         algorithm: NameOrCode = NameOrCode()
         compressor: NameOrCode = NameOrCode()
+        alpha: Deferred[float] = Deferred()
+        batch_size: Deferred[int] = Deferred()
+        dtype: Deferred[Literal["float32", "float64", "bfloat16"]] = Deferred()
+        lr: Deferred[float] = Deferred()
+        rounds_per_step: Deferred[int] = Deferred()
 
-    # This is no setting. As an argument, it lets `dataclasses.replace` pass on where `batch_size` came from: True if
-    # it was left out, False if it was chosen, and None if a script has passed what may be a copy of the default.
-    _default_batch: InitVar[bool | None] = None
-
-    def __init_subclass__(cls, **keywords: Any) -> None:
-        """Let a subclass define ``__post_init__`` without the argument `_default_batch`."""
-        super().__init_subclass__(**keywords)
-        own_post_init = cls.__post_init__
-
-        def post_init(self: TrainConfig, *arguments: Any) -> None:
-            try:
-                signature(own_post_init).bind(self, *arguments)
-            except TypeError:
-                vars(self)["_default_batch"] = arguments[0]
-                arguments = arguments[1:]
-            own_post_init(self, *arguments)
-
-        cls.__post_init__ = post_init  # type: ignore[method-assign, assignment]
-
-    def __post_init__(self, _default_batch: bool | None = False) -> None:  # noqa: RUF033 (subclasses omit it)
+    def __post_init__(self) -> None:
         """Validate the values, and convert them to the types of their fields."""
-        origin = vars(self).get("_default_batch", _default_batch)
-        if isinstance(self.batch_size, AutomaticSize):
-            origin = True
         self._convert_values()
-        if self.batch_size != TrainConfig.batch_size or (origin is None and self.data != "digits"):
-            origin = False
-        vars(self)["_default_batch"] = origin
-        if isinstance(vars(self)["dtype"], Automatic):
-            vars(self)["dtype"] = Automatic("float64" if self.problem else "float32")
-        if self.has_default_lr:
-            vars(self)["lr"] = self._default_lr
+        self._refuse_settings_without_effect()
         if self.problem:
             check_problem_settings(changed_settings(self))
         self._check_data()
-        self._check_optimizer()
         self._check_timing()
         if self.target_loss is not None and self.average_only:
             raise InputError("--target-loss needs the losses of the nodes' own models; omit --average-only")
@@ -135,6 +110,9 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     def _convert_values(self) -> None:
         """Validate each value by itself, and convert it to the type of its field."""
+        for f in fields(TrainConfig):
+            if self.omits(f.name):
+                vars(self)[f.name] = f.default
         if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
             vars(self)["consensus_step"] = repr(float(self.consensus_step))
         if self.step_time is not None:
@@ -143,12 +121,11 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             vars(self)["model_size"] = canonical_model_size(self.model_size)
         self._adopt_given_algorithm()
         vars(self)["links"] = as_links(self.links)
-        vars(self)["partition"] = as_partition(self.partition)
+        if not self.omits("partition"):
+            vars(self)["partition"] = as_partition(self.partition)
         for name in ("compressor", "outer_compressor"):
             vars(self)[name] = as_compressor_text(getattr(self, name))
         for f in fields(self):
-            if isinstance(vars(self)[f.name], DefaultRounds):  # a plain number would count as passed
-                continue
             with shorten_value_in_errors(vars(self)[f.name]):
                 vars(self)[f.name] = validate_setting(
                     f, getattr(self, f.name), SETTING_TYPES[f.name], SETTING_CHOICES.get(f.name, ())
@@ -180,35 +157,63 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         if self.correct_drift:
             conflicts = {"--order cta": self.order == "cta", "--momentum-mixing": self.momentum_mixing != "local"}
             self._refuse_conflicts("--correct-drift", conflicts)
-        if self.rounds_per_step > 1:
+        if not self.omits("rounds_per_step") and self.rounds_per_step > 1:
             from topokit.kinds.steps import check_rounds_per_step  # not at the top, so that --help needs no NumPy
 
             check_rounds_per_step(self.rounds_per_step, "--rounds-per-step")
             conflicts = {f"--order {self.order}": self.order != "atc", "--for-data": self.for_data != "no"}
             self._refuse_conflicts("--rounds-per-step", conflicts)
 
+    def _refuse_settings_without_effect(self) -> None:
+        for name, condition in unmet_conditions(vars(self)).items():
+            # A default is accepted, because the settings that a run stores have a value for each field.
+            if not condition.excused_by and getattr(self, name) not in (None, DEFAULTS[name]):
+                raise _no_effect_error(name, condition, vars(self))
+
+    def with_defaults(self, *names: str) -> TrainConfig:
+        """Return the settings with the default in place of each that was not passed, or only of those in `names`.
+
+        A run may choose other values for `lr`, `batch_size` and `rounds_per_step`, to suit its problem, its data and
+        its schedule. ``config.json`` and ``Trainer.config`` have those.
+
+        Raises
+        ------
+        InputError
+            If `alpha` was passed without `partition`.
+
+        Examples
+        --------
+        >>> config = TrainConfig(optimizer="adam")
+        >>> config.lr, config.with_defaults().lr
+        (None, 0.001)
+        """
+        defaults = {name: value for name, value in self._missing_defaults().items() if name in names or not names}
+        for name, condition in unmet_conditions(vars(self)).items():
+            if condition.excused_by in defaults and not self.omits(name):
+                raise _no_effect_error(name, condition, vars(self))
+        return replace(self, **defaults) if defaults else self
+
+    def _missing_defaults(self) -> dict[str, Any]:
+        defaults = dict(DEFAULTS)
+        if self.optimizer != "sgd":
+            defaults["lr"] = DEFAULT_ADAPTIVE_LR
+        if self.problem:
+            defaults["dtype"] = "float64"
+        return {name: value for name, value in defaults.items() if value is not None and self.omits(name)}
+
+    def omits(self, name: str) -> bool:
+        """Return whether a setting is None, because it was not passed."""
+        return getattr(self, name) is None
+
     @property
     def has_default_lr(self) -> bool:
-        """Whether `lr` was left out, so that it depends on the optimizer."""
-        return self.lr is DEFAULT_LR or self.lr is DEFAULT_ADAPTIVE_LR
-
-    @property
-    def _default_lr(self) -> float:
-        return DEFAULT_LR if self.optimizer == "sgd" else DEFAULT_ADAPTIVE_LR
-
-    @property
-    def has_default_batch(self) -> bool:
-        """Whether `batch_size` is the default, which a run on the digits may lower.
-
-        In Python, a passed 32 counts too, because it may be ``TrainConfig().batch_size``. It does not count on the
-        command line, or as one of a sweep's several sizes.
-        """
-        return vars(self).get("_default_batch", False) is not False
+        """Whether `lr` was left out, so that it depends on the optimizer and the problem."""
+        return self.omits("lr")
 
     @property
     def omits_batch_size(self) -> bool:
-        """Whether `batch_size` was left out, so that the size of a training DataLoader applies."""
-        return vars(self).get("_default_batch") is True
+        """Whether `batch_size` was left out, so that it depends on the data."""
+        return self.omits("batch_size")
 
     @property
     def has_timed_clock(self) -> bool:
@@ -277,6 +282,10 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     def _canonical_values(self) -> dict[str, Any]:
         """Return the values in which `canonical` differs from what was passed."""
+        unused = [name for name in unmet_conditions(vars(self)) if not self.omits(name)]
+        return {name: DEFAULTS[name] for name in unused} | self._canonical_outer_values()
+
+    def _canonical_outer_values(self) -> dict[str, Any]:
         if self.algorithm not in DILOCO_ALGORITHMS:
             if not self.outer_every:
                 return dict.fromkeys(SLOWMO_DEFAULTS)
@@ -291,7 +300,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         """Return the same run in the spelling that algorithms read and run folders store.
 
         SlowMo's defaults are filled in. DiLoCo and related algorithms use `local_steps` instead of `outer_every`, and
-        `outer_step` instead of both `outer_lr` and `outer_momentum`.
+        `outer_step` instead of both `outer_lr` and `outer_momentum`. A setting without an effect has its default.
 
         Examples
         --------
@@ -314,8 +323,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         `read` lists the algorithm-specific settings that the algorithm uses.
         """
         values = vars(self) | self._canonical_values()
-        for f in fields(self):
-            if f.name in read or values[f.name] == f.default:
+        for f in fields(TrainConfig):
+            if f.name in read or values[f.name] in (None, DEFAULTS[f.name]):
                 continue
             algorithms = algorithms_with_option(f.name)
             if not algorithms:  # the setting is common to all
@@ -327,20 +336,6 @@ class TrainConfig(  # dataclasses take the fields of the last base first
                 message += "; use --outer-compressor instead"
             raise InputError(message)
 
-    def __deepcopy__(self, memo: object) -> TrainConfig:
-        """Return a copy in which an `Automatic` value stays one."""
-        return copy(self)
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Mark a default rate, which loses its identity in a pickle."""
-        return vars(self) | {"_has_default_lr": self.has_default_lr}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Undo `__getstate__`."""
-        vars(self).update(state)
-        if vars(self).pop("_has_default_lr", False):
-            vars(self)["lr"] = self._default_lr
-
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as plain JSON values."""
         values = asdict(self) | {"node": None}  # each rank has its own, so a run does not store it
@@ -348,42 +343,51 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     def trajectory(self) -> dict[str, Any]:
         """Return the settings that determine the training results. A run can only resume if they are unchanged."""
-        values = self.to_dict() | self._canonical_values()
+        values = self.to_dict() | self._missing_defaults() | self._canonical_values()
         names = [f.name for f in fields(self) if not f.metadata["changeable"]]
         if self.has_timed_clock:
             names += TIMING_SETTINGS
         return {name: values[name] for name in names}
 
 
-def _value_type(hint: Any) -> Any:
-    """Return the type of a setting's values: `str` for a `Literal`, and X for ``X | None``."""
-    if get_origin(hint) is Literal:
-        return str
+def _without_none(hint: Any) -> Any:
+    """Return X for ``X | None``, and any other type unchanged."""
     members = get_args(hint)
-    return members[0] if members else hint
+    return members[0] if type(None) in members else hint
 
 
-TYPE_HINTS = {name: hint for name, hint in get_type_hints(TrainConfig).items() if not isinstance(hint, InitVar)}
+TYPE_HINTS = {name: _without_none(hint) for name, hint in get_type_hints(TrainConfig).items()}
 SETTING_CHOICES = {name: get_args(hint) for name, hint in TYPE_HINTS.items() if get_origin(hint) is Literal}
-SETTING_TYPES = {name: _value_type(hint) for name, hint in TYPE_HINTS.items()}
+SETTING_TYPES = {name: str if name in SETTING_CHOICES else hint for name, hint in TYPE_HINTS.items()}
+DEFAULTS = {f.name: f.metadata["default"] for f in fields(TrainConfig)}
+CONDITIONS = {f.name: f.metadata["only_with"] for f in fields(TrainConfig) if f.metadata["only_with"]}
+
+
+def unmet_conditions(settings: Mapping[str, Any]) -> dict[str, Condition]:
+    """Return the settings that can have no effect beside `settings`, each with its first condition that fails.
+
+    Examples
+    --------
+    >>> list(unmet_conditions({"optimizer": "adam", "partition": "dirichlet"}))
+    ['momentum', 'nesterov']
+    """
+    values = DEFAULTS | {name: value for name, value in settings.items() if value is not None}
+    unmet: dict[str, Condition] = {}
+    for name, conditions in CONDITIONS.items():
+        for condition in conditions:
+            if not condition.holds(values):
+                unmet.setdefault(name, condition)
+                values[name] = DEFAULTS[name]  # the conditions of later settings may read it
+    return unmet
+
+
+def _no_effect_error(name: str, condition: Condition, settings: Mapping[str, Any]) -> InputError:
+    return InputError(f"{option_flag(name)} {condition.otherwise.format_map(settings)}")
 
 
 def changed_settings(config: TrainConfig) -> dict[str, Any]:
     """Return the settings that must be passed to get this configuration."""
-    changed = {}
-    for f in fields(config):
-        value = getattr(config, f.name)
-        if isinstance(f.default, Automatic | DefaultRounds):
-            is_default = isinstance(value, Automatic | DefaultRounds)
-        elif f.name == "batch_size" and not config.problem:  # a problem ignores it, but its stored settings have it
-            is_default = config.has_default_batch
-        elif f.name == "lr":
-            is_default = config.has_default_lr
-        else:
-            is_default = value == f.default
-        if not is_default:
-            changed[f.name] = value
-    return changed
+    return {f.name: getattr(config, f.name) for f in fields(config) if getattr(config, f.name) != f.default}
 
 
 def algorithms_with_option(setting: str) -> list[str]:
@@ -412,19 +416,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         flags = [option_flag(f.name)]
         if f.name == "out":
             flags.insert(0, "-o")
-        shown_default = "none" if f.default is None else f.default
+        shown_default = "none" if DEFAULTS[f.name] is None else DEFAULTS[f.name]
         text = f"{setting_help_text(f)} (default: {shown_default})"
-        if f.name in SETTING_CHOICES:  # a type would turn an `Automatic` default into a plain text
-            add(*flags, default=f.default, help=text, choices=SETTING_CHOICES[f.name])
-        else:
-            add(*flags, default=f.default, help=text, type=SETTING_TYPES[f.name])
+        add(*flags, default=f.default, help=text, type=SETTING_TYPES[f.name], choices=SETTING_CHOICES.get(f.name))
 
 
 def config_from_arguments(values: Mapping[str, Any] | argparse.Namespace) -> TrainConfig:
     """Build the configuration from parsed options, ignoring entries that are not settings."""
     entries = vars(values) if isinstance(values, argparse.Namespace) else values
     settings = {f.name: entries[f.name] for f in fields(TrainConfig) if f.name in entries}
-    return TrainConfig(**settings, _default_batch=False)  # a parser's own default is an `AutomaticSize`
+    return TrainConfig(**settings)
 
 
 def arguments_from_config(config: TrainConfig) -> Sequence[str]:

@@ -21,6 +21,7 @@ from topokit.text.commands import command_line
 from topokit_trainer.common.checksums import Checksums, differing_names
 from topokit_trainer.common.logger import warn
 from topokit_trainer.compat.run_identities import identity_of_old_run
+from topokit_trainer.compat.stored_settings import todays_settings
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.code_hashes import PARTITION_KEY, UserCodeHashes, partition_hash
 from topokit_trainer.runner.folder.stored_run import (
@@ -129,7 +130,7 @@ class IdentityCheck:
         if self._stored is None:
             return
         # A run that began before a setting was added has behaved as with its default.
-        stored_settings = TrainConfig().trajectory() | self._stored.settings
+        stored_settings = TrainConfig().trajectory() | todays_settings(self._stored.settings)
         for name, value in self.identity.settings.items():
             if name == "batch_size" and self._awaits_batch_size:
                 continue

@@ -317,8 +317,6 @@ def with_kept_defaults(config: TrainConfig) -> TrainConfig:
     """Return the settings with the defaults under which the run in ``--out`` began."""
     passed = changed_settings(config)
     values = {name: value for name, value in kept_choices(config).defaults.items() if name not in passed}
-    if "batch_size" in values:
-        values["_default_batch"] = False
     return replace(config, **values) if values else config
 
 

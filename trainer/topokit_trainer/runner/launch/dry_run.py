@@ -24,7 +24,7 @@ def check_run(
 ) -> int | None:
     """Raise the `InputError` that the run would raise at its start. The check builds the nodes on the CPU.
 
-    Return the batch size of the training DataLoader, if it replaces the default.
+    Return the batch size if it was left to the user's data, which may be a DataLoader.
     """
     config = resolve_auto_algorithm(config, schedule)
     check_launch(schedule, config, processes, survive, restarts)
@@ -41,5 +41,4 @@ def check_run(
     identity.require_same_data_and_model()
     if AVERAGED_LOCAL_LAYERS_NOTE in assembly.notes:  # a sweep does not start a finished run, which would say so
         warn(AVERAGED_LOCAL_LAYERS_NOTE)
-    size = assembly.config.batch_size
-    return None if size == setup.config.batch_size else size
+    return assembly.config.batch_size if setup.config.omits_batch_size else None

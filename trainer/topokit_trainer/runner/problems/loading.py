@@ -43,6 +43,7 @@ def load_problem(
     config: TrainConfig, schedule: Schedule, given: ProblemLike | None = None
 ) -> tuple[Problem, list[str]]:
     """Return the run's problem, and notes for the user."""
+    config = config.with_defaults()
     name, settings = parse_problem(config.problem or USER_PROBLEM_NAME)
     if name not in PROBLEM_SETTINGS:
         source = given if name == USER_PROBLEM_NAME else import_with_fixed_seed(name, "--problem")

@@ -60,9 +60,9 @@ def evaluation_sample_sizes(
     `held_out` has the size of the test set, and then that of the validation set if there is one. A sample has `targets`
     targets. If the averaged model is tested `on_one_rank` while the others train, it gets the smallest sample.
 
-    >>> evaluation_sample_sizes(TrainConfig(), nodes=32, averages=1, held_out=[10_000], targets=1)
+    >>> evaluation_sample_sizes(TrainConfig(batch_size=32), nodes=32, averages=1, held_out=[10_000], targets=1)
     SampleSizes(average=None, node=177)
-    >>> evaluation_sample_sizes(TrainConfig(), nodes=32, averages=1, held_out=[10_000], targets=64)
+    >>> evaluation_sample_sizes(TrainConfig(batch_size=32), nodes=32, averages=1, held_out=[10_000], targets=64)
     SampleSizes(average=5688, node=177)
     """
     budget = int(TEST_SAMPLES_PER_TRAINING_SAMPLE * nodes * config.batch_size * config.eval_every)

@@ -111,7 +111,7 @@ def seconds_predictor(config: TrainConfig, schedule: Schedule) -> Callable[[list
 
     A run whose seconds cannot be predicted is refused here, before it trains.
     """
-    config = resolve_timed_clock(resolve_auto_algorithm(config, schedule), schedule)
+    config = resolve_timed_clock(resolve_auto_algorithm(config, schedule), schedule).with_defaults()
     network = load_network(config.links, schedule.nodes, config.out)
     require_predictable_seconds(schedule.name, config, schedule, network)
 
@@ -180,7 +180,8 @@ def require_predictable_seconds(name: str, config: TrainConfig, schedule: Schedu
     """Raise `InputError` if the seconds of a run cannot be predicted, for instance because a link is missing."""
     if config.for_data != "no":
         raise InputError(NEEDS_DESIGNED_SCHEDULE_ERROR)
-    _require_predictable(name, resolve_auto_algorithm(config, schedule), schedule, network)
+    config = resolve_auto_algorithm(config, schedule)
+    _require_predictable(name, config, schedule, network)
     if network is not None:
         _exchange_seconds(config, schedule, network, sent=1.0, pause=0.0, waiting="published")
 

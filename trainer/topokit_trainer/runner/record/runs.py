@@ -230,7 +230,7 @@ def read_record(folder: Path, name: str | None = None) -> Record:
     row = stored.method()
     return Record(
         name=name or str(folder),
-        config=config_from_arguments(todays_settings(settings)),
+        config=config_from_arguments(todays_settings(settings)).with_defaults(),
         schedule=stored.schedule(),
         rows=rows,
         finished=stored.is_finished,

@@ -22,7 +22,7 @@ from topokit_trainer.common.logger import NoteLogger, warn
 from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES
-from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, UNSWEPT_OPTIONS, require_known_option
+from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, UNSWEPT_OPTIONS, require_known_option, without_omitted
 from topokit_trainer.runner.config.given_objects import as_given_algorithm, as_partition, load_network
 from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig, changed_settings
 from topokit_trainer.runner.launch.dry_run import check_run
@@ -162,12 +162,7 @@ def _criterion_of(minimize: str | None, maximize: str | None) -> Criterion | Non
 
 def _shared_options(schedule: Any, config: TrainConfig | None, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of all methods: the settings of `config`, overridden by the other arguments."""
-    shared = _changed_settings(config) | dict(options)
-    if shared.get("data", "digits") != "digits":
-        if config is not None and not config.omits_batch_size:  # even a 32 replaces the size of a DataLoader
-            shared.setdefault("batch_size", config.batch_size)
-    elif isinstance(options.get("batch_size"), int) and options["batch_size"] == TrainConfig.batch_size:
-        del shared["batch_size"]  # a script may forward the default, which a run may lower
+    shared = _changed_settings(config) | without_omitted(options)
     if schedule is not None:
         shared["schedule"] = schedule
     return shared
@@ -226,7 +221,7 @@ def _swept_values(name: str, given: Any) -> list[Any]:
     if name == "algorithm":
         return list(map(as_given_algorithm, values))
     if name == "partition":
-        return list(map(as_partition, values))
+        return [None if value is None else as_partition(value) for value in values]
     if name == "link_failures":  # matrices and frames have no hash and no name
         values = [Labelled(f"matrix{k}", v) if _is_loss_rate_matrix(v) else v for k, v in enumerate(values, 1)]
     return [value.item() if isinstance(value, np.generic) else value for value in values]

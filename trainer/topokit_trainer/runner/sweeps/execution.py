@@ -64,12 +64,13 @@ def _label_lowered_batch_sizes(runs: list[SweepRun]) -> list[SweepRun]:
     """Add the batch size to the labels of the runs that lower the default one, unless all runs have the same."""
     from topokit_trainer.runner.defaults import with_default_batch
 
-    sizes = [with_default_batch(run.config, run.schedule, run.parts.get("data"))[0].batch_size for run in runs]
+    configs = [with_default_batch(run.config, run.schedule, run.parts.get("data"))[0] for run in runs]
+    sizes = [config.with_defaults().batch_size for config in configs]
     if len(set(sizes)) == 1:
         return runs
     labelled = []
     for run, size in zip(runs, sizes, strict=True):
-        if size == run.config.batch_size:
+        if size == run.config.with_defaults().batch_size:
             labelled.append(run)
         else:
             labelled.append(replace(run, label=f"{run.label}, default batch size {size}"))
@@ -174,7 +175,7 @@ def record_of_run(run: SweepRun, rows: Evaluations) -> Record:
     row: dict[str, Any] = {"method": run.method, "search": run.search, "label": run.label, "criterion": run.criterion}
     if run.config.out is not None:
         row["version"] = StoredRun(run.config.out).first_version()
-    return Record(run.name, resolved_config(run), run.schedule, rows, **row)
+    return Record(run.name, resolved_config(run).with_defaults(), run.schedule, rows, **row)
 
 
 def train_unfinished_runs(
@@ -206,7 +207,9 @@ class TimeLeft:
     """Predicts the time that a sweep still needs, from the seconds per training sample of its runs so far."""
 
     def __init__(self, runs: Sequence[SweepRun]) -> None:
-        self._samples = {run: run.schedule.nodes * run.config.steps * run.config.batch_size for run in runs}
+        self._samples = {
+            run: run.schedule.nodes * run.config.steps * run.config.with_defaults().batch_size for run in runs
+        }
         self._seconds_per_sample: list[float] = []
 
     def train_and_time(self, train: Callable[[SweepRun], Evaluations], run: SweepRun) -> Evaluations:

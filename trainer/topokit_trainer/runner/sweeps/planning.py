@@ -21,9 +21,11 @@ from topokit_trainer.runner.config.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import (
     ASYNCHRONOUS,
+    DEFAULTS,
     TrainConfig,
     algorithms_with_option,
     config_from_arguments,
+    unmet_conditions,
 )
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.record.row_names import has_own_label, row_label, row_name
@@ -184,7 +186,7 @@ def _config_of_run(options: Mapping[str, Any], own: Collection[str], *, validate
         settings["problem"] = USER_PROBLEM_NAME
     if validate and not options.get("problem"):
         settings["validate"] = True
-    config = config_from_arguments(settings)
+    config = config_from_arguments(settings).with_defaults("partition", "alpha")
     if plotted and "eval_every" not in options:
         return replace(config, eval_every=_eval_interval_for_plots(config))
     return config
@@ -238,7 +240,7 @@ def _make_named_run(
     row = row_name(method.label, method.distinguishing_options(options))
     words = [row]
     if method.varies("lr"):
-        words.append(f"lr{config.lr:g}")
+        words.append(f"lr{config.with_defaults().lr:g}")
     words.append(f"seed{config.seed}")
     name = re.sub(r"[^\w.=+-]+", "-", "-".join(words))
     draw = partial(schedules.of, options)
@@ -336,13 +338,14 @@ def _drop_ignored_options(
     for (method, options), names in zip(combinations, ignored, strict=True):
         dropped = [name for name in options if name in names and scope(method, name) in used]
         remaining = {name: value for name, value in options.items() if name not in dropped}
-        if "alpha" in names and "alpha" in remaining and method.varies("alpha"):
-            raise InputError("--alpha only applies to --partition dirichlet; other partitions would ignore it")
+        for name, condition in unmet_conditions(options).items():
+            if condition.excused_by and name in remaining and method.varies(name):  # the rows would be equal
+                raise InputError(f"{option_flag(name)} {condition.otherwise}")
         for name in dropped:
             if name == "nodes":
                 in_effect: Any = schedules.of(remaining).nodes
             else:
-                in_effect = getattr(TrainConfig, name, None)
+                in_effect = DEFAULTS.get(name)
             if options[name] != in_effect:
                 row = row_name(method.label, method.distinguishing_options(remaining))
                 left_out.setdefault(name, {})[row] = None
@@ -368,14 +371,10 @@ def _ignored_options(options: Mapping[str, Any], schedules: ScheduleCache) -> se
         "without": schedules.name(options) is None,
         "header": (links and links.has_columns) or source.inputs.header_of(options["schedule"]) is None,
         "round_length": links and links.has_times,
-        "alpha": isinstance(value("partition"), str) and value("partition") == "dirichlet",
         "data_path": value("data") != "digits" or value("problem") is not None,
-        "momentum": value("optimizer") == "sgd",
-        "nesterov": value("optimizer") == "sgd" and value("momentum") > 0,
-        "beta2": value("optimizer") != "sgd",
-        "scale_beta2": value("optimizer") != "sgd",
     }
     ignored = {name for name in options if not applies.get(name, True)}
+    ignored |= options.keys() & unmet_conditions(options).keys()
     of_algorithms = {name for name in options if algorithms_with_option(name)}
     if of_algorithms:
         read = _options_of_algorithm({name: options[name] for name in options.keys() - ignored}, schedules)
