@@ -179,7 +179,7 @@ def test_settings_file_accepts_the_same_keys_as_the_command_line(planned, tmp_pa
     (tmp_path / "nodes.toml").write_text(f'schedule = "ring"\nnodes = 4\nsteps = 2\nlr = {rates}\n')
     runs = planned("nodes.toml").values()
     assert [(one.schedule.name, one.config) for one in runs] == [
-        ("ring-4", TrainConfig(steps=2, lr=lr, validate=True)) for lr in (0.03, 0.1)
+        ("ring-4", TrainConfig(steps=2, lr=lr, validate=True, partition="iid", alpha=0.1)) for lr in (0.03, 0.1)
     ]
 
 
@@ -188,7 +188,7 @@ def test_the_command_line_wins_over_a_method_and_a_method_over_the_file(planned,
     (tmp_path / "two.toml").write_text(text)
 
     def settings(line):
-        return {one.method: (one.config.steps, one.config.lr) for one in planned(line).values()}
+        return {one.method: (one.config.steps, one.config.with_defaults().lr) for one in planned(line).values()}
 
     assert settings("two.toml") == {"plain": (7, 0.1), "my own": (9, 0.5)}
     assert settings("two.toml --steps 200") == {"plain": (200, 0.1), "my own": (200, 0.5)}  # 200 is also the default

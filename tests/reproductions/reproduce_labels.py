@@ -93,7 +93,7 @@ def dataset():
 
 def trained(method: Method, seed: int) -> dict:
     """Train one run, and return its accuracies and its predicted disagreement."""
-    config = TrainConfig(**SETTINGS, lr=method.lr, seed=seed, for_data=method.for_data)
+    config = TrainConfig(**SETTINGS, lr=method.lr, seed=seed, for_data=method.for_data).with_defaults()
     counts = label_counts(dataset().train, NODES, config)
     schedule = as_schedule(method.schedule or stl_fw(counts, method.degree, method.penalty), NODES)
     final = train(schedule, config, data=dataset()).final

@@ -51,7 +51,7 @@ def nodes_on_the_device(config, algorithm, engine, factory):
     template, rows = factory(model), algorithm.capacity(schedule, range(NODES))
     stacks = NodeStacks(model, rows, parameter_names_by_group(model, template), (), algorithm.copies(schedule))
     optimizer = StackedOptimizer(stacks, template, None)
-    batches = NodeBatches(blobs().train, NODES, range(NODES), config, META.device, torch.float64)
+    batches = NodeBatches(blobs().train, NODES, range(NODES), config.with_defaults(), META.device, torch.float64)
     nodes = Nodes(stacks, engine(stacks, cross_entropy), optimizer, batches, schedule, META, config.clip)
     algorithm.check(schedule, optimizer)
     algorithm.place(nodes, 0)

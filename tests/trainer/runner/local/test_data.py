@@ -39,7 +39,9 @@ def numbered(samples):
 
 
 def batches_of(dataset, nodes, local=None, dtype=torch.float64, **changes):
-    return NodeBatches(dataset, nodes, range(nodes) if local is None else local, settings(**changes), CPU, dtype)
+    return NodeBatches(
+        dataset, nodes, range(nodes) if local is None else local, settings(**changes).with_defaults(), CPU, dtype
+    )
 
 
 # Batches

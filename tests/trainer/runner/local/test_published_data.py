@@ -184,7 +184,7 @@ def test_wrong_cifar10_files_are_named(tmp_path, files, message):
 
 
 def test_training_images_are_shifted_and_flipped_alike_on_any_rank():
-    dataset, config = split_validation(load_data(CIFAR)).train, replace(CIFAR, batch_size=8)
+    dataset, config = split_validation(load_data(CIFAR)).train, replace(CIFAR, batch_size=8).with_defaults()
     both, second = (
         NodeBatches(dataset, 2, local, config, torch.device("cpu"), torch.float32) for local in (range(2), range(1, 2))
     )
