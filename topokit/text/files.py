@@ -139,24 +139,43 @@ def open_atomic_write(path: str | Path) -> Iterator[BinaryIO]:
     either the old file or the new one, even after a crash or on a full disk. Devices and pipes (``/dev/stdout``) are
     written directly, and symbolic links are followed. A file that is replaced keeps its mode.
     """
-    try:
+    with _naming_write_errors(path):
+        target = Path(os.path.realpath(path))
+        if target.exists() and not (target.is_file() or target.is_dir()):
+            with target.open("wb") as device:
+                yield device
+            return
+    with atomic_write_path(path) as temporary, temporary.open("wb") as file:
+        yield file
+
+
+@contextmanager
+def atomic_write_path(path: str | Path) -> Iterator[Path]:
+    """Like `open_atomic_write`, for a library that needs a file's name. It may overwrite or replace that empty file."""
+    with _naming_write_errors(path):
         target = Path(os.path.realpath(path))
         if target.is_dir():
             raise InputError(f"cannot write {path}: it is a folder; specify a file name")
         if target.exists() and not target.is_file():
-            with target.open("wb") as device:
-                yield device
-            return
+            raise InputError(f"cannot write {path}: it is a device or a pipe; specify a file name")
         temporary = target.with_name(f".{target.name[:100]}.{token_hex(6)}.tmp")
         try:
-            with _create_replacement(temporary, target) as file:
-                yield file
-                file.flush()
+            mode = _create_replacement(temporary, target)
+            yield temporary
+            with temporary.open("rb+") as file:
                 os.fsync(file.fileno())
+            if _mode_of(temporary) != mode:
+                temporary.chmod(mode)
             rename_atomically(temporary, target)
         finally:
             with suppress(OSError):
                 temporary.unlink()
+
+
+@contextmanager
+def _naming_write_errors(path: str | Path) -> Iterator[None]:
+    try:
+        yield
     except (OSError, RuntimeError) as error:
         cause = error if isinstance(error, OSError) else error.__context__
         # On a full disk, `torch.save` raises a RuntimeError whose context is the OSError.
@@ -165,17 +184,18 @@ def open_atomic_write(path: str | Path) -> Iterator[BinaryIO]:
         raise InputError(f"cannot write {path}: {_describe_os_error(cause, folder=Path(path).parent)}") from error
 
 
-@contextmanager
-def _create_replacement(temporary: Path, target: Path) -> Iterator[BinaryIO]:
-    """Create the file `temporary`, with the mode of `target` if that exists."""
+def _create_replacement(temporary: Path, target: Path) -> int:
+    """Create the file `temporary`. Return the mode that it must have in the end: that of `target`, if that exists."""
     if not target.exists():
-        with temporary.open("xb") as file:
-            yield file
-        return
+        temporary.touch(exist_ok=False)
+        return _mode_of(temporary)
     # The file is private from the start, because whoever has opened it can still read it after its mode changes.
-    with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-        yield file
-    temporary.chmod(stat.S_IMODE(target.stat().st_mode))
+    temporary.touch(0o600, exist_ok=False)
+    return _mode_of(target)
+
+
+def _mode_of(file: Path) -> int:
+    return stat.S_IMODE(file.stat().st_mode)
 
 
 def rename_atomically(source: Path, target: Path) -> None:

@@ -1,12 +1,15 @@
 """Files keep all names of a tied weight, and those of torch.save store it once."""
 
+import os
+import sys
+
 import pytest
 import torch
 from safetensors.torch import load_file, save
 from torch import nn
 
+from topokit.errors import InputError
 from topokit_trainer import train
-from topokit_trainer.common.parameters import state_dicts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.gossip import GossipMixer
 
@@ -35,8 +38,7 @@ def test_the_average_is_saved_with_all_keys(tmp_path):
         torch.testing.assert_close(state, dict(model.state_dict()), rtol=0, atol=0)
 
 
-def test_safetensors_files_equal_those_of_the_library(tmp_path, monkeypatch):
-    monkeypatch.setattr(state_dicts, "WRITE_CHUNK_BYTES", 7)
+def test_safetensors_files_equal_those_of_the_library(tmp_path):
     state = {
         "mask": torch.tensor([True, False, True]),
         "größe": torch.arange(15.0).view(3, 5).bfloat16(),
@@ -45,7 +47,62 @@ def test_safetensors_files_equal_those_of_the_library(tmp_path, monkeypatch):
         "empty": torch.zeros(0, 3),
     }
     write_state_dict(tmp_path / "model.safetensors", state)
-    assert (tmp_path / "model.safetensors").read_bytes() == save(state)
+    assert (tmp_path / "model.safetensors").read_bytes() == save(state, {"format": "pt"})
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs modes and symbolic links")
+def test_a_safetensors_file_gets_the_mode_of_any_other_and_keeps_it(tmp_path):
+    file = tmp_path / "model.safetensors"
+    link = tmp_path / "link.safetensors"
+    link.symlink_to(file)
+    (tmp_path / "plain").touch()
+    write_state_dict(file, {"x": torch.ones(1)})
+    assert file.stat().st_mode == (tmp_path / "plain").stat().st_mode
+    file.chmod(0o440)
+    write_state_dict(link, {"x": torch.zeros(1)})
+    assert file.stat().st_mode & 0o777 == 0o440
+    assert load_file(file)["x"] == 0
+    assert len(list(tmp_path.iterdir())) == 3
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "model.pt"])
+def test_the_file_that_takes_the_name_was_flushed_to_disk(tmp_path, monkeypatch, name):
+    flushed = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: flushed.append(os.fstat(descriptor)))
+    write_state_dict(tmp_path / name, {"x": torch.ones(100)})
+    final = (tmp_path / name).stat()
+    assert [(file.st_ino, file.st_size) for file in flushed] == [(final.st_ino, final.st_size)]
+
+
+def test_a_failed_write_leaves_the_old_safetensors_file(tmp_path):
+    resource = pytest.importorskip("resource")
+    file = tmp_path / "model.safetensors"
+    file.write_text("old")
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1000, limits[1]))
+    try:
+        with pytest.raises(InputError, match=r"cannot write .*model\.safetensors"):
+            write_state_dict(file, {"x": torch.ones(10_000)})
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert [each.read_text() for each in tmp_path.iterdir()] == ["old"]
+
+
+def test_safetensors_files_have_the_values_of_views(tmp_path):
+    model = nn.Module()
+    values = torch.arange(4.0).view(2, 2)
+    views = {"all": values, "transposed": values.T, "row": values[0], "expanded": values[0].expand(3, 2)}
+    for name, view in (views | {"conjugate": torch.tensor([1 + 2j]).conj()}).items():
+        model.register_buffer(name, view)
+    write_state_dict(tmp_path / "model.safetensors", full_state_dict(model))
+    torch.testing.assert_close(load_file(tmp_path / "model.safetensors"), dict(model.state_dict()), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("state", [{"__metadata__": torch.ones(1)}, {"x": torch.ones(1, dtype=torch.complex128)}])
+def test_what_safetensors_cannot_hold_is_saved_with_torch(tmp_path, state):
+    with pytest.warns(RuntimeWarning, match="__metadata__|complex128"):
+        write_state_dict(tmp_path / "model.safetensors", state)
+    torch.testing.assert_close(torch.load(tmp_path / "model.safetensors.pt"), state)
 
 
 def test_safetensors_accepts_the_average_state_dict():

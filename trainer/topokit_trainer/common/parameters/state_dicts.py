@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 from collections import OrderedDict
@@ -11,20 +10,18 @@ from copy import copy, deepcopy
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from topokit.text.files import open_atomic_write
+from topokit.errors import InputError
+from topokit.text.files import atomic_write_path, open_atomic_write
 from topokit_trainer.common.logger import warn
-from topokit_trainer.common.ranks.raw_bytes import as_bytes, as_memoryview
 from topokit_trainer.common.torch_private import storage_key
 
 WRAPPER_PREFIXES = re.compile(r"^module\.|_orig_mod\.")  # what DDP and torch.compile add to the keys of a state dict
-WRITE_CHUNK_BYTES = 1 << 22
-# A safetensors file begins with the length of its JSON header in this many bytes, and pads the header to a multiple.
-SAFETENSORS_LENGTH_BYTES = 8
+SAFETENSORS_METADATA = {"format": "pt"}  # transformers and Accelerate look for it
 
 
 def full_state_dict(model: nn.Module, without: Collection[str] = (), uncopied: Iterable[Tensor] = ()) -> dict[str, Any]:
@@ -105,55 +102,38 @@ def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
     If safetensors cannot store the state dict, warn and use ``torch.save``, with ``.pt`` appended to the path. If
     that file exists, a number precedes ``.pt``, because the caller has not asked to replace it.
     """
-    use_safetensors = Path(path).suffix == ".safetensors"
-    if use_safetensors:
+    if Path(path).suffix == ".safetensors":
         obstacle = why_not_safetensors(state)
-        if obstacle is not None:
-            unused = _unused_torch_path(path)
-            warn(f"{path} {obstacle}; the model is saved to {unused} instead, which torch.load can read")
-            path = unused
-            use_safetensors = False
+        if obstacle is None:
+            _write_safetensors(path, state)
+            return
+        unused = _unused_torch_path(path)
+        warn(f"{path} {obstacle}; the model is saved to {unused} instead, which torch.load can read")
+        path = unused
     with open_atomic_write(path) as file:
-        if use_safetensors:
-            _write_safetensors(file, state)
-        else:
-            torch.save(state, file)
+        torch.save(state, file)
 
 
-def _write_safetensors(file: BinaryIO, state: dict[str, Tensor]) -> None:
-    """Write the result of `full_state_dict` in small chunks.
+def _write_safetensors(path: str | Path, state: dict[str, Tensor]) -> None:
+    from safetensors import SafetensorError
+    from safetensors.torch import save_file
 
-    The library cannot write to an open file. Its ``save`` holds two more copies of the model, and refuses tied weights.
-    """
-    names = sorted(state, key=lambda name: (-state[name].element_size(), name))  # this order aligns all tensors
-    header = {}
-    offset = 0
-    for name in names:
-        tensor = state[name]
-        dtype, values_per_element = _safetensors_dtype(tensor.dtype)
-        shape = list(tensor.shape)
-        if shape:
-            shape[-1] *= values_per_element
-        header[name] = {"dtype": dtype, "shape": shape, "data_offsets": [offset, offset + tensor.nbytes]}
-        offset += tensor.nbytes
-    text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
-    text += b" " * (-len(text) % SAFETENSORS_LENGTH_BYTES)
-    file.write(len(text).to_bytes(SAFETENSORS_LENGTH_BYTES, "little") + text)
-    for name in names:
-        if state[name].numel():
-            for chunk in as_bytes(state[name].contiguous()).split(WRITE_CHUNK_BYTES):
-                file.write(as_memoryview(chunk.clone()))  # the tensor's own address would end a `clone_on_write`
+    with atomic_write_path(path) as temporary:
+        try:
+            save_file(with_separate_tensors(state), temporary, SAFETENSORS_METADATA)
+        except SafetensorError as error:  # as on a full disk
+            raise InputError(f"cannot write {path}: {error}") from error
 
 
 @cache
-def _safetensors_dtype(dtype: torch.dtype) -> tuple[str, int]:
-    """Return the library's name for a dtype, and how many values it counts in one element. Raise if it has none."""
+def _safetensors_holds(dtype: torch.dtype) -> bool:
     from safetensors.torch import save
 
-    probe = torch.empty(1, dtype=dtype, device="cpu")
-    header = save({"probe": probe})[SAFETENSORS_LENGTH_BYTES : -probe.nbytes]
-    entry = json.loads(header)["probe"]
-    return entry["dtype"], entry["shape"][0]
+    try:
+        save({"probe": torch.empty(1, dtype=dtype, device="cpu")})
+    except Exception:  # the supported dtypes, and the type of this exception, depend on the version of safetensors
+        return False
+    return True
 
 
 def _unused_torch_path(path: str | Path) -> str:
@@ -176,9 +156,8 @@ def why_not_safetensors(state: dict[str, Any]) -> str | None:
             return f"can hold only dense tensors, and {name} is sparse"
         if hasattr(value, "__tensor_flatten__"):  # a subclass that consists of other tensors, as in torchao
             return f"can hold only plain tensors, and {name} is a {type(value).__name__}"
-    for dtype in {value.dtype for value in state.values()}:
-        try:
-            _safetensors_dtype(dtype)
-        except Exception:  # the supported dtypes, and the type of this exception, depend on the version of safetensors
-            return f"cannot hold tensors of {dtype}"
+        if not _safetensors_holds(value.dtype):
+            return f"cannot hold tensors of {value.dtype}"
+    if "__metadata__" in state:
+        return "reserves the name __metadata__"
     return None
