@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+import zipfile
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from topokit_trainer.callbacks.lightning_data import refuse_epoch_without_steps
 from topokit_trainer.callbacks.lightning_fit import Fit, new_fit
 from topokit_trainer.callbacks.lightning_names import DefaultGroupBarrier
 from topokit_trainer.common.ranks.routed_group import reachability_of
+from topokit_trainer.common.saved_state import check_crc
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.gossip.mixer import GossipMixer
 
@@ -171,4 +173,15 @@ class GossipCallback(Callback):
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Read this rank's state from the checkpoint, and keep it until training starts."""
         if trainer.state.fn == "fit":
+            _require_intact(trainer.ckpt_path)
             self._fit.load(checkpoint)
+
+
+def _require_intact(checkpoint: str | Path | None) -> None:
+    """Check the CRCs of a checkpoint. Remote files, and those in the formats of other plugins, are not checked."""
+    if checkpoint is None or not zipfile.is_zipfile(checkpoint):
+        return
+    try:
+        check_crc(checkpoint)
+    except (zipfile.BadZipFile, OSError) as error:
+        raise InputError(f"{checkpoint} is damaged ({error}); use another checkpoint") from error

@@ -5,6 +5,8 @@ from __future__ import annotations
 import copy
 import io
 import re
+import zipfile
+import zlib
 from pathlib import Path
 from pickle import UnpicklingError
 from typing import Any
@@ -29,6 +31,7 @@ TYPES_ADVICE = (
     "keep only tensors, NumPy arrays, numbers, strings, lists and dictionaries in it, or allow other types with "
     "torch.serialization.add_safe_globals"
 )
+CRC_CHUNK_BYTES = 2**20
 REFUSED_TYPE_PATTERN = re.compile(r"(?:GLOBAL |but got <class ')([\w.]+)")  # in the errors of torch.load
 
 
@@ -39,8 +42,9 @@ class RefusedTypeError(InputError):
 def load_saved_state(path: Path, *, mmap: bool = False) -> dict[str, Any]:
     """Load a file of ``torch.save`` to the CPU. It may hold NumPy's numbers and arrays.
 
-    Raise `RefusedTypeError` for other objects, and the errors of ``torch.load`` for a damaged file.
+    Raise `RefusedTypeError` for other objects, and the errors of `check_crc` or ``torch.load`` for a damaged file.
     """
+    check_crc(path)
     try:
         state: dict[str, Any] = _load(path, mmap)
     except UnpicklingError as error:
@@ -52,6 +56,20 @@ def load_saved_state(path: Path, *, mmap: bool = False) -> dict[str, Any]:
             "torch.serialization.add_safe_globals"
         ) from error
     return state
+
+
+def check_crc(path: str | Path) -> None:
+    """Raise `BadZipFile` if a file of ``torch.save`` does not match its checksums, which ``torch.load`` ignores."""
+    try:
+        with zipfile.ZipFile(path) as archive:
+            for entry in archive.infolist():
+                if not entry.CRC:  # the script has called torch.serialization.set_crc32_options(False)
+                    continue
+                with archive.open(entry) as content:
+                    while content.read(CRC_CHUNK_BYTES):
+                        pass
+    except (zlib.error, RuntimeError, EOFError, ValueError) as error:  # a damaged header may claim any compression
+        raise zipfile.BadZipFile(str(error)) from error
 
 
 def why_not_loadable(state: Any) -> str | None:

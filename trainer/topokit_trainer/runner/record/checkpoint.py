@@ -40,7 +40,6 @@ from topokit_trainer.runner.nodes import Losses, Nodes
 
 VERSION = 4
 NOT_AVERAGED = {"unsaved buffers"}  # the entries of a node's state that a revived node copies from the first one
-CRC_CHUNK_BYTES = 2**20
 
 
 @dataclass
@@ -229,21 +228,9 @@ def _require_valid_header(header: dict[str, Any], checkpoint: Path, advice: str)
         raise InputError(f"{damaged} (it has the step {step}); {advice}")
 
 
-def _check_crc(file: Path) -> None:
-    """Raise `BadZipFile` if a file of ``torch.save`` does not match its checksums, which ``torch.load`` ignores."""
-    with zipfile.ZipFile(file) as archive:
-        for entry in archive.infolist():
-            if not entry.CRC:  # the script has called torch.serialization.set_crc32_options(False)
-                continue
-            with archive.open(entry) as content:
-                while content.read(CRC_CHUNK_BYTES):
-                    pass
-
-
 def read_node_states_file(file: Path, advice: str, *, mmap: bool = False) -> dict[str, Any]:
     """Load the saved state of nodes. Raise `InputError` with `advice` if the file is damaged."""
     try:
-        _check_crc(file)
         return load_saved_state(file, mmap=mmap)
     except RefusedTypeError:
         raise  # `advice` would not help, because older files hold the same type
