@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pickle
 import random
+import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -69,6 +70,38 @@ def generator_states(device: torch.device = CPU) -> list[object]:
         states.append(torch.cuda.get_rng_state(device))
     numpy_state = pickle.dumps(np.random.get_state(legacy=False))  # noqa: NPY002
     return [random.getstate(), numpy_state, *(state.numpy().tobytes() for state in states)]
+
+
+def has_drawn(before: list[object], repeat: Callable[[], object], device: torch.device = CPU) -> bool:
+    """Return whether a call has used a global generator, given the `generator_states` from before the call.
+
+    Other threads, such as those of a Dask worker, draw from Python's `random` at any time. If only its state has
+    changed, `repeat` therefore makes the call again, and only the draws of this thread count.
+
+    Examples
+    --------
+    >>> before = generator_states()
+    >>> _ = random.random()
+    >>> has_drawn(before, random.random), has_drawn(before, lambda: None)
+    (True, False)
+    """
+    after = generator_states(device)
+    if after == before:
+        return False
+    if after[1:] != before[1:] or sys.getprofile() is not None:  # the user's profiler must keep running
+        return True
+    draws = []
+
+    def record_draw(frame: object, event: str, function: object) -> None:
+        if event == "c_call" and function in (random.random, random.getrandbits):  # all other draws call these two
+            draws.append(function)
+
+    sys.setprofile(record_draw)  # it applies only to this thread
+    try:
+        repeat()
+    finally:
+        sys.setprofile(None)
+    return bool(draws)
 
 
 def import_with_fixed_seed(path: str, option: str) -> Any:

@@ -123,6 +123,7 @@ class Assembly:
     checksums: DataAndModel  # empty if there is neither another rank nor a run folder to compare them with
     loss_name: str
     config: TrainConfig  # with the batch size of the user's DataLoader
+    step_bytes: int = 0  # the weights and activations of this rank's nodes; 0 for a problem
 
     def close(self) -> None:
         """End the workers that read the data."""
@@ -264,7 +265,10 @@ def assemble(
     notes += _notes_on_design_and_buffers(schedule, config, stacks, bool(notes_on_local))
     notes += notes_on_data_loading(readable, config)
     names = _names_of_overrides(given, data=data.train, model=model, optimizer=template)
-    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name, config)
+    step_bytes = stacks.rows * (sum(parameter.nbytes for parameter in model.parameters()) + traits.activation_bytes)
+    return Assembly(
+        data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name, config, step_bytes
+    )
 
 
 class _SplitData(NamedTuple):

@@ -34,6 +34,7 @@ from topokit_trainer.runner.nodes import Losses
 from topokit_trainer.runner.problems.loading import ProblemLike
 from topokit_trainer.runner.ranks.recovery import Recovery
 from topokit_trainer.runner.ranks.signals import ALONE_SECONDS, StallLimit, deferring_signals
+from topokit_trainer.runner.ranks.threads import using_threads_for_steps
 from topokit_trainer.runner.record import telemetry
 from topokit_trainer.runner.record.estimates import is_early_stop_check_due
 from topokit_trainer.runner.record.evaluation import EvaluationFunction
@@ -185,7 +186,8 @@ class Trainer:
             deferring_signals(*signals_to_defer(self.config, self.world), stall_limit=self._stall_limit) as signals,
             StopStep(signals, self._setup.world, self.config, self.progress.step, name) as stop,
         ):
-            self._take_steps(stop)
+            with using_threads_for_steps(self.config, self._setup.assembly.step_bytes):
+                self._take_steps(stop)
             with self._stall_limit.saving():
                 self._run_collective(self._save_results)
         for note in self._recorder.notes_on_result(self._has_diverged):

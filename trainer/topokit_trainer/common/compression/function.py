@@ -18,7 +18,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.compression.plain import Cast
 from topokit_trainer.common.logger import warn
 from topokit_trainer.common.mixing.finite import finite_rows
-from topokit_trainer.common.seeding import CPU, generator_states, import_with_fixed_seed, seeded_global_rngs
+from topokit_trainer.common.seeding import CPU, generator_states, has_drawn, import_with_fixed_seed, seeded_global_rngs
 from topokit_trainer.common.specs import name_of_function
 
 EXAMPLE = "as in `return x.sign() * x.abs().mean(), x.numel() + 32`"
@@ -135,7 +135,7 @@ class CompressorFunction:
                 difference = self._result_for_fixed_tensor(shape, dtype, device) - first_result
                 if difference.norm() > ROUNDING_TOLERANCE * first_result.norm():
                     has_state = True
-            if generator_states(device) != before:
+            if has_drawn(before, lambda: [self._result_for_fixed_tensor(*kind, device) for kind in tried], device):
                 self._uses_global_generators = self.is_random = True
             # A function with state is not tried on zeros, because it might keep a NaN.
             self._fails_on_all_zeros = has_state or not all(self._accepts_zeros(*kind, first=0) for kind in tried)

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from topokit.schedule import Schedule
 from topokit_trainer.common.parameters.buffers import restoring_buffers
-from topokit_trainer.common.seeding import generator_states, seeded_global_rngs
+from topokit_trainer.common.seeding import generator_states, has_drawn, seeded_global_rngs
 from topokit_trainer.common.torch_private import set_names_ignored_by_ddp
 from topokit_trainer.runner.algorithms.algorithm import Configured, refuse_closures
 from topokit_trainer.runner.local.calls import call_model
@@ -98,8 +98,8 @@ def _has_static_graph(model: nn.Module) -> bool:
     try:
         with warnings.catch_warnings(action="ignore"):
             fx.symbolic_trace(model)  # fails if the control flow depends on the data; layers are not run
-        # Random numbers drawn during tracing could affect the control flow.
-        return generator_states() == states
+            # Random numbers drawn during tracing could affect the control flow.
+            return not has_drawn(states, lambda: fx.symbolic_trace(model))
     except Exception:  # a model can raise anything when it gets proxies instead of tensors
         return False
 

@@ -456,5 +456,8 @@ class MachineSettings:
         changeable=True,
     )
     threads: int | None = option(
-        None, "number of threads per process; default: the usable cores, or 1 for a problem", above=0, changeable=True
+        None,
+        "number of threads per process; default: the usable cores, or 1 for a problem or a small model",
+        above=0,
+        changeable=True,
     )

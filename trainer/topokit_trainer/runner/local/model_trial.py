@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from topokit.errors import InputError, TopokitError
-from topokit_trainer.common.seeding import generator_states, seeded_global_rngs
+from topokit_trainer.common.seeding import generator_states, has_drawn, seeded_global_rngs
 from topokit_trainer.runner.local.calls import Batch, ModelArguments, autocast_context, clone_tensors, run_forward
 from topokit_trainer.runner.local.copies import CREATE_MODEL_ADVICE, ModelCopier
 from topokit_trainer.runner.local.forms import NO_TARGETS_MESSAGE, lacks_targets
@@ -48,7 +48,11 @@ def check_model_on_batch(
             f"targets {_describe_shape_or_type(targets)}"
         ):
             loss, value = _find_working_loss(loss, outputs, targets)
-        is_random = traits.random or states != generator_states(device)  # the loss may draw numbers too
+
+        def repeat() -> None:
+            _loss_and_backward(loss, run_forward(model, clone_tensors(batch)[0], device, autocast), targets)
+
+        is_random = traits.random or has_drawn(states, repeat, device)  # the loss may draw numbers too
     if lacks_targets(targets) and value.isnan():
         raise InputError(NO_TARGETS_MESSAGE)
     if with_gradient := [name for name, parameter in copier.template.named_parameters() if parameter.grad is not None]:

@@ -38,8 +38,9 @@ from topokit_trainer.common.parameters.untrained import (
     classify_untrained_tensors,
     warn_state_may_not_fit_mean,
 )
-from topokit_trainer.common.seeding import CPU, generator_states, seeded_global_rngs
+from topokit_trainer.common.seeding import CPU, generator_states, has_drawn, seeded_global_rngs
 from topokit_trainer.common.torch_private import persistent_buffers
+from topokit_trainer.runner.local.activations import ActivationSizes
 from topokit_trainer.runner.local.calls import call_model, clone_tensors
 from topokit_trainer.runner.local.copies import ModelCopier
 
@@ -54,11 +55,14 @@ class ModelTraits(NamedTuple):
     ----------
     statistics : tuple of str
         The running statistics of all layers in training mode, even if the pass has skipped a layer, as LayerDrop does.
+    activation_bytes : int
+        The size of the tensors that the pass creates.
     """
 
     random: bool
     changing_buffers: tuple[str, ...]
     statistics: tuple[str, ...] = ()
+    activation_bytes: int = 0
 
     @property
     def state_of_nodes(self) -> list[str]:
@@ -75,10 +79,15 @@ def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | Non
         if parameter.requires_grad:
             parameter.detach().add_(0.01)  # a moving average of the weights changes only once they have changed
     device = next((p.device for p in trial.parameters()), CPU)
+    sizes = ActivationSizes()
+
+    def forward() -> None:
+        call_model(trial, clone_tensors(inputs))
+
     with seeded_global_rngs(0, device), torch.no_grad():
         states = generator_states(device)
-        call_model(trial, clone_tensors(inputs))
-        is_random = states != generator_states(device)
+        sizes.record(forward)
+        is_random = has_drawn(states, forward, device)
     before = _untrained_tensors(model)
     after = _untrained_tensors(trial)
     changed = tuple(name for name, x in before.items() if name in after and not _are_equal(x, after[name]))
@@ -87,6 +96,7 @@ def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | Non
         random=is_random,
         changing_buffers=changed,
         statistics=tuple(name for name in _updated_statistics(trial) if name in before),
+        activation_bytes=sizes.total,
     )
 
 

@@ -19,11 +19,9 @@ from stat import S_ISSOCK
 
 import torch
 import torch.distributed as dist
-from threadpoolctl import threadpool_limits
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
-from topokit.system.threads import usable_cores
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.logger import logger
 from topokit_trainer.common.notes import Note
@@ -49,8 +47,8 @@ from topokit_trainer.common.ranks.world import (
 )
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.lock import locking_folder_for_ranks
+from topokit_trainer.runner.ranks.threads import using_threads
 
-THREAD_COUNT_VARIABLES = {"OMP_NUM_THREADS", "MKL_NUM_THREADS"}  # PyTorch reads these
 ROLL_CALL_SECONDS = 3.0  # seconds to wait for a lost rank's process to exit, and for the other ranks to check in
 NO_ANSWER = "not answer"
 
@@ -136,7 +134,7 @@ def _connect_ranks(config: TrainConfig, grouped: bool) -> Iterator[World]:
     with ExitStack() as restore:
         if device.type == "cuda":
             restore.enter_context(torch.cuda.device(device))
-        restore.enter_context(_using_threads(config))
+        restore.enter_context(using_threads(config))
         if config.tf32:  # PyTorch's convolutions use it by default
             restore.enter_context(tf32(torch.backends.cuda.matmul, is_allowed=True))
         if size == 1 and not (is_launched and config.backend != "auto"):
@@ -155,26 +153,6 @@ def _connect_ranks(config: TrainConfig, grouped: bool) -> Iterator[World]:
                     timeout = torch_private.timeout_of(dist.group.WORLD, device)
                 with watch_ranks(world, timeout or config.timeout_on(device.type)) as watched:
                     yield watched
-
-
-@contextmanager
-def _using_threads(config: TrainConfig) -> Iterator[None]:
-    """Set the number of threads for the duration of a run."""
-    before = torch.get_num_threads()
-    cores = usable_cores()
-    # The libraries know neither a container's quota nor Slurm's share. More threads than cores are the user's choice.
-    is_default_too_high = cores < before <= (os.cpu_count() or 1) and not os.environ.keys() & THREAD_COUNT_VARIABLES
-    with ExitStack() as restore:
-        restore.callback(torch.set_num_threads, before)
-        if is_default_too_high and config.threads is None:
-            torch.set_num_threads(cores)
-            if "OPENBLAS_NUM_THREADS" not in os.environ:
-                restore.enter_context(threadpool_limits(cores, user_api="blas"))
-        if config.threads is not None:
-            torch.set_num_threads(config.threads)
-        elif config.problem:  # NumPy computes the gradients, and two pools of spinning threads slow each other down
-            torch.set_num_threads(1)
-        yield
 
 
 @contextmanager
