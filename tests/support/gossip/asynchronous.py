@@ -7,6 +7,7 @@ import os
 import signal
 import threading
 from functools import cache
+from math import inf
 from pathlib import Path
 from time import sleep
 from unittest import mock
@@ -20,7 +21,7 @@ from topokit import as_schedule
 from topokit_trainer.common.averaging import pairing, pairwise
 from topokit_trainer.common.ranks.run_store import open_store
 from topokit_trainer.common.transport.peer_link import PeerLink
-from topokit_trainer.gossip import GossipMixer, gossip, init_process_group
+from topokit_trainer.gossip import GossipMixer, asynchronous, gossip, init_process_group
 
 from support.cases.problems import linear
 from support.processes.ranks import error_of
@@ -77,6 +78,12 @@ def average_at_least(mixer, averagings):
 
     with mixer.join():
         eventually(is_done)
+
+
+def keeping_all_steps(function, *arguments):
+    """Call a scenario without discarding the steps that a rank takes alone, so that its mean is known exactly."""
+    with mock.patch.object(asynchronous, "MAX_STEPS_ALONE", inf):
+        return function(*arguments)
 
 
 # The scenarios
@@ -289,6 +296,49 @@ def alone_after_resuming():
             take(mixer, range(60))
             eventually(lambda: mixer.mix() and mixer.averagings > 5)
     return mixer.averagings
+
+
+def wait_for_others(mixer, count):
+    eventually(lambda: len(mixer._group._meetings.waiting_ranks()) >= count)
+
+
+def with_late_ranks(late, meeting):
+    """In each of two epochs of six steps, the `late` ranks take two steps, and the rest once all others wait."""
+    mixer = GossipMixer(zeros(), ring(), acid=True)
+    for first in (0, 6):
+        is_late = mixer.rank in late
+        take(mixer, range(first, first + (2 if is_late else 6)))
+        dist.barrier()
+        if is_late:
+            wait_for_others(mixer, mixer.size - len(late))
+            take(mixer, range(first + 2, first + 6))
+        if meeting == "join":
+            with mixer.join():
+                pass
+        else:
+            getattr(mixer, meeting)()
+    return mean_model(mixer)
+
+
+def late_in_every_step():
+    mixer = GossipMixer(zeros(), ring(), acid=True)
+    for step in range(4):
+        if mixer.rank == 3:
+            wait_for_others(mixer, 3)
+        take(mixer, [step])
+        mixer.consensus_distance()
+    return mean_model(mixer)
+
+
+def repeating_a_discarded_step():
+    """The step of rank 3 is always the same, so it returns the weights to where they were before the round."""
+    mixer = GossipMixer(zeros(torch.bfloat16), ring())
+    if mixer.rank == 3:
+        wait_for_others(mixer, 3)
+        for _ in range(20):
+            mixer.model.weight.data += 1
+            mixer.mix()
+    return mean_model(mixer)
 
 
 def rolled_back(meets):

@@ -135,13 +135,13 @@ class Run:
         self.optimizer.step()
         if "start" not in self.name and "hook" not in self.name:
             self.mixer.mix()
+        if self.name == "acid":
+            self.mixer.consensus_distance()  # no rank trains alone, and no averaging is under way while the ranks save
 
     def save(self, folder):
         self.train(0, SAVED_AT)
         if "reloaded" in self.name:
             self.model.load_state_dict(small_model().state_dict())
-        if self.name == "acid":
-            self.mixer.consensus_distance()  # no averaging is under way while the ranks save
         dcp.save({self.key: self}, checkpoint_id=folder)
         if self.name in DRIFT:
             torch.save(self.state_dict(), f"{folder}/{self.key}.pt")

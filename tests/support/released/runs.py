@@ -368,10 +368,10 @@ def run_mixer(name, folder, dtype, resume):
             loss_of(name, model, batch, dtype).backward()
             optimizer.step()
         mixer.mix()
+        if name == "acid":
+            mixer.consensus_distance()  # no rank trains alone, and no averaging is under way while the ranks save
     if name == "acid" and resume:
         model.load_state_dict(mixer.average_state_dict())
-    elif name == "acid":
-        mixer.consensus_distance()  # no averaging is under way while the ranks save
     if not resume:
         torch.save({key: part.state_dict() for key, part in parts.items()}, file)
     return {"weights": weights_of(model), "rounds": mixer.rounds}

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.integration
 UNEVEN = (0, 5, 9, 12)
 MEETING_WAYS = ("mix", "calls")
 MEETING_STEPS = 16
+MEETINGS = ("average_state_dict", "consensus_distance", "join")
 STARTS = ("fresh", "loaded", "written", "resumed")
 STOP_MOMENTS = ("before its values", "before its acknowledgement", "after its acknowledgement")
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="the test reads /proc")
@@ -75,13 +76,18 @@ def found(simulated):
         ("resumed", True): (ranks.resumed, True),
         "loaded": (ranks.with_weights_loaded_at_the_end,),
         "budget": (ranks.with_a_budget,),
-        "alone": (caught, ranks.alone_after_resuming),
         ("rolled back", False): (caught, ranks.rolled_back, False),
         ("rolled back", True): (caught, ranks.rolled_back, True),
         "buffers": (caught, ranks.with_buffers),
         "mistakes": (ranks.mistakes,),
         "silent": (ranks.with_silent_neighbours,),
     }
+    calls = {name: (ranks.keeping_all_steps, *call) for name, call in calls.items()}
+    calls |= {("late", meeting): (caught, ranks.with_late_ranks, [3], meeting) for meeting in MEETINGS}
+    calls["two late"] = (ranks.with_late_ranks, [1, 3], "join")
+    calls["always late"] = (caught, ranks.late_in_every_step)
+    calls["repeating"] = (caught, ranks.repeating_a_discarded_step)
+    calls["alone"] = (caught, ranks.alone_after_resuming)
     return dict(zip(calls, zip(*run_ranks(in_turn, 4, list(calls.values())), strict=True), strict=True))
 
 
@@ -116,7 +122,7 @@ def test_fast_ranks_finish_while_one_is_blocked_and_the_mean_has_every_step(foun
     ("dtype", "tolerance"), [(torch.float32, 1e-5), pytest.param(torch.bfloat16, 0.15, marks=pytest.mark.slow)]
 )
 def test_a_blocked_rank_does_not_delay_others_on_gpus_with_nccl(dtype, tolerance):
-    check_blocked_rank(run_ranks(ranks.on_gpus, 4, dtype, gpus=4), tolerance)
+    check_blocked_rank(run_ranks(ranks.keeping_all_steps, 4, ranks.on_gpus, dtype, gpus=4), tolerance)
 
 
 @pytest.mark.dist
@@ -187,6 +193,39 @@ def test_ranks_that_resume_without_steps_average_and_the_last_rank_is_warned(fou
     assert averagings[0] + averagings[2] >= averagings[3] > 5
     assert list(map(len, warned)) == [0, 0, 0, 1]
     assert "since ranks 0, 1, 2 stopped training" in warned[3][0]
+    assert "mixer.steps(total)" in warned[3][0]
+
+
+def mean_without_late_steps(late):
+    discarded = sum(change(rank, step) for rank in late for step in (3, 4, 5, 9, 10, 11))
+    return mean_of_changes([12] * 4) - discarded / 4
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("meeting", MEETINGS)
+def test_a_rank_completes_one_step_while_the_others_wait_and_its_steps_count_again_after_the_meeting(found, meeting):
+    for mean, warned in found["late", meeting]:
+        np.testing.assert_allclose(mean, mean_without_late_steps([3]), atol=1e-12)
+        assert warned == []
+
+
+@pytest.mark.dist
+def test_half_of_the_ranks_do_not_train_on_alone(found):
+    np.testing.assert_allclose(found["two late"], [mean_without_late_steps([1, 3])] * 4, atol=1e-12)
+
+
+@pytest.mark.dist
+def test_ranks_that_meet_after_every_step_lose_none(found):
+    for mean, warned in found["always late"]:
+        np.testing.assert_allclose(mean, mean_of_changes([4] * 4), atol=1e-12)
+        assert warned == []
+
+
+@pytest.mark.dist
+def test_a_discarded_step_is_not_taken_for_an_undone_round(found):
+    for mean, warned in found["repeating"]:
+        np.testing.assert_allclose(mean, 0.25, atol=0.02)
+        assert warned == []
 
 
 @pytest.mark.dist
@@ -207,6 +246,7 @@ def resumptions():
     calls["loading"] = (caught, ranks.loading_in_the_first_step)
     calls["waiting"] = (ranks.waiting_while_others_measure,)
     calls["pauses"] = (ranks.pauses_after_meetings,)
+    calls = {name: (ranks.keeping_all_steps, *call) for name, call in calls.items()}
     return dict(zip(calls, zip(*run_ranks(in_turn, 4, list(calls.values())), strict=True), strict=True))
 
 
@@ -261,14 +301,14 @@ def check_stopped_rank(results, tolerance):
 @pytest.mark.dist
 @pytest.mark.parametrize("moment", STOP_MOMENTS)
 def test_a_rank_that_stalls_in_an_exchange_neither_moves_the_mean_nor_holds_up_its_partner(moment):
-    check_stopped_rank(run_ranks(ranks.with_a_stopped_rank, 3, moment), 1e-12)
+    check_stopped_rank(run_ranks(ranks.keeping_all_steps, 3, ranks.with_a_stopped_rank, moment), 1e-12)
 
 
 @needs_linux
 @pytest.mark.dist
 @pytest.mark.gpu
 def test_a_stall_does_not_move_the_mean_on_gpus():
-    check_stopped_rank(run_ranks(ranks.with_a_stopped_rank_on_gpus, 3, gpus=3), 1e-5)
+    check_stopped_rank(run_ranks(ranks.keeping_all_steps, 3, ranks.with_a_stopped_rank_on_gpus, gpus=3), 1e-5)
 
 
 @pytest.mark.dist

@@ -11,6 +11,9 @@ are about to be replaced by a checkpoint. The pause ends with the rank's next st
 - at once, if the ranks meet in every step, because they would otherwise hardly average.
 
 A rank that has loaded weights averages only with ranks that have got past the same place, and so have loaded too.
+
+All models follow a rank that trains alone, and a few such steps make them forget the other ranks' data. So once most
+other ranks wait for a meeting, a rank completes the step that it has begun, and its further steps are discarded.
 """
 
 from __future__ import annotations
@@ -56,7 +59,8 @@ from topokit_trainer.mixer.settings import check_resumed
 
 # a rank compares its averagings with the schedule's rate once it should have had this many
 MIN_EXPECTED_AVERAGINGS = 100
-MAX_STEPS_ALONE = 20  # a rank warns if it takes this many steps, or up to twice as many, while half of the ranks wait
+MAX_STEPS_ALONE = 1  # this one must count, or ranks that meet after every step would lose all steps of the slowest
+MAX_SILENT_DISCARDS = 20  # before one meeting; ranks of the same speed also arrive a few steps apart
 SHARED_STEPS_ADVICE = "With `for step in mixer.steps(total):`, all ranks stop together"
 UNDONE_LOAD_WARNING = (
     "weights were loaded during asynchronous gossip, so neighbours that have not loaded yet partly undo the load. To "
@@ -106,7 +110,7 @@ class AsynchronousGroup(FixedGroup):
         self._last_load = 0  # and at the last step that followed a load
         self._meetings_after_step = 0  # since the last step
         self._meetings_after_previous_step = 0
-        self._alone_before: int | None = None  # the meeting at which half of the ranks waited at the last check
+        self._steps_alone = 0  # since the last meeting, the steps at whose end most other ranks were waiting
         self._holds_mean = False
         self._reported: set[object] = set()
 
@@ -168,15 +172,14 @@ class AsynchronousGroup(FixedGroup):
             self._peers.publish(continued_after=self._meetings.count)
         self._meetings_after_previous_step = self._meetings_after_step
         self._meetings_after_step = 0
-        self._merge_model_and_state()
+        self._count_step_alone()
+        self._merge_model_and_state(discards=self.has_discarded_step)
         self._gossip.count_step()
         self._resume_averaging()
         self._meetings.publish_steps(self._own_steps)
         self.exchanged = self._bytes_of_averagings()
         self._log_missing_neighbours()
         self._log_low_averaging_rate()
-        if self._own_steps % MAX_STEPS_ALONE == 0:
-            self._warn_of_training_alone()
         if self._own_steps == 1:
             self._warn_of_uncopied_buffers()
 
@@ -184,14 +187,29 @@ class AsynchronousGroup(FixedGroup):
         """Sample the parameters, to check whether the next step leaves all ranks equal."""
         self._equal_steps.before_step()
 
-    def _merge_model_and_state(self) -> None:
+    def _count_step_alone(self) -> None:
+        """Decide whether the last step is discarded."""
+        waiting = self._meetings.waiting_ranks()
+        if 2 * len(waiting) > self.world.size - 1:
+            self._steps_alone += 1
+        else:
+            self._steps_alone = 0
+        discarded = self._steps_alone - MAX_STEPS_ALONE
+        self.has_discarded_step = discarded > 0
+        if discarded > MAX_SILENT_DISCARDS and self._is_first_report("alone"):
+            warn(
+                f"the steps of rank {self.world.process} are discarded since {format_ranks(waiting)} stopped training, "
+                f"because all models would follow its data. {SHARED_STEPS_ADVICE}, and no step is wasted"
+            )
+
+    def _merge_model_and_state(self, *, discards: bool = False) -> None:
         """Add the model's change since the last round to the state, if it is finite, and give the model the result."""
         stacks = self._replica.stacks()
         # This waits for a GPU. Otherwise the averagings, and thus the neighbours, would wait for its queued work.
         is_finite = finite_rows(stacks).cpu()
         self._finite_guard.record_check(is_finite, self.rounds)
         self.replaced = self._finite_guard.replaced
-        if self.replaced:
+        if self.replaced or discards:
             self._copy_state_to_model()
         else:
             self._state.add_step(stacks)
@@ -245,18 +263,6 @@ class AsynchronousGroup(FixedGroup):
                 if ("left", ended) in self._peers.events:
                     advice = f". {SHARED_STEPS_ADVICE}"
                 logger.info(f"rank {ended} has ended, and rank {rank} trains on without it{advice}")
-
-    def _warn_of_training_alone(self) -> None:
-        idle = self._meetings.waiting_ranks()
-        if 2 * len(idle) < self.world.size:
-            return
-        if self._alone_before == self._meetings.count and self._is_first_report("alone"):
-            warn(
-                f"rank {self.world.process} has taken over {MAX_STEPS_ALONE} steps since {format_ranks(idle)} stopped "
-                "training. All models follow these steps, which costs accuracy if the ranks' data differs. "
-                f"{SHARED_STEPS_ADVICE}"
-            )
-        self._alone_before = self._meetings.count
 
     def _warn_of_undone_load(self) -> None:
         # A load is safe right after a meeting, and a script that loads in every step takes its steps that way.
@@ -335,6 +341,7 @@ class AsynchronousGroup(FixedGroup):
         may_average = loaded is None or starts_from_load
         self._restart_from(loaded)
         self._merge_model_and_state()
+        self._steps_alone = 0
         while True:
             with self.coordinator.naming_lost_rank():
                 for _ in self._meetings.wait_for_all():

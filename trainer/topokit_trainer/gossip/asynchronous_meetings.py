@@ -62,6 +62,7 @@ class Meetings:
         name = f"meeting {self.count}"
         self._coordinator.publish(name, str(self._reported_count(self._peers.rank, "steps")))
         self._peers.publish(meetings=self.count)
+        self._peers.send_heartbeat_now()  # each step that the others take alone until they know biases the models
         self._all_heard_at = time.monotonic()
         try:
             with collective(MEETING_DESCRIPTION):  # without the store, living ranks would wait forever
@@ -102,8 +103,9 @@ class Meetings:
         return min(requests, key=lambda request: request.purpose)
 
     def waiting_ranks(self) -> list[int]:
-        """Return the ranks that have already come to the next meeting."""
-        return sorted(rank for rank in self._others if self._reported_count(rank, "meetings") > self.count)
+        """Return the ranks that have already come to the next meeting, and have not ended."""
+        present = self._others - self._peers.ended()
+        return sorted(rank for rank in present if self._reported_count(rank, "meetings") > self.count)
 
     def track_progress(self) -> Callable[[int], bool]:
         """Return a function that tells whether a rank has got past the place at which this rank now is.

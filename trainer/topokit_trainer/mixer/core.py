@@ -62,6 +62,8 @@ class Group(ABC):
         The seconds spent waiting for peers and the bytes sent to them, over all rounds so far.
     replaced : bool
         Whether the last call of `run_round` replaced this replica's parameters.
+    has_discarded_step : bool
+        Whether it took back the optimizer's step, because the other replicas had stopped.
     share : BatchShare or None
         This rank's part of a split batch.
     """
@@ -70,6 +72,7 @@ class Group(ABC):
     waited = 0.0
     exchanged = 0
     replaced = False
+    has_discarded_step = False
 
     @property
     @abstractmethod
@@ -221,7 +224,8 @@ class Mixer(Generic[G]):
         if self._group.replaced and self._replica.outer is None:  # with outer steps, the `Guard` has done so
             self._replica.training.reset_optimizers()
         if self.rounds != rounds:
-            self._undone.after_round()
+            if not self._group.has_discarded_step:  # the next step repeats that one, which looks like undoing
+                self._undone.after_round()
             self._replica.training.count_round()
 
     def _require_ready(self) -> None:
