@@ -299,16 +299,14 @@ def _train(learner, mixer, steps):
     loop = learner.loop
     rounds = []
     for step in steps:
-        is_active = mixer.active
-        if is_active or loop.ignores_active:
+        if mixer.active or loop.ignores_active:
             learner.step(step, mixer.rank)
         elif loop.has_hooks:
             learner.model.zero_grad()
             learner.optimizers[0].step()
         if not loop.has_hooks:
             rounds.append(mixer.mix())
-        if is_active or loop.scheduler != "on active ranks":
-            learner.step_schedulers()
+        learner.step_schedulers()
     return rounds
 
 
@@ -451,6 +449,29 @@ def beyond_the_time_out():
         time.sleep(8)
         return ""
     return error_of(lambda: [mixer.mix() for _ in range(60)])
+
+
+SCHEDULERS = {
+    "cosine": lambda optimizer: torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 40),
+    "warm-up": lambda optimizer: LambdaLR(optimizer, lambda step: (step + 1) / 40),
+    "stairs": lambda optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.9),
+}
+
+
+def with_a_scheduler(name, place, schedule):
+    """Step the scheduler "before" or "after" mix() on active ranks only, or on all ranks, of which one "skips" once."""
+    model = network()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    mixer = GossipMixer(model, schedule, optimizer=optimizer)
+    scheduler = SCHEDULERS[name](optimizer)
+    for step in range(30):
+        is_active = mixer.active
+        if (place == "before" and is_active) or (place == "skips" and (step, mixer.rank) != (2, 1)):
+            scheduler.step()
+        mixer.mix()
+        if (place == "after" and is_active) or place == "all":
+            scheduler.step()
+    mixer.average_state_dict()
 
 
 def with_a_scheduler_in_join():

@@ -50,10 +50,11 @@ LOOPS = {
 }
 FAST = ("inactive ranks train too", "frozen parameters", "NaN")
 WARNED = {  # a loop, and a part of its warning
-    "scheduler on active ranks": (Loop(scheduler="on active ranks"), "call scheduler.step() on all ranks"),
     "NaN in the only model": (Loop(WALK, poisoned=(4, holders(WALK, 4)[0])), "no other model to replace them"),
     "NaN in buffers": (replace(STATEFUL, poisoned=(4, holders(THREE, 4)[1])), "this state has NaN values"),
 }
+FALLING_BEHIND = [("cosine", "before", WALK), ("warm-up", "after", PAIR), ("stairs", "before", PAIR)]
+KEEPING_UP = [("stairs", "all", WALK), ("cosine", "all", THREE), ("cosine", "skips", PAIR), ("warm-up", "skips", WALK)]
 SCRIPTS = (
     loops.running_ahead,
     loops.with_copies_as_parameters,
@@ -78,6 +79,7 @@ def like_the_runner(name):
 def four():
     calls = {name: like_the_runner(name) for name in loops.RUNNER_CASES}
     calls["scheduler in join"] = (caught, loops.with_a_scheduler_in_join)
+    calls |= {case: (error_of, loops.with_a_scheduler, *case) for case in FALLING_BEHIND + KEEPING_UP}
     return run_all(RANKS, calls | {name: (loops.on_rank, LOOPS[name]) for name in FAST})
 
 
@@ -125,10 +127,7 @@ def test_models_move_with_their_optimizers_and_buffers_and_only_they_are_average
     ranks = request.getfixturevalue("four" if name in FAST else "others")[name]
     check_against_one_process(loop, ranks, IN_BFLOAT16 if name == "master weights" else 1e-10)
     said = [text.partition(",")[0] for found in ranks for text in found["warnings"]]
-    if loop.model is loops.Stateful:
-        first = holders(loop.schedule, STEPS // loop.every)[0]
-        assert said == [f"the averaged model takes centre from rank {first}"]
-    elif loop.poisoned is None and all(loop.lengths):
+    if loop.poisoned is None and all(loop.lengths):
         assert said == []
 
 
@@ -137,6 +136,18 @@ def test_models_move_with_their_optimizers_and_buffers_and_only_they_are_average
 @pytest.mark.parametrize("name", WARNED)
 def test_a_mistake_gets_a_warning(mistakes, name):
     assert any(WARNED[name][1] in text for found in mistakes[name] for text in found["warnings"])
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("case", FALLING_BEHIND)
+def test_a_scheduler_that_steps_only_on_active_ranks_stops_all_ranks(four, case):
+    assert all("call scheduler.step() on all ranks" in error for error in four[case])
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("case", KEEPING_UP)
+def test_a_scheduler_on_all_ranks_may_miss_a_step(four, case):
+    assert list(four[case]) == [""] * RANKS
 
 
 @pytest.mark.dist

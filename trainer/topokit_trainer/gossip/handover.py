@@ -6,7 +6,7 @@ The state is read from ``optimizer.state``, because ``load_state_dict`` would ro
 from __future__ import annotations
 
 import pickle
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from copy import deepcopy
 from math import isclose
 from typing import Any, NamedTuple
@@ -20,6 +20,7 @@ from topokit_trainer.common.logger import warn
 from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.torch_private import mark_as_stepped
 from topokit_trainer.gossip.packing import Header, PackedValue, unpack
+from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.checks.training import held_by
 from topokit_trainer.mixer.master_weights import refuse_schedule_free
 from topokit_trainer.mixer.model_tensors import innermost_optimizer
@@ -49,6 +50,13 @@ class ReceivedState(NamedTuple):
     messages: list[Tensor]
 
 
+class IdleRates(NamedTuple):
+    """A rank's scheduled learning rates in its first step without a model, and whether more such steps followed."""
+
+    rates: list[float]
+    has_stepped_since: bool = False
+
+
 def optimizers_of(given: Optimizer | Sequence[Optimizer] | None) -> list[Optimizer]:
     """Return the mixer's argument ``optimizer`` as a list, without the wrappers of other libraries."""
     if given is None:
@@ -67,13 +75,15 @@ def optimizers_of(given: Optimizer | Sequence[Optimizer] | None) -> list[Optimiz
 class Handover:
     """Packs the state that leaves this rank with a model, and installs the state that arrives with another.
 
-    Parameters that the mixer does not synchronize keep their optimizer state on this rank.
+    Parameters that the mixer does not synchronize keep their optimizer state on this rank. Schedulers do not move, so
+    `fail` stops the run if one has stood still on an idle rank, while the model's learning rate has changed.
     """
 
-    def __init__(self, replica: Replica, optimizers: Sequence[Optimizer]) -> None:
+    def __init__(self, replica: Replica, optimizers: Sequence[Optimizer], fail: Callable[[str], None]) -> None:
         self._replica = replica
         self._optimizers = optimizers
-        self._has_warned_of_rates = False
+        self._fail = fail
+        self._idle: IdleRates | None = None
         self._may_hide_masters = True
         refuse_schedule_free(optimizers)
         self._require_parameters()
@@ -127,6 +137,15 @@ class Handover:
     def _scheduled_rates(self, parameters: Sequence[Tensor]) -> list[float]:
         """Return the learning rates of the groups that have a scheduler."""
         return [float(group["lr"]) for group in self._param_groups(parameters) if "initial_lr" in group]
+
+    def count_step(self, *, is_active: bool) -> None:
+        """Keep track of the learning rates with which this rank became idle."""
+        if is_active:
+            self._idle = None
+        elif self._idle is None:
+            self._idle = IdleRates(self._scheduled_rates(self._optimized_parameters()))
+        else:
+            self._idle = self._idle._replace(has_stepped_since=True)
 
     def clear(self) -> None:
         """Delete the optimizers' state of the model's parameters."""
@@ -196,7 +215,7 @@ class Handover:
         groups = self._param_groups(parameters)
         own_hyperparameters = []
         if in_loop and label.rates is not None:
-            self._warn_if_rates_differ(label.rates, self._scheduled_rates(parameters), sender)
+            self._require_running_scheduler(label.rates, self._scheduled_rates(parameters), sender)
         else:
             own_hyperparameters = [
                 (group, key, deepcopy(group[key]))
@@ -219,14 +238,15 @@ class Handover:
                 group[key] = own
         self._install_untrained(state["untrained"], sender, round_number)
 
-    def _warn_if_rates_differ(self, theirs: list[float], own: list[float], sender: int) -> None:
+    def _require_running_scheduler(self, theirs: list[float], own: list[float], sender: int) -> None:
+        # Unequal rates alone are no mistake: a scheduler lags a little where a gradient scaler has skipped a step.
+        has_stood_still = self._idle == IdleRates(own, has_stepped_since=True)
         agree = len(theirs) == len(own) and all(isclose(*pair, rel_tol=1e-6) for pair in zip(theirs, own, strict=True))
-        if not agree and not self._has_warned_of_rates:
-            self._has_warned_of_rates = True
-            warn(
-                f"the scheduled learning rates are {theirs} on rank {sender}, and {own} on the rank that takes over "
-                "its model, so the rates may end far from their schedule; call scheduler.step() on all ranks in every "
-                "step, outside of `if mixer.active:`"
+        if has_stood_still and not agree and checks_are_on():
+            self._fail(
+                f"the scheduled learning rates are {theirs} on rank {sender}, but have stayed at {own} on the idle "
+                "rank that takes over its model, so they would end far from their schedule; call scheduler.step() on "
+                "all ranks after the same steps, outside of `if mixer.active:`"
             )
 
     def _install_untrained(self, values: dict[str, Tensor], sender: int, round_number: int) -> None:

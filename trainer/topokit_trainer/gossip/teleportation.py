@@ -53,7 +53,7 @@ class TeleportGroup(GossipGroup):
         self._has_idled = False  # whether this rank has counted a step in which it was not active
         self._is_first_step = True  # since the start, or since a state was loaded
         with world.raising_on_all_ranks():
-            self._handover = Handover(replica, optimizers)
+            self._handover = Handover(replica, optimizers, self.coordinator.fail_on_all_ranks)
 
     def _switch_schedule(self, schedule: Schedule) -> None:
         super()._switch_schedule(schedule)
@@ -72,6 +72,7 @@ class TeleportGroup(GossipGroup):
 
     def _advance_step(self) -> None:
         super()._advance_step()
+        self._handover.count_step(is_active=self.active)
         if not self.active:
             self._has_idled = True
         if self._is_first_step:  # only frozen parameters that are known to change move with a model
