@@ -1,6 +1,7 @@
 """Models with parts that are not plain trained parameters, and what ranks do with them in the tests."""
 
 import os
+from itertools import chain
 
 import torch
 from torch import nn
@@ -58,10 +59,49 @@ def mixed(compressor: str) -> tuple[float, float]:
     return before, mixer.consensus_distance()
 
 
-def told(how: str) -> list[str]:
-    """Give what is said about buffers where the mixer has the parameters alone."""
-    model = Odd() if how == "different" else nn.BatchNorm1d(3)
-    return said(lambda: GossipMixer(model.parameters(), "ring", broadcast=how != "own"))
+COLLECTIONS = {
+    "model": lambda model: model,
+    "parameters()": lambda model: model.parameters(),
+    "list": lambda model: list(model.parameters()),
+    "filtered": lambda model: (parameter for parameter in model.parameters() if parameter.requires_grad),
+    "chained": lambda model: chain(model[0].parameters(), model[1:].parameters()),
+    "first layer": lambda model: model[0].parameters(),
+}
+
+
+def averaged_from(collection: str, has_other_buffers: bool) -> tuple[dict, dict]:
+    """Train with a mixer that was given a collection. Give the averaged state, and the rank's own after that."""
+    torch.manual_seed(int(os.environ["RANK"]))
+    model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Linear(3, 1))
+    model[1].running_mean.normal_()
+    if has_other_buffers:
+        model.append(nn.BatchNorm1d(1, affine=False))
+        model.register_buffer("projection", torch.randn(3))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    mixer = GossipMixer(COLLECTIONS[collection](model), "ring")
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(torch.randn(4, 3)).exp().mean().backward()
+        optimizer.step()
+        mixer.mix()
+    with mixer.averaged():
+        mean = {name: x.tolist() for name, x in model.state_dict().items()}
+        model(torch.randn(4, 3))
+    return mean, {name: x.tolist() for name, x in model.state_dict().items()}
+
+
+def with_a_spectral_norm(distance: float) -> list[str]:
+    """Give what is said about the averaged model of two ranks whose weights are this far from their mean."""
+    torch.manual_seed(0)
+    model = nn.utils.parametrizations.spectral_norm(nn.Linear(8, 8))
+    mixer = GossipMixer(model, "ring", compressor="top-k:0.1", consensus_step=0.2)
+    for _ in range(2):
+        model.parametrizations.weight.original.data += 0.01 * torch.randn(8, 8) * mixer.rank
+        model(torch.ones(8))
+        mixer.mix()
+    for parameter in model.parameters():
+        parameter.data *= 1 + distance * (2 * mixer.rank - 1)
+    return said(mixer.average_state_dict)
 
 
 def unfrozen_apart(alone: bool) -> tuple[list[str], list, list]:

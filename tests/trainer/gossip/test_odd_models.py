@@ -4,9 +4,19 @@ import pytest
 import torch
 
 from topokit.errors import InputError
-from topokit_trainer.gossip import gossip
+from topokit_trainer.gossip import GossipMixer, gossip
 
-from support.gossip.odd_models import Odd, accelerated, begin, mixed, summed, told, unfrozen_apart
+from support.gossip.odd_models import (
+    COLLECTIONS,
+    Odd,
+    accelerated,
+    averaged_from,
+    begin,
+    mixed,
+    summed,
+    unfrozen_apart,
+    with_a_spectral_norm,
+)
 from support.gossip.workers import run_all
 from support.processes.ranks import run_ranks
 
@@ -21,7 +31,10 @@ def found():
     calls = {
         "begin": (begin,),
         "summed": (summed,),
-        **{how: (told, how) for how in ("different", "alike", "own")},
+        **{name: (averaged_from, name, False) for name in COLLECTIONS},
+        **{(name, "more"): (averaged_from, name, True) for name in ("model", "parameters()")},
+        "close": (with_a_spectral_norm, 0.03),
+        "far": (with_a_spectral_norm, 0.3),
         "apart": (unfrozen_apart, False),
         "alone": (unfrozen_apart, True),
         **{compressor: (mixed, compressor) for compressor in COMPRESSORS},
@@ -48,11 +61,41 @@ def test_compressed_rounds_leave_empty_parameters_out(found, compressor):
 
 
 @pytest.mark.dist
-def test_buffers_that_are_left_out_are_named_where_they_differ(found):
-    (first,), second = found["different"]
-    assert "GossipMixer(model, ...) copies the buffers of rank 0 to all ranks" in first
-    assert second == []
-    assert found["alike"] == found["own"] == ([], [])
+@pytest.mark.parametrize("collection", ["parameters()", "list", "filtered", "chained"])
+def test_the_parameters_of_a_model_give_its_averaged_model(found, collection):
+    (first, own), (second, _) = found["model"]
+    assert first == second != own
+    assert found[collection] == found["model"]
+
+
+@pytest.mark.dist
+def test_parameters_also_stand_for_the_buffers_of_layers_without_any(found):
+    assert found["parameters()", "more"] == found["model", "more"]
+
+
+@pytest.mark.dist
+def test_layers_whose_parameters_are_left_out_keep_their_statistics(found):
+    (first, _), (second, _) = found["first layer"]
+    assert first["0.weight"] == second["0.weight"]
+    assert first["1.running_mean"] != second["1.running_mean"]
+
+
+def test_only_a_generator_of_all_parameters_stands_for_the_model():
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2))
+    model.scale = torch.nn.Parameter(torch.ones(1))
+    started = model.parameters()
+    next(started)
+    assert GossipMixer(model.parameters(), "ring").average_state_dict().keys() == model.state_dict().keys()
+    assert GossipMixer(started, "ring").model is None
+    assert GossipMixer(model.parameters(recurse=False), "ring").model is None
+
+
+@pytest.mark.dist
+def test_copied_state_is_named_only_if_the_models_are_far_apart(found):
+    assert found["close"] == ([], [])
+    (warning,), of_other_rank = found["far"]
+    assert "_u and parametrizations.weight.0._v from rank 0" in warning
+    assert of_other_rank == []
 
 
 @pytest.mark.dist

@@ -314,9 +314,10 @@ class SiteGroup(Group):
         """Return the mean of this site's model, and of the other sites' after the last round."""
         self._replica.wait_for_messages()  # a peer may need this site's messages before it can publish its model
         averaging = self._replica.outer.averaging
+        mean = self.participant.model.mean(exact=exact, final=final or self.state.has_finished)
         if isinstance(averaging, QuorumGossip) and not averaging.is_complete and not self.ranks.rank:
-            self._replica.untrained.warn_of_misfit("one site")
-        return self.participant.model.mean(exact=exact, final=final or self.state.has_finished)
+            self._replica.untrained.warn_of_misfit("one site", self._replica.rows.gather(), mean.rows)
+        return mean
 
     def _load(self, model: AveragedModel) -> None:
         self._replica.put([*model.rows, *self._replica.buffers()])

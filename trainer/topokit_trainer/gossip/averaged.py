@@ -41,6 +41,7 @@ def averaged(
     *,
     exact: bool,
     missed_steps: int = 0,
+    checks_fit: bool = False,
 ) -> Iterator[None]:
     """Replace the model by the mean over all ranks, and restore it on exit.
 
@@ -57,6 +58,8 @@ def averaged(
         Whether to average the parameters in float64, even if the ranks share their slow weights. One rank suffices.
     missed_steps : int
         The steps that other ranks have trained since this rank's last batch. Its statistics then count less.
+    checks_fit : bool
+        Whether this rank warns if the copied state may not fit the mean, because its parameters are far from it.
     """
     world = engine.world
     rows = replica.rows
@@ -76,14 +79,17 @@ def averaged(
         _warn_of_late_buffers(late, world.process_of(source))
 
     to_restore = list(state.values()) if share_of_state or not weight else []
-    if own_share or not weight:
+    keeps_parameters = bool(own_share) or not weight
+    if keeps_parameters:
         to_restore += stacks
-    with _restore_on_exit(to_restore, rows):
+    with _restore_on_exit(to_restore, rows) as own:
         with torch.no_grad():
             if _can_average_differences(replica, world, own_share, exact):
                 _average_differences(replica, engine, schedule, own_share)
             else:
                 _average_exactly(world, _unequal_stacks(world, stacks), own_share)
+            if checks_fit and keeps_parameters:
+                replica.untrained.warn_of_misfit(f"rank {world.process}", own[len(own) - len(stacks) :], stacks)
             _average_untrained_state(world, replica.untrained, to_average, share_of_state)
             if to_copy:
                 tensors = list(to_copy.values())
@@ -109,11 +115,11 @@ def _freshness(missed_steps: int) -> float:
 
 
 @contextmanager
-def _restore_on_exit(tensors: Sequence[Tensor], rows: ParameterRows) -> Iterator[None]:
-    """On exit, give the tensors their present values again, and write the rows to the model."""
+def _restore_on_exit(tensors: Sequence[Tensor], rows: ParameterRows) -> Iterator[list[Tensor]]:
+    """Yield the tensors' present values. On exit, give them these again, and write the rows to the model."""
     own = [tensor.clone() for tensor in tensors]
     try:
-        yield
+        yield own
     finally:
         with torch.no_grad():
             for tensor, value in zip(tensors, own, strict=True):

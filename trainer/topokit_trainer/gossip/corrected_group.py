@@ -274,7 +274,7 @@ class RollbackDetector:
     """Watches ``load_state_dict`` of the model and the optimizers. Without a model, loading an optimizer suffices."""
 
     def __init__(self, optimizers: Sequence[Optimizer], replica: Replica) -> None:
-        model = replica.tensors.owner
+        model = replica.tensors.model
         self._has_model = model is not None
         self._has_loaded_model = False
         self._has_loaded_optimizer = False

@@ -537,14 +537,20 @@ class GossipGroup(FixedGroup):
         if why:
             warn(f"rank {self.world.process} is left out of the averaged model: {why}")
             weight = 0.0
-        if self.world.rank == self._followed.leader and not self._round_gives_consensus():
-            self._replica.untrained.warn_of_misfit(f"rank {self.world.process}")
+        checks_fit = self.world.rank == self._followed.leader and not self._round_gives_consensus()
         self._followed.warn_of_new_state()
         exact = exact or not self.steps  # before the first step, weights may have been set in place
         leader = self._followed.leader if self._followed.is_needed else None
         try:
             with averaged(
-                self._replica, self._engine, self.schedule, weight, leader, exact=exact, missed_steps=self._missed_steps
+                self._replica,
+                self._engine,
+                self.schedule,
+                weight,
+                leader,
+                exact=exact,
+                missed_steps=self._missed_steps,
+                checks_fit=checks_fit,
             ):
                 tensors.reshard()
                 yield

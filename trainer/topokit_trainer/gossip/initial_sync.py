@@ -6,14 +6,13 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
 
 import topokit
 from topokit.errors import InputError, join_with_and
 from topokit.node_names import Name
 from topokit.schedule import Schedule
 from topokit_trainer.common.assignment import Claim, agree_on_schedule, assign_nodes_to_ranks
-from topokit_trainer.common.logger import logger, warn
+from topokit_trainer.common.logger import logger
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.ranks import require_same_node_order, require_whole, shard_groups, world_of
@@ -27,7 +26,7 @@ from topokit_trainer.mixer.description import (
     quantized_parameters,
     trained_form_of,
 )
-from topokit_trainer.mixer.fingerprints import digests, plain_tensors
+from topokit_trainer.mixer.fingerprints import plain_tensors
 from topokit_trainer.mixer.replica import Replica
 
 
@@ -94,7 +93,7 @@ def verify_across_ranks(
     rows = replica.rows
     names = {parameter: name for name, parameter in tensors.named_parameters().items()}
     forms = {f"mixed parameter {names[slot.parameter]}": trained_form_of(slot.place) for slot in rows.slots}
-    own = Description(tensors=forms).with_settings(settings | adapter_settings(tensors.owner))
+    own = Description(tensors=forms).with_settings(settings | adapter_settings(tensors.model))
     if settings.get("broadcast"):  # it leaves out quantized weights, so they must agree already
         own.tensors |= quantized_forms(tensors)
         own.quantized = quantized_fingerprints(tensors)
@@ -166,19 +165,7 @@ def broadcast_model(world: World, replica: Replica) -> OverwrittenWeights | None
     if replaced:  # an adapter's file does not show which base model it was trained on
         which = join_with_and(dict.fromkeys(replaced), SHOWN)
         logger.info(f"rank {world.rank} gets the frozen {which} of rank 0, because its own differ")
-    if model.model is None:
-        _warn_of_unequal_buffers(world, model.buffers_left_out())
     after = weights_fingerprint(replica)
     if after == before[0]:
         return None
     return OverwrittenWeights(tuple(before), after)
-
-
-def _warn_of_unequal_buffers(world: World, buffers: Sequence[Tensor]) -> None:
-    """Warn if `buffers`, which are not broadcast, differ between ranks."""
-    everyone = world.gather(digests(plain_tensors(x for x in buffers if x.layout == torch.strided)))
-    if world.rank == 0 and any(theirs != everyone[0] for theirs in everyone):
-        warn(
-            "the ranks' models have different buffers, which stay different, because the mixer was given only "
-            "parameters; GossipMixer(model, ...) copies the buffers of rank 0 to all ranks"
-        )

@@ -55,7 +55,8 @@ class GossipMixer(Mixer[FixedGroup]):
     ----------
     model : Module or iterable of Parameter
         The model, or the submodule to average. Every rank begins with the values of rank 0, frozen parameters and
-        buffers included; only tensors that differ are sent. If you pass only parameters, buffers are not synchronized.
+        buffers included; only tensors that differ are sent. ``model.parameters()`` stands for the model. Any other
+        collection of parameters brings only the running statistics of the normalization layers that own some of them.
         Tensors listed in the model's ``_ddp_params_and_buffers_to_ignore`` are never synchronized.
     schedule : str, Path, Schedule or matrices
         The name of a topology, such as ``"one-peer-exponential"``, or anything else that `topokit.as_schedule`
@@ -98,6 +99,7 @@ class GossipMixer(Mixer[FixedGroup]):
         Accelerate a pairwise schedule with A²CiD². On such a schedule, as on ``"pairwise:graph=ring,rate=1"``, ranks
         average in the background, and `mix` waits for no peer. Only the calls that all ranks make together wait.
         The rate counts per step of the fastest rank, so a rank that is slow or evaluates keeps averaging.
+        While most other ranks wait in such a call, a rank's further steps are discarded; see `steps`.
     optimizer : Optimizer or list of Optimizer, optional
         The optimizers that train the model. TELEPORTATION hands their ``state``, and the numbers in their parameter
         groups, to the next `active` ranks. A trigger uses the learning rate of the first group in the last step.
@@ -451,6 +453,8 @@ class GossipMixer(Mixer[FixedGroup]):
 
         A rank without batches gets new parameters, but its BatchNorm statistics go stale. Each step that it misses
         therefore reduces their weight in the averaged model by a tenth. After the block, all ranks have that mean.
+
+        In asynchronous gossip, a rank's steps are discarded once most other ranks have finished; use `steps` instead.
 
         Examples
         --------

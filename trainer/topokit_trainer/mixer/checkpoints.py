@@ -111,7 +111,7 @@ class Checkpoints:
 
     def load_state_dict(self, saved: dict[str, Any] | None, steps: int) -> None:
         """Expect the model and optimizers that `saved` describes, after so many `steps`. With None, accept any."""
-        owner = self._replica.tensors.owner
+        owner = self._replica.tensors.model
         if owner is not None and not self._loads:
             hook = register_after_load(owner, WeakHook(self._after_load))
             finalize(self, remove_lone_hooks, hook)

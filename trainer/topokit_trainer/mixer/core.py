@@ -271,7 +271,7 @@ class Mixer(Generic[G]):
         >>> with GossipMixer(model, "ring").averaged():
         ...     outputs = model(torch.ones(1, 4))
         """
-        with self._averaged(exact=exact, final=False), restoring_buffers(self._replica.tensors.model):
+        with self._averaged(exact=exact, final=False), restoring_buffers(self._replica.tensors.with_buffers):
             yield
 
     @contextmanager
@@ -303,7 +303,7 @@ class Mixer(Generic[G]):
         model = self._replica.tensors.model
         if model is None:
             raise InputError(
-                "the mixer was given parameters, not a model, so it cannot build a state dict; call "
+                "the mixer was given a list of parameters, not a model, so it cannot build a state dict; call "
                 "model.state_dict() inside `with mixer.averaged():`, and copy or save the result there"
             )
         self._require_ready()

@@ -36,7 +36,7 @@ def describe_model(tensors: ModelTensors) -> Description:
     for name, buffer in tensors.named_buffers(saved=True).items():
         forms[f"buffer {name}"] = form_of(buffer)
     description = Description(tensors=forms, quantized=quantized_fingerprints(tensors))
-    return description.with_settings(adapter_settings(tensors.owner))
+    return description.with_settings(adapter_settings(tensors.model))
 
 
 def form_of(tensor: Tensor) -> str:
@@ -95,7 +95,7 @@ def quantized_parameters(tensors: ModelTensors) -> dict[nn.Parameter, Tensor]:
     With double quantization, the result has the scales of the scales, plus the mean that was subtracted from those.
     """
     # An 8-bit layer moves the scales from its weight to its own state in the first forward pass.
-    modules: Iterable[Any] = () if tensors.owner is None else tensors.owner.modules()
+    modules: Iterable[Any] = () if tensors.model is None else tensors.model.modules()
     moved = {module.weight: module.state.SCB for module in modules if _holds_scales(module)}
     found = {}
     for parameter in tensors.parameters:

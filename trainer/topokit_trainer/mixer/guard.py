@@ -90,7 +90,7 @@ class Guard:
 
     def remember_buffers(self) -> None:
         """Copy the state that is not trained to the CPU, to restore it if the next update is discarded."""
-        self._good_buffers = BufferSnapshot(self._replica.tensors.model)
+        self._good_buffers = BufferSnapshot(self._replica.tensors.with_buffers)
         state = self._replica.untrained
         changing = state.known_to_change()
         rounds = self._outer.rounds + 1

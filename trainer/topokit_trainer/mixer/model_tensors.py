@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from inspect import getgeneratorlocals, isgenerator
+import gc
+from collections.abc import Iterable, Sequence
+from inspect import GEN_CREATED, getgeneratorlocals, getgeneratorstate, isgenerator
 from itertools import zip_longest
 from typing import Any
 
@@ -25,9 +26,9 @@ class ModelTensors:
     Attributes
     ----------
     model : nn.Module or None
-        The model, or None if only parameters were passed.
-    owner : nn.Module or None
-        The model, or the module whose ``parameters()`` were passed, if that module can be identified.
+        The model that was passed, or whose ``parameters()`` were. None for any other collection of parameters.
+    with_buffers : nn.Module
+        The model. Without one, the layers that have running statistics and some of the parameters.
     given : list of nn.Parameter
         All parameters that were passed.
     parameters : list of nn.Parameter
@@ -46,18 +47,18 @@ class ModelTensors:
     """
 
     def __init__(self, given: nn.Module | Iterable[nn.Parameter]) -> None:
-        self.model = given if isinstance(given, nn.Module) else None
-        self.owner = _owner_of(given)
-        modules = [] if self.owner is None else self.owner.modules()
+        self.model = _model_of(given)
+        modules = [] if self.model is None else self.model.modules()
         self._sharded: list[Any] = [module for module in modules if _is_fsdp(module)]
         self.reshard()  # otherwise model.parameters() may return FSDP's temporary unsharded copies
         self.given = _parameters_of(given)
         self.parameters: list[nn.Parameter] = self._common(self.given)
+        self.with_buffers = _normalization_layers(self.parameters) if self.model is None else self.model
         self.frozen = [parameter for parameter in self.parameters if not parameter.requires_grad]
         self.device = local_part(self.parameters[0]).device if self.parameters else torch.device("cpu")
 
     def _common(self, tensors: Iterable[Any]) -> list[Any]:
-        own = set() if self.owner is None else torch_private.tensors_ignored_by_ddp(self.owner)
+        own = set() if self.model is None else torch_private.tensors_ignored_by_ddp(self.model)
         return [x for x in dict.fromkeys(tensors) if x not in own and not torch_private.is_ignored_by_ddp(x)]
 
     def shard(self) -> list[int]:
@@ -77,33 +78,25 @@ class ModelTensors:
 
     def buffers(self) -> list[Tensor]:
         """Return the model's current buffers. Modules may replace their buffers at any time."""
-        return [] if self.model is None else self._common(self.model.buffers())
+        return self._common(self.with_buffers.buffers())
 
     def named_parameters(self) -> dict[str, nn.Parameter]:
         """Return `parameters` by their names without wrappers, or by their numbers if the model is unknown."""
         self.reshard()
-        names = {} if self.owner is None else {p: name for name, p in self.owner.named_parameters()}
+        names = {} if self.model is None else {p: name for name, p in self.model.named_parameters()}
         return _by_short_name({names.get(p, f"number {k}"): p for k, p in enumerate(self.parameters)})
 
     def named_buffers(self, *, saved: bool) -> dict[str, Tensor]:
         """Return the buffers that the model's ``state_dict`` has if `saved` is set, and otherwise the other buffers."""
-        if self.model is None:
-            return {}
         common = set(self.buffers())
-        persistent = {x for module in self.model.modules() for x in torch_private.persistent_buffers(module)}
-        named = self.model.named_buffers()
+        persistent = {x for module in self.with_buffers.modules() for x in torch_private.persistent_buffers(module)}
+        named = self.with_buffers.named_buffers()
         return _by_short_name({name: x for name, x in named if x in common and (x in persistent) == saved})
 
     def watch_unsaved_buffers(self) -> UnsavedBuffers:
         """Return what saves the changes of the non-persistent `buffers` from now on."""
         ignored = set() if self.model is None else set(self.model.buffers()).difference(self.buffers())
         return UnsavedBuffers(_by_short_name(modules_with_unsaved_buffers(self.model)), ignored)
-
-    def buffers_left_out(self) -> list[Tensor]:
-        """Return the buffers that would be mixed if the model had been passed instead of its ``parameters()``."""
-        if self.model is not None or self.owner is None:
-            return []
-        return self._common(self.owner.buffers())
 
     def reshard(self) -> None:
         """Make FSDP2 drop its gathered parameters; call this whenever the shards are changed.
@@ -164,12 +157,29 @@ def _is_fsdp(module: nn.Module) -> bool:
     return any(kind.__name__ == "FSDPModule" for kind in type(module).__mro__)
 
 
-def _owner_of(given: Any) -> nn.Module | None:
+def _model_of(given: Any) -> nn.Module | None:
+    """Return the module that was passed, or of which `given` yields all parameters."""
     if isinstance(given, nn.Module):
         return given
     if isgenerator(given) and given.gi_code is nn.Module.parameters.__code__:
-        return getgeneratorlocals(given).get("self")
+        arguments = getgeneratorlocals(given)
+        if getgeneratorstate(given) == GEN_CREATED and arguments["recurse"]:
+            model: nn.Module = arguments["self"]
+            return model
     return None
+
+
+def living_modules() -> list[nn.Module]:
+    """Return all modules of this process. A tensor does not know its module."""
+    # isinstance would evaluate lazy proxies. A module without `training` has not been initialized.
+    return [x for x in gc.get_objects() if issubclass(type(x), nn.Module) and "training" in vars(x)]
+
+
+def _normalization_layers(parameters: Sequence[nn.Parameter]) -> nn.ModuleList:
+    """Return the layers with running statistics that own some of `parameters`, in their order."""
+    layers = [module for module in living_modules() if vars(module).get("track_running_stats")]
+    owners = {parameter: layer for layer in layers for parameter in layer.parameters(recurse=False)}
+    return nn.ModuleList(dict.fromkeys(owners[parameter] for parameter in parameters if parameter in owners))
 
 
 def _parameters_of(given: Any) -> list[nn.Parameter]:

@@ -152,7 +152,7 @@ class Replica:
         if earlier is not None:
             self.outer.copy_state_from(earlier)
         elif self.settings.outer.method != "average":  # the mean of moving averages is a moving average
-            refuse_unfrozen_average(self.tensors.owner)
+            refuse_unfrozen_average(self.tensors.model)
         return self.outer
 
     def restart_outer_steps(self, settings: Settings, averaging: Averaging) -> None:
@@ -166,7 +166,7 @@ class Replica:
 
     def watch_loads(self) -> LoadedWeights:
         """Create `loaded`, so that loaded weights are not mistaken for an outer gradient."""
-        self.loaded = LoadedWeights(self.rows, self.tensors.owner)
+        self.loaded = LoadedWeights(self.rows, self.tensors.model)
         # A script may assign its gradients without a backward pass.
         self.training.call_before_next_step(self.loaded.compare_with_start)
         return self.loaded

@@ -6,7 +6,7 @@ less often it is hashed: 1, 2, 4, 8 ... rounds after its last change, and at lea
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -22,6 +22,7 @@ from topokit_trainer.common.parameters.untrained import (
     NORM_STATISTIC_NAMES,
     Kind,
     classify_untrained_tensors,
+    is_far_from_mean,
     warn_state_may_not_fit_mean,
 )
 from topokit_trainer.common.ranks.raw_bytes import ordered_fingerprints
@@ -67,15 +68,15 @@ class UntrainedState:
 
     def _search(self) -> dict[str, Tensor]:
         """Return `_known`, after looking through the model for new buffers. In a large model, that takes a while."""
-        owner = self._tensors.owner
+        owner = self._tensors.with_buffers
         buffers = self._tensors.named_buffers(saved=True)
-        if owner is not None and buffers.keys() != self._buffers.keys():
+        if buffers.keys() != self._buffers.keys():
             places = {x: (one, name) for one in owner.modules() for name, x in one.named_buffers(recurse=False)}
             self._buffers = {name: places[x] for name, x in buffers.items()}
         found = self._known()
         if not found.keys() <= self._kinds.keys():
             self._tensors.reshard()
-            kinds = {} if owner is None else classify_untrained_tensors(owner, set(self._names) - set(self._frozen()))
+            kinds = classify_untrained_tensors(owner, set(self._names) - set(self._frozen()))
             self._kinds |= {name: kinds.get(x, Kind.FOLLOWED) for name, x in found.items()}
         return found
 
@@ -227,9 +228,10 @@ class UntrainedState:
                 "bytes)"
             )
 
-    def warn_of_misfit(self, source: str) -> None:
-        """Warn once of the floating-point tensors that rounds copy. Call this if rounds compute no exact mean."""
-        if names := [name for name, is_new in self._copied.items() if is_new]:
+    def warn_of_misfit(self, source: str, own: Sequence[Tensor], means: Sequence[Tensor]) -> None:
+        """Warn once of the floating-point tensors that rounds copy, if the `own` parameters are far from the mean."""
+        names = [name for name, is_new in self._copied.items() if is_new]
+        if names and is_far_from_mean(own, means):
             self._copied = dict.fromkeys(self._copied, False)
             warn_state_may_not_fit_mean(names, source)
 

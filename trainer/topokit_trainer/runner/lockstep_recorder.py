@@ -173,7 +173,7 @@ class LockstepRecorder:
         world = self._world
         model = self.averaged_model()
         if nodes.stacks.followed and not nodes.agree() and world.process == 0:
-            nodes.stacks.warn_of_misfit()
+            nodes.stacks.warn_of_misfit([stack[0] for stack in nodes.stacks.stacks], model)
         out = self._config.out
         if out is not None and world.process == 0:
             if not has_diverged:

@@ -133,7 +133,8 @@ def test_a_checkpoint_without_frozen_parameters_has_those_that_change():
 
 
 @pytest.mark.slow
-def test_gossip_that_never_agrees_names_the_copied_tensors():
+def test_gossip_that_leaves_sites_far_apart_names_the_copied_tensors(monkeypatch):
+    monkeypatch.setattr("topokit_trainer.common.parameters.untrained.MAX_FITTING_DISTANCE", 1e-6)
     with pytest.warns(RuntimeWarning, match="the averaged model takes frozen, in_place"):
         assert_same_bits(run("abcd", topology="ring", outer="gossip-diloco"))
 

@@ -1,5 +1,7 @@
 """Virtual nodes copy state without a mean from the first node, and the kinds of state are told apart."""
 
+import warnings
+
 import numpy as np
 import pytest
 import torch
@@ -56,7 +58,10 @@ def test_a_run_resumes_with_frozen_parameters_that_change(tmp_path):
     torch.testing.assert_close(resumed.state_dict(), trainer_of().run().model.state_dict(), rtol=0, atol=0)
 
 
-def test_gossip_that_never_agrees_names_the_copied_tensors():
+def test_the_copied_tensors_are_named_only_if_the_nodes_are_far_apart(monkeypatch):
+    with warnings.catch_warnings(action="error"):
+        trainer_of("ring").run()
+    monkeypatch.setattr("topokit_trainer.common.parameters.untrained.MAX_FITTING_DISTANCE", 1e-6)
     with pytest.warns(RuntimeWarning, match="takes rebound and frozen from the first node"):
         trainer_of("ring").run()
 

@@ -11,17 +11,21 @@ messages in rounds, and which the averaged model averages:
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import Enum
 
+import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from topokit.errors import join_with_and
 from topokit_trainer.common.logger import warn
+from topokit_trainer.common.mixing.consensus import column_slices
 
 NORM_STATISTIC_NAMES = ("running_mean", "running_var", "num_batches_tracked")
 MAX_LISTED_TENSORS = 4  # the most tensors that a message names
+# State that fits a replica also fits the mean, if their parameters differ by at most this fraction of the mean's norm.
+MAX_FITTING_DISTANCE = 0.1
 
 
 class Kind(Enum):
@@ -94,11 +98,30 @@ def _strip_separators(name: str) -> str:
     return re.sub(r"[\W_]", "", name)
 
 
+def is_far_from_mean(own: Sequence[Tensor], means: Sequence[Tensor]) -> bool:
+    """Return whether a replica's stacks of parameters are too far from their `means` for its state to fit those.
+
+    Examples
+    --------
+    >>> mean = torch.ones(1, 4)
+    >>> is_far_from_mean([1.01 * mean], [mean]), is_far_from_mean([2 * mean], [mean])
+    (False, True)
+    """
+    squared_distance = 0.0
+    squared_norm = 0.0
+    for stack, mean in zip(own, means, strict=True):
+        for columns in column_slices(mean.shape[-1]):
+            center = mean[..., columns].float()
+            squared_distance += float(torch.dist(stack[..., columns].to(center), center)) ** 2
+            squared_norm += float(center.norm()) ** 2
+    return squared_distance > MAX_FITTING_DISTANCE**2 * squared_norm
+
+
 def warn_state_may_not_fit_mean(names: Iterable[str], source: str) -> None:
     """Warn that the averaged model has followed tensors of the replica `source`, whose parameters are not the mean."""
     warn(
         f"the averaged model takes {join_with_and(names, MAX_LISTED_TENSORS)} from {source}, "
-        "because such state has no mean. The rounds "
-        f"do not leave all models equal, so it fits the parameters of {source}, and may not fit their mean. Compare "
-        "the losses of the two models, or use rounds that compute the exact mean, as 'tree-packing' does"
+        f"because such state has no mean. It fits the parameters of {source}, which differ from the mean by more than "
+        f"{MAX_FITTING_DISTANCE:.0%}, so it may not fit the mean. Compare the losses of the two models, or use rounds "
+        "that compute the exact mean, as 'tree-packing' does"
     )

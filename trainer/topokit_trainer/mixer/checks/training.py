@@ -8,7 +8,6 @@ The hook also finds the trained tensors that no mixer averages.
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from threading import RLock
@@ -28,7 +27,7 @@ from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS
 from topokit_trainer.common.torch_private import exclude_from_compile, observe_all_optimizers
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE, MissedRounds
 from topokit_trainer.mixer.checks.switch import checks_are_on
-from topokit_trainer.mixer.model_tensors import ModelTensors
+from topokit_trainer.mixer.model_tensors import ModelTensors, living_modules
 from topokit_trainer.mixer.weak_hooks import WeakHook, remove_lone_hooks
 
 LONGEST_PAUSE = 64  # the most calls of the mixer between two inspections of an optimizer's tensors
@@ -283,7 +282,7 @@ class Training:
 
 def changed_only_by_steps(tensors: ModelTensors, parameters: Iterable[nn.Parameter]) -> list[nn.Parameter]:
     """Return `parameters`, without those that a forward pass rescales to a ``max_norm``."""
-    modules = [] if tensors.owner is None else tensors.owner.modules()
+    modules = [] if tensors.model is None else tensors.model.modules()
     rescaled = {p for module in modules if getattr(module, "max_norm", None) is not None for p in module.parameters()}
     return [p for p in parameters if p not in rescaled]
 
@@ -336,7 +335,5 @@ def judge_unmixed(unmixed: Sequence[Tensor], mixed: Sequence[Tensor], *, shares_
 
 
 def _are_in_one_module(tensors: set[Tensor]) -> bool:
-    """Return whether the mixer was given a part of a model, which is no mistake. A tensor does not know its module."""
-    # isinstance would evaluate lazy proxies. A module without `training` has not been initialized.
-    modules = (x for x in gc.get_objects() if issubclass(type(x), nn.Module) and "training" in vars(x))
-    return any(tensors.issubset(p for _, p in nn.Module.named_parameters(x)) for x in modules)
+    """Return whether the mixer was given a part of a model, which is no mistake."""
+    return any(tensors.issubset(p for _, p in nn.Module.named_parameters(x)) for x in living_modules())

@@ -150,7 +150,7 @@ class Conditions:
             # Another optimizer may train a model that has nothing to do with this run.
             held = {x for optimizer in self._training.optimizers() for x in held_by(optimizer)}
             self._causes.add(UNMIXED if held.isdisjoint(self._training.unmixed) else OUTSIDE)
-        if has_peers and has_batch_norm(self._tensors.model):
+        if has_peers and has_batch_norm(self._tensors.with_buffers):
             self._causes.add(BATCH_NORM)
         of_losses = {Cause(f"the loss is {reduction}", PLAIN_MEAN) for reduction in self._reductions}
         return Findings(self._steps, sorted(self._causes | of_losses), self._settings() if has_peers else {})

@@ -240,7 +240,7 @@ class BatchShare(ABC):
         self.name = name
         self.tensors = tensors
         self.load: Load | None = None
-        self.least_per_batch = 2 if has_batch_norm(tensors.model) else 1
+        self.least_per_batch = 2 if has_batch_norm(tensors.with_buffers) else 1
         self.least_timed = 2
         self.epoch_length = 0
         self.timer = StepTimer(tensors.device)
@@ -319,7 +319,7 @@ class BatchShare(ABC):
     @contextmanager
     def profiling(self) -> Iterator[None]:
         """Restore the buffers after micro-batches that are only timed."""
-        with restoring_buffers(self.tensors.model):
+        with restoring_buffers(self.tensors.with_buffers):
             yield
         self.has_profiled = True
 

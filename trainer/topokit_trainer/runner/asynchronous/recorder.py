@@ -236,7 +236,8 @@ class Recorder:
         size = self.schedule.nodes
         if self._averaged_step != step:
             self._average_snapshots(step, ranks)
-        self.evaluator.stacks.warn_of_misfit()
+        if self.evaluator.stacks.followed and (first := self.snapshots.at(min(self._averaged_ranks, default=0), step)):
+            self.evaluator.stacks.warn_of_misfit(first["x"], self.evaluator.average)
         with self.evaluator.stacks.copier.state_dict_to_save(self.evaluator.average) as state:
             write_state_dict(self.out / AVERAGED_MODEL_FILE, state)
         newest = (self.snapshots.at(rank, step) for rank in range(size))

@@ -36,6 +36,7 @@ from topokit_trainer.common.parameters.untrained import (
     NORM_STATISTIC_NAMES,
     Kind,
     classify_untrained_tensors,
+    is_far_from_mean,
     warn_state_may_not_fit_mean,
 )
 from topokit_trainer.common.seeding import CPU, generator_states, has_drawn, seeded_global_rngs
@@ -370,9 +371,13 @@ class NodeStacks:
             own[name].copy_(value)
         self._copy_untracked_changes(module, own)
 
-    def warn_of_misfit(self) -> None:
-        """Warn if the averaged model has state of the first node. Call this if the nodes' parameters differ."""
-        if names := [name for name in self.followed if self.buffers[name].is_floating_point()]:
+    def warn_of_misfit(self, first: Sequence[Tensor], average: nn.Module) -> None:
+        """Warn if `average` has state of the first node, whose row of each stack, `first`, is far from the mean."""
+        names = [name for name in self.followed if self.buffers[name].is_floating_point()]
+        parameters = dict(average.named_parameters())
+        own = [first[slot.stack].detach().flatten()[slot.columns] for slot in self.slots]
+        means = [real_values(parameters[slot.name]).detach().flatten() for slot in self.slots]
+        if names and is_far_from_mean(own, means):
             warn_state_may_not_fit_mean(names, "the first node")
 
     def _copy_untracked_changes(self, module: nn.Module, own: dict[str, Tensor]) -> None:
