@@ -360,7 +360,7 @@ def spectral_gap(
     -----
     RuntimeWarning
         If the result is only a lower bound, because a sequence is large and slow, or if fewer than four of its digits
-        are known.
+        are known. That is so for the random rounds of a function, and the warning gives the error.
 
     See Also
     --------
@@ -383,7 +383,11 @@ def spectral_gap(
             why = report.notes_so_far[-1]
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
     gap = shown_gap(report)
-    if report.is_lower_bound:
+    if schedule.kind == "function":
+        warnings.warn(
+            f"{schedule.name}: the spectral gap is estimated from drawn rounds: {gap}", RuntimeWarning, stacklevel=3
+        )
+    elif report.is_lower_bound:
         if schedule.period == 1:
             _require_narrow_interval(schedule, report.gap_per_round, report)
         warnings.warn(f"{schedule.name}: {lower_bound_note(report.unknown)}", RuntimeWarning, stacklevel=3)

@@ -28,7 +28,7 @@ from topokit.analysis.report import (
     diverges_with_failures,
     shown_gap,
 )
-from topokit.analysis.round_rates import PUSH_SUM_RATE_SUBJECT, lower_bound_note, rough_gap_note
+from topokit.analysis.round_rates import ESTIMATE_NOTE, PUSH_SUM_RATE_SUBJECT, lower_bound_note, rough_gap_note
 from topokit.analysis.shared_failures import (
     UNEQUAL_FAILURES_WARNING,
     ScheduleAndFacts,
@@ -247,6 +247,7 @@ def compare(
         search.report_progress(f"analysed {len(rows)} of {total * max(len(failure_cells), 1)} schedules")
     rows = _rescale_transients(rows, chosen_columns, sigma, zeta, left_out)
     left_out += _notes_on_gaps(rows, chosen_columns) + _notes_on_rough_distances(rows, chosen_columns)
+    left_out += _notes_on_estimates(rows)
     missing_baselines: list[str] = []
     rows += builder.baseline_rows(schedules, designed, failure_cells, sigma, zeta, missing_baselines)
     left_out += missing_baselines
@@ -474,6 +475,16 @@ def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[s
             notes.append(f"{report.name}: {lower_bound_note(report.unknown)}")
         elif PUSH_SUM_RATE_SUBJECT in report.unknown:
             notes.append(f"{report.name}: {report.unknown[PUSH_SUM_RATE_SUBJECT]}")
+    return list(dict.fromkeys(notes))
+
+
+def _notes_on_estimates(rows: Sequence[Compared]) -> list[str]:
+    """Return the notes on the estimates for functions, because CSV and plots do not mark them."""
+    notes = []
+    for row in rows:
+        if row.report is not None and row.report.kind == "function":
+            notes.append(ESTIMATE_NOTE)
+            notes += [f"{row.name} on {row.report.nodes} nodes: {why}" for why in row.report.unknown.values()]
     return list(dict.fromkeys(notes))
 
 

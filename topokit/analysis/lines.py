@@ -21,6 +21,7 @@ from topokit.analysis.report import (
     has_long_run_rate,
     mark_like_rounds,
     shown_gap,
+    shown_transient,
     steady_distance_text,
 )
 from topokit.analysis.round_rates import MAX_LISTED_ROUNDS
@@ -274,7 +275,7 @@ def _describe_spectrum_bounds(report: Report) -> str | None:
     return None
 
 
-@report_line("contraction", Column("contraction", "contraction", "contraction"))
+@report_line("contraction", Column("contraction", "contraction", "contraction", marked="_contraction_cell"))
 def _describe_contraction(report: Report) -> str | None:
     """Worst-case factor by which the consensus error is multiplied: 0 means exact averaging, 1 means no progress.
 
@@ -394,6 +395,7 @@ def _describe_bottleneck(report: Report) -> str | None:
         "$n_W(0.99)$",
         "effective_neighbours.value",
         title="effective neighbours",
+        marked="_neighbours_cell",
     ),
     metric=Report.effective_neighbours,
 )
@@ -422,6 +424,10 @@ def _describe_steady_distance(report: Report) -> str | None:
 def _describe_mixing_time(report: Report) -> str | None:
     if report.mixing_time is None:
         return None
+    if report.expectation is not None and report.expectation.interval is not None and report.mixing_time.p:
+        return (
+            f"{report.expectation.derived(lambda contraction: 1 / (1 - contraction))} (from the expected contraction)"
+        )
     return report.mixing_time.sentence().removeprefix("effective mixing time ")
 
 
@@ -445,6 +451,8 @@ def _describe_rounds_to_shrink(report: Report) -> str | None:
     if report.pairwise is not None:
         rounds = qualified(report.pairwise.rounds, report.pairwise)
         parts.append(f"{rounds} ({format_count(shown_steps(report.pairwise), 'step')}) expected in the worst case")
+    if report.kind == "function" and report.expectation is not None and report.rounds_to_agree is not None:
+        parts.append(f"{mark_like_rounds(report, report.rounds_to_agree)} expected in the worst case")
     if simulated is not None:
         parts.append(f"{simulated} simulated")
     return ", ".join(parts)
@@ -538,6 +546,7 @@ def _describe_disagreement(report: Report) -> str | None:
         r"$T_\mathrm{iid}$",
         "transient.iid",
         title="transient iterations, i.i.d. data",
+        marked="_transient_iid_cell",
     ),
     Column(
         "transient_non_iid",
@@ -545,10 +554,14 @@ def _describe_disagreement(report: Report) -> str | None:
         r"$T_\mathrm{non-iid}$",
         "transient.non_iid",
         title="transient iterations, non-i.i.d. data",
+        marked="_transient_non_iid_cell",
     ),
     metric=Report.transient,
 )
 def _describe_transient_iterations(report: Report) -> str | None:
+    iid = shown_transient(report, "iid")
+    if report.transient is not None and isinstance(iid, Inexact):
+        return report.transient.sentence(str(iid), str(shown_transient(report, "non_iid")))
     return _sentence_or_none(report.transient)
 
 

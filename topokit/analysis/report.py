@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from html import escape
-from math import ceil, sqrt
+from math import ceil, inf, isfinite, sqrt
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeAlias, TypeVar, get_args
 
 import numpy as np
@@ -19,6 +19,7 @@ from topokit.analysis.line_registry import REPORT_LINES, format_lines, key_metri
 from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.report_json import figures_as_json
 from topokit.analysis.round_rates import (
+    ESTIMATE_NOTE,
     GAP_LOWER_BOUND_NOTE,
     MAX_LISTED_ROUNDS,
     PUSH_SUM_RATE_SUBJECT,
@@ -35,7 +36,7 @@ from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.acid import AcidConstants, Resistances, acid_constants_of, effective_resistances, natural_rates
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, simulated_rounds, worst_case_rounds
 from topokit.convergence.consensus import MAX_SIMULATED_ROUNDS
-from topokit.convergence.expectation import Expectation, expectation_or_reason
+from topokit.convergence.expectation import Expectation, describe_gap_interval, expectation_or_reason
 from topokit.convergence.failures import UnderFailures, convergence_under_failures, gap_under_failures, with_worst_case
 from topokit.convergence.message_cost import (
     NUM_SAMPLED_ROUNDS,
@@ -59,6 +60,7 @@ from topokit.graphs.adjacency import adjacency_of_edges, as_csr
 from topokit.kinds import Cyclic, Kind, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
 from topokit.kinds.faults import EXPECTED_TEXT_BY_PROPERTY, check_connected, find_property_violation
+from topokit.kinds.function import FromFunction
 from topokit.matrix import EPS, FloatArray, IntArray, MixingMatrix
 from topokit.matrix.trace import stored_matrices, union_adjacency
 from topokit.node_names import Name
@@ -92,7 +94,7 @@ from topokit.text.answers import (
     describe_rounds_to_consensus,
     describe_spectral_gap,
 )
-from topokit.text.inexact import About, AtLeast, AtMost, format_contraction_bound
+from topokit.text.inexact import About, AtLeast, AtMost, Estimated, format_contraction_bound
 from topokit.text.tables import Mean, to_html
 from topokit.weights.optimal.recheck import Optimality
 
@@ -188,7 +190,7 @@ class Report:
     is_lower_bound : bool
         Whether the gap that was computed may be too small.
     gap_error : float
-        The estimated error of that gap, if it comes from an eigenvalue that is sensitive to rounding.
+        The estimated error of that gap, if it comes from drawn rounds, or an eigenvalue that is sensitive to rounding.
     """
 
     memory: float = DEFAULT_DECAY
@@ -612,6 +614,8 @@ class Report:
                 return None
             self.is_lower_bound = self.pairwise.method == "bound"
             return self.pairwise.gap_per_step
+        if self.expectation is not None and self.expectation.interval is not None:
+            return self._gap_of_sample(self.expectation.value, *self.expectation.interval)
         if self._rough_spectrum is not None:
             self.is_lower_bound = True
             smallest_gap = 1 - self._rough_spectrum.bounds.upper
@@ -629,6 +633,15 @@ class Report:
         if rate is None:
             return None
         return self._snap_gap_to_0_or_1(1 - rate)
+
+    def _gap_of_sample(self, contraction: float, low: float, high: float) -> float:
+        """Return the gap that follows from an estimate of the expected contraction, and record its error."""
+        gap = 1 - sqrt(contraction)
+        if contraction == high:
+            self.is_lower_bound = True
+        else:
+            self.gap_error = Estimated.between(gap, 1 - sqrt(high), 1 - sqrt(low)).error
+        return gap
 
     def _snap_gap_to_0_or_1(self, gap: float) -> float:
         """Return exactly 0 or 1 for a gap that differs from it only by rounding errors."""
@@ -695,8 +708,15 @@ class Report:
             return None
         result = expectation_or_reason(self._rule)
         if isinstance(result, str):
-            self._add_note(f"the expected contraction {result}")
+            note = f"the expected contraction {result}"
+            self._add_note(note)
+            if self.kind == "function":
+                self.unknown = {**self.unknown, "the expected contraction": note}
             return None
+        if result.interval is not None and result.rounds is not None:
+            self._add_note(ESTIMATE_NOTE)
+            if result.is_bound:
+                self._note_unknown("the expected contraction", describe_gap_interval(result.interval, result.rounds))
         return result
 
     @property
@@ -803,7 +823,8 @@ class Report:
             return self._compute_or_note(
                 "the effective number of neighbours", effective_neighbours, self._rule_as_plain_averaging
             )
-        except InputError:
+        except InputError as error:
+            self._raise_if_function_failed(error)
             return None  # negative weights leave no stationary variance, or the linear system is too large
 
     @cached_property
@@ -836,8 +857,16 @@ class Report:
             return estimate_distance(
                 self._rule, self._label_counts, memory=self.memory, rounds_per_step=self.rounds_per_step
             )
-        except (InputError, ConvergenceError):
+        except (InputError, ConvergenceError) as error:
+            self._raise_if_function_failed(error)
+            if self.kind == "function" and isinstance(error, ConvergenceError):
+                self._note_unknown("the steady distance", str(error))
             return None  # D-SGD cannot use the schedule, or its period is too large
+
+    def _raise_if_function_failed(self, error: Exception) -> None:
+        """Raise an error about a round that the user's function returned. It does not mean that a metric is missing."""
+        if isinstance(self._rule.without_failures, FromFunction) and isinstance(error, GraphError | ScheduleError):
+            raise error
 
     @cached_property
     def amplifies(self) -> bool:
@@ -1186,8 +1215,31 @@ class Report:
 
     @property
     def _distance_cell(self) -> float | Mean | None:
-        """The steady distance, with its error if that is above 5 %."""
+        """The steady distance, with its error if that is above 5 %, or if it comes from a function's rounds."""
+        if self.kind == "function" and self.steady_distance:
+            return Estimated(self.steady_distance, self.steady_distance_error or 0.0)
         return distance_cell(self.steady_distance, self.steady_distance_error)
+
+    @property
+    def _contraction_cell(self) -> float | None:
+        return self.contraction if self.expectation is None else self.expectation.derived(sqrt)
+
+    @property
+    def _neighbours_cell(self) -> float | None:
+        neighbours = self.effective_neighbours
+        if neighbours is None:
+            return None
+        if self.kind == "function" and neighbours.interval is not None:
+            return Estimated.between(neighbours.value, *neighbours.interval)
+        return neighbours.value
+
+    @property
+    def _transient_iid_cell(self) -> float | None:
+        return shown_transient(self, "iid")
+
+    @property
+    def _transient_non_iid_cell(self) -> float | None:
+        return shown_transient(self, "non_iid")
 
     @property
     def _rounds_cell(self) -> float | None:
@@ -1277,7 +1329,31 @@ def shown_gap(report: Report) -> float | None:
     if report.pairwise is not None:
         return shown_gap_per_step(report.pairwise)
     gap = report.gap_per_round  # computing it sets the other two
+    if gap is not None and report.kind == "function" and not report.is_lower_bound:
+        return Estimated(gap, report.gap_error)
     return qualify_gap(gap, report.is_lower_bound, report.gap_error)
+
+
+def shown_transient(report: Report, data: Literal["iid", "non_iid"]) -> float | None:
+    """Return the transient iterations for one kind of data, marked if they follow from an estimate."""
+    transient = report.transient
+    if transient is None or not isfinite(getattr(transient, data)):
+        return None
+    if report.expectation is None or report.expectation.interval is None:
+        return float(getattr(transient, data))
+
+    def iterations(contraction: float) -> float:
+        return float(getattr(transient.with_mixing_time(1 / (1 - contraction)), data))
+
+    return report.expectation.derived(iterations)
+
+
+def _mark_sampled_cost(cost: float, expectation: Expectation) -> float:
+    """Mark a cost that is proportional to the rounds to agree, which follow from a sample."""
+    rounds = expected_rounds(expectation.value, ERROR_REDUCTION_FACTOR)
+    if rounds is None:
+        return About(cost)
+    return expectation.derived(lambda factor: cost * (expected_rounds(factor, ERROR_REDUCTION_FACTOR) or inf) / rounds)
 
 
 def mark_like_rounds(report: Report, cost: float | None) -> float | None:
@@ -1288,6 +1364,8 @@ def mark_like_rounds(report: Report, cost: float | None) -> float | None:
         return AtLeast(cost) if report.failures.worst_case is None else cost
     if report.pairwise is not None:
         return qualified(cost, report.pairwise)
+    if report.kind == "function":  # without an expectation, the rounds are those of one simulation
+        return About(cost) if report.expectation is None else _mark_sampled_cost(cost, report.expectation)
     if report.expectation is not None and not report.expectation.is_tight:
         return AtMost(cost)
     return cost
@@ -1347,10 +1425,10 @@ def _training_sentence(report: Report) -> str:
 
 def steady_distance_text(report: Report) -> str | None:
     """Return the steady distance with its settings and its scale, or None if there is none."""
-    cell = distance_cell(report.steady_distance, report.steady_distance_error)
+    cell = report._distance_cell
     if cell is None:
         return None
-    number = str(cell) if isinstance(cell, Mean) else f"{cell:.3g}"
+    number = str(cell) if isinstance(cell, Mean | Estimated) else f"{cell:.3g}"
     rounds_per_step = 1 if report.kind == "pairwise" else report.rounds_per_step  # its rates set its rounds
     return f"{append_distance_settings(number, report.memory, rounds_per_step)} in training (0 is best, 1 never mixes)"
 

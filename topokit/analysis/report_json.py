@@ -9,6 +9,7 @@ from math import inf
 from typing import Any
 
 from topokit.convergence import ERROR_REDUCTION_FACTOR
+from topokit.convergence.round_sample import CONFIDENCE
 
 # These keys are left out of JSON if they are None.
 OPTIONAL_JSON_KEYS = (
@@ -49,7 +50,8 @@ def figures_as_json(figures: Mapping[str, Any], settings: Mapping[str, Any]) -> 
     expectation = _to_json_value(values.pop("expectation")) or {}
     values["expected_contraction"] = expectation.get("value")
     values["expectation_method"] = expectation.get("method")
-    values |= dict.fromkeys(["expectation_interval", "expectation_confidence"])  # the value is never an estimate
+    values["expectation_interval"] = expectation.get("interval")
+    values["expectation_confidence"] = CONFIDENCE if expectation.get("interval") else None
     prediction = values.pop("prediction")
     if prediction is not None:
         values["prediction"] = prediction.to_dict()

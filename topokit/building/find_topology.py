@@ -16,6 +16,7 @@ import networkx as nx
 
 import topokit
 from topokit import readers
+from topokit.building.round_function import ROUND_PARAMETER_NAMES, RoundFunction
 from topokit.errors import GraphError, InputError
 from topokit.graphs.links import Links, relabel_with_attributes
 from topokit.kinds import Kind
@@ -173,12 +174,17 @@ def _topology_from_function(path: str, function: Callable[..., Any]) -> Topology
     parameters = _parameters_after_nodes(path, function)
     round_name = _find_round_parameter(parameters)
     takes_period = "period" in parameters
+    can_draw_rounds = round_name in ROUND_PARAMETER_NAMES and "seed" in signature(function).parameters
 
     def call_function(nodes: int, arguments: dict[str, Any]) -> Any:
         if round_name is None:
             return function(nodes, **arguments)
         period = arguments["period"] if takes_period else arguments.pop("period")
         given = arguments.pop(round_name)
+        if given is None and period is None and can_draw_rounds:
+            # Without the argument, `functools.partial` has fixed the seed.
+            seed = arguments.get("seed", signature(function).parameters["seed"].default)
+            return RoundFunction(path, function, nodes, arguments, seed)
         if given is None:
             return [function(nodes, number, **arguments) for number in _rounds_of_period(path, round_name, period)]
         if period is not None and not takes_period:
@@ -226,7 +232,7 @@ def _find_round_parameter(parameters: Mapping[str, Parameter]) -> str | None:
     second = next(iter(parameters.values()), None)
     if second is None or second.kind is Parameter.KEYWORD_ONLY or second.name in ("seed", "period"):
         return None
-    is_round = second.name in ("round", "t", "step") and "period" in parameters
+    is_round = second.name in ROUND_PARAMETER_NAMES and "period" in parameters
     if is_round or second.default is Parameter.empty:
         return second.name
     return None
@@ -239,7 +245,8 @@ def _rounds_of_period(path: str, round_name: str, period: Any) -> range:
         option = f"{path}:period=4" if ":" in path else f"topokit.design({path}, nodes, period=4)"
         raise InputError(
             f"{path} needs a value for {round_name!r}; if that is the round, state after how many rounds they "
-            f"repeat, as in `def {function}(nodes, {round_name}, period=4)` or {option}"
+            f"repeat, as in `def {function}(nodes, {round_name}, period=4)` or {option}; for random rounds, "
+            f"define it as `def {function}(nodes, t, seed)`"
         )
     if not isinstance(period, Integral) or int(period) < 1:
         raise InputError(
@@ -256,7 +263,7 @@ def _convert_user_topology(path: str, built: Any) -> Any:
         return relabel_with_attributes(built)
     if isinstance(built, Schedule):
         return built.rule
-    if isinstance(built, Kind):
+    if isinstance(built, Kind | RoundFunction):
         return built
     if built is None or (isinstance(built, list) and any(each is None for each in built)):
         raise InputError(f"{path} returned None; expected a networkx graph, a mixing matrix, or a list of matrices")

@@ -36,6 +36,8 @@ from topokit.building.find_topology import (
 )
 from topokit.building.find_weighting import record_weighting
 from topokit.building.inputs import Inputs
+from topokit.building.random_schedule import design_random_rounds
+from topokit.building.round_function import RoundFunction
 from topokit.convergence.self_weights import STABLE_WEIGHTS, unstable_self_weight
 from topokit.errors import GraphError, InputError, warn_user
 from topokit.graphs.adjacency import GraphLike
@@ -268,6 +270,8 @@ def _schedule_from_builder_result(
     provenance: dict[str, Any],
 ) -> Schedule:
     """Create the schedule of what a topology's function returned: links, a graph, matrices or a kind of rounds."""
+    if isinstance(built, RoundFunction):
+        return design_random_rounds(built, weighting, weight_options, provenance)
     if isinstance(built, Links):
         schedule = design_links(built, weighting, weight_options)
         return schedule.recording(**provenance)
@@ -323,6 +327,8 @@ def _read_graph_parameter(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph,
     if is_function(what) or isinstance(what, str):
         name = Name.read(what)
         what = name.entry.build(nodes, **name.arguments({}, None))
+        if isinstance(what, RoundFunction):
+            raise InputError(f"expected one fixed graph, but {name.title} draws its links at random in each round")
     if (
         isinstance(what, nx.Graph)
         and set(what) == set(range(len(what)))

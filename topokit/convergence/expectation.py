@@ -7,7 +7,7 @@ direction. For random schedules, this metric replaces the norm of a period.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
 from math import ceil
@@ -17,17 +17,20 @@ import numpy as np
 from scipy import sparse
 
 from topokit.convergence.failing_round import FailingRound, estimate_work_per_round
+from topokit.convergence.round_sample import CONFIDENCE
+from topokit.convergence.sampled_contraction import estimate_contraction, estimate_eigenvalues
 from topokit.errors import ConvergenceError
 from topokit.graphs.adjacency import as_csr, weighted_laplacian
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
 from topokit.kinds.failing import Failing
+from topokit.kinds.function import FromFunction
 from topokit.kinds.samplers import equidyn_peer_weight
 from topokit.matrix import FloatArray, IntArray
 from topokit.spectral import DENSE_LIMIT
 from topokit.spectral.lanczos import LanczosSettings
 from topokit.spectral.laplacians import bound_algebraic_connectivity
 from topokit.spectral.periods import squared_fourier_moduli
-from topokit.text.inexact import format_upper_bound
+from topokit.text.inexact import AtMost, Estimated, format_lower_bound, format_upper_bound
 
 # Stopping criteria of the iterative eigensolver.
 LANCZOS_SETTINGS = LanczosSettings(tolerance=1e-9, failure=1e-9, max_seconds=10.0)
@@ -47,19 +50,45 @@ class Expectation:
         Largest eigenvalue of E[W^T W] - J, the factor for the worst direction. It ranges from 0 (exact in one round) to
         1.
     method
-        "closed form" for a formula in the parameters or in the expected matrix, or "enumeration" for a sum over all
-        possible rounds.
+        "closed form" for a formula in the parameters or in the expected matrix, "enumeration" for a sum over all
+        possible rounds, or "sampling" for an estimate from the rounds of a function.
     is_tight
         Whether the worst direction is known to shrink by exactly this factor in every round. Otherwise, the rounds
         that follow from it are an upper bound.
+    interval, rounds
+        For "sampling": an interval with a confidence of 99 %, and the number of rounds that were drawn. If the gap
+        that follows from it is uncertain by more than a tenth, `value` is the upper end of the interval.
     """
 
     value: float
-    method: Literal["closed form", "enumeration"]
+    method: Literal["closed form", "enumeration", "sampling"]
     is_tight: bool = field(default=False, repr=False, compare=False)
+    interval: tuple[float, float] | None = field(default=None, repr=False)
+    rounds: int | None = field(default=None, repr=False)
+
+    @property
+    def is_bound(self) -> bool:
+        """Whether the value is the upper end of an interval that is too wide for an estimate."""
+        return self.interval is not None and self.value == self.interval[1]
+
+    def derived(self, cost: Callable[[float], float]) -> float:
+        """Apply an increasing function. The result of a sample is an estimate, or a bound if its error is large."""
+        if self.interval is None:
+            return cost(self.value)
+        low, high = map(cost, self.interval)
+        estimate = Estimated.between(cost(self.value), low, high)
+        if self.is_bound or not estimate.is_usable:
+            return AtMost(high)
+        return estimate
 
     def sentence(self) -> str:
         """Describe the value and how it was computed."""
+        if self.interval is not None:
+            factor = AtMost(self.value) if self.is_bound else Estimated.between(self.value, *self.interval)
+            return (
+                f"each round multiplies the expected squared consensus error by {factor} in the worst case, estimated "
+                f"from {self.rounds:,} rounds"
+            )
         how = "in closed form" if self.method == "closed form" else "by enumeration"
         bound = format_upper_bound(self.value, 6)
         return f"each round multiplies the expected squared consensus error by at most {bound}, computed {how}"
@@ -95,6 +124,8 @@ def expectation_or_reason(kind: Kind) -> Expectation | str:
         return Expectation(float(squares.max()), "enumeration", is_tight=True)
     if isinstance(kind, Drawn):
         return _expected_contraction_of_sampler(kind)
+    if isinstance(kind, FromFunction):
+        return _estimate_or_reason(kind)
     if not isinstance(kind, Sampled | Matchings | Pairwise):
         return "has no closed form for this kind of schedule"
     try:
@@ -102,6 +133,33 @@ def expectation_or_reason(kind: Kind) -> Expectation | str:
     except ConvergenceError as error:
         return f"is not computed: {error}"
     return Expectation(value, "enumeration" if isinstance(kind, Sampled) else "closed form")
+
+
+def _estimate_or_reason(kind: FromFunction) -> Expectation | str:
+    """Return the estimate, or its bound if the gap is uncertain by more than a tenth, or why there is neither."""
+    try:
+        estimate = estimate_contraction(kind)
+    except ConvergenceError as error:
+        return f"is not computed: {error}"
+    interval = (estimate.low, estimate.high)
+    if estimate.gap.is_usable:
+        return Expectation(estimate.value, "sampling", interval=interval, rounds=estimate.rounds)
+    if estimate.high < 1:
+        return Expectation(estimate.high, "sampling", interval=interval, rounds=estimate.rounds)
+    return f"is not known: {describe_gap_interval(interval, estimate.rounds)}"
+
+
+def describe_gap_interval(interval: tuple[float, float], rounds: int) -> str:
+    """Say what an interval of the expected contraction shows of the spectral gap.
+
+    Examples
+    --------
+    >>> describe_gap_interval((0.81, 1.21), 8192)
+    '8,192 rounds show only that the spectral gap is between -0.1 and 0.1 (99% confidence)'
+    """
+    low, high = interval
+    ends = f"{format_lower_bound(1 - high**0.5, 2)} and {format_upper_bound(1 - low**0.5, 2)}"
+    return f"{rounds:,} rounds show only that the spectral gap is between {ends} ({CONFIDENCE:.0%} confidence)"
 
 
 def expected_squared_mode_factors(kind: Kind) -> FloatArray | None:
@@ -130,6 +188,8 @@ def expected_eigenvalues(kind: Kind) -> tuple[FloatArray, int] | None:
     largest = expected_contraction(kind)
     if largest is None:
         return None
+    if isinstance(kind, FromFunction):
+        return estimate_eigenvalues(kind).clip(0, largest.value), 1
     if isinstance(kind, Sampled | Matchings | Pairwise):
         return np.linalg.eigvalsh(_expected_gram_matrix(kind).toarray() - 1 / kind.nodes)[1:].clip(min=0), 1
     if isinstance(kind, Drawn) and kind.sampler.name == "shift-matching":

@@ -10,13 +10,16 @@ from typing import NamedTuple
 
 import numpy as np
 
+from topokit.convergence.round_sample import sample_of
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled, Trees
 from topokit.kinds.failing import Failing
+from topokit.kinds.function import FromFunction
 from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.trace import Trace
 from topokit.matrix.traffic import count_traffic
 
 NUM_SAMPLED_ROUNDS = 100  # number of rounds that are sampled to measure a random schedule
+NUM_ROUNDS_FOR_EACH_NODE = 2048  # to measure single nodes; with fewer, the busiest would owe much to chance
 
 
 def measured_round_indices(kind: Kind) -> range:
@@ -74,6 +77,11 @@ def expected_messages(kind: Kind) -> FloatArray:
         return np.asarray(np.array(kind.probabilities, dtype=np.float64) @ sent)
     if isinstance(kind, Matchings | Pairwise):
         return np.bincount(kind.edges.ravel(), kind.chances.repeat(2), kind.nodes).astype(np.float64)
+    if isinstance(kind, FromFunction):
+        sample = sample_of(kind)
+        return np.asarray(
+            sum(sample.round(t).out_degree / NUM_ROUNDS_FOR_EACH_NODE for t in range(NUM_ROUNDS_FOR_EACH_NODE))
+        )
     # Samplers and TELEPORTATION treat all nodes alike, so the mean over the nodes is used. A fifth of the rounds is
     # enough if all those rounds have the same number of messages.
     counts = [kind.messages(t) for t in range(NUM_SAMPLED_ROUNDS // 5)]

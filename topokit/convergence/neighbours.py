@@ -23,15 +23,18 @@ from scipy.sparse.linalg import LinearOperator, cg, lgmres
 
 from topokit.convergence.expectation import expected_contraction, expected_squared_mode_factors, second_moment_terms
 from topokit.convergence.pairwise.moments import PlainMoment
+from topokit.convergence.round_sample import sample_of
 from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
 from topokit.kinds.faults import find_property_violation, find_wrong_sum
+from topokit.kinds.function import FromFunction
 from topokit.kinds.kind import HasRule
 from topokit.matrix import FloatArray, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace
 from topokit.spectral import is_symmetric
 from topokit.spectral.one_matrix import spectrum_from_norm
 from topokit.spectral.periods import squared_fourier_moduli
+from topokit.text.inexact import Estimated
 
 __all__ = ["DECAY", "EffectiveNeighbours", "effective_neighbours", "neighbours_by_decay"]
 
@@ -46,6 +49,11 @@ ROUND_WORK_PER_NODE = 4  # a round's passes over the covariance cost as much as 
 MAX_EXACT_NODES = 1500
 MAX_SIMULATED_NODES = 300
 NUM_SAMPLED_ROUNDS = 200  # number of rounds that are sampled if there is no formula
+# The walk itself is simulated for the rounds of a function.
+WALK_ROUNDS = 2048
+WALK_BATCHES = 8
+WALK_ENTRIES = 4096  # nodes times independent walks
+WALK_BURN_IN_TOLERANCE = 0.003  # the share of the variance that may be missing when the measurement begins
 
 Method = Literal["closed form", "Fourier", "eigenvalues", "Lyapunov", "stochastic trace", "simulation"]
 CovarianceMap: TypeAlias = Callable[[FloatArray], FloatArray]  # X -> E[W X W^T]
@@ -66,10 +74,11 @@ class EffectiveNeighbours:
         How the value was computed. "simulation" samples rounds, and "stochastic trace" samples vectors; all other
         methods are exact up to rounding. "Lyapunov" solves the linear equation of the stationary covariance.
     interval, confidence, probes
-        For "stochastic trace": a confidence interval, its level, and the number of sampled vectors.
+        For "stochastic trace" and the rounds of a function: a confidence interval, its level, and the number of
+        sampled vectors.
     worst : float or None
         The value of the node with the largest variance, which Vogels et al. use. `value` comes from the mean variance.
-        It is None for "stochastic trace".
+        It is None if there is an interval.
     """
 
     value: float
@@ -101,6 +110,8 @@ class EffectiveNeighbours:
         if self.interval is not None:
             how += f"; {self.interval[0]:.4g} to {self.interval[1]:.4g} with confidence {self.confidence:g}"
         nodes = f"{self.value:.4g} nodes"
+        if self.interval is not None and self.method == "simulation":
+            nodes = f"about {self.value:.3g} nodes"
         if self.worst is not None and f"{self.worst:.4g}" != f"{self.value:.4g}":
             nodes += f", and over {self.worst:.4g} at the worst node"
         return f"noise from {rounds} is effectively averaged over {nodes} (by {how})"
@@ -146,7 +157,7 @@ def effective_neighbours(
     transform at any size, and most samplers have a closed form. Up to 1,500 nodes, one symmetric matrix is decomposed,
     and for other rounds the equation for the covariance is solved. The trace of a larger symmetric matrix is estimated
     from random vectors. For kinds without a formula, 200 rounds are sampled, up to 300 nodes: the value is up to a
-    percent too small.
+    percent too small. For the rounds of a function, the walk is simulated.
 
     References
     ----------
@@ -171,6 +182,8 @@ def effective_neighbours(
     if not 0 < confidence < 1:
         raise InputError(f"confidence must be between 0 and 1, got {confidence}")
     kind = _as_supported_kind(what)
+    if isinstance(kind, FromFunction):
+        return _estimate_by_random_walks(kind, decay, confidence, seed)
     symmetric_round = _single_symmetric_round(kind)
     if (
         symmetric_round is not None
@@ -310,10 +323,38 @@ def _estimate_by_stochastic_trace(
                 "slowly: use a smaller decay"
             )
         samples[probe] = signs @ solution
-    half_width = scipy.special.stdtrit(probes - 1, (1 + confidence) / 2) * samples.std(ddof=1) / np.sqrt(probes)
-    excess = np.maximum(samples.mean() + np.array([0, half_width, -half_width]), 0)
-    value, low, high = (W.nodes / (1 + (1 - decay) * excess)).tolist()
+    value, low, high = _neighbours_with_interval(samples, W.nodes, decay, confidence)
     return EffectiveNeighbours(value, float(decay), "stochastic trace", (low, high), confidence, probes)
+
+
+def _estimate_by_random_walks(kind: FromFunction, decay: float, confidence: float, seed: int) -> EffectiveNeighbours:
+    """Estimate the variance by running the walk on a function's rounds, which need not be independent."""
+    burn_in = ceil(log(WALK_BURN_IN_TOLERANCE, decay)) if decay else 0
+    batch_rounds = max(WALK_ROUNDS - burn_in, 2 * burn_in) // WALK_BATCHES
+    walks = ceil(WALK_ENTRIES / kind.nodes)
+    sample = sample_of(kind)
+    sample.stacks(WALK_ROUNDS)  # this refuses rounds that are too large
+    rng = np.random.default_rng(seed)
+    state = np.zeros((kind.nodes, walks))
+    squares = []
+    for t in range(burn_in + WALK_BATCHES * batch_rounds):
+        noise = sqrt(12) * rng.random(state.shape)  # of variance 1
+        state = sample.round(t).operator @ (sqrt(decay) * state + noise - noise.mean(axis=0))
+        squares.append(np.vdot(state, state) / walks)
+        _require_stationary(squares[-1] < 1e100, decay)
+    batches = np.reshape(squares[burn_in:], (WALK_BATCHES, -1)).mean(axis=1)
+    value, low, high = _neighbours_with_interval(batches, kind.nodes, decay, confidence)
+    if not Estimated.between(value, low, high).is_usable:
+        raise ConvergenceError(f"{len(squares):,} rounds show only that it is between {low:.3g} and {high:.3g}")
+    return EffectiveNeighbours(value, float(decay), "simulation", (low, high), confidence, walks)
+
+
+def _neighbours_with_interval(excess: FloatArray, nodes: int, decay: float, confidence: float) -> list[float]:
+    """Return the value and the ends of its interval, from independent measurements of the excess variance."""
+    count = len(excess)
+    half_width = scipy.special.stdtrit(count - 1, (1 + confidence) / 2) * excess.std(ddof=1) / np.sqrt(count)
+    ends = np.maximum(excess.mean() + np.array([0, half_width, -half_width]), 0)
+    return list((nodes / (1 + (1 - decay) * ends)).tolist())
 
 
 def _require_stationary(stationary: bool, decay: float) -> None:

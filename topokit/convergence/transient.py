@@ -99,8 +99,19 @@ class Transient:
     noise: float
     heterogeneity: float
 
-    def sentence(self) -> str:
-        """Summarise the result in one sentence.
+    def with_mixing_time(self, h: float) -> Transient:
+        """Return the iterations for another effective mixing time, with the same constants."""
+        return transient_iterations(
+            self.nodes,
+            h,
+            smoothness=self.smoothness,
+            initial_gap=self.initial_gap,
+            noise=self.noise,
+            heterogeneity=self.heterogeneity,
+        )
+
+    def sentence(self, iid: str = "", non_iid: str = "") -> str:
+        """Summarise the result in one sentence. The arguments replace its two numbers, as by estimates with errors.
 
         Examples
         --------
@@ -112,10 +123,9 @@ class Transient:
         constants = f"L {self.smoothness:g}, r0 {self.initial_gap:g}, sigma {self.noise:g}, zeta {self.heterogeneity:g}"
         if (self.smoothness, self.initial_gap, self.noise, self.heterogeneity) == (1, 1, 1, 1):
             constants = "unit constants"
-        return (
-            f"linear speed-up after about {self.iid:.3g} iterations with i.i.d. data, {self.non_iid:.3g} with "
-            f"non-i.i.d. ({constants})"
-        )
+        iid = iid or f"about {self.iid:.3g}"
+        non_iid = non_iid or f"{self.non_iid:.3g}"
+        return f"linear speed-up after {iid} iterations with i.i.d. data, {non_iid} with non-i.i.d. ({constants})"
 
 
 def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction: float | None = None) -> MixingTime:

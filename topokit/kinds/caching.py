@@ -7,6 +7,7 @@ from collections.abc import Callable, Hashable
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from topokit.kinds.function import FromFunction
 from topokit.kinds.kind import Kind, round_definition
 from topokit.matrix import MixingMatrix
 
@@ -37,7 +38,9 @@ def cached_by_rounds(
 
     @wraps(function)
     def cached(rule: Kind, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
-        if (rule.without_failures.period or 0) > MAX_HASHED_ROUNDS:
+        reliable = rule.without_failures
+        # The hash of a function covers only some of its rounds.
+        if isinstance(reliable, FromFunction) or (reliable.period or 0) > MAX_HASHED_ROUNDS:
             return function(rule, *args, **kwargs)
         key = (function, _hash_rule(rule), args, tuple(kwargs.items()))
         result: Result

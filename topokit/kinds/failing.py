@@ -10,10 +10,11 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from topokit.errors import InputError
+from topokit.errors import InputError, ScheduleError
 from topokit.kinds.draws import Words, check_seed
 from topokit.kinds.edges import Pairwise
-from topokit.kinds.faults import find_property_violation
+from topokit.kinds.faults import find_asymmetry, find_property_violation
+from topokit.kinds.function import FromFunction
 from topokit.kinds.kind import Kind, RoundEncoder, found_value, round_content
 from topokit.kinds.sequences import Drawn
 from topokit.kinds.teleport import Teleport
@@ -63,6 +64,8 @@ class Failing(Kind):
     def round(self, t: int) -> MixingMatrix:
         """Draw round t."""
         W = self.base.round(t)
+        if isinstance(self.base, FromFunction) and self.mixing == "doubly-stochastic":
+            self._require_symmetric(t, W, self.base.title)
         (entries, link, ends), rates = _links_with_rates(self, W)
         words = Words(self.seed, t, FAILURE_RANDOM_STREAM)
         is_node_down = words.happen(self.node_failures, self.nodes)
@@ -80,6 +83,14 @@ class Failing(Kind):
             np.concatenate((W.source[arrived], all_nodes)),
             np.concatenate((W.weight[arrived], np.bincount(credited_nodes, undelivered_weights, self.nodes))),
         )
+
+    def _require_symmetric(self, t: int, W: MixingMatrix, title: str) -> None:
+        """Refuse a late round of a function in which failures would change the mean, unlike in its first rounds."""
+        fault = find_asymmetry(W) if self.link_failures or self.node_failures else None
+        if fault is not None:
+            raise ScheduleError(
+                f"{title}, round {t}: {fault}; its first rounds are symmetric, so with failures, all rounds must be"
+            )
 
     def traffic(self, t: int) -> Traffic:
         """Count the peers and messages of round t. A lost message costs as much as one that arrives."""
@@ -162,6 +173,8 @@ def _validate_link_failures(link_failures: float | LinkLosses, base: Kind) -> fl
         return check_failure_probability(link_failures, "link")
     if link_failures.nodes != base.nodes:
         raise InputError(f"the loss rates are for {link_failures.nodes} nodes, but the schedule has {base.nodes}")
+    if isinstance(base, FromFunction):  # its links are not known in advance, so each round looks up its own
+        return link_failures
     rounds = base.connections()
     if rounds is not None:
         source, target = np.concatenate([links_of_round(W).ends for W in rounds]).T
@@ -190,6 +203,8 @@ def _why_failures_unsupported(base: Kind) -> str | None:
 def _is_symmetric(base: Kind) -> bool:
     if isinstance(base, Drawn):
         return base.sampler.symmetric
+    if isinstance(base, FromFunction):
+        return "symmetric" not in base.lacks
     return find_property_violation(base.connections() or (), "symmetric") is None
 
 

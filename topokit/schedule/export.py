@@ -271,17 +271,7 @@ def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
     3
     """
     schedule = with_trees_as_rounds(schedule)
-    indices = _select_round_indices(schedule, rounds)
-    provenance = {**schedule.provenance, "rounds": indices, "of": schedule.content_hash}
-    if len(indices) != schedule.period:
-        provenance.pop("optimality", None)  # it describes one period
-    return Schedule.cyclic(
-        [schedule.round(t) for t in indices],
-        copies=schedule.copies,
-        mixing=schedule.mixing,
-        provenance=provenance,
-        placement=schedule.placement,
-    )
+    return schedule.repeating(_select_round_indices(schedule, rounds))
 
 
 def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> dict[int | None, bytes]:

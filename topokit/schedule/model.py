@@ -26,6 +26,7 @@ from topokit.graphs.provenance import read_stored_links, read_stored_positions
 from topokit.kinds import Cyclic, Kind, Mixing, Sampled, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing, describe_failures
 from topokit.kinds.faults import check_connected, find_mixing_violation
+from topokit.kinds.function import FromFunction
 from topokit.kinds.kind import RoundEncoder, round_content
 from topokit.kinds.rounding import convert_user_rounds, notes_on_rounding, repair_if_sums_differ
 from topokit.kinds.steps import MAX_ROUNDS_PER_STEP, check_rounds_per_step
@@ -35,7 +36,7 @@ from topokit.node_names import NodeNames
 from topokit.schedule.claims import Claims, check_claims, compute_claims
 from topokit.schedule.compat import is_hash_of
 from topokit.schedule.origin import Origin
-from topokit.system.arguments import require_type
+from topokit.system.arguments import require_integer, require_type
 from topokit.system.pickling import PickledWithoutCaches
 from topokit.system.sizes import DENSE_ARRAY_NODES_LIMIT
 from topokit.text.files import read_bytes
@@ -250,20 +251,59 @@ class Schedule(PickledWithoutCaches):
             )
         return schedule
 
-    def save(self, path: str | Path) -> None:
-        """Write the schedule atomically, as ``.json``, ``.json.gz`` or ``.npz`` by suffix, or raise `InputError`."""
-        topokit.schedule.files.write(Path(path), self._content_with_hash)
+    def save(self, path: str | Path, rounds: int | None = None) -> None:
+        """Write the schedule atomically, as ``.json``, ``.json.gz`` or ``.npz`` by suffix, or raise `InputError`.
+
+        With `rounds`, the file repeats the first that many rounds. The random rounds of a function need this, because
+        a file holds no code.
+        """
+        schedule = self
+        if rounds is not None:
+            if require_integer("rounds", rounds) < 1:
+                raise InputError(f"rounds must be at least 1, got {rounds}")
+            if isinstance(self.rule, Teleport | Trees):
+                raise InputError(f"{self.name} sends other messages than its matrices show; save it without rounds=")
+            schedule = self.repeating(range(rounds))
+        topokit.schedule.files.write(Path(path), schedule._content_with_hash)
+
+    def repeating(self, rounds: Sequence[int]) -> Schedule:
+        """Return the schedule that repeats some of the rounds.
+
+        Examples
+        --------
+        >>> from topokit import design
+        >>> design("random-matching", 8).repeating(range(100)).period
+        100
+        """
+        provenance = {**self.provenance, "rounds": list(rounds), "of": self.content_hash}
+        if len(rounds) != self.period:
+            provenance.pop("optimality", None)  # it describes one period
+        matrices = [self.round(t) for t in rounds]
+        return Schedule.cyclic(
+            matrices, copies=self.copies, mixing=self.mixing, provenance=provenance, placement=self.placement
+        )
+
+    @property
+    def has_function(self) -> bool:
+        """Whether a user's function draws the rounds. A file can then keep only some of them; see `save`."""
+        return isinstance(self.rule.without_failures, FromFunction)
 
     def dumps(self) -> str:
         """Return the text of the schedule file."""
         return topokit.schedule.files.format_schedule_text(self._content_with_hash)
 
     def _content_with_hash(self, encode: RoundEncoder) -> dict[str, Any]:
+        if self.has_function:
+            raise ScheduleError(
+                f"a function draws the rounds of {self.name}, and a schedule file holds no code; say how many rounds "
+                "to keep, as in `topokit export` with --to schedule --rounds 0:1000 (in Python, pass rounds=1000 to "
+                "save)"
+            )
         return {**self.content(encode), "hash": self.content_hash}
 
     @property
     def kind(self) -> str:
-        """The kind of schedule: cyclic, sampled, matchings, teleport, pairwise, trees or failures."""
+        """The kind of schedule: cyclic, sampled, matchings, teleport, pairwise, trees, function or failures."""
         return self.rule.name
 
     @property

@@ -21,10 +21,12 @@ import numpy as np
 
 from topokit.convergence.drift import CORRECTION_LEAK, DriftRule, StepOperators
 from topokit.convergence.expectation import expected_contraction
+from topokit.convergence.round_sample import sample_of
 from topokit.convergence.steps import why_mean_changes
 from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Drawn, Kind, Pairwise, Teleport, Trees
 from topokit.kinds.faults import find_wrong_sum
+from topokit.kinds.function import FromFunction
 from topokit.kinds.steps import LazyMatrixProduct, check_rounds_per_step, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
@@ -34,6 +36,7 @@ from topokit.skew.decay_factors import DEFAULT_DECAY, MAX_DECAY
 from topokit.skew.disagreement import OWN_BIAS_SQUARED_NORM
 from topokit.skew.pairwise import pairwise_responses
 from topokit.skew.responses import RepeatedRounds, choose_num_directions, zero_mean_directions
+from topokit.text.inexact import Estimated
 from topokit.text.tables import Mean
 
 # These were chosen on three training settings; `make reproduce NAME=topologies` tests them on others.
@@ -54,6 +57,8 @@ MAX_MULTIPLICATIONS = 1e9  # limit on the multiplications that reduce an error, 
 MIN_RANDOM_ROUNDS = 32  # random rounds in a measurement
 MAX_RANDOM_ROUNDS = 400
 MAX_NODES_TIMES_ROUNDS = 2**15  # nodes times random rounds, up to which more are drawn to reduce an error
+# A function has no closed form, so it may exceed both limits by the first factor, or else by the second.
+FUNCTION_ROUNDS_FACTORS = (4, 20)
 DENSE_SPEEDUP = 8  # a dense matrix multiplies at least this many times faster per entry than a sparse one
 
 ROUNDS_OPTION_TEMPLATE = "--rounds-per-step {0} (in Python, rounds_per_step={0})"
@@ -116,7 +121,8 @@ def steady_distance(
     InputError
         If D-SGD cannot use the schedule, or its rounds amplify the deviations.
     ConvergenceError
-        If the period is longer than 500 rounds, or the rounds are too large.
+        If the period is longer than 500 rounds, or the rounds are too large. Also if the estimate for a function's
+        rounds may be off by more than a tenth.
 
     Notes
     -----
@@ -173,16 +179,20 @@ def estimate_distance(
     if closed_form is not None:
         noise_response, bias_response = closed_form
         return Estimate(float(scale * noise_response ** (1 - bias_exponent) * bias_response**bias_exponent))
-    sampler = _ResponseSampler(rule, memory, rounds_per_step)
-    noise = sampler.noise_response()
-    if noise.value < ZERO_RESPONSE_THRESHOLD:
-        if rule.period:
-            return Estimate(0.0)
-        # Random rounds that never occurred in k draws may still have a probability of 3 / k.
-        return Estimate(0.0, scale * 3 / sampler.draws)
-    bias = sampler.worst_bias_response() if counts is None else sampler.label_bias_response(counts)
-    value = float(scale * noise.value ** (1 - bias_exponent) * bias.value**bias_exponent)
-    return Estimate(value, value * ((1 - bias_exponent) * noise.relative_error + bias_exponent * bias.relative_error))
+    if not isinstance(rule, FromFunction):
+        return _ResponseSampler(rule, memory, rounds_per_step).distance(counts, bias_exponent, scale)
+    for rounds_factor in FUNCTION_ROUNDS_FACTORS:
+        sampler = _ResponseSampler(rule, memory, rounds_per_step, rounds_factor)
+        estimate = sampler.distance(counts, bias_exponent, scale)
+        if not estimate.is_rough:
+            return estimate
+    if estimate.value and not Estimated(*estimate).is_usable:  # 0 with an error is an upper bound
+        low = max(estimate.value - estimate.error, 0)
+        high = estimate.value + estimate.error
+        raise ConvergenceError(
+            f"the drawn rounds show only that the steady distance is between {low:.2g} and {high:.2g}"
+        )
+    return estimate
 
 
 def check_decay(decay: float) -> None:
@@ -269,8 +279,10 @@ def _closed_form_responses(
 class _ResponseSampler:
     """Measure the mean squared responses of a schedule to noise and to biases, each of mean square 1."""
 
-    def __init__(self, rule: Kind, decay: float, rounds_per_step: int) -> None:
+    def __init__(self, rule: Kind, decay: float, rounds_per_step: int, rounds_factor: int = 1) -> None:
         self.rule = rule
+        self.max_rounds = rounds_factor * min(MAX_RANDOM_ROUNDS, MAX_NODES_TIMES_ROUNDS / rule.nodes)
+        self.draw_round = sample_of(rule).round if isinstance(rule, FromFunction) else rule.round
         self.nodes = rule.nodes
         self.decay = decay
         self.rounds_per_step = rounds_per_step  # below, the product of these counts as one round
@@ -286,10 +298,24 @@ class _ResponseSampler:
         self.multiplications = 0.0  # the multiplications that these operators need for one vector
         self.settling = self._count_burn_in_rounds()
         # Batches consist of whole periods, and are long enough to be nearly independent.
-        self.batch_rounds = self.period * ceil(
-            max(self.settling / 6, MIN_RANDOM_ROUNDS / NUM_SAMPLE_BATCHES) / self.period
-        )
+        min_steps = MIN_RANDOM_ROUNDS
+        if isinstance(rule, FromFunction):  # a short measurement could miss its rare rounds, and so seem precise
+            min_steps = max(min_steps, int(self.max_rounds / rounds_per_step / 2))
+        self.batch_rounds = self.period * ceil(max(self.settling / 6, min_steps / NUM_SAMPLE_BATCHES) / self.period)
         self.draws = NUM_SAMPLE_BATCHES * self.batch_rounds
+
+    def distance(self, counts: LabelCounts | None, bias_exponent: float, scale: float) -> Estimate:
+        """Combine the responses to noise and to a bias."""
+        noise = self.noise_response()
+        if noise.value < ZERO_RESPONSE_THRESHOLD:
+            if self.rule.period:
+                return Estimate(0.0)
+            # Random rounds that never occurred in k draws may still have a probability of 3 / k.
+            return Estimate(0.0, scale * 3 / self.draws)
+        bias = self.worst_bias_response() if counts is None else self.label_bias_response(counts)
+        value = float(scale * noise.value ** (1 - bias_exponent) * bias.value**bias_exponent)
+        relative_error = (1 - bias_exponent) * noise.relative_error + bias_exponent * bias.relative_error
+        return Estimate(value, value * relative_error)
 
     def noise_response(self) -> Estimate:
         """Return the response to independent noise."""
@@ -357,10 +383,7 @@ class _ResponseSampler:
         """Return how many times a measurement may grow, if it multiplies a round with a vector `products` times."""
         max_effort = MAX_MULTIPLICATIONS * self.limit_factor / (products * self.multiplications / len(self.operators))
         if not self.cycle:
-            max_effort = min(
-                max_effort,
-                min(MAX_RANDOM_ROUNDS, MAX_NODES_TIMES_ROUNDS / self.nodes) / self.rounds_per_step / self.draws,
-            )
+            max_effort = min(max_effort, self.max_rounds / self.rounds_per_step / self.draws)
         return max(1, int(max_effort))
 
     def _build_repeated_rounds(self, effort: int = 1) -> RepeatedRounds:
@@ -380,7 +403,7 @@ class _ResponseSampler:
 
     def _round_matrix(self, round_number: int) -> Any:
         """Return a round in the form that multiplies fastest."""
-        W = self.rule.round(round_number)
+        W = self.draw_round(round_number)
         if find_wrong_sum(W, "row") is not None:
             raise InputError("the steady distance needs rows that sum to 1, so it is not defined for push-sum")
         dense_work = self.nodes**2 / DENSE_SPEEDUP

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from decimal import ROUND_CEILING, ROUND_FLOOR, ROUND_HALF_EVEN, Context
-from math import inf
+from math import ceil, floor, inf, log10
 from typing import ClassVar, Self
 
 # Differences beyond this many further digits are rounding errors, which should not turn 0.5 into 0.4999.
 GUARD_DIGITS = 4
 SHOWN_DIGITS = 4  # significant digits of a number in a table
+MAX_RELATIVE_ERROR = 0.1  # an estimate with a larger error is shown as a bound, or not at all
 
 
 class Inexact(float):
@@ -82,6 +83,33 @@ class About(Inexact):
         return f"{self.qualifier} {with_zeros.removesuffix('.').replace('.e', 'e')}"
 
 
+class Estimated(About):
+    """An estimate from random draws, which is shown with its `error`.
+
+    Examples
+    --------
+    >>> [str(Estimated(*each)) for each in ((0.29289, 0.0111), (14412, 930), (19, 1), (3.2e8, 2e7), (0.5, 1e-13))]
+    ['about 0.293 ± 0.012', 'about 14410 ± 930', 'about 19 ± 1', 'about 3.2e+08 ± 2e+07', 'about 0.5']
+    """
+
+    @classmethod
+    def between(cls, value: float, low: float, high: float) -> Self:
+        """Create the estimate whose error reaches both ends of an interval."""
+        return cls(value, max(value - low, high - value))
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the error is at most a tenth of the value."""
+        return self.error <= MAX_RELATIVE_ERROR * abs(self)
+
+    def __str__(self) -> str:
+        if self.error <= 10**-SHOWN_DIGITS * abs(self) or abs(self) < self.error < 1e-12:
+            return Inexact.__str__(self)
+        last_digit = floor(log10(self.error)) - 1  # the error gets two digits
+        error = ceil(round(self.error / 10**last_digit, GUARD_DIGITS)) * 10.0**last_digit
+        return f"{self.qualifier} {round(float(self), -last_digit):g} ± {error:g}"
+
+
 def possible_range(value: float) -> tuple[float, float]:
     """Return the smallest and the largest value that a number may stand for."""
     if isinstance(value, AtLeast):
@@ -104,7 +132,7 @@ def map_increasing(function: Callable[[float], float], value: float) -> float:
     result = function(value)
     if isinstance(value, About):
         low, high = map(function, possible_range(value))
-        return About(result, max(result - low, high - result))
+        return type(value)(result, max(result - low, high - result))
     if isinstance(value, Inexact):
         return type(value)(result)
     return result
@@ -123,12 +151,12 @@ def qualified_mean(values: Sequence[float]) -> float:
     if not kinds:
         return mean
     error = sum(value.error for value in values if isinstance(value, About)) / len(values)
-    bounds = kinds - {About}
+    bounds = kinds & {AtLeast, AtMost}
     if bounds == {AtLeast}:
         return AtLeast(mean - error)
     if bounds == {AtMost}:
         return AtMost(mean + error)
-    return About(mean, error)
+    return Estimated(mean, error) if Estimated in kinds else About(mean, error)
 
 
 def format_lower_bound(value: float, digits: int) -> str:

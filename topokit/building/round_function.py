@@ -1,0 +1,110 @@
+"""Call a user's function of the nodes, the round and a seed, and read what it returns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any
+
+import networkx as nx
+import numpy as np
+from scipy import sparse
+
+from topokit import readers
+from topokit.errors import InputError
+from topokit.graphs.links import is_zero_weight
+from topokit.graphs.message_lists import Messages
+from topokit.kinds.kind import found_value, is_matrix
+from topokit.matrix import Graph, MixingMatrix
+
+ROUND_PARAMETER_NAMES = ("round", "t", "step")
+
+
+@dataclass(frozen=True, eq=False)
+class RoundFunction:
+    """A function that draws random rounds, with its `arguments` other than the nodes and the round.
+
+    Examples
+    --------
+    >>> star = RoundFunction("star", lambda nodes, t, seed: nx.star_graph([t, 2, 3]), 4, {"seed": 0}, 0)
+    >>> list(star.result(1).edges)
+    [(1, 2), (1, 3)]
+    """
+
+    name: str
+    function: Callable[..., Any]
+    nodes: int
+    arguments: Mapping[str, Any]
+    seed: int
+
+    def result(self, t: int) -> Graph | MixingMatrix:
+        """Return the graph or the matrix of round t."""
+        try:
+            result = self.function(self.nodes, int(t), **self.arguments)
+        except Exception as error:
+            error.add_note(f"topokit called {self.name} for round {t} of {self.nodes} nodes")
+            raise
+        if isinstance(result, nx.Graph):
+            self._check_nodes(t, result)
+            return result
+        return self._as_matrix(t, result)
+
+    def _check_nodes(self, t: int, graph: Graph) -> None:
+        """Refuse names, because a round need not have all nodes, so their order cannot number them."""
+        unknown = set(graph).difference(range(self.nodes))
+        if unknown:
+            raise InputError(
+                f"{self.name} returned the node {found_value(min(unknown, key=repr))} in round {t}; number the nodes "
+                f"from 0 to {self.nodes - 1}, in the same way in all rounds"
+            )
+
+    def _as_matrix(self, t: int, result: Any) -> MixingMatrix:
+        is_square_array = getattr(result, "shape", None) == (self.nodes, self.nodes)
+        if not is_square_array and readers.objects.is_table_or_edge_data(result):
+            raise InputError(
+                f"{self.name} returned edges for round {t}; return networkx.Graph(edges) or networkx.DiGraph(edges)"
+            )
+        expected = f"expected a networkx graph or a {self.nodes} x {self.nodes} mixing matrix"
+        if result is None or not is_matrix(result):
+            raise InputError(f"{self.name} returned {found_value(result)} for round {t}; {expected}")
+        try:
+            if is_square_array and sparse.issparse(result) and result.dtype == np.float64:
+                return _read_sparse_matrix(result)
+            matrix = MixingMatrix.from_matrix(result)
+        except InputError as error:
+            raise InputError(f"{self.name}, round {t}: {error}; {expected}") from None
+        if matrix.nodes != self.nodes:
+            raise InputError(f"{self.name} returned a matrix for {matrix.nodes} nodes in round {t}; {expected}")
+        return matrix
+
+
+def _read_sparse_matrix(matrix: Any) -> MixingMatrix:
+    """Like `MixingMatrix.from_matrix`, without SciPy's conversions, which take longer than most functions do."""
+    entries = matrix.tocoo()
+    nodes = entries.shape[0]
+    cells, cell_of_entry = np.unique(entries.row.astype(np.int64) * nodes + entries.col, return_inverse=True)
+    weights = np.bincount(cell_of_entry, entries.data, len(cells))
+    target, source = np.divmod(cells[weights != 0], nodes)
+    return MixingMatrix.from_entries(nodes, target, source, weights[weights != 0])
+
+
+def messages_of_round(graph: Graph, nodes: int) -> Messages:
+    """Return the messages of a graph that may lack nodes. Self-loops and edges of weight 0 are no links.
+
+    Examples
+    --------
+    >>> messages_of_round(nx.DiGraph([(2, 0), (1, 1)]), 4).edges.tolist()
+    [[2, 0]]
+    """
+    neighbours = dict(graph.adjacency())
+    has_attributes = any(chain.from_iterable(each.values() for each in neighbours.values()))
+    if has_attributes:  # otherwise, no edge has to be looked at in Python
+        links = nx.DiGraph() if graph.is_directed() else nx.Graph()
+        links.add_edges_from((u, v) for u, v, weight in graph.edges(data="weight") if not is_zero_weight(weight))
+        neighbours = dict(links.adjacency())
+    degrees = np.fromiter(map(len, neighbours.values()), np.int64)
+    source = np.fromiter(neighbours, np.int64).repeat(degrees)
+    target = np.fromiter(chain.from_iterable(neighbours.values()), np.int64)
+    is_link = source != target
+    return Messages(nodes, target[is_link], source[is_link], graph.is_directed())

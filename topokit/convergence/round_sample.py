@@ -1,0 +1,96 @@
+"""The first rounds of a user's function, which all estimates share, and the errors of means over them."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from math import sqrt
+
+import numpy as np
+from scipy import sparse
+
+from topokit.errors import ConvergenceError
+from topokit.kinds.function import FromFunction
+from topokit.matrix import FloatArray, MixingMatrix
+
+CONFIDENCE = 0.99  # of an estimate's interval
+NUM_BATCHES = 32  # parts of consecutive rounds. Their spread gives the error, even if nearby rounds are correlated.
+NUM_STANDARD_ERRORS = 3.0  # Student's t needs 2.74 for that confidence
+
+ROUNDS_PER_STACK = 32
+MIN_SAMPLED_ROUNDS = 256
+MAX_SAMPLED_WEIGHTS = 2e7  # they take about 300 MB
+
+
+class RoundSample:
+    """The rounds of a function from round 0 on, as far as they have been needed and fit into memory."""
+
+    def __init__(self, kind: FromFunction) -> None:
+        self.kind = kind
+        self._stacks: list[sparse.csr_array] = []
+        self._weights = 0
+        self._is_too_large = kind.round(0).nonzeros * MIN_SAMPLED_ROUNDS > MAX_SAMPLED_WEIGHTS
+
+    def stacks(self, rounds: int) -> list[sparse.csr_array]:
+        """Return up to that many rounds as an even number of `FromFunction.stacked` matrices of equal height."""
+        self._draw(rounds)
+        count = min(len(self._stacks), rounds // ROUNDS_PER_STACK)
+        if count * ROUNDS_PER_STACK < min(rounds, MIN_SAMPLED_ROUNDS):
+            raise ConvergenceError(
+                f"{MIN_SAMPLED_ROUNDS} of its rounds have more than {MAX_SAMPLED_WEIGHTS:.0e} weights together"
+            )
+        return self._stacks[: count - count % 2]
+
+    def round(self, t: int) -> MixingMatrix:
+        """Return round t, without exact weights."""
+        self._draw(t + 1)
+        number, place = divmod(t, ROUNDS_PER_STACK)
+        if number >= len(self._stacks):
+            return self.kind.round(t)
+        stack = self._stacks[number]
+        nodes = self.kind.nodes
+        row_starts = stack.indptr[place * nodes : (place + 1) * nodes + 1]
+        entries = slice(row_starts[0], row_starts[-1])
+        target = np.arange(nodes).repeat(np.diff(row_starts))
+        return MixingMatrix(nodes, target, stack.indices[entries].astype(np.int64), stack.data[entries])
+
+    def _draw(self, rounds: int) -> None:
+        while len(self._stacks) * ROUNDS_PER_STACK < rounds and not self._is_too_large:
+            first = len(self._stacks) * ROUNDS_PER_STACK
+            self._stacks.append(self.kind.stacked(range(first, first + ROUNDS_PER_STACK)))
+            self._weights += self._stacks[-1].nnz
+            self._is_too_large = self._weights > MAX_SAMPLED_WEIGHTS
+
+
+@lru_cache(maxsize=1)  # the metrics of a report share it, and a table of many schedules keeps only one in memory
+def sample_of(kind: FromFunction) -> RoundSample:
+    """Return the sample of a function's rounds."""
+    return RoundSample(kind)
+
+
+def standard_errors(values: FloatArray) -> FloatArray:
+    """Return the standard errors of the means of columns that have one row for each round.
+
+    Examples
+    --------
+    >>> standard_errors(np.ones((64, 2))).tolist()
+    [0.0, 0.0]
+    """
+    batch_means = values.reshape(NUM_BATCHES, -1, *values.shape[1:]).mean(axis=1)
+    return np.asarray(batch_means.std(axis=0, ddof=1) / sqrt(NUM_BATCHES))
+
+
+def upper_limits(values: FloatArray) -> FloatArray:
+    """Return the upper ends of the intervals for the columns' means. ``-upper_limits(-values)`` are the lower ends.
+
+    If a few rounds make up a mean, a sample that has too few of them also has too small a spread. So the limit allows
+    for some more rounds like the largest, as Bernstein's inequality does.
+
+    Examples
+    --------
+    >>> one_in_64 = np.eye(64)[0]
+    >>> float(64 * upper_limits(one_in_64).round(2))
+    7.04
+    """
+    means = values.mean(axis=0)
+    for_rare_rounds = NUM_STANDARD_ERRORS**2 / 3 * (values.max(axis=0) - means) / len(values)
+    return np.asarray(means + NUM_STANDARD_ERRORS * standard_errors(values) + for_rare_rounds)

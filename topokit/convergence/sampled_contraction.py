@@ -1,0 +1,156 @@
+"""Estimate the expected contraction, the largest eigenvalue of E[W^T W] - J, from drawn rounds.
+
+It is the largest value of E|W v|^2 among unit vectors v without a mean. Two estimates enclose it:
+
+- The largest eigenvalue of the sample's mean is too large, because its vector fits the noise of the sample. It is at
+  least the sample's value for the true vector, so it is too small by at most the sampling error of that value.
+- A vector that was found on one half of the rounds, and is measured on the other, gives too small a value.
+
+Each error comes from the values |W v|^2 of single rounds. Without negative weights, a slow vector changes little in
+every round, so its error is small beside the gap. With negative weights, as in MATCHA, some vector may grow in some
+rounds and vanish in others, and so seem slow or fast by chance. No sample of a practical size then determines a small
+gap, and the interval is wide.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import sqrt
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+import numpy as np
+import scipy  # loads its subpackages on first use, which shortens the start of a command
+from scipy import sparse
+
+from topokit.convergence.round_sample import (
+    NUM_STANDARD_ERRORS,
+    ROUNDS_PER_STACK,
+    sample_of,
+    standard_errors,
+    upper_limits,
+)
+from topokit.errors import ConvergenceError
+from topokit.kinds.function import FromFunction
+from topokit.matrix import FloatArray
+from topokit.text.inexact import Estimated
+
+SAMPLE_SIZES = (2048, 4096, 8192)  # rounds
+TARGET_GAP_ERROR = 0.05  # relative to the gap; with a larger error, more rounds are drawn
+NUM_SLOW_VECTORS = 32  # the slowest vectors of the sample, any of which may be the true one
+MAX_SAMPLED_NODES = 4096  # the three dense eigenproblems then take about half a minute
+MIN_DENSE_SHARE = 1 / 8  # rounds with this share of nonzero weights multiply faster as dense matrices
+ROUNDING_ERROR = 1e-13
+
+
+class SampledContraction(NamedTuple):
+    """An estimate of the expected contraction from a number of `rounds`, and its interval of 99 % confidence."""
+
+    value: float
+    low: float
+    high: float
+    rounds: int
+
+    @property
+    def gap(self) -> Estimated:
+        """The spectral gap that follows from it."""
+        return Estimated.between(1 - sqrt(self.value), 1 - sqrt(self.high), 1 - sqrt(self.low))
+
+
+_ESTIMATES: WeakKeyDictionary[FromFunction, SampledContraction] = WeakKeyDictionary()
+
+
+def estimate_contraction(kind: FromFunction) -> SampledContraction:
+    """Estimate the expected contraction of doubly stochastic rounds. Raise `ConvergenceError` if they are too large.
+
+    Examples
+    --------
+    A round that averages exactly with the probability 1/2 halves the expected squared error:
+
+    >>> from topokit import design
+    >>> def coin(nodes, t, seed):
+    ...     is_idle = np.random.default_rng([seed, t]).random() < 0.5
+    ...     return np.eye(nodes) if is_idle else np.full((nodes, nodes), 1 / nodes)
+    >>> estimate = estimate_contraction(design(coin, 4).rule)
+    >>> estimate.low < 0.5 < estimate.high < 0.55
+    True
+    """
+    if kind.nodes > MAX_SAMPLED_NODES:
+        raise ConvergenceError(f"the rounds of a function are sampled only up to {MAX_SAMPLED_NODES:,} nodes")
+    if kind not in _ESTIMATES:
+        for rounds in SAMPLE_SIZES:
+            estimate = _estimate_from(sample_of(kind).stacks(rounds))
+            is_precise = estimate.gap.error <= TARGET_GAP_ERROR * abs(estimate.gap)
+            if is_precise or estimate.rounds < rounds:  # more rounds would not fit into memory
+                break
+        _ESTIMATES[kind] = estimate
+    return _ESTIMATES[kind]
+
+
+def estimate_eigenvalues(kind: FromFunction) -> FloatArray:
+    """Estimate all eigenvalues of E[W^T W] but that of the mean, in ascending order.
+
+    The sample's own eigenvalues are spread by its noise, so those of its first half are measured on the second.
+    """
+    first, second = map(_mean_gram_matrix, _halves(sample_of(kind).stacks(estimate_contraction(kind).rounds)))
+    _, vectors = _slowest_vectors(first, kind.nodes - 1)
+    return np.sort(np.einsum("ij,ij->j", vectors, second @ vectors))
+
+
+def _estimate_from(stacks: Sequence[sparse.csr_array]) -> SampledContraction:
+    halves = _halves(stacks)
+    grams = [_mean_gram_matrix(half) for half in halves]
+    count = min(NUM_SLOW_VECTORS, len(grams[0]) - 1)
+    fitted, vectors = _slowest_vectors((grams[0] + grams[1]) / 2, count)
+    high = float(upper_limits(_squared_lengths(stacks, vectors)).max())
+
+    fitted_on_half = []
+    held_out = []
+    for half, gram, other_half in zip(halves, grams, reversed(halves), strict=True):
+        value, vectors = _slowest_vectors(gram, count)
+        fitted_on_half.append(value)
+        squares = _squared_lengths(half, vectors)
+        # A vector that is slow only by chance would give a useless limit, so its error counts twice.
+        surely_slow = (squares.mean(axis=0) - 2 * NUM_STANDARD_ERRORS * standard_errors(squares)).argmax()
+        held_out.append(_squared_lengths(other_half, vectors[:, [surely_slow]]))
+    measured = np.concatenate(held_out).ravel()
+    low = -float(upper_limits(-measured))
+
+    # If many vectors are about as slow as the slowest, the excess of a fit shrinks with the root of its rounds.
+    excess = (float(np.mean(fitted_on_half)) - fitted) / (sqrt(2) - 1)
+    value = min(fitted, max(fitted - excess, float(measured.mean())))
+    value = max(value, 0.0)
+    low = max(min(low, value) - ROUNDING_ERROR, 0.0)
+    return SampledContraction(value, low, max(high, value) + ROUNDING_ERROR, len(stacks) * ROUNDS_PER_STACK)
+
+
+def _halves(stacks: Sequence[sparse.csr_array]) -> tuple[Sequence[sparse.csr_array], Sequence[sparse.csr_array]]:
+    middle = len(stacks) // 2
+    return stacks[:middle], stacks[middle:]
+
+
+def _mean_gram_matrix(stacks: Sequence[sparse.csr_array]) -> FloatArray:
+    """Return the mean of W^T W over the rounds."""
+    rounds = sparse.vstack(stacks, format="csr")
+    rows, nodes = rounds.shape
+    if rounds.nnz < MIN_DENSE_SHARE * rows * nodes:
+        total = (rounds.T @ rounds).toarray()
+    else:
+        total = sum(dense.T @ dense for dense in (stack.toarray() for stack in stacks))
+    return np.asarray(total / (rows // nodes))
+
+
+def _slowest_vectors(gram: FloatArray, count: int) -> tuple[float, FloatArray]:
+    """Return the largest eigenvalue among the vectors without a mean, and the vectors of the `count` largest."""
+    nodes = len(gram)
+    without_mean = gram - 2 / nodes  # the constant vector then has the eigenvalue -1, below all others
+    values, vectors = scipy.linalg.eigh(without_mean, subset_by_index=(nodes - count, nodes - 1))
+    if len(values) < count:  # LAPACK cannot select among eigenvalues that are all equal
+        values, vectors = np.linalg.eigh(without_mean)
+    return float(values[-1]), np.asarray(vectors[:, -count:], dtype=np.float64)
+
+
+def _squared_lengths(stacks: Sequence[sparse.csr_array], vectors: FloatArray) -> FloatArray:
+    """Return |W v|^2, with one row for each round W and one column for each vector v."""
+    mixed = ((stack @ vectors).reshape(-1, *vectors.shape) for stack in stacks)
+    return np.concatenate([np.einsum("tij,tij->tj", each, each) for each in mixed])
