@@ -169,7 +169,7 @@ def test_the_usual_baselines_train_with_a_note(run):
     alone, said = last("no-communication")
     assert "never communicate" in said
     assert alone == pytest.approx(last("ring", "--local-steps", 4)[0])
-    mixed, said = last("star", "--weights", "neighbour-mean")
+    mixed, said = last("star", "--weights", "neighbour-mean", "--algorithm", "dsgd")
     assert "does not preserve the mean" in said
     assert 0 < mixed < alone / 2
 
@@ -183,6 +183,7 @@ def test_a_trace_is_analysed_plotted_and_trained_in_processes_as_in_simulation(r
     assert run("plot", *trace, "--rounds", "0:3", "-o", "rounds.svg").status == 0
     assert Path("rounds.svg").read_text().count('id="axes_') == 3
     training = ("train", *trace, *map(str, TRAINING), "--steps", "9", "--eval-every", "1", "--dtype", "float64")
+    training += ("--algorithm", "dsgd")
     assert run(*training, "--out", "simulated").status == 0
     ranks = start(*training, "--out", "ranks", "--processes", "4")
     _, errors = ranks.communicate(timeout=240)

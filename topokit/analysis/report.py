@@ -53,6 +53,7 @@ from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.convergence.push_sum import asymptotic_rate, dense_product, perron_vector, rounds_to_agree
 from topokit.convergence.stability import smallest_eigenvalue, step_amplifies_error
+from topokit.convergence.steps import favours_some_nodes
 from topokit.convergence.sustained import contraction_per_round_over_periods, sustained_contraction
 from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations
 from topokit.errors import ConvergenceError, GraphError, InputError, ScheduleError
@@ -120,6 +121,7 @@ NORM_ROUNDING_ERROR = 1e-13  # approximate rounding error of a computed norm nea
 MIN_RELIABLE_ONE_SIDED_GAP = 1e-11  # a smaller gap from an eigenvalue near 1 has fewer than four correct digits
 
 AMPLIFICATION_REASON = "single rounds amplify the differences that each step adds"
+WEIGHTED_OPTIMUM_REASON = "columns that do not sum to 1 lead to another optimum"
 NO_DISTANCE_REASON = (
     "it is computed for synchronous rounds whose rows sum to 1, with one model per node, up to 5,000 nodes, and "
     "periods that are not very long or dense, and for pairs up to 1,024 nodes"
@@ -1412,9 +1414,19 @@ def stated_rounds_to_agree(report: Report) -> int | None:
     return report.worst_case_rounds
 
 
-def _training_sentence(report: Report) -> str:
+def why_unfit_for_training(report: Report) -> str:
+    """Say why a schedule does not suit training, whatever its steady distance is. Return "" if it does."""
     if report.amplifies:
-        return f"{report.name} does not suit training: {AMPLIFICATION_REASON}."
+        return AMPLIFICATION_REASON
+    rule = getattr(report, "_rule", None)  # an old pickle has none
+    if rule is not None and favours_some_nodes(rule, report.rounds_per_step):
+        return WEIGHTED_OPTIMUM_REASON
+    return ""
+
+
+def _training_sentence(report: Report) -> str:
+    if reason := why_unfit_for_training(report):
+        return f"{report.name} does not suit training: {reason}."
     if diverges_with_failures(report):
         return _speed_sentence(report)
     distance = steady_distance_text(report)

@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import Any
 
 from topokit.analysis.in_steps import lockstep_cell_in_steps, shown_steps
-from topokit.analysis.report import AMPLIFICATION_REASON, Goal, Report, mark_like_rounds
+from topokit.analysis.report import Goal, Report, mark_like_rounds, why_unfit_for_training
 from topokit.analysis.table import CONDITIONS_COLUMN, FAILURE_COLUMNS, Compared, Comparison
 from topokit.errors import join_with_and
 from topokit.skew.decay_factors import append_distance_settings
@@ -151,11 +151,16 @@ def _best_for_agreement_sentence(reports: Mapping[str, Sequence[Report]]) -> str
 
 
 def _best_for_training_sentence(reports: Mapping[str, Sequence[Report]]) -> str:
-    amplifying = [name for name, by_seed in reports.items() if any(report.amplifies for report in by_seed)]
-    left_out = ""
-    if amplifying:
-        left_out = f" Left out, because {AMPLIFICATION_REASON}: {join_with_and(amplifying, most=3)}."
-    suitable = {name: by_seed for name, by_seed in reports.items() if name not in amplifying}
+    suitable = {}
+    names_by_reason: dict[str, list[str]] = {}
+    for name, by_seed in reports.items():
+        if reason := next(filter(None, map(why_unfit_for_training, by_seed)), ""):
+            names_by_reason.setdefault(reason, []).append(name)
+        else:
+            suitable[name] = by_seed
+    left_out = "".join(
+        f" Left out, because {reason}: {join_with_and(names, most=3)}." for reason, names in names_by_reason.items()
+    )
     distances = finite_means(
         {name: [report.steady_distance for report in by_seed] for name, by_seed in suitable.items()}
     )

@@ -206,8 +206,10 @@ def cause_of_divergence(rule: Kind, name: str, rounds_per_step: int = 1) -> str:
     )
 
 
-def step_amplifies_error(rule: Kind, rounds_per_step: int = 1) -> bool:
-    """Return whether a step that preserves the mean can increase the consensus error. That needs a negative weight.
+def step_amplifies_error(rule: Kind, rounds_per_step: int = 1, *, factor: float = 1.0) -> bool:
+    """Return whether a step that preserves the mean can multiply the consensus error by more than `factor`.
+
+    That needs a negative weight.
 
     Examples
     --------
@@ -223,7 +225,7 @@ def step_amplifies_error(rule: Kind, rounds_per_step: int = 1) -> bool:
         return False
     if find_property_violation(reliable.rounds, "nonnegative") is None:
         return False
-    return any(_amplifies_an_error(run) for run in guaranteed_round_sequences(rule, rounds_per_step))
+    return any(_amplifies_an_error(run, factor) for run in guaranteed_round_sequences(rule, rounds_per_step))
 
 
 def amplification_warning(rule: Kind, rounds_per_step: int, *, is_rounded: bool = False) -> str:
@@ -242,17 +244,22 @@ def amplification_warning(rule: Kind, rounds_per_step: int, *, is_rounded: bool 
         if is_rounded and step_amplifies_error(rule):
             return AMPLIFIED_ROUNDING_WARNING
         return ""
-    advice = "only to agree on values, and"
-    if rule.period is not None and rule.period <= MAX_ROUNDS_PER_STEP and not step_amplifies_error(rule, rule.period):
-        advice = f"in plain gossip with {rule.period} rounds per step, or"
     return (
         "single rounds of this schedule amplify the differences between the nodes, which each training step adds, so "
-        f"training can diverge; use it {advice} choose a schedule with `topokit design --for training`"
+        f"training can diverge; {advice_on_amplification(rule)}"
     )
 
 
-def _amplifies_an_error(rounds: Sequence[MixingMatrix]) -> bool:
-    """Look for an error that the product P of the rounds increases, by the power iteration on P'P."""
+def advice_on_amplification(rule: Kind) -> str:
+    """Say how to use rounds that amplify errors."""
+    advice = "only to agree on values, and"
+    if rule.period is not None and rule.period <= MAX_ROUNDS_PER_STEP and not step_amplifies_error(rule, rule.period):
+        advice = f"in plain gossip with {rule.period} rounds per step, or"
+    return f"use it {advice} choose a schedule with `topokit design --for training`"
+
+
+def _amplifies_an_error(rounds: Sequence[MixingMatrix], factor: float) -> bool:
+    """Look for an error that the product P of the rounds multiplies by more than `factor`, by iterating P'P."""
     error = np.random.RandomState(0).standard_normal(rounds[0].nodes)
     forward = LazyMatrixProduct([W.operator for W in rounds])
     backward = forward.transpose()
@@ -262,7 +269,7 @@ def _amplifies_an_error(rounds: Sequence[MixingMatrix]) -> bool:
         if size < 1e-9:  # only rounding errors are left
             return False
         mixed_error = forward @ (error / size)
-        if np.linalg.norm(mixed_error) > 1 + 1e-6:
+        if np.linalg.norm(mixed_error) > factor + 1e-6:
             return True
         error = backward @ mixed_error
     return False
@@ -283,7 +290,14 @@ def _overlapped_steps_are_stable(
 
 
 def quasi_global_instability_warning(
-    rule: Kind, name: str, momentum: float = TYPICAL_MOMENTUM, scale: float = 1.0, rounds_per_step: int = 1
+    rule: Kind,
+    name: str,
+    momentum: float = TYPICAL_MOMENTUM,
+    scale: float = 1.0,
+    rounds_per_step: int = 1,
+    *,
+    nesterov: bool = False,
+    overlapped: bool = False,
 ) -> str:
     """Say that quasi-global momentum can diverge on a schedule, or return an empty string if it is stable.
 
@@ -295,12 +309,14 @@ def quasi_global_instability_warning(
     >>> [bool(quasi_global_instability_warning(design(name, 16).rule, name)) for name in ("ring", "directed-ring")]
     [False, True]
     """
+    repeated = momentum**2 if nesterov else momentum  # the part of the momentum by which a step moves
 
     def step(mix: MixFunction, noise: FloatArray, x: FloatArray, m: FloatArray) -> tuple[FloatArray, FloatArray]:
-        next_x = mix(x - FLAT_LR_TIMES_CURVATURE * x - momentum * m - (1 - momentum) * noise)
+        descent = FLAT_LR_TIMES_CURVATURE * x + repeated * m + (1 - momentum) * noise
+        next_x = mix(x) - descent if overlapped else mix(x - descent)
         return next_x, momentum * m + (1 - momentum) * (x - next_x)
 
-    if stays_bounded(rule, step, 2, scale=scale, rounds_per_step=rounds_per_step):
+    if stays_bounded(rule, step, 2, scale=scale, steps=MAX_SIMULATED_STEPS, rounds_per_step=rounds_per_step):
         return ""
     return f"quasi-global momentum can diverge on the schedule {name}, at any learning rate; keep the momentum local"
 

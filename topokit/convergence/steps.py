@@ -40,6 +40,29 @@ def preserves_mean(rule: Kind, rounds_per_step: int = 1) -> bool:
     return all(_columns_sum_to_one(run) for run in guaranteed_round_sequences(rule, rounds_per_step))
 
 
+def favours_some_nodes(rule: Kind, rounds_per_step: int = 1) -> bool:
+    """Return whether D-SGD would minimize a weighted mean of the nodes' losses, because columns do not sum to 1.
+
+    Random rounds are judged by their expectation, and built-in samplers treat all nodes alike. Failures do not count.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> favours_some_nodes(design("star", 4, weights="neighbour-mean").rule)
+    True
+    >>> favours_some_nodes(design("epidemic-local", 8).rule)
+    False
+    """
+    reliable = rule.without_failures
+    if reliable.mixing != "row-stochastic" or reliable.copies > 1:
+        return False
+    if isinstance(reliable, Sampled):
+        sums = [W.operator.T @ np.ones(W.nodes) for W in reliable.rounds]
+        expected_sums = np.average(sums, axis=0, weights=[float(p) for p in reliable.probabilities])
+        return bool(np.abs(expected_sums - 1).max() > COLUMN_SUM_TOLERANCE)
+    return isinstance(reliable, Cyclic) and not preserves_mean(reliable, rounds_per_step)
+
+
 def rounds_to_preserve_mean(rule: Kind) -> int | None:
     """Return the fewest rounds per step that divide the period and preserve the mean, or None if there are none.
 

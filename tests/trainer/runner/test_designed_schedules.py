@@ -159,17 +159,6 @@ def test_a_directed_trace_gets_notes_on_its_weights_and_unused_rounds(tmp_path):
     _, (rounds, *others) = run(as_schedule(trace))
     assert re.search("only the first 80 of the 90 rounds of .*; --steps 90 uses all", rounds)
     assert sum("--weights neighbour-mean" in note for note in others) == 2  # at the start, and when it diverges
-    loss, notes = run(as_schedule(trace, weights="neighbour-mean"), steps=90)
+    loss, notes = run(as_schedule(trace, weights="neighbour-mean"), algorithm="dsgd", steps=90)
     assert loss < 0.4
     assert not any("only the first" in note for note in notes)
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize(("name", "diverges"), [("ring", False), ("directed-ring", True)])
-def test_quasi_global_momentum_says_before_the_first_step_where_it_diverges(name, diverges):
-    lines = []
-    task = {"problem": "quadratic:sigma=1,zeta=1", "lr": 1e-4, "steps": 400, "report": lines.append}
-    first, *_, last = train(design(name, 16), **task, **METHODS["quasi-global"]).metrics
-    assert (last["distance_to_optimum"] > first["distance_to_optimum"]) == diverges
-    before = lines[: next(k for k, line in enumerate(lines) if line.startswith("step"))]
-    assert any("quasi-global momentum can diverge" in line for line in before) == diverges

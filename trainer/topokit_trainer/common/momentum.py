@@ -40,6 +40,11 @@ def has_momentum(optimizers: Iterable[Optimizer]) -> bool:
     return any(group.get("momentum") for optimizer in optimizers for group in optimizer.param_groups)
 
 
+def uses_nesterov(optimizer: Optimizer) -> bool:
+    """Return whether all parameter groups have Nesterov's momentum."""
+    return all(group.get("nesterov") for group in optimizer.param_groups)
+
+
 def describe_unstable_hub(schedule: Schedule, rounds_per_step: int) -> str:
     """Say that the schedule's weights can diverge if each node has its own momentum, or return an empty string."""
     fault = describe_unstable_self_weight(schedule.rule, schedule.names, rounds_per_step)

@@ -54,7 +54,7 @@ def _with_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConfig:
             raise
         raise InputError(
             f"{error}. The column-stochastic weights of {schedule.name} need push-sum; omit the option, or use "
-            "--weights neighbour-mean"
+            "--weights neighbour-mean --algorithm dsgd"
         ) from None
 
 

@@ -31,6 +31,7 @@ from topokit_trainer.runner.record.checkpoint import RunCheckpoints, RunProgress
 from topokit_trainer.runner.record.loadable import LoadableStateCheck
 from topokit_trainer.runner.record.seed_draws import notes_on_kept_schedule, schedule_to_resume
 from topokit_trainer.runner.record.telemetry import evaluation_callbacks
+from topokit_trainer.runner.refusals import refuse_diverging_steps, refuse_weighted_optimum
 from topokit_trainer.runner.run_notes import notes_on_schedule
 
 # Takes this rank's schedule and claim, and returns the schedule and the claims that all ranks have agreed on.
@@ -55,6 +56,7 @@ def agree_on_run(
     config = with_kept_defaults(config)
     notes = notes_on_kept_schedule(kept, schedule)
     schedule, claims = exchange(kept, Claim.of(kept, config.node))
+    refuse_weighted_optimum(schedule, config)
     config = resolve_auto_algorithm(with_problem(config, given.problem), schedule)
     world, assignment_note = assign_nodes_to_ranks(world, schedule, claims)
     if assignment_note:
@@ -81,6 +83,7 @@ class RunSetup:
     def build_nodes(self, engine: str = "") -> Assembly:
         """Load the data and the model, and add them to the identity. `engine` overrides ``config.gradients``."""
         assembly = assemble(self._schedule, self.config, self._world, self._given, self.algorithm, engine)
+        refuse_diverging_steps(assembly.nodes, assembly.config)
         assembly.notes.extend(self._notes_on_defaults)
         self.identity.complete(assembly.checksums)
         return assembly

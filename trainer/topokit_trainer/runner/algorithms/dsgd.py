@@ -69,7 +69,7 @@ class Dsgd(Configured):
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject schedules whose rows do not sum to 1, and mixed momentum for an optimizer without momentum."""
         require_one_state(schedule, self.name)
-        if schedule.mixing != "row-stochastic":  # a usual baseline; the run notes that it changes the mean
+        if schedule.mixing != "row-stochastic":  # a usual baseline, for users who name this algorithm
             require_mean_preserving(schedule, self.name)
         if self.mixes_momentum:
             require_momentum(optimizer, "mixed")

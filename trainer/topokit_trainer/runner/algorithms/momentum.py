@@ -12,7 +12,7 @@ from topokit.convergence.stability import quasi_global_instability_warning
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.mixing.consensus import accumulation_dtype, node_mean
-from topokit_trainer.common.momentum import MOMENTUM_BUFFER_KEY, update_quasi_global_
+from topokit_trainer.common.momentum import MOMENTUM_BUFFER_KEY, update_quasi_global_, uses_nesterov
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.nodes import Nodes
@@ -44,7 +44,13 @@ class QuasiGlobalMomentum(AlgorithmWrapper):
         schedule = nodes.schedule
         beta = max(nodes.hyperparameter("momentum"))
         self.instability = quasi_global_instability_warning(
-            schedule.rule, schedule.name, beta, nodes.scale, self.config.rounds_per_step
+            schedule.rule,
+            schedule.name,
+            beta,
+            nodes.scale,
+            self.config.rounds_per_step,
+            nesterov=uses_nesterov(nodes.optimizer.optimizer),
+            overlapped=self.config.order == "awc",
         )
         self.momentum = nodes.keep_zeros("quasi-global momentum")
 

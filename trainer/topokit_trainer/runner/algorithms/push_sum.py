@@ -39,7 +39,7 @@ from topokit_trainer.runner.record.evaluation import AveragingWeights
 # The number of rounds whose push-sum weights are checked before training; on graphs that mix, the weights converge
 # sooner. A longer period, as of a trace, is checked as far as the run uses it.
 CHECKED_ROUNDS = 300
-OTHER_WEIGHTS_ADVICE = "--weights neighbour-mean, which needs no push-sum, but does not preserve the mean of the models"
+OTHER_WEIGHTS_ADVICE = "--weights neighbour-mean --algorithm dsgd, which does not preserve the mean of the models"
 
 
 class PushSum(LocalUpdates):

@@ -16,6 +16,7 @@ from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.launch.launcher import check_launch
 from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.record.telemetry import evaluation_callbacks
+from topokit_trainer.runner.refusals import refuse_weighted_optimum
 from topokit_trainer.runner.run_setup import RunSetup
 
 
@@ -26,6 +27,7 @@ def check_run(
 
     Return the batch size if it was left to the user's data, which may be a DataLoader.
     """
+    refuse_weighted_optimum(schedule, config)
     config = resolve_auto_algorithm(config, schedule)
     check_launch(schedule, config, processes, survive, restarts)
     evaluation_callbacks(config, None)
