@@ -876,6 +876,11 @@ class Report:
         return step_amplifies_error(self._rule, self.rounds_per_step)
 
     @cached_property
+    def favours_nodes(self) -> bool:
+        """Whether D-SGD would reach the optimum of a weighted mean of the losses, because columns do not sum to 1."""
+        return favours_some_nodes(self._rule, self.rounds_per_step)
+
+    @cached_property
     def mixing_time(self) -> MixingTime | None:
         """The ratio τ/p, where τ rounds multiply the squared consensus error by at most 1 - p.
 
@@ -1418,8 +1423,7 @@ def why_unfit_for_training(report: Report) -> str:
     """Say why a schedule does not suit training, whatever its steady distance is. Return "" if it does."""
     if report.amplifies:
         return AMPLIFICATION_REASON
-    rule = getattr(report, "_rule", None)  # an old pickle has none
-    if rule is not None and favours_some_nodes(rule, report.rounds_per_step):
+    if report.favours_nodes:
         return WEIGHTED_OPTIMUM_REASON
     return ""
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import count
 from math import nan
 
@@ -133,3 +134,10 @@ def train_to_divergence(schedule, config):
         return value
 
     return train(schedule, config, loss=loss).metrics
+
+
+def train_regression(schedule, config):
+    """Fit one weight twice in the same folder, and return the evaluations of both calls."""
+    samples = TensorDataset(torch.ones(8, 1), torch.ones(8, 1))
+    parts = {"model": partial(torch.nn.Linear, 1, 1), "data": (samples, samples), "loss": "mse"}
+    return [train(schedule, config, **parts).metrics for _ in range(2)]

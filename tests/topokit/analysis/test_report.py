@@ -189,7 +189,7 @@ def test_the_json_form_is_stable_and_finite():
     )
     for schedule in (design("ring", 6), design("one-peer-exponential", 6)):
         values = analyze(schedule).to_dict()
-        distance = ("steady_distance", "steady_distance_error", "amplifies")
+        distance = ("steady_distance", "steady_distance_error", "amplifies", "favours_nodes")
         of_graphs = ["bottleneck"] if schedule.period == 1 else []
         assert set(values) == {*keys.split(), "weighting", "smallest_eigenvalue", *distance, *of_graphs}
         assert set(values["exact_averaging"]) == {"status", "rounds", "sentence", "witness", "closed_form"}

@@ -1,4 +1,4 @@
-"""A run stops once its parameters are not finite, and keeps what was good."""
+"""A run has diverged if its parameters are not finite, or if it ends with an exploded loss. It keeps what was good."""
 
 import json
 import subprocess
@@ -61,7 +61,7 @@ def test_a_run_stops_at_once_and_keeps_its_checkpoints(tmp_path, bad_step, check
 
 def test_extending_a_run_into_nan_keeps_its_model_but_overwriting_does_not(tmp_path):
     options = {"out": tmp_path, "problem": "quadratic", "lr": 1.0, "eval_every": 1000}
-    assert not train(RING, steps=5, **options).diverged
+    assert not train(RING, steps=1, **options).diverged
     model = (tmp_path / "averaged-model.pt").read_bytes()
     for _ in range(2):  # the second call tries again from the last checkpoint
         result = train(RING, steps=1000, **options)
@@ -72,19 +72,19 @@ def test_extending_a_run_into_nan_keeps_its_model_but_overwriting_does_not(tmp_p
     assert not (tmp_path / "averaged-model.pt").exists()
 
 
-def test_an_extension_that_explodes_but_stays_finite_keeps_the_finished_model(tmp_path):
+def test_an_extension_that_ends_worse_keeps_the_finished_model(tmp_path):
     options = {"out": tmp_path, "problem": "quadratic", "lr": 0.05}
     train(RING, steps=2, **options)
     train(RING, steps=2, **options)
     assert not (tmp_path / "earlier-models").exists()
     models = {}
-    for former_steps, steps in [(2, 8), (8, 12)]:
+    for former_steps, steps in [(2, 4), (4, 6)]:
         models[f"step-{former_steps:08d}.pt"] = (tmp_path / "averaged-model.pt").read_bytes()
         result = train(RING, steps=steps, **options)
     assert not result.diverged
-    assert result.final["distance_to_optimum"] > 100 * result.metrics[0]["distance_to_optimum"]
+    assert result.final["distance_to_optimum"] > 10 * result.metrics[0]["distance_to_optimum"]
     assert {file.name: file.read_bytes() for file in (tmp_path / "earlier-models").iterdir()} == models
-    train(RING, steps=12, overwrite=True, **options)
+    train(RING, steps=6, overwrite=True, **options)
     assert not (tmp_path / "earlier-models").exists()
 
 

@@ -302,6 +302,7 @@ def _build_evaluator(
 ) -> Evaluator:
     """Return the evaluator of a model. `is_random` says whether the model or its loss draws random numbers."""
     evaluator = Evaluator(nodes.stacks, loss, split.test, nodes.world, getattr(torch, config.dtype), config.autocast)
+    evaluator.training = split.train
     evaluator.keys = lambda: nodes.keys
     evaluator.loss_factors = nodes.loss_factors
     if nodes.loss_factors is not None and config.algorithm != "teleportation":  # whose models weigh their own

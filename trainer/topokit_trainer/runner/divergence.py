@@ -1,4 +1,8 @@
-"""Find out that a run's parameters are no longer finite, and say why that may be."""
+"""Decide whether a run has diverged, and say why that may be.
+
+A run has diverged if its parameters are not finite, or if it ends with a metric that has exploded. The first stops it
+at once. The second is judged only in the last evaluation, because a run may recover.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,9 @@ from torch import Tensor
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.nodes import Nodes
+from topokit_trainer.runner.problems.distances import ProblemEvaluator
+from topokit_trainer.runner.record.criteria import describe_growth, find_exploded_metric, has_exploded
+from topokit_trainer.runner.record.evaluation import Evaluator
 from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation
 from topokit_trainer.runner.run_notes import likely_cause_of_divergence
 
@@ -80,6 +87,20 @@ class FiniteCheck:
             self.last_good_step = step
 
 
+def describe_explosion(first: Metrics, last: Metrics, evaluator: Evaluator | ProblemEvaluator) -> str:
+    """Say what has exploded between the first evaluation and the last, or return an empty string.
+
+    `evaluator` holds the last averaged model. Its loss must have exploded on the training data too, because a model
+    that is overfitted or very confident can have any test loss.
+    """
+    metric = find_exploded_metric(first, last)
+    if not metric:
+        return ""
+    if isinstance(evaluator, Evaluator) and not has_exploded(first["loss"], evaluator.training_loss()):
+        return ""
+    return describe_growth(metric, first, last)
+
+
 def advice_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> str:
     """Return the likely cause, given the evaluations `rows` before the run diverged."""
     if cause := likely_cause_of_divergence(nodes, config, algorithm):
@@ -94,10 +115,11 @@ def advice_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainCon
     return "the likely cause is too high a learning rate, unless the data has NaN; lower --lr, or pass --clip"
 
 
-def last_finite_evaluation(rows: Sequence[Metrics]) -> int | None:
-    """Return the step of the last evaluation with a finite result, if there is one."""
+def last_good_evaluation(rows: Sequence[Metrics]) -> int | None:
+    """Return the step of the last evaluation whose result is finite and has not exploded, if there is one."""
     for row in reversed(rows):
-        if row["gradient_norm" if is_problem_evaluation(row) else "loss"] is not None:
+        is_finite = row["gradient_norm" if is_problem_evaluation(row) else "loss"] is not None
+        if is_finite and not find_exploded_metric(rows[0], row):
             return int(row["step"])
     return None
 

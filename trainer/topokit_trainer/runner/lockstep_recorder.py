@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import asdict
 from math import nan
 from typing import Any
@@ -14,7 +15,8 @@ from topokit_trainer.runner.divergence import (
     FiniteCheck,
     advice_on_divergence,
     describe_divergence,
-    last_finite_evaluation,
+    describe_explosion,
+    last_good_evaluation,
 )
 from topokit_trainer.runner.folder.stored_run import (
     AVERAGED_MODEL_FILE,
@@ -22,6 +24,7 @@ from topokit_trainer.runner.folder.stored_run import (
     SUMMARY_FILE,
     StoredRun,
     remove_states_and_results,
+    why_diverged,
 )
 from topokit_trainer.runner.folder.writer import RunFolder, write_json
 from topokit_trainer.runner.record.criteria import STEPS_TO_TARGET
@@ -67,6 +70,8 @@ class LockstepRecorder:
             setup.checkpoints.open()  # do this first: a folder with metrics but no checkpoints cannot be resumed
             setup.state_check.before_first_step()
         self.folder.open(config, setup.schedule, progress.step, progress.engine, setup.assembly.given, self._world.size)
+        if self.folder.rows and why_diverged(self.folder.rows[-1]):  # judge it again: with more steps, it may recover
+            self.folder.truncate(self.folder.rows[-1]["step"] - 1)
         self.folder.store_designed(None if config.for_data == "no" else self._schedule)
 
     def evaluate(self, *, is_last: bool, has_diverged: bool) -> Metrics:
@@ -81,7 +86,8 @@ class LockstepRecorder:
         else:
             sizes = evaluator.sample_sizes_at(step, self._config, num_models, len(averages))
         teams = dict(evaluator(averages, sizes))
-        broken = set(teams) if has_diverged else self._finite.broken
+        explosions = self._find_explosions(teams) if is_last and not has_diverged else {}
+        broken = set(teams) if has_diverged else self._finite.broken | explosions.keys()
         for name in broken:  # a model of NaN still has an accuracy
             teams[name] = teams[name] | dict.fromkeys(teams[name].keys() - {STEPS_TO_TARGET}, nan)
         best = min(teams, key=lambda name: evaluation_sort_key(teams[name]))
@@ -92,17 +98,39 @@ class LockstepRecorder:
                 evaluator.load_average(averages[best])
         if nodes.recovery is not None:
             row["living"] = nodes.living
-            self.folder.truncate(step - 1)  # the evaluation is repeated if a rank is lost during it
+            if self.folder.rows and self.folder.rows[-1]["step"] >= step:  # a rank was lost during this evaluation
+                self.folder.truncate(step - 1)
         if best not in broken:
             row |= evaluator.validation_and_user_metrics(row, sizes)
         elif self.folder.rows:  # the user's function may fail on such a model
             row |= {name: None for name in self.folder.rows[0] if name not in row}
         if has_diverged:
             row[DIVERGED] = self._describe_divergence()
+        elif explosions and broken == teams.keys():
+            symptom = next(iter(explosions.values()))
+            row[DIVERGED] = describe_divergence(symptom, last_good_evaluation(self.folder.rows), self._advice())
         # With recovery, every rank keeps the metrics, because any rank may have to replace rank 0 as their writer.
         if self._world.process == 0 or nodes.recovery is not None:
             self.folder.add(row)
         return row
+
+    def _find_explosions(self, teams: Mapping[str, Metrics]) -> dict[str, str]:
+        """Return the averaged models that end with an exploded metric, each with its description."""
+        world = self._world.in_process_order()
+        first_rows = world.value_of_rank_0(self.folder.rows[:1])  # only rank 0 has the evaluations
+        if not first_rows:
+            return {}
+        averages = self._algorithm.averages(self._nodes)
+        explosions = {}
+        for name, metrics in teams.items():
+            if len(teams) > 1:  # otherwise it is loaded already
+                self._evaluator.load_average(averages[name])
+            if symptom := describe_explosion(first_rows[0], metrics, self._evaluator):
+                explosions[name] = symptom
+        return dict(world.value_of_rank_0(explosions))  # ranks may round differently
+
+    def _advice(self) -> str:
+        return advice_on_divergence(self.folder.rows, self._nodes, self._config, self._algorithm)
 
     def _metrics_row(self, test_metrics: Metrics, sizes: SampleSizes) -> Metrics:
         """Join the metrics on the test set with the training losses and the traffic of all ranks."""
@@ -150,10 +178,9 @@ class LockstepRecorder:
         last_good_step = self._finite.last_good_step
         if self._finite.is_finite:
             symptom = f"its loss is not finite after step {self._progress.step}"
-            last_good_step = last_finite_evaluation(rows)
-        advice = advice_on_divergence(rows, self._nodes, self._config, self._algorithm)
+            last_good_step = last_good_evaluation(rows)
         checkpoints = StoredRun(self._config.out).checkpoints() if self._config.out else []
-        return describe_divergence(symptom, last_good_step, advice, checkpoints)
+        return describe_divergence(symptom, last_good_step, self._advice(), checkpoints)
 
     def averaged_model(self) -> nn.Module:
         """Return the averaged model. If there are several, pick the one that was best when last evaluated."""

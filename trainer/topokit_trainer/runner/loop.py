@@ -23,7 +23,7 @@ from topokit_trainer.runner.assembly import Overrides
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.divergence import FiniteCheck
 from topokit_trainer.runner.folder.lock import locking_folder, locking_folder_for_ranks
-from topokit_trainer.runner.folder.stored_run import FolderInUseError
+from topokit_trainer.runner.folder.stored_run import FolderInUseError, why_diverged
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.local.models import ModelFactory
@@ -39,7 +39,7 @@ from topokit_trainer.runner.record import telemetry
 from topokit_trainer.runner.record.estimates import is_early_stop_check_due
 from topokit_trainer.runner.record.evaluation import EvaluationFunction
 from topokit_trainer.runner.record.telemetry import EvaluationCallback, Metrics, Reporter, RunResult
-from topokit_trainer.runner.run_notes import notes_on_divergence
+from topokit_trainer.runner.run_notes import GrowthNotes
 from topokit_trainer.runner.run_setup import LockstepSetup, describe_start
 from topokit_trainer.runner.stop_step import StopStep, signals_to_defer
 
@@ -124,6 +124,7 @@ class Trainer:
         self.recovery: Recovery | None = None
         self._setup = setup
         self._finite = FiniteCheck(self.algorithm, self.nodes)
+        self._growth_notes = GrowthNotes(self.nodes, self.config, self.algorithm)
         self._recorder = LockstepRecorder(setup, self._finite)
         self.folder = self._recorder.folder
         self._log_line: Reporter = report or NoteLogger()
@@ -148,7 +149,7 @@ class Trainer:
 
         A run whose parameters are not finite at the end of a round stops, and saves neither them nor their average.
         One process on a CPU checks this after every round. Others check before they evaluate or save, and about every
-        100 steps.
+        100 steps. A run that ends with an exploded loss saves no averaged model either.
 
         Raises
         ------
@@ -373,11 +374,12 @@ class Trainer:
 
     def _evaluate_and_report(self) -> None:
         row = self._run_collective(self._record_evaluation)
+        self._has_diverged = bool(why_diverged(row))
         self._reset_training_metrics()
         if self.world.process == 0:
             self.report(telemetry.format_evaluation_line(row))
             if not self._has_diverged:
-                for note in notes_on_divergence(self.folder.rows, self.nodes, self.config, self.algorithm):
+                for note in self._growth_notes.after_evaluation(self.folder.rows):
                     self.report(Note(note))
             for observe in self.observers:
                 observe(dict(self.folder.rows[-1]))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from math import ceil, hypot
 
 from torch import Tensor
@@ -16,7 +17,7 @@ from topokit_trainer.runner.algorithms.algorithm import Algorithm, why_step_chan
 from topokit_trainer.runner.config.catalog import ALGORITHMS, ANY_SCHEDULE
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.nodes import Nodes
-from topokit_trainer.runner.record.criteria import DIVERGENCE_FACTOR, PROBLEM_METRICS, metric_in_words
+from topokit_trainer.runner.record.criteria import PROBLEM_METRICS, describe_growth, find_exploded_metric
 from topokit_trainer.runner.record.runs import notes_on_choice_by_test_set
 from topokit_trainer.runner.record.telemetry import Metrics
 
@@ -79,34 +80,50 @@ def _notes_on_unused_rounds(schedule: Schedule, config: TrainConfig, algorithm: 
     ]
 
 
-def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> list[str]:
-    """Return notes if the last of the evaluations `rows` is the first to show that the run diverges."""
-    if config.problem:
-        symptom = _describe_problem_divergence(rows, config.steps)
-        if not symptom:
+class GrowthNotes:
+    """Says once that a run's loss or a problem's metric grows. The run goes on, because it may recover."""
+
+    def __init__(self, nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> None:
+        self._config = config
+        self._likely_cause = partial(likely_cause_of_divergence, nodes, config, algorithm)
+        self._has_seen_growth = False
+
+    def after_evaluation(self, rows: Sequence[Metrics]) -> list[str]:
+        """Return the notes on the last of the evaluations `rows`."""
+        if self._config.problem:
+            return self._notes_on_problem(rows[0], rows[-1])
+        return self._notes_on_model(rows)
+
+    def _notes_on_problem(self, first: Metrics, last: Metrics) -> list[str]:
+        if self._has_seen_growth:
             return []
-        advice = likely_cause_of_divergence(nodes, config, algorithm) or "a lower --lr may help"
-        return [f"{symptom}; {advice}"]
-    *earlier, last = rows
-    notes = []
-    was_finite = not earlier or earlier[-1]["loss"] is not None
-    if last["loss"] is None and last["step"] == 0:
-        notes.append("the loss is not finite before the first step; check the test set and the model for NaN")
-    elif last["loss"] is None and was_finite:
-        notes.append("the loss is not finite; a lower --lr or --clip may help, unless the data has NaN")
-    initial = rows[0]["loss"]
-    if (
-        initial is None
-        or not _has_loss_doubled(last, initial)
-        or any(_has_loss_doubled(row, initial) for row in earlier)
-    ):
+        if metric := find_exploded_metric(first, last):
+            symptom = "the run is diverging"
+        elif last["step"] == self._config.steps and (metric := _find_doubled_metric(first, last)):
+            symptom = "the run ends worse than it began"
+        else:
+            return []
+        self._has_seen_growth = True
+        return [f"{symptom}: {describe_growth(metric, first, last)}; {self._likely_cause() or 'a lower --lr may help'}"]
+
+    def _notes_on_model(self, rows: Sequence[Metrics]) -> list[str]:
+        last = rows[-1]
+        notes = []
+        was_finite = len(rows) == 1 or rows[-2]["loss"] is not None
+        if last["loss"] is None and last["step"] == 0:
+            notes.append("the loss is not finite before the first step; check the test set and the model for NaN")
+        elif last["loss"] is None and was_finite:
+            notes.append("the loss is not finite; a lower --lr or --clip may help, unless the data has NaN")
+        initial = rows[0]["loss"]
+        if self._has_seen_growth or initial is None or not _has_loss_doubled(last, initial):
+            return notes
+        self._has_seen_growth = True
+        cause = self._likely_cause()
+        if cause and notes:  # the first note already says that the run diverges
+            notes.append(cause)
+        elif cause:
+            notes.append(f"the loss has more than doubled since the start; {cause}")
         return notes
-    cause = likely_cause_of_divergence(nodes, config, algorithm)
-    if cause and notes:  # the first note already says that the run diverges
-        notes.append(cause)
-    elif cause:
-        notes.append(f"the loss has more than doubled since the start; {cause}")
-    return notes
 
 
 def notes_on_missing_traffic(last: Metrics, schedule: Schedule, config: TrainConfig) -> list[str]:
@@ -162,25 +179,13 @@ def _message_rounding_error(roundings: Sequence[Rounding], stacks: Sequence[Tens
     return hypot(*norms)
 
 
-def _describe_problem_divergence(rows: Sequence[Metrics], steps: int) -> str:
-    """Say what has gone wrong in the last evaluation, unless an earlier one has shown it. Finite runs go on."""
-    first, last = rows[0], rows[-1]
-    if any(row["gradient_norm"] is None or _describe_metric_growth(first, row, DIVERGENCE_FACTOR) for row in rows[:-1]):
-        return ""
-    if exploded := _describe_metric_growth(first, last, DIVERGENCE_FACTOR):
-        return f"the run has diverged: {exploded}"
-    if last["step"] == steps and (growth := _describe_metric_growth(first, last, DIVERGING_LOSS_FACTOR)):
-        return f"the run ends worse than it began: {growth}"
-    return ""
-
-
-def _describe_metric_growth(first: Metrics, row: Metrics, factor: float) -> str:
-    """Describe a metric of a problem that has grown by more than `factor`, if there is one."""
+def _find_doubled_metric(first: Metrics, row: Metrics) -> str:
+    """Return a metric of a problem that has more than doubled, or an empty string."""
     for name in PROBLEM_METRICS:
         start = first[name] or 0
         now = row[name] or 0
-        if start > OPTIMUM_TOLERANCE and now > factor * start:
-            return f"its {metric_in_words(name)} has grown from {start:.3g} to {now:.3g}"
+        if start > OPTIMUM_TOLERANCE and now > DIVERGING_LOSS_FACTOR * start:
+            return name
     return ""
 
 

@@ -36,7 +36,7 @@ class Cluster:
         schedule = design("pairwise", SIZE)
         assembly = assemble(schedule, config, World(), Overrides(evaluate=evaluate), make_algorithm(config))
         self.row = assembly.nodes.stacks.stacks[0][0]
-        self.recorder = Recorder(schedule, config, out, assembly.evaluator, epoch=10)
+        self.recorder = Recorder(schedule, assembly.config, out, assembly.evaluator, epoch=10)
         self.ranks = [self.make_rank(rank) for rank in range(SIZE)]
 
     def make_rank(self, rank):

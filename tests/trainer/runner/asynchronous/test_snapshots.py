@@ -143,7 +143,7 @@ def recorder(tmp_path):
     config = TrainConfig(algorithm="async-gossip", batch_size=8, steps=40, keep_checkpoints=1, dtype="float64")
     schedule, snapshots = design("pairwise", 4), Snapshots(tmp_path)
     assembly = assemble(schedule, config, World(), Overrides(), make_algorithm(config))
-    recorder = Recorder(schedule, config, tmp_path, assembly.evaluator, epoch=10)
+    recorder = Recorder(schedule, assembly.config, tmp_path, assembly.evaluator, epoch=10)
     size = assembly.nodes.stacks.stacks[0].shape[1]
     snapshots.prepare_folder({}, overwrite=False)
     generator = torch.Generator().manual_seed(0)

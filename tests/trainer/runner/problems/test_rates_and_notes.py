@@ -75,20 +75,22 @@ def test_a_sweep_keeps_a_passed_rate_that_equals_the_default():
 
 
 @pytest.mark.parametrize("optimum", [9 + MEAN, None])
-@pytest.mark.parametrize(("lr", "words"), [(1.0, None), (2.05, "ends worse than it began"), (3.0, "has diverged")])
+@pytest.mark.parametrize(
+    ("lr", "words"), [(1.0, []), (2.05, ["ends worse than it began"]), (3.0, ["is diverging", "has diverged"])]
+)
 def test_finite_divergence_is_noted_once(lr, words, optimum):
     """Each step multiplies the mean's error by 1 - lr."""
     problem = Problem(lambda x, index: x - 9 - POINTS[index], 3, optimum=optimum)
     rows, notes = run(TrainConfig(lr=lr, steps=30, eval_every=5), problem=problem)
-    assert rows[-1]["gradient_norm"] == pytest.approx((lr - 1) ** 30 * np.linalg.norm(9 + MEAN), rel=1e-9, abs=1e-12)
-    assert [words in note for note in notes] == ([True] if words else [])
+    assert rows[-2]["gradient_norm"] == pytest.approx((lr - 1) ** 25 * np.linalg.norm(9 + MEAN), rel=1e-9, abs=1e-12)
+    assert all(word in note for word, note in zip(words, notes, strict=True))
 
 
 def test_an_overflow_after_finite_divergence_stops_the_run():
     rows, [note, stop] = run(TrainConfig(problem="quadratic", lr=1.0, steps=200))
     assert [row["gradient_norm"] is None for row in rows] == [False, False, True]
-    assert "has diverged: its distance" in note
-    assert "its loss is not finite after step 100. The last step known to be good is 50" in stop
+    assert "is diverging: its distance" in note
+    assert "its loss is not finite after step 100. The last step known to be good is 0" in stop
 
 
 def test_logistic_regression_diverges_without_an_overflow(tmp_path):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -25,16 +25,18 @@ from topokit_trainer.common.parameters.state_dicts import write_state_dict
 from topokit_trainer.common.ranks.world import backend_error_reason
 from topokit_trainer.common.saved_state import load_saved_state
 from topokit_trainer.compat.stored_runs import upgrade_node_state
+from topokit_trainer.runner.asynchronous.growing_lines import GrowingLines
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.divergence import describe_divergence, describe_explosion, last_good_evaluation
 from topokit_trainer.runner.folder.identity import IdentityCheck, RankInputs
 from topokit_trainer.runner.folder.stored_run import (
     AVERAGED_MODEL_FILE,
     DIVERGED,
+    METRICS_FILE,
     SUMMARY_FILE,
     StoredRun,
     read_lines,
-    read_metrics,
     why_diverged,
 )
 from topokit_trainer.runner.folder.writer import RunFolder, append_line, write_json
@@ -54,7 +56,13 @@ EVENT_MESSAGES = {
 
 
 class Recorder:
-    """Evaluates the snapshots in a folder. ``epoch`` is the number of batches per epoch of a node."""
+    """Evaluates the snapshots in a folder. ``epoch`` is the number of batches per epoch of a node.
+
+    Attributes
+    ----------
+    advise : callable
+        Returns the likely cause of a divergence, given the evaluations before it.
+    """
 
     def __init__(self, schedule: Schedule, config: TrainConfig, out: Path, evaluator: Evaluator, epoch: float) -> None:
         self.schedule = schedule
@@ -64,6 +72,8 @@ class Recorder:
         self.epoch = epoch
         self.snapshots = Snapshots(out)
         self.folder = RunFolder(out)
+        self.advise: Callable[[Sequence[Metrics]], str] = lambda rows: "lower --lr"
+        self._metrics_file = GrowingLines(out / METRICS_FILE)
         self._averaged_step = -1  # the step of the snapshots that `evaluator.average` was last computed from
         self._averaged_ranks: set[int] = set()
 
@@ -119,9 +129,7 @@ class Recorder:
 
     def rows(self) -> list[Metrics]:
         """Return the evaluations so far, including those by other ranks."""
-        if StoredRun(self.out).has_metrics:
-            return read_metrics(self.out)
-        return []
+        return self._metrics_file.read()
 
     def last_evaluated_step(self) -> int:
         """Return the last evaluated step, or -1 if there has been no evaluation."""
@@ -138,10 +146,15 @@ class Recorder:
             row is None or self.last_evaluated_step() >= step
         ):  # another rank may have taken over while this one was suspended
             return None
-        self.folder.take_over(self.out)
-        self.folder.add(row | {"ranks": self.schedule.nodes})
+        self._append(row | {"ranks": self.schedule.nodes})
         self.snapshots.prune(self.config.keep_checkpoints, step)
         return self.folder.rows[-1]
+
+    def _append(self, row: Metrics) -> None:
+        self.folder.rows = self.rows()
+        if not self._metrics_file.is_intact:
+            self.folder.take_over(self.out)  # this rewrites the files
+        self.folder.add(row)
 
     def _metrics_row(self, step: int, ranks: Sequence[int]) -> Metrics | None:
         distance, snapshots = self._average_snapshots(step, ranks)
@@ -183,6 +196,10 @@ class Recorder:
             "living": len(ranks),
             "estimated": sizes.estimated,
         }
+        if step == self.config.steps and rows and (symptom := describe_explosion(rows[0], row, self.evaluator)):
+            message = describe_divergence(symptom, last_good_evaluation(rows), self.advise(rows))
+            results = rows[0].keys() - {*BOOKKEEPING_METRICS, "train_loss"}  # the user's function may fail on it
+            return row | dict.fromkeys(results) | {DIVERGED: message}
         return row | self.evaluator.validation_and_user_metrics(row, sizes)
 
     def _test_metrics(self, snapshots: Sequence[Snapshot], sizes: SampleSizes) -> dict[str, float]:
@@ -262,8 +279,7 @@ class Recorder:
             step = min(max(step, self.last_evaluated_step() + 1), self.config.steps)
             row = self._metrics_row(step, ranks) or {}
             results = row.keys() - set(BOOKKEEPING_METRICS)  # they describe the snapshots, which are older
-            self.folder.take_over(self.out)
-            self.folder.add(row | dict.fromkeys(results) | {"ranks": len(ranks), DIVERGED: message})
+            self._append(row | dict.fromkeys(results) | {"ranks": len(ranks), DIVERGED: message})
         write_json(self.out / SUMMARY_FILE, self.rows()[-1] | {"finished": False, "engine": engine})
 
     def load_average(self) -> None:

@@ -40,7 +40,7 @@ from topokit_trainer.runner.checks import check_real_clock
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.divergence import advice_on_divergence, are_finite, describe_divergence
 from topokit_trainer.runner.folder.lock import locking_folder
-from topokit_trainer.runner.folder.stored_run import FolderInUseError
+from topokit_trainer.runner.folder.stored_run import FolderInUseError, why_diverged
 from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.ranks.signals import StallLimit, StoppedBySignal, deferring_signals, report_stop
 from topokit_trainer.runner.record.loadable import LoadableStateCheck, require_loadable_model
@@ -102,7 +102,6 @@ class AsyncWorker:
         self.is_ad_psgd = algorithm.partners
         rates = neighbour_rates(rule, self.rank)
         self.neighbours = {rank: rate / algorithm.local_steps for rank, rate in rates.items()}  # per gradient
-        self._algorithm = algorithm
         self.learner = Learner(assembly, algorithm, mixing_interval(sum(self.neighbours.values())))
         self.engine = f"{assembly.nodes.engine.name} ({assembly.reason})"
         self.on_step = given.on_step if world.rank == 0 else None
@@ -113,6 +112,7 @@ class AsyncWorker:
             self.target_averaging_rate = 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
         epoch = assembly.nodes.batches.batches_per_epoch
         self.recorder = Recorder(schedule, self.config, self.out, self.learner.evaluator, epoch)
+        self.recorder.advise = lambda rows: advice_on_divergence(rows, assembly.nodes, self.config, algorithm)
         self.snapshots = self.recorder.snapshots
         self.counts = [0] * world.size  # the number of gradients of each rank, including lost ranks
         self.step = -1  # the step of this rank's last snapshot
@@ -249,7 +249,7 @@ class AsyncWorker:
     def _announce_divergence(self) -> None:
         """Tell all ranks that this node's parameters are not finite."""
         last_good_step = min(self._known_gradients // self.schedule.nodes, self.config.steps - 1)
-        advice = advice_on_divergence(self.recorder.rows(), self.learner.nodes, self.config, self._algorithm)
+        advice = self.recorder.advise(self.recorder.rows())
         message = describe_divergence(f"the parameters of rank {self.rank} are not finite", last_good_step, advice)
         self.peers.publish(divergence={"step": last_good_step + 1, "message": message})
         self.peers.send_heartbeat_now()
@@ -279,6 +279,10 @@ class AsyncWorker:
 
     def _write_results(self) -> None:
         """Save the averaged model and the summary, and say what may make them worse than expected."""
+        if message := why_diverged(self.recorder.rows()[-1]):
+            self.recorder.finish_as_diverged(self.config.steps, message, self.engine)
+            self.report(DivergenceNote(message))
+            return
         ranks = self.evaluations.ranks_with_snapshot(self.config.steps)
         left_out = self.recorder.finish(ranks, self.engine, self.counts)
         for rank in left_out:

@@ -59,6 +59,35 @@ def metric_in_words(metric: str) -> str:
     return metric.replace("_", " ")
 
 
+def has_exploded(start: float | None, value: float | None) -> bool:
+    """Return whether a metric that began finite is now not finite, or more than `DIVERGENCE_FACTOR` times its start.
+
+    A start between -1 and 1 counts as 1, because noise multiplies a metric that begins near 0. None is not finite.
+
+    Examples
+    --------
+    >>> has_exploded(2.3, 1e25), has_exploded(2.3, None), has_exploded(1e-9, 0.5), has_exploded(None, None)
+    (True, True, False, False)
+    """
+    if start is None or not isfinite(start):
+        return False
+    return value is None or not value <= DIVERGENCE_FACTOR * max(abs(start), 1.0)
+
+
+def find_exploded_metric(first: Mapping[str, Any], row: Mapping[str, Any]) -> str:
+    """Return the loss of a model, or a metric of a problem, if it has exploded since `first`. Otherwise return ""."""
+    # A problem's loss is left out: it is the square of the others, and a user's own need not be finite everywhere.
+    names = ("distance_to_optimum", "gradient_norm") if "gradient_norm" in first else ("loss",)
+    return next((name for name in names if has_exploded(first.get(name), row.get(name))), "")
+
+
+def describe_growth(metric: str, first: Mapping[str, Any], row: Mapping[str, Any]) -> str:
+    """Say how a metric has changed since the first evaluation."""
+    value = row[metric]
+    end = "NaN or Inf" if value is None or not isfinite(value) else f"{value:.3g}"
+    return f"its {metric_in_words(metric)} has grown from {first[metric]:.3g} to {end}"
+
+
 class Criterion(NamedTuple):
     """A metric whose last value decides between runs."""
 

@@ -179,6 +179,7 @@ class Evaluator:
         self.keys: Callable[[], Sequence[int]] = lambda: range(stacks.rows)
         self.own: EvaluationFunction | None = None  # the user's function that returns more metrics
         self.validation: Dataset[Any] | None = None
+        self.training: Dataset[Any] = dataset
         self.target: float | None = None
         self.outcomes: dict[str, int | None] = {}
         self.loss_factors: FloatArray | None = None
@@ -394,6 +395,10 @@ class Evaluator:
         return dict(zip(stacks, first_rows, strict=True))
 
     @torch.no_grad()
+    def training_loss(self) -> float:
+        """Return the averaged model's loss on a sample of the training data."""
+        return float(self.measure([self.average], dataset=self.training, size=MAX_BATCH_SAMPLES)[0, 0])
+
     def validation_and_user_metrics(
         self, taken: Collection[str], sizes: SampleSizes = FULL_TEST_SET
     ) -> dict[str, float]:

@@ -47,7 +47,6 @@ from topokit_trainer.runner.folder.stored_run import (
     why_diverged,
 )
 from topokit_trainer.runner.record.criteria import (
-    DIVERGENCE_FACTOR,
     PREDICTED_SECONDS,
     PROBLEM_METRICS,
     SECONDS_TO_TARGET,
@@ -55,6 +54,7 @@ from topokit_trainer.runner.record.criteria import (
     Criterion,
     Hyperparameters,
     choose_hyperparameters,
+    find_exploded_metric,
     further_metrics,
     metric_in_words,
 )
@@ -118,17 +118,13 @@ class Record:
 
     @property
     def divergence(self) -> str:
-        """The message of a run that has stopped because of NaN or Inf, or else an empty string."""
+        """The message of a run that has diverged, or else an empty string."""
         return why_diverged(self.rows[-1])
 
     @property
     def has_diverged(self) -> bool:
         """Whether the loss or a problem's metric ends far above its start, or is no longer finite."""
-        if self.divergence:
-            return True
-        metrics = PROBLEM_METRICS if self.is_problem else ["loss"]
-        ends = [metric_column([self.rows[0], self.rows[-1]], metric) for metric in metrics]
-        return any(first > 0 and not last < DIVERGENCE_FACTOR * first for first, last in ends)  # `last` may be NaN
+        return bool(self.divergence or find_exploded_metric(self.rows[0], self.rows[-1]))
 
     @property
     def criteria(self) -> list[Criterion]:
