@@ -42,6 +42,8 @@ MAX_ARNOLDI_VECTORS = 400  # enough for the cluster of eigenvalues that nodes wi
 MIN_ARNOLDI_VECTORS = 120  # that are allowed for any number of nodes
 MAX_ARNOLDI_VALUES = 25_000_000  # in all vectors together
 ARNOLDI_CHECK_INTERVAL = 20  # vectors between two tests of convergence
+FAR_FROM_CONVERGENCE = 100  # a residual that is this many times too large needs several more intervals
+MAX_SUM_ERROR = 1e-11  # row or column sums within this distance of 1 count as 1
 MIN_POWER = 25  # a lower power of W does not separate the largest eigenvalues of a random graph
 MAX_WORK_PER_POWER = 2e7  # limit on the multiplications for applying a power of W to one vector
 WORK_PER_ROUND = 10_000  # fixed cost of a round, in multiplications
@@ -181,32 +183,39 @@ def _estimate_iteratively(W: sparse.csr_array, power: int, rough_slem: float) ->
     positions = np.arange(nodes), rng.permutation(nodes)
     noise = sparse.csr_array((rng.normal(0, PERTURBATION_FACTOR * EPS, nodes), positions), shape=W.shape)
     try:
-        radius = _radius_by_arnoldi(W, power, rough_slem, rng.standard_normal(nodes))
-        perturbed = _radius_by_arnoldi(as_csr(W.T + noise), power + 1, rough_slem, rng.standard_normal(nodes))
+        radius, left_vector = _radius_by_arnoldi(W, power, rough_slem, rng.standard_normal(nodes))
+        # From this start, the transpose need not separate the largest eigenvalues again, which takes most of the time.
+        perturbed, _ = _radius_by_arnoldi(as_csr(W.T + noise), power + 1, rough_slem, left_vector)
     except ConvergenceError:
         return SlemEstimate(nan, inf)
     return SlemEstimate(radius, abs(radius - perturbed), is_dense=False)
 
 
-def _radius_by_arnoldi(W: sparse.csr_array, power: int, scale: float, start: FloatArray) -> float:
+def _radius_by_arnoldi(W: sparse.csr_array, power: int, scale: float, start: FloatArray) -> tuple[float, FloatArray]:
     """Return the spectral radius of W - J, which is roughly `scale`, by Arnoldi's method on a power of that matrix.
 
     Unlike ARPACK, this never restarts. In a cluster of eigenvalues, restarts double the number of products.
+
+    The second result is a rough left eigenvector. It is orthogonal to the right eigenvectors that were found for the
+    other eigenvalues.
     """
     nodes = len(start)
     # With rows in the order of their lengths, the processor predicts where each ends. That can halve a product's time.
     order = np.argsort(np.diff(W.indptr), kind="stable")
     scaled = W[order][:, order] / scale  # the scale keeps the power from underflowing or overflowing
     max_vectors = int(np.clip(MAX_ARNOLDI_VALUES // nodes, MIN_ARNOLDI_VECTORS, MAX_ARNOLDI_VECTORS))
+    centring_interval = _rounds_between_centrings(W, scale)
+    next_check = ARNOLDI_CHECK_INTERVAL
     basis = np.empty((max_vectors + 1, nodes))
     hessenberg = np.zeros((max_vectors + 1, max_vectors))
-    basis[0] = start / np.linalg.norm(start)
+    basis[0] = start[order] / np.linalg.norm(start)
     for size in range(1, max_vectors + 1):
         x = basis[size - 1]
-        for _ in range(power):
-            mean = x.sum() / (nodes * scale)
-            x = scaled @ x
-            x -= mean
+        for t in range(power):
+            if t % centring_interval:
+                x = scaled @ x
+            else:
+                x = scaled @ x - x.sum() / (nodes * scale)
         for _ in range(2):  # a second pass restores the orthogonality that rounding has cost
             coefficients = basis[:size] @ x
             x -= coefficients @ basis[:size]
@@ -215,15 +224,38 @@ def _radius_by_arnoldi(W: sparse.csr_array, power: int, scale: float, start: Flo
         if not np.isfinite(remainder):
             break
         is_exhausted = remainder <= EPS * np.abs(hessenberg).max()
-        if is_exhausted or size % ARNOLDI_CHECK_INTERVAL == 0:
+        if is_exhausted or size in (next_check, max_vectors):
             values, vectors = np.linalg.eig(hessenberg[:size, :size])
             largest = np.abs(values).argmax()
             residual = remainder * abs(vectors[-1, largest])
-            if is_exhausted or residual <= ARNOLDI_TOLERANCE * power * abs(values[largest]):
-                return float(scale * abs(values[largest]) ** (1 / power))
+            tolerance = ARNOLDI_TOLERANCE * power * abs(values[largest])
+            if is_exhausted or residual <= tolerance:
+                left_vector = np.empty(nodes)
+                left_vector[order] = _left_eigenvector(hessenberg[:size, :size], values[largest]) @ basis[:size]
+                return float(scale * abs(values[largest]) ** (1 / power)), left_vector
+            is_far = residual > FAR_FROM_CONVERGENCE * tolerance
+            next_check += ARNOLDI_CHECK_INTERVAL * (1 + size // 100 if is_far else 1)  # a check costs size**3
         hessenberg[size, size - 1] = remainder
         basis[size] = x / remainder
     raise ConvergenceError(f"the eigensolver did not converge on {nodes:,} nodes")
+
+
+def _rounds_between_centrings(W: sparse.csr_array, slem: float) -> int:
+    """Return how often a power of W - J must subtract the mean. The other rounds only multiply by W.
+
+    If the rows or the columns sum to 1, then W^(k-1) (W - J) has the eigenvalues of (W - J)^k. The mean does not shrink
+    with the error, so it is subtracted before it can hide the error's digits.
+    """
+    sum_error = min(np.abs(W.sum(axis=axis) - 1).max() for axis in (0, 1))
+    if sum_error > MAX_SUM_ERROR or slem >= 1:
+        return 1
+    return max(1, int(0.5 / (1 - slem)))
+
+
+def _left_eigenvector(matrix: FloatArray, eigenvalue: complex) -> FloatArray:
+    """Return the real part of the left eigenvector of an eigenvalue. For a complex one, it also has the conjugate's."""
+    values, vectors = np.linalg.eig(matrix.T)
+    return np.asarray(vectors[:, np.abs(values - eigenvalue).argmin()].real, dtype=np.float64)
 
 
 class Quotient(NamedTuple):
