@@ -1,8 +1,12 @@
 """The update in docs/export.md, with a thread for each node, gives the product of the schedule's matrices."""
 
 import json
+import os
 import re
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
+from importlib.util import find_spec
 from itertools import product
 from pathlib import Path
 from queue import SimpleQueue
@@ -121,3 +125,45 @@ def test_one_way_links_have_every_key_of_the_page(tmp_path):
     check_update(schedule, lists)
     assert lists["mixing"] == "column-stochastic"
     assert keys_of(lists) <= set(re.findall(r"`(\w+)`", PAGE))
+
+
+RUN_WITH_JAX = """
+import json, sys
+import numpy as np
+from jax.sharding import PartitionSpec
+
+rounds = json.load(open("rounds.json"))["rounds"]
+x = np.load("start.npy")
+rows = PartitionSpec("nodes")
+mesh = jax.sharding.Mesh(np.array(jax.devices()), ("nodes",))
+
+def all_rounds(x):
+    for round in rounds:
+        x = gossip(round, x)
+    return x
+
+by_shard_map = jax.jit(jax.shard_map(all_rounds, mesh=mesh, in_specs=rows, out_specs=rows))(x)
+np.save("mixed.npy", np.stack([by_shard_map, jax.pmap(all_rounds, "nodes")(x)]))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(find_spec("jax") is None, reason="needs JAX, from the extra dev")
+@pytest.mark.parametrize("topology", ["star", "one-peer-exponential", "euclid", "epidemic", "matcha:budget=0.2"])
+def test_the_round_in_jax_is_the_matrix_on_emulated_devices(topology, tmp_path):
+    nodes = 7
+    command = ["export", topology, "-n", str(nodes), "--to", "permutations", "--rounds", "0:2"]
+    assert main([*command, "-o", str(tmp_path / "rounds.json")]) == 0
+    start = np.random.default_rng(0).normal(size=(nodes, 2, 3)).astype(np.float32)
+    np.save(tmp_path / "start.npy", start)
+    (block,) = re.findall(r"^```python\n(import jax\n.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
+    # JAX reads the number of devices once, and its threads would endanger the forks of other tests.
+    devices = {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(nodes)}
+    subprocess.run(
+        [sys.executable, "-c", block + RUN_WITH_JAX], cwd=tmp_path, env=os.environ | devices, check=True, timeout=120
+    )
+    schedule = design(topology, nodes)
+    expected = np.einsum("ij,jk,kab->iab", schedule.round(1).to_dense(), schedule.round(0).to_dense(), start)
+    for mixed in np.load(tmp_path / "mixed.npy"):
+        assert mixed.dtype == np.float32
+        np.testing.assert_allclose(mixed, expected, atol=1e-5)

@@ -137,7 +137,7 @@ def test_snippets(page, tmp_path, monkeypatch):
             (tmp_path / file[1]).write_text(block)
         if language == "console":
             check_console(block, tmp_path)
-        elif language == "python" and page.name in ELSEWHERE:
+        elif language == "python" and (page.name in ELSEWHERE or "import jax" in block):  # see test_export_page
             continue
         elif language == "python" and page.name in ON_RANKS:
             for_ranks.append((f"{page.name}[{number}]", block))

@@ -18,6 +18,7 @@ from numpy.typing import ArrayLike, NDArray
 from scipy import sparse
 
 from topokit.errors import InputError
+from topokit.matrix.arrays import mix_first_axis
 from topokit.matrix.null_filter import NullFilter
 from topokit.system.pickling import PickledWithoutCaches
 from topokit.text.frames import align_frames_by_name
@@ -342,13 +343,28 @@ class MixingMatrix(PickledWithoutCaches):
     def __matmul__(self, other: MixingMatrix) -> MixingMatrix: ...
 
     @overload
-    def __matmul__(self, other: ArrayLike) -> FloatArray: ...
+    def __matmul__(self, other: FloatArray) -> FloatArray: ...
+
+    @overload
+    def __matmul__(self, other: object) -> Any: ...
 
     def __matmul__(self, other: Any) -> Any:
-        """Mix values with one row per node: ``W @ x``. The product ``later @ earlier`` of two rounds is a matrix."""
+        """Mix the first axis of an array, which has one entry for each node: ``W @ x``.
+
+        The result has the shape and the floating type of ``x``. A PyTorch tensor gives a tensor on its device, through
+        which gradients flow. The product ``later @ earlier`` of two rounds is a matrix.
+
+        Examples
+        --------
+        >>> W = MixingMatrix.from_matrix(np.full((2, 2), 0.5))
+        >>> W @ np.array([[[0, 2]], [[4, 6]]], dtype=np.float32)
+        array([[[2., 4.]],
+        <BLANKLINE>
+               [[2., 4.]]], dtype=float32)
+        """
         if isinstance(other, MixingMatrix):
             return MixingMatrix.from_matrix(self._csr @ other._csr)
-        return self._csr @ other
+        return mix_first_axis(self._csr, other)
 
     def __str__(self) -> str:
         """Show the weights as NumPy does, or as SciPy does if the matrix is large."""

@@ -1,4 +1,4 @@
-"""Export schedules for other programs: CSV, node-link JSON, GraphML, NumPy, SciPy, and send/receive lists.
+"""Export schedules for other programs: CSV, node-link JSON, GraphML, NumPy, SciPy, lists of messages, and permutations.
 
 These formats do not preserve exact fractions or the claims. Rounds of any kind can also be exported as a cyclic
 schedule, which preserves the fractions. If `rounds` is not given, one period is exported. Trees that were designed for
@@ -19,6 +19,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import InputError
+from topokit.graphs.matchings import decompose_into_permutations
 from topokit.kinds import Kind, Teleport
 from topokit.matrix import FloatArray, Graph, MixingMatrix
 from topokit.matrix.tree_mean import tree_mean_rounds
@@ -36,6 +37,7 @@ __all__ = [
     "to_graphml",
     "to_node_link",
     "to_npz",
+    "to_permutations",
     "to_send_receive",
 ]
 
@@ -151,8 +153,7 @@ def _to_npy(schedule: Schedule, indices: list[int]) -> bytes:
 
 def _stack_dense_rounds(schedule: Schedule, indices: list[int], to: str) -> FloatArray:
     """Return the mixing matrices with the shape (rounds, n, n), if the dense format `to` can hold them."""
-    if schedule.copies > 1:
-        raise InputError(f"{schedule.name} keeps two copies, which {to} cannot represent: export it as 'sendrecv'")
+    _refuse_two_copies(schedule, to)
     cells = len(indices) * schedule.nodes**2
     if cells > DENSE_FILE_ENTRIES_LIMIT.most:
         raise InputError(
@@ -186,13 +187,7 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
     {'self': 0.5, 'receives': [{'from': 2, 'weight': 0.5}], 'sends': [2]}
     """
     schedule = with_trees_as_rounds(schedule)
-    result: dict[str, Any] = {}
-    if schedule.labels is not None:
-        result["labels"] = list(schedule.labels)
-    if schedule.mixing != "doubly-stochastic" and schedule.copies <= 1:
-        result["mixing"] = schedule.mixing
-    result["nodes"] = schedule.nodes
-    result["period"] = schedule.period
+    result = _schedule_fields(schedule)
     result["rounds"] = [
         {
             "round": t,
@@ -202,6 +197,75 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
         for t in _select_round_indices(schedule, rounds)
     ]
     return result
+
+
+def to_permutations(schedule: Schedule, rounds: Iterable[int] | None = None) -> dict[str, Any]:
+    """Return each round as self weights and weighted partial permutations, as ``jax.lax.ppermute`` takes them.
+
+    In a partial permutation, each node sends at most one message and receives at most one. A round has as many of them
+    as its busiest node has senders or receivers, which is the fewest possible.
+
+    Parameters
+    ----------
+    schedule : Schedule
+        Any schedule except TELEPORTATION and those with two copies per node.
+    rounds : iterable of int, optional
+        The rounds to export. Default: one period.
+
+    Returns
+    -------
+    dict
+        The keys of `to_send_receive`, but a round is ``{"round": t, "self": [w0, ...], "permutations": [{"pairs":
+        [[sender, receiver], ...], "weights": [w, ...]}]}``. A node's next value is its self weight times its own value,
+        plus each value that it receives times the weight of that pair.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> to_permutations(design("one-peer-exponential", 4))["rounds"][1]["permutations"]
+    [{'pairs': [[2, 0], [3, 1], [0, 2], [1, 3]], 'weights': [0.5, 0.5, 0.5, 0.5]}]
+    """
+    schedule = with_trees_as_rounds(schedule)
+    _refuse_handovers(schedule, "permutations")
+    _refuse_two_copies(schedule, "permutations")
+    indices = _select_round_indices(schedule, rounds)
+    return _schedule_fields(schedule) | {"rounds": [{"round": t, **_permutations(schedule.round(t))} for t in indices]}
+
+
+def _permutations(W: MixingMatrix) -> dict[str, Any]:
+    """Return one round in the format of `to_permutations`."""
+    is_message = (W.source != W.target) & (W.weight != 0)
+    source = W.source[is_message]
+    target = W.target[is_message]
+    weights = W.weight[is_message]
+    pairs = np.column_stack((source, target))
+    permutations = [
+        {"pairs": pairs[group].tolist(), "weights": weights[group].tolist()}
+        for group in decompose_into_permutations(W.nodes, source, target)
+    ]
+    return {"self": W.to_csr().diagonal().tolist(), "permutations": permutations}
+
+
+def _schedule_fields(schedule: Schedule) -> dict[str, Any]:
+    """Return the keys that precede the rounds in `to_send_receive` and `to_permutations`."""
+    fields: dict[str, Any] = {}
+    if schedule.labels is not None:
+        fields["labels"] = list(schedule.labels)
+    if schedule.mixing != "doubly-stochastic" and schedule.copies <= 1:
+        fields["mixing"] = schedule.mixing
+    return fields | {"nodes": schedule.nodes, "period": schedule.period}
+
+
+def _refuse_two_copies(schedule: Schedule, to: str) -> None:
+    if schedule.copies > 1:
+        raise InputError(f"{schedule.name} keeps two copies, which {to} cannot represent: export it as 'sendrecv'")
+
+
+def _refuse_handovers(schedule: Schedule, to: str) -> None:
+    if schedule.kind == "teleport":
+        raise InputError(
+            f"{schedule.name} hands models over between nodes, which {to} cannot represent: export it as 'sendrecv'"
+        )
 
 
 def _select_round_indices(schedule: Schedule, rounds: Iterable[int] | None) -> list[int]:
@@ -258,7 +322,7 @@ _ROUND_SERIALIZERS: dict[str, Callable[[MixingMatrix], bytes]] = {
     "graphml": lambda W: to_graphml(W, directed=None),
     "npz": to_npz,
 }
-FORMATS = (*_ROUND_SERIALIZERS, "npy", "csv", "sendrecv", "schedule")
+FORMATS = (*_ROUND_SERIALIZERS, "npy", "csv", "sendrecv", "schedule", "permutations")
 
 
 def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
@@ -283,16 +347,16 @@ def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> 
         raise InputError(f"cannot export to {to!r}; known: {', '.join(FORMATS)}")
     schedule = with_trees_as_rounds(schedule)
     indices = _select_round_indices(schedule, rounds)
-    if schedule.kind == "teleport" and to != "sendrecv":
-        raise InputError(
-            f"{schedule.name} hands models over between nodes, which {to} cannot represent: export it as 'sendrecv'"
-        )
+    if to != "sendrecv":
+        _refuse_handovers(schedule, to)
     if to == "csv":
         return {None: to_csv(schedule, indices).encode("utf-8", "replace")}
     if to == "npy":
         return {None: _to_npy(schedule, indices)}
     if to == "sendrecv":
         return {None: _to_json_bytes(to_send_receive(schedule, indices))}
+    if to == "permutations":
+        return {None: _to_json_bytes(to_permutations(schedule, indices))}
     if to == "schedule":
         return {None: materialise(schedule, indices).dumps().encode("ascii")}
     return {t: _ROUND_SERIALIZERS[to](schedule.round(t)) for t in indices}

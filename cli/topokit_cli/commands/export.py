@@ -19,7 +19,7 @@ def export(
     nodes: int | None = NODES,
     weights: str | None = WEIGHTS,
     table: TableOptions = ...,  # type: ignore[assignment]
-    to: Literal["csv", "graphml", "node-link", "npy", "npz", "sendrecv", "schedule"] | None = option(
+    to: Literal["csv", "graphml", "node-link", "npy", "npz", "sendrecv", "permutations", "schedule"] | None = option(
         None, "--to", "Format to write; default: by the suffix .csv, .graphml, .npy or .npz."
     ),
     output: str = option("-", "--out -o", "File to write; '-' for stdout.", "FILE"),
@@ -50,6 +50,8 @@ def export(
       npz                 the mixing matrix of a round, for SciPy
       sendrecv            what each node keeps, receives and sends in each round,
                           with node names under "labels"
+      permutations        each round as self weights and the fewest weighted
+                          partial permutations, as for jax.lax.ppermute
       schedule            a schedule file that repeats the selected rounds; this
                           also freezes random rounds
 

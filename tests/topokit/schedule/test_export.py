@@ -21,6 +21,7 @@ from topokit.schedule.export import (
     to_graphml,
     to_node_link,
     to_npz,
+    to_permutations,
     to_send_receive,
 )
 from topokit.schedule.survivors import SurvivorRounds, remove_lost_nodes
@@ -80,7 +81,9 @@ def test_zero_self_weights_and_negative_weights_survive():
 def test_files_are_named_by_round_where_there_are_several(to, tmp_path):
     schedule = design("one-peer-exponential", 4)
     many = [file.name for file in export(schedule, to, tmp_path / "s.out")]
-    assert many == (["s.out"] if to in ("npy", "csv", "sendrecv", "schedule") else ["s.0.out", "s.1.out"])
+    assert many == (
+        ["s.out"] if to in ("npy", "csv", "sendrecv", "schedule", "permutations") else ["s.0.out", "s.1.out"]
+    )
     chosen = [2, 3] if to == "schedule" else [3]  # of a schedule, enough to connect the nodes
     (one,) = export(schedule, to, tmp_path / "one.out", rounds=chosen)
     assert one.read_bytes() == next(iter(render(schedule, to, chosen).values()))
@@ -186,3 +189,40 @@ def test_npy_holds_all_rounds(tmp_path, name, shape):
 def test_csv_refuses_what_would_not_read_back(tmp_path, name, nodes, why):
     with pytest.raises(InputError, match=why):
         export(design(name, nodes), "csv", tmp_path / "weights.csv")
+
+
+def check_permutations(W, exported):
+    """The permutations are partial, add up to the matrix, and are as few as the largest degree."""
+    total = np.diag(exported["self"])
+    for each in exported["permutations"]:
+        senders, receivers = zip(*each["pairs"], strict=True)
+        assert len(set(senders)) == len(set(receivers)) == len(each["weights"])
+        total[receivers, senders] += each["weights"]
+    assert np.array_equal(total, W)
+    messages = (W != 0) & ~np.eye(len(W), dtype=bool)
+    assert len(exported["permutations"]) == max(messages.sum(axis=0).max(), messages.sum(axis=1).max())
+
+
+@pytest.mark.parametrize("name", ["ring", "star", "complete", "torus", "base-3", "epidemic", "no-communication"])
+def test_permutations_are_the_rounds(name):
+    schedule = design(name, 12)
+    exported = json.loads(render(schedule, "permutations", range(1, 4))[None])
+    assert [each["round"] for each in exported["rounds"]] == [1, 2, 3]
+    for each in exported["rounds"]:
+        check_permutations(schedule.round(each["round"]).to_dense(), each)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_irregular_directed_graphs_get_the_fewest_permutations(seed):
+    graph = nx.gnp_random_graph(5 + seed, 0.3, seed, directed=True)
+    nx.add_cycle(graph, list(graph))
+    schedule = design(nx.relabel_nodes(graph, "n{}".format), weights="push-sum")
+    exported = to_permutations(schedule)
+    assert (exported["mixing"], exported["labels"]) == ("column-stochastic", list(schedule.labels))
+    check_permutations(schedule.round(0).to_dense(), exported["rounds"][0])
+
+
+@pytest.mark.parametrize("name", ["ceca-2p", "teleportation:active=3"])
+def test_permutations_refuse_what_is_more_than_one_matrix_of_the_nodes(name):
+    with pytest.raises(InputError, match="export it as 'sendrecv'"):
+        to_permutations(design(name, 6), range(2))
