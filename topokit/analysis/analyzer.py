@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     import topokit.schedule.given
     import topokit.trees
 
+MAX_UNWARNED_DISTANCE_ERROR = 0.1  # steady distances that are closer than this share count as equal
 MAX_PERIOD_WITH_ALL_THREADS = 50  # for so few rounds, limiting the threads of BLAS costs more time than it saves
 
 
@@ -227,7 +228,9 @@ def lazy_report(schedule: Schedule, name: str, seed: int = 0, facts: Facts | Non
     rounds_per_step = rounds_per_step_of(schedule, facts.rounds_per_step)
     memory, memory_notes = choose_decay([schedule], facts.memory)
     with prefixing_errors(name, ScheduleError):
-        optimality = check_optimality(schedule)
+        optimality = None
+        with suppress(ConvergenceError):  # the report then says that the SLEM is only known within bounds
+            optimality = check_optimality(schedule)
         trees = None
         if schedule.trees is not None:  # other schedules do not load the package
             trees = topokit.trees.prove_trees(schedule)
@@ -456,7 +459,7 @@ def steady_distance(
     Warns
     -----
     RuntimeWarning
-        If the result is an estimate that may be off by more than 5 %.
+        If the result is an estimate that may be off by more than 10 %.
 
     See Also
     --------
@@ -479,7 +482,7 @@ def steady_distance(
         if diverges_under_failures(schedule.rule, thorough=True):
             raise InputError(DIVERGENCE_MESSAGE)
         estimate = estimate_distance(schedule, facts.label_counts, memory=memory, rounds_per_step=rounds_per_step)
-    if estimate.is_rough:
+    if estimate.relative_error > MAX_UNWARNED_DISTANCE_ERROR:
         warnings.warn(
             f"{schedule.name}: the steady distance is only an estimate: {distance_cell(*estimate)}",
             RuntimeWarning,

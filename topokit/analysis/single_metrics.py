@@ -23,16 +23,14 @@ from topokit.convergence import ERROR_REDUCTION_FACTOR, averaging
 from topokit.convergence.failures import convergence_under_failures, with_worst_case
 from topokit.convergence.push_sum import as_one_sided_stochastic, worst_case_rounds_for_any_sums
 from topokit.convergence.steps import preserves_mean_only_over_several_rounds
-from topokit.errors import InputError, warn_user
+from topokit.errors import ConvergenceError, InputError, warn_user
 from topokit.graphs.links import Links
 from topokit.kinds import Cyclic, Kind
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import rounds_of
-from topokit.matrix import FloatArray, MixingMatrix
+from topokit.matrix import FloatArray
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
-from topokit.spectral.intervals import require_certain_beta, require_certain_slem
-from topokit.spectral.one_matrix import spectrum_from_norm
 from topokit.system.arguments import checks_keywords, require_integer, require_type
 from topokit.text.frames import align_frames_by_name
 
@@ -353,8 +351,6 @@ def slem(
     W = _as_single_matrix(matrix, nodes, weights, keywords)
     rule = as_one_sided_stochastic([W])
     if rule is None:
-        W = MixingMatrix.from_matrix(W)  # whose spectrum is cached, and so computed only once
-        require_certain_slem(spectrum_from_norm(W))
         return spectral.slem(W)
     report = Report.of(rule)
     if report.contraction_per_round is None:
@@ -413,9 +409,7 @@ def beta(
     """
     W = _as_single_matrix(matrix, nodes, weights, keywords)
     _warn_if_one_sided([W], "beta")
-    result = spectrum_from_norm(W)
-    require_certain_beta(result)
-    return result.beta
+    return spectral.beta(W)
 
 
 @checks_keywords
@@ -441,6 +435,8 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
     ------
     InputError
         If you pass failures or a directed networkx graph, or the schedule does not mix along a fixed graph.
+    ConvergenceError
+        If the value is uncertain by more than a tenth. The message gives the interval.
 
     See Also
     --------
@@ -467,8 +463,9 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
     schedule = as_schedule(graph, nodes, **keywords)
     report = Report.of(schedule.rule)
     if report.fiedler_value is None:
-        why = report.notes_so_far[-1] if report.notes_so_far else "it does not mix along a fixed graph"
-        raise InputError(f"{schedule.name} has no Fiedler value: {why}")
+        if report.unknown:  # the report has computed nothing else
+            raise ConvergenceError(report.notes_so_far[-1])
+        raise InputError(f"{schedule.name} has no Fiedler value: it does not mix along a fixed graph")
     return report.fiedler_value
 
 

@@ -24,7 +24,14 @@ from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import GraphLike, as_csr, find_one_way_edge, largest_row_sum, sparsity_pattern
 from topokit.matrix import EPS, FloatArray
 from topokit.spectral.groups import laplacian_fourier_eigenvalues, translation_group_shape
-from topokit.spectral.intervals import DEFAULT_TOLERANCE, DENSE_LIMIT, FAILURE_PROBABILITY, MAX_SECONDS, Interval
+from topokit.spectral.intervals import (
+    DEFAULT_TOLERANCE,
+    DENSE_LIMIT,
+    FAILURE_PROBABILITY,
+    MAX_GAP_UNCERTAINTY,
+    MAX_SECONDS,
+    Interval,
+)
 from topokit.spectral.lanczos import (
     ExtremeEigenvalues,
     LanczosSettings,
@@ -61,6 +68,20 @@ class LaplacianBounds:
     failure: float
     method: str
 
+    @property
+    def is_iterative(self) -> bool:
+        """Whether the bounds come from an iteration, which its time limit may have stopped."""
+        return self.method in ("Lanczos", "inertia")
+
+    @property
+    def estimates(self) -> tuple[float, float]:
+        """The best guesses of mu_2 and mu_n, however wide the bounds are."""
+        # Rayleigh quotients bound mu_2 from above and mu_n from below, and are more accurate than the opposite bounds.
+        if self.is_iterative:
+            return self.fiedler.upper, max(self.largest.lower, self.fiedler.upper)
+        low, high = ((end.lower + end.upper) / 2 for end in (self.fiedler, self.largest))
+        return max(low, 0.0), max(high, low)
+
 
 def laplacian_bounds(
     graph: GraphLike,
@@ -94,6 +115,8 @@ def laplacian_bounds(
 def laplacian_extremes(graph: GraphLike) -> tuple[float, float]:
     """Second smallest and largest eigenvalue (mu_2, mu_n) of the unweighted graph Laplacian; see `laplacian_bounds`.
 
+    If the solver's time limit leaves one of them uncertain by more than a tenth, this raises `ConvergenceError`.
+
     Examples
     --------
     >>> low, high = laplacian_extremes(nx.star_graph(4))
@@ -101,22 +124,31 @@ def laplacian_extremes(graph: GraphLike) -> tuple[float, float]:
     (1.0, 5.0)
     """
     bounds = laplacian_bounds(graph)
-    # Rayleigh quotients bound mu_2 from above and mu_n from below, and are more accurate than the opposite bounds.
-    if bounds.method in ("Lanczos", "inertia"):
-        return bounds.fiedler.upper, max(bounds.largest.lower, bounds.fiedler.upper)
-    low, high = ((end.lower + end.upper) / 2 for end in (bounds.fiedler, bounds.largest))
-    return max(low, 0.0), max(high, low)
+    if bounds.is_iterative:
+        _require_certain("the Fiedler value", bounds.fiedler)
+        _require_certain("the largest eigenvalue of the Laplacian", bounds.largest)
+    return bounds.estimates
 
 
 def fiedler_value(graph: GraphLike) -> float:
     """Algebraic connectivity mu_2 of the unweighted graph, 0 if it is disconnected; see `laplacian_bounds`.
+
+    If the solver's time limit leaves it uncertain by more than a tenth, this raises `ConvergenceError`.
 
     Examples
     --------
     >>> round(fiedler_value(nx.cycle_graph(4)), 12)
     2.0
     """
-    return laplacian_extremes(graph)[0]
+    bounds = laplacian_bounds(graph)
+    if bounds.is_iterative:
+        _require_certain("the Fiedler value", bounds.fiedler)
+    return bounds.estimates[0]
+
+
+def _require_certain(subject: str, bounds: Interval) -> None:
+    if bounds.width > MAX_GAP_UNCERTAINTY * bounds.lower:
+        raise ConvergenceError(f"only bounds are known: {subject} is from {bounds.lower:.4g} to {bounds.upper:.4g}")
 
 
 def bound_algebraic_connectivity(

@@ -29,6 +29,8 @@ from topokit.spectral.intervals import (
     Bounds,
     Interval,
     Spectrum,
+    require_certain_beta,
+    require_certain_slem,
 )
 from topokit.spectral.lanczos import ExtremeEigenvalues, LanczosSettings, lanczos
 from topokit.spectral.laplacians import lanczos_on_laplacian, without_diagonal
@@ -177,6 +179,7 @@ def slem(matrix: MatrixLike) -> float:
     """Second largest eigenvalue modulus of W: the spectral radius of W - J.
 
     The rows of W must sum to 1. If W is not normal and the estimated error exceeds 1e-9, this raises `InputError`.
+    If the solver's time limit leaves 1 - SLEM uncertain by more than a tenth, it raises `ConvergenceError`.
     `topokit.spectral.spectrum` also returns beta and its bounds.
 
     Examples
@@ -203,7 +206,7 @@ def spectral_gap(matrix: MatrixLike) -> float:
 
 
 def _slem_and_gap(matrix: MatrixLike) -> tuple[float, float]:
-    """Return the SLEM and the spectral gap. Raise `InputError` if they are not known, or W is no mixing matrix."""
+    """Return the SLEM and the spectral gap. Raise an error if they are not known, or W is no mixing matrix."""
     result = spectrum(matrix)
     W = as_csr(matrix)
     sums = W @ np.ones(W.shape[0])
@@ -213,6 +216,7 @@ def _slem_and_gap(matrix: MatrixLike) -> tuple[float, float]:
             f"row {row} sums to {sums[row]:.4g}, expected 1: this is not a mixing matrix; use design_graph to "
             "compute weights for a graph"
         )
+    require_certain_slem(result)
     if result.slem is None or result.gap is None:
         raise InputError(f"the SLEM is not known: {result.reason}; use topokit.spectral_gap or topokit.beta instead")
     return result.slem, result.gap
@@ -221,12 +225,16 @@ def _slem_and_gap(matrix: MatrixLike) -> tuple[float, float]:
 def beta(matrix: MatrixLike) -> float:
     """Norm ||W - J||_2: the worst-case factor by which one round multiplies the consensus error; see `spectrum`.
 
+    If the solver's time limit leaves 1 - beta uncertain by more than a tenth, this raises `ConvergenceError`.
+
     Examples
     --------
     >>> beta(np.eye(3))
     1.0
     """
-    return spectrum_from_norm(matrix).beta
+    result = spectrum_from_norm(matrix)
+    require_certain_beta(result)
+    return result.beta
 
 
 def _spectrum_by_fft(W: sparse.csr_array, shape: tuple[int, ...], symmetric: bool) -> Spectrum:

@@ -15,7 +15,7 @@ from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.message_lists import Messages, messages_of
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix, quotients
 from topokit.registry import weighting
-from topokit.spectral import laplacian_extremes
+from topokit.spectral import laplacian_bounds
 from topokit.spectral.laplacians import laplacian_of
 
 
@@ -187,7 +187,8 @@ def laplacian_weights(graph: GraphLike) -> MixingMatrix:
     if messages.nodes == 1:
         return MixingMatrix.from_entries(1, [0], [0], [1.0])
     adjacency = messages.adjacency()
-    alpha = 2 / sum(laplacian_extremes(adjacency))
+    # If the solver runs out of time, mu_2 is too large, which only lowers the weight.
+    alpha = 2 / sum(laplacian_bounds(adjacency).estimates)
     W = sparse.eye_array(messages.nodes) - alpha * laplacian_of(adjacency)
     # A self weight that should be 0, as in some dense graphs, comes out as a rounding error. Drop such entries.
     return MixingMatrix.from_matrix(W * (abs(W) > 1e-14))

@@ -196,3 +196,11 @@ def test_a_ranking_on_given_links_bounds_the_rounds_that_take_too_long_to_count(
     graph.add_edge(0, 300)
     best = topokit.recommend(graph, time_limit=0.01).best
     assert best.is_bound
+
+
+@pytest.mark.parametrize("length", [3, 6, 12])
+def test_the_iterative_solver_declines_a_jordan_block(length, monkeypatch):
+    monkeypatch.setattr(not_normal, "DENSE_LIMIT", 10)
+    estimate = not_normal.estimate_slem(with_jordan_block(length, nodes=200))
+    assert not estimate.is_dense
+    assert not estimate.is_accurate

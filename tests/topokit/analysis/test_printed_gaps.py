@@ -136,7 +136,7 @@ def test_wide_bounds_give_no_number_of_rounds_and_no_slem(monkeypatch):
     with pytest.raises(topokit.ConvergenceError, match=r"only bounds are known: SLEM \S+ to "):
         topokit.worst_case_rounds(schedule)
     assert consensus_seconds(schedule, Network.uniform(1200, "1Gbit/s"), "1MB").worst_rounds is None
-    monkeypatch.setattr("topokit.analysis.single_metrics.spectrum_from_norm", lambda _: stopped)
+    monkeypatch.setattr("topokit.spectral.one_matrix.spectrum_from_norm", lambda *_: stopped)
     with pytest.raises(topokit.ConvergenceError, match=r"only bounds are known: SLEM \S+ to "):
         topokit.slem(schedule)
 
@@ -149,7 +149,7 @@ def test_wide_bounds_give_no_beta(monkeypatch, is_normal):
     assert topokit.beta(W) == pytest.approx(np.linalg.norm(W - 1 / 1200, 2), abs=1e-4)
     stopped = spectrum_from_norm(W, LanczosSettings(max_seconds=0))
     assert stopped.normal == is_normal
-    monkeypatch.setattr("topokit.analysis.single_metrics.spectrum_from_norm", lambda _: stopped)
+    monkeypatch.setattr("topokit.spectral.one_matrix.spectrum_from_norm", lambda *_: stopped)
     with pytest.raises(topokit.ConvergenceError, match=r"only bounds are known: (SLEM|beta) \S+ to "):
         topokit.beta(W)
 

@@ -223,3 +223,10 @@ def test_schedules_without_a_distance():
     with pytest.raises(ConvergenceError, match="up to 500 rounds"):
         steady_distance(Cyclic([design("ring", 4).round(0)] * 501))
     assert analyze("ceca-2p", 4).steady_distance is None
+
+
+@pytest.mark.parametrize(("error", "warns"), [(0.06, False), (0.11, True)])
+def test_only_an_error_above_a_tenth_warns(error, warns, monkeypatch, recwarn):
+    monkeypatch.setattr("topokit.analysis.analyzer.estimate_distance", lambda *_, **__: steady.Estimate(1.0, error))
+    topokit.steady_distance("ring", 4)
+    assert len(recwarn) == warns

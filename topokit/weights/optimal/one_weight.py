@@ -11,7 +11,7 @@ import numpy as np
 
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.matrix import FloatArray
-from topokit.spectral import laplacian_extremes, slem
+from topokit.spectral import laplacian_bounds, slem
 from topokit.system.search import Search
 from topokit.weights.optimal.certificate import Certificate, SolverIterate
 from topokit.weights.optimal.problem import WeightProblem
@@ -101,7 +101,7 @@ def best_closed_form_weights(problem: WeightProblem, search: Search[Any] | None 
 
 def _compare_closed_forms(problem: WeightProblem, search: Search[Any]) -> WeightsWithSlem | None:
     def best_constant() -> float:
-        mu_2, mu_n = laplacian_extremes(adjacency_of_edges(problem.nodes, problem.edges))
+        mu_2, mu_n = laplacian_bounds(adjacency_of_edges(problem.nodes, problem.edges)).estimates
         return 2 / (mu_2 + mu_n)
 
     degree = problem.degrees()
