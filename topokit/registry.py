@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from difflib import get_close_matches
 from functools import wraps
 from importlib import import_module
 from typing import Any, Literal, ParamSpec, Protocol, TypeAlias, TypeVar, cast
@@ -43,6 +44,8 @@ MAX_NODE_COUNTS_TRIED = 500_000
 PARAMETER_SEPARATOR = re.compile(r":|,(?=[^,:=]+=)")  # a comma may also separate the numbers within one value
 # Up to this many nodes, a period is built without first checking its number of nonzero weights.
 MAX_NODES_WITHOUT_SIZE_CHECK = 1000
+MAX_SUGGESTED_NAMES = 4
+MIN_NAME_SIMILARITY = 0.4  # from 0 to 1, as difflib measures it
 # What papers and other libraries call our topologies and weightings. An error suggests our name.
 SYNONYMS = {
     "all-to-all": "complete",
@@ -85,12 +88,15 @@ P = ParamSpec("P")
 class Registry(dict[str, EntryT]):
     """Entries by name, in insertion order. `what` is the noun for an entry in error messages.
 
-    `short_names` are accepted in place of the full names, but are not listed.
+    `short_names` are accepted in place of the full names, but `list_command` does not print them.
     """
 
-    def __init__(self, what: str, short_names: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, what: str, short_names: Mapping[str, str] | None = None, list_command: str = "topokit list"
+    ) -> None:
         super().__init__()
         self.what = what
+        self.list_command = list_command
         self.short_names = short_names or {}
 
     def add(self, entry: EntryT) -> None:
@@ -106,12 +112,16 @@ class Registry(dict[str, EntryT]):
     def __missing__(self, name: str) -> EntryT:
         if name in self.short_names:
             return self[self.short_names[name]]
-        hint = self._suggest_name(name) or f"known: {', '.join(self)}; or pass package.module:function"
-        raise InputError(f"unknown {self.what} {name!r}; {hint}")
+        raise InputError(f"unknown {self.what} {name!r}; {self._suggest_name(name)}")
 
     def _suggest_name(self, name: str) -> str:
         typed = re.sub("[_ ]", "-", str(name).lower())
-        return did_you_mean(SYNONYMS.get(typed, typed), [*self, *self.short_names])
+        if suggestion := did_you_mean(SYNONYMS.get(typed, typed), [*self, *self.short_names]):
+            return suggestion
+        advice = f"see `{self.list_command}`, or pass package.module:function"
+        if closest := get_close_matches(typed, self, n=MAX_SUGGESTED_NAMES, cutoff=MIN_NAME_SIMILARITY):
+            return f"the closest names are {', '.join(closest)}; {advice}"
+        return advice
 
 
 def _default_size_obstacle(nodes: int, **_: Any) -> str | None:
@@ -205,6 +215,8 @@ class Topology:
         The parameter that holds another topology, such as TELEPORTATION's ``inner``; ``graph`` if it `takes_graph`.
     passes_weights : bool
         Whether a weighting applies to the `nested` topology.
+    fixes_weights : bool
+        Whether even optimal weights cannot replace the family's own, as for trees or two copies per node.
     positions : callable or None
         ``positions(nodes, **parameters)`` returns the points from which the graph is built, shape (n, 2).
     """
@@ -232,6 +244,7 @@ class Topology:
     searches: bool = False
     nested: str | None = None
     passes_weights: bool = False
+    fixes_weights: bool = False
     positions: Callable[..., FloatArray] | None = None
 
     @property
@@ -244,6 +257,11 @@ class Topology:
     def leaves_weights(self) -> bool:
         """Whether the family builds only a graph, to which a weighting is applied."""
         return self.kind == "static" and self.weights is not None
+
+    @property
+    def has_optimisable_period(self) -> bool:
+        """Whether the family has weights of its own, which a rule that `Weighting.optimises_periods` can replace."""
+        return not (self.leaves_weights or self.kind == "random" or self.fixes_weights)
 
     def adjacency(self, nodes: int, **parameters: Any) -> sparse.csr_array:
         """Build the sparse adjacency matrix, with A[u, v] = 1 if u sends to v. Avoids networkx if `edges` is set.
@@ -439,6 +457,11 @@ class Weighting:
     def __str__(self) -> str:
         return self.spelling or self.name
 
+    @property
+    def optimises_periods(self) -> bool:
+        """Whether it also optimises the weights of a sequence of rounds, which is no semidefinite program."""
+        return self.optimise is not None and self.name != "sdp"
+
 
 # A name, ``package.module:function``, a function of the graph, or what `find_weighting` made of it.
 WeightsLike: TypeAlias = str | Callable[..., Any] | Weighting
@@ -520,7 +543,7 @@ def _parse_typed_value(name: str, text: str, annotation: str) -> Any:
 
 TOPOLOGIES = TopologyRegistry("topology")
 WEIGHTS: Registry[Weighting] = Registry(
-    "weighting", {"metropolis": "metropolis-hastings", "neighbor-mean": "neighbour-mean"}
+    "weighting", {"metropolis": "metropolis-hastings", "neighbor-mean": "neighbour-mean"}, "topokit list weights"
 )
 
 

@@ -298,3 +298,18 @@ def test_directed_graphs_are_refused_with_a_remedy():
     with pytest.raises(GraphError, match=r"^node 0 has a self-loop, but uniform weights set the self weights; remove"):
         WEIGHTS["uniform"].build(sparse.csr_array(np.ones((3, 3))))
     assert design_graph(one_way).provenance["weights"] == "balanced"
+
+
+def test_an_unknown_name_gets_the_closest_names_and_not_all():
+    with pytest.raises(InputError, match=r"closest names are .*equi.*`topokit list`") as error:
+        design("equitopo", 8)
+    assert len(str(error.value)) < 200
+    with pytest.raises(InputError, match="'zzz'; see `topokit list weights`"):
+        design("ring", 8, weights="zzz")
+
+
+@pytest.mark.parametrize("weights", ["sdp", "laplacian"])
+def test_weights_that_need_one_graph_are_refused_with_those_for_sequences(weights):
+    for what in ([nx.circulant_graph(10, [offset]) for offset in (1, 3)], "base-2"):
+        with pytest.raises(InputError, match="fdla"):
+            design(what, 10, weights=weights)

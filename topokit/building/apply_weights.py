@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeGuard
@@ -23,7 +23,13 @@ from topokit.building.find_weighting import (
 from topokit.building.inputs import Inputs
 from topokit.errors import GraphError, InputError, by_name, count, prefixing_errors, warn_user
 from topokit.graphs.adjacency import GraphLike
-from topokit.graphs.attributes import has_mixing_weights, is_weighted, warn_of_edge_weights
+from topokit.graphs.attributes import (
+    edge_values,
+    has_mixing_weights,
+    is_weighted,
+    may_be_mixing_weights,
+    warn_of_edge_weights,
+)
 from topokit.graphs.links import Links, as_networkx, relabel_with_attributes
 from topokit.graphs.message_lists import require_connected
 from topokit.graphs.provenance import graph_provenance
@@ -145,7 +151,7 @@ def _design_time_varying_links(links: Links, chosen: Weighting | None, options: 
     provenance = {"topology": links.name, **graph_provenance(links.graph), **links.provenance}
     optimal_rule = None
     initial_rule = chosen
-    if chosen is not None and chosen.name in ("fmmc", "fdla", "auto"):
+    if chosen is not None and chosen.optimises_periods:
         optimal_rule = chosen
         initial_rule = None  # optimal weights start from the default ones
     try:
@@ -159,9 +165,10 @@ def _design_time_varying_links(links: Links, chosen: Weighting | None, options: 
         kind = reweight_period(kind, links.name, optimal_rule, options, provenance)
     elif options:
         raise InputError(f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc'), not to {rule.name}")
-    has_values = any(weight not in (None, 1) for edges in links.rounds for _, _, weight in edges)
-    if has_values and not _has_user_supplied_weights(rule):
-        provenance |= _note_ignored_edge_weights(links.graph, provenance["weights"], is_chosen=chosen is not None)
+    values = [weight for edges in links.rounds for _, _, weight in edges if weight not in (None, 1)]
+    if values and not _has_user_supplied_weights(rule):
+        is_chosen = chosen is not None
+        provenance |= _note_ignored_edge_weights(links.graph, values, provenance["weights"], is_chosen=is_chosen)
     schedule = make_cyclic_schedule(kind.rounds, optimal_rule or rule, provenance)
     if optimal_rule:
         return with_recipe(schedule, hash_of_inputs(links, optimal_rule.name, without_defaults(options or {}, {})))
@@ -199,7 +206,7 @@ def reweight_period(
         raise InputError(refusal)
     if kind.copies > 1 or kind.mixing != "doubly-stochastic":
         raise InputError(refusal)
-    if rule.optimise is None or rule.name == "sdp":  # the weights of a period are not a semidefinite program
+    if not rule.optimises_periods:
         raise InputError(
             f"{refusal}; only the weights 'fmmc' and 'fdla' can be used, which keep the edges and optimise the whole "
             "period"
@@ -338,7 +345,7 @@ def notes_on_edge_weights(graph: object, rule: str, *, is_chosen: bool) -> dict[
     """Return the note that a rule or a topology ignores the values on a graph's edges, if it has any."""
     if not is_weighted(graph):
         return {}
-    return _note_ignored_edge_weights(graph, rule, is_chosen=is_chosen)
+    return _note_ignored_edge_weights(graph, edge_values(graph), rule, is_chosen=is_chosen)
 
 
 def _is_symmetric_digraph(graph: object) -> TypeGuard[Graph]:
@@ -348,18 +355,22 @@ def _is_symmetric_digraph(graph: object) -> TypeGuard[Graph]:
     return all(graph.has_edge(v, u) for u, v in graph.edges)
 
 
-def _note_ignored_edge_weights(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
-    """Return the provenance entry that says that edge weights were ignored. Also warn, unless the rule `is_chosen`."""
+def _note_ignored_edge_weights(graph: object, values: Iterable[Any], rule: str, *, is_chosen: bool) -> dict[str, Any]:
+    """Return the provenance entry that says that the `values` on the edges were ignored.
+
+    Also warn if they could be the mixing weights that the user meant, unless the rule `is_chosen`.
+    """
     note = f"the values on the graph's edges were ignored, and {rule} weights were computed"
-    if not isinstance(graph, nx.Graph):
+    are_usable = may_be_mixing_weights(values)
+    if isinstance(graph, nx.Graph) and rule in WEIGHTS:
+        note += "; pass "
+        if are_usable:
+            note += '--weights given (in Python, weights="given") to use the values as mixing weights, or '
+        note += "--weights module:function to compute weights from them; "
+        note += f"if they are latencies or bandwidths, {LINKS_TABLE_ADVICE}"
+    elif are_usable and not isinstance(graph, nx.Graph):
         note += "; to use the values as mixing weights, pass the matrix to topokit.design_matrix"
-    elif rule in WEIGHTS:
-        note += (
-            '; pass --weights given (in Python, weights="given") to use the values as mixing weights, '
-            "or --weights module:function to compute weights from them; if they are latencies or bandwidths, "
-            f"{LINKS_TABLE_ADVICE}"
-        )
-    if not is_chosen:
+    if are_usable and not is_chosen:
         warn_of_edge_weights(note)
     return {"notes": [note]}
 

@@ -221,7 +221,7 @@ def design_graph(
     weights : str or function, optional
         A name or your own function, as in `design`; by default ``"metropolis-hastings"``, and for directed graphs
         ``"balanced"``. Of the names, only ``"given"`` uses the graph's own edge weights. Otherwise `Schedule.notes`
-        says that they were ignored, and the default also issues an `EdgeWeightsWarning`.
+        says that they were ignored, and the default also issues an `EdgeWeightsWarning` unless one exceeds 1.
     weight_options : mapping, optional
         Options for optimal weights; see `design`.
     name : str, optional

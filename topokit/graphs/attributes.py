@@ -94,6 +94,25 @@ def is_weighted(graph: object) -> bool:
     return bool(((values != 0) & (values != 1)).any())
 
 
+def edge_values(graph: object) -> Iterable[Any]:
+    """Return the weights on the edges of a networkx graph or a sparse adjacency matrix."""
+    if isinstance(graph, nx.Graph):
+        return (weight for *_, weight in graph.edges(data="weight"))
+    entries: Any = graph
+    return list(sparse.csr_array(entries).data.tolist())
+
+
+def may_be_mixing_weights(values: Iterable[Any]) -> bool:
+    """Return whether no value exceeds 1 in size. A larger weight, such as a count, would amplify the consensus error.
+
+    Examples
+    --------
+    >>> may_be_mixing_weights([0.5, None, -0.1]), may_be_mixing_weights(edge_values(nx.karate_club_graph()))
+    (True, False)
+    """
+    return not any(isinstance(value, Real) and abs(value) > 1 for value in values)
+
+
 def has_mixing_weights(graph: object) -> bool:
     """Return whether the edges of a networkx graph are a mixing matrix: they have self weights, and sum to 1.
 

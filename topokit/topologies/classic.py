@@ -251,6 +251,7 @@ def complete_graph(nodes: int) -> IntArray:
     exact="never",
     promise=lambda nodes: Promise(degree=0, exact=nodes == 1),
     ranked=False,
+    fixes_weights=True,
 )
 def no_communication(nodes: int) -> MixingMatrix:
     """Build the identity matrix.

@@ -38,6 +38,7 @@ def _tree_packing_size_error(nodes: int, **_: object) -> str | None:
     exact="always",
     promise=lambda nodes, **_: Promise(degree=nodes - 1, exact=True),
     ranked=False,  # `recommend` adds this topology to the ranking only if a network is given
+    fixes_weights=True,
 )
 def tree_packing(
     nodes: int, network: topokit.network.Network | str | Path | None = None, message_bytes: Size | None = None

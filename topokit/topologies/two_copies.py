@@ -76,6 +76,7 @@ def _ceca_promise(nodes: int) -> Promise:
     period="ceil(log2 n)",
     exact="always",
     promise=_ceca_promise,
+    fixes_weights=True,
 )
 def ceca_2p(nodes: int) -> Cyclic:
     """Build the CECA schedule with two ports: a node receives from one node and sends to another.
@@ -111,6 +112,7 @@ def _even_size_error(nodes: int) -> str | None:
     exact="always",
     promise=_ceca_promise,
     instead=("ceca-2p", "base-2"),
+    fixes_weights=True,
 )
 def ceca_1p(nodes: int) -> Cyclic:
     """Build the CECA schedule with one port: in every round the nodes form pairs, which exchange.
@@ -139,6 +141,7 @@ def ceca_1p(nodes: int) -> Cyclic:
     exact="no (push-pull in tree depth)",
     promise=lambda nodes, arity=2: Promise(degree=max_tree_degree(nodes, arity), mean_degree=2),
     least={"arity": 1},
+    fixes_weights=True,
 )
 def tree_push_pull(nodes: int, arity: int = 2) -> Cyclic:
     """Build the round of a push-pull tree, for algorithms that keep two copies per node and mix them separately.

@@ -41,7 +41,8 @@ def weighted_rounds(
         )
     if rule not in rules_for_rounds():
         raise GraphError(
-            f"{rule} weights need one fixed graph; for several rounds, use {', '.join(rules_for_rounds())} or fmmc"
+            f"{rule} weights need one fixed graph; for several rounds, use {', '.join(rules_for_rounds())}, "
+            "or the optimal weights fdla or fmmc"
         )
     TRACE_NODE_ROUNDS_LIMIT.check(nodes * len(rounds))
     if entry.scope == "edge":

@@ -466,7 +466,8 @@ def _unmet_requirements(
         value_text = "not known" if gap is None else format_number(gap)
         if isinstance(gap, Inexact):
             value_text = f"only known to be {value_text}"
-        reasons.append(f"the gap per round is {value_text}, but at least {min_gap:g} is required")
+        unit = "step" if report.kind == "pairwise" else "round"
+        reasons.append(f"the gap per {unit} is {value_text}, but at least {min_gap:g} is required")
     contraction = report.contraction if report.period else None
     if max_contraction is not None and (contraction is None or contraction > max_contraction):
         value_text = "not known" if contraction is None else f"{contraction:.4g}"

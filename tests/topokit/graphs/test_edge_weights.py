@@ -60,3 +60,13 @@ def test_given_weights_are_used(tmp_path):
 def test_numbers_under_another_name_give_a_note(tmp_path, text, column):
     (tmp_path / "edges.csv").write_text(text)
     assert f"the numbers in '{column}' were ignored" in topokit.read_graph(tmp_path / "edges.csv").graph["notes"][0]
+
+
+@pytest.mark.parametrize("call", [*(name for name in CALLS if name != "function"), "rounds"])
+def test_values_that_cannot_be_mixing_weights_give_only_a_note(call, recwarn):
+    counts = nx.Graph((i, (i + 1) % 8, {"weight": 1 + i}) for i in range(8))
+    result = topokit.design([counts, counts]) if call == "rounds" else CALLS[call](counts)
+    note = (result.left_out if call == "compare" else result.notes)[-1]
+    assert "edges were ignored" in note
+    assert "as mixing weights" not in note
+    assert not recwarn

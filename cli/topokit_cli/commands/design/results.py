@@ -121,9 +121,9 @@ class ScheduleResult(Result):
         gap = spectral_gap_or_none(schedule)
         if gap is None:
             return schedule.sentence()
-        sentence = describe_spectral_gap(schedule.name, gap, schedule.period)
         if schedule.kind == "pairwise":
-            return f"{sentence} (a round averages one pair)"
+            return f"{schedule.name} has a spectral gap of {format_number(gap)} per step"
+        sentence = describe_spectral_gap(schedule.name, gap, schedule.period)
         # The bound holds only for the weights that the search assumed.
         if self.search and self.search.stopped == "bound" and self.search.objective == schedule.origin.weights:
             return f"{sentence}, the best of any {self.search.rival}"
