@@ -68,6 +68,10 @@ class InputWarning(UserWarning):
     """Input was used in a way that the caller should check, such as rows that were matched with nodes by position."""
 
 
+class MissingRowWarning(InputWarning):
+    """A row was left out of a comparison. The comparison itself names it too."""
+
+
 def warn_user(message: str, category: type[Warning] = InputWarning, *, every_time: bool = False) -> None:
     """Warn at the user's line. Ignore an empty message.
 

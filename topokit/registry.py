@@ -261,7 +261,9 @@ class Topology:
     @property
     def has_optimisable_period(self) -> bool:
         """Whether the family has weights of its own, which a rule that `Weighting.optimises_periods` can replace."""
-        return not (self.leaves_weights or self.kind == "random" or self.fixes_weights)
+        if self.kind == "static":  # of directed rounds, only permutations are optimised
+            return not (self.leaves_weights or self.directed or self.fixes_weights)
+        return self.kind == "sequence" and not self.fixes_weights
 
     def adjacency(self, nodes: int, **parameters: Any) -> sparse.csr_array:
         """Build the sparse adjacency matrix, with A[u, v] = 1 if u sends to v. Avoids networkx if `edges` is set.

@@ -11,7 +11,7 @@ import pytest
 from matplotlib.text import Text
 
 import topokit
-from topokit.analysis.table import columns_named, split_column_names
+from topokit.analysis.table import ROUNDS_COLUMN, columns_named, split_column_names
 from topokit.errors import InputError, InputWarning
 from topokit.network import Network
 from topokit.page import PageEntry, render_page
@@ -246,7 +246,9 @@ def test_every_heading_of_every_column_selects_it_also_within_a_list():
     assert len(keys) > 25
     for column in columns_named([*keys, "conditions", "messages_per_step", "bytes_per_step", "seconds_per_step"]):
         for name in filter(None, (column.key, column.heading, column.latex, column.title)):
-            assert columns_named(split_column_names(f"gap,{name},exact"))[1:-1] == (column,)
+            expected = ROUNDS_COLUMN if name == "rounds" else column  # it also shows random rounds
+            assert columns_named(split_column_names(f"gap,{name},exact"))[1:-1] == (expected,)
+            assert expected.key == column.key
 
 
 @pytest.mark.parametrize(
@@ -282,7 +284,8 @@ def test_a_row_that_is_left_out_warns_once_at_the_users_line(run):
     with pytest.warns(InputWarning, match="torus: 1 of 2 schedules left out") as caught:
         table = topokit.compare(["torus", "ring"], [5, 6])
     assert [(str(each.message), each.filename) for each in caught] == [(table.left_out[0], __file__)]
-    assert run("compare", "torus", "ring", "-n", "5,6").stderr.count("left out") == 1
+    done = run("compare", "torus", "ring", "-n", "5,6")
+    assert (done.stdout + done.stderr).count("left out") == 1
     assert run("--quiet", "compare", "torus", "ring", "-n", "5,6").stderr == ""
 
 

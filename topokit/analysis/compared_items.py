@@ -18,8 +18,8 @@ from topokit.building.find_topology import is_name
 from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs
 from topokit.building.named import Name
-from topokit.building.source import ScheduleLike, Source, name_in_words, parameters_in_words, reconcile_sources
-from topokit.errors import GraphError, InputError, ScheduleError, count
+from topokit.building.source import ScheduleLike, Source, label_with_parameters, name_in_words, reconcile_sources
+from topokit.errors import GraphError, InputError, ScheduleError, count, join_with_and
 from topokit.kinds.kind import is_matrix
 from topokit.readers.objects import is_table_or_edge_data
 from topokit.registry import Weighting
@@ -27,7 +27,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.notes import raise_if_interrupted
 from topokit.skew import LabelCounts
 from topokit.system.arguments import describe_value
-from topokit.text.tables import make_labels_unique
+from topokit.text.tables import OWN_WEIGHTS_LABEL, make_labels_unique
 from topokit.topologies.learned import DEFAULT_DEGREE, LEARNED
 from topokit.topologies.tree_packing import TREE_PACKING
 
@@ -52,7 +52,7 @@ class ComparedItem(NamedTuple):
 def read_compared_items(what: Any, weights: Weighting | None, inputs: Inputs) -> list[ComparedItem]:
     """Read the first argument of `topokit.compare`."""
     pairs = _as_labelled_items(what)
-    if all(is_name(each) for _, each in pairs):  # they have their own direction
+    if all(is_name(each) and Name.read(each).graph_file is None for _, each in pairs):  # they have their own direction
         inputs = replace(inputs, directed=None)
     sources = []
     for label, given in pairs:
@@ -127,7 +127,7 @@ def resolve_node_counts(items: Sequence[ComparedItem], sizes: list[int], counts:
     for _, name, source, is_file in items:
         if is_file and isinstance(source.content, Schedule) and len(sizes) == 1 and source.nodes != sizes[0]:
             raise InputError(f"{name} has {source.nodes} nodes, but --nodes asks for {sizes[0]}")
-    if sizes and not any(isinstance(item.source.content, Name) for item in items):  # they can mean only these
+    if sizes and all(item.source.given is not None for item in items):  # they can mean only these
         for item, nodes in product(items, sizes):
             item.source.require_nodes(nodes)
     if sizes:
@@ -156,10 +156,11 @@ def expand_to_family(
     """Return an item's schedules for all sizes, rules and seeds that apply to it."""
     source = item.source
     named = source.content
-    if not source.takes_weights:
-        rules = [None]
+    rules = source.applicable_weights(rules)
     if not isinstance(named, Name):
         return ScheduleFamily(item.label, item.name, source, _list_points([named.nodes], rules, seeds, is_drawn=False))
+    if source.nodes is not None:  # the topology is built on a file
+        sizes = [source.nodes]
     if not sizes:
         raise InputError(f"{item.name} is a topology: specify the number of nodes")
     if named.topology == TREE_PACKING:
@@ -209,14 +210,17 @@ def design_families(
     members = []
     left_out = []
     for family in families:
-        own_outcomes = [outcomes[place] for place, row in enumerate(rows) if row.family is family]
-        members += [each for each in own_outcomes if isinstance(each, FamilyMember)]
-        errors = [each for each in own_outcomes if isinstance(each, GraphError)]
-        if errors and len(errors) == len(rows):
-            raise errors[0]
-        if errors:
-            number = count(len(family.points), "schedule")
-            left_out.append(f"{family.name}: {len(errors)} of {number} left out: {errors[0]}")
+        own_outcomes = [(row, outcomes[place]) for place, row in enumerate(rows) if row.family is family]
+        members += [each for _, each in own_outcomes if isinstance(each, FamilyMember)]
+        failed = [(row, each) for row, each in own_outcomes if isinstance(each, GraphError)]
+        if not failed:
+            continue
+        _, first_error = failed[0]
+        if len(failed) == len(rows):
+            raise first_error
+        number = count(len(family.points), "schedule")
+        which = _describe_rows([row for row, _ in failed], family)
+        left_out.append(f"{family.name}: {len(failed)} of {number} left out{which}: {first_error}")
     if rows and not members:
         raise GraphError("; ".join(left_out))
     return members, left_out
@@ -238,6 +242,23 @@ class _PlannedRow(NamedTuple):
     @property
     def optimises(self) -> bool:
         return self.rule is not None and self.rule.optimise is not None
+
+
+def _describe_rows(rows: Sequence[_PlannedRow], family: ScheduleFamily) -> str:
+    """Return the sizes, weightings and seeds that tell some rows from the rest of their family, in parentheses."""
+    if len(rows) == len(family.points):
+        return ""
+    all_sizes, all_rules, all_seeds = zip(*family.points, strict=True)
+    settings = {
+        "nodes": ([row.nodes for row in rows], all_sizes),
+        "weights": ([row.rule for row in rows], all_rules),
+        "seed": ([row.seed for row in rows], all_seeds),
+    }
+    details = []
+    for setting, (values, all_values) in settings.items():
+        if len(set(map(str, all_values))) > 1:
+            details.append(f"{setting} {join_with_and(dict.fromkeys(map(str, values)))}")
+    return f" ({'; '.join(details)})" if details else ""
 
 
 def _try_design(row: _PlannedRow, weight_options: Mapping[str, Any] | None) -> FamilyMember | GraphError:
@@ -266,10 +287,12 @@ def name_rows(members: Sequence[FamilyMember], is_sweep: bool, several_rules: bo
     label_qualifiers = []
     for family, rule, schedule, _ in members:
         names.append(family.label or schedule.name)
-        labels.append(family.label or name_in_words(schedule.name.removesuffix(common_suffix)))
+        labels.append(family.label or _default_label(schedule.name.removesuffix(common_suffix), family))
         weighting = None
         if several_rules and rule is not None:
             weighting = str(rule)
+        elif len({str(each) for _, each, _ in family.points}) > 1:  # a sequence beside its optimized version
+            weighting = OWN_WEIGHTS_LABEL
         name_qualifiers.append(weighting or family.name)
         label_qualifiers.append(_label_qualifier(family, schedule.name, weighting, members))
     own_labels = [bool(member.family.label) for member in members]
@@ -277,10 +300,15 @@ def name_rows(members: Sequence[FamilyMember], is_sweep: bool, several_rules: bo
         map(
             RowName,
             make_labels_unique(names, name_qualifiers),
-            make_labels_unique(labels, label_qualifiers),
+            make_labels_unique(labels, label_qualifiers, joins_details=True),
             own_labels,
         )
     )
+
+
+def _default_label(name: str, family: ScheduleFamily) -> str:
+    # The family's name also has the default degree of a learned graph.
+    return label_with_parameters(name, replace(family.source, text=family.name))
 
 
 def _name_in_sweep(family: ScheduleFamily) -> RowName:
@@ -288,11 +316,10 @@ def _name_in_sweep(family: ScheduleFamily) -> RowName:
 
 
 def _label_qualifier(family: ScheduleFamily, name: str, weighting: str | None, members: Sequence[FamilyMember]) -> str:
-    """Return what tells the schedule `name` from others with its label: its parameters, its weighting, or both."""
-    family_in_words = parameters_in_words(family.name) or family.name
+    """Return what tells the schedule `name` from others with its label: its input, its weighting, or both."""
     if not weighting:
-        return family_in_words
+        return family.name
     has_namesake = any(other.schedule.name == name and other.family is not family for other in members)
-    if has_namesake:
-        return f"{family_in_words}, {weighting}"
+    if has_namesake and not isinstance(family.source.content, Name):  # a topology's label has its parameters
+        return f"{family.name}, {weighting}"
     return weighting

@@ -56,7 +56,7 @@ from topokit.building.inputs import Inputs, Reading
 from topokit.building.named import warn_of_unused_options
 from topokit.building.source import ScheduleLike, removed_node_names
 from topokit.convergence.transient import transient_iterations
-from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
+from topokit.errors import InputError, MissingRowWarning, join_with_and, prefixing_errors, warn_user
 from topokit.network import Network, parse_size
 from topokit.network.losses import MEASURED_FAILURES_NOTE, LinkFailuresLike, has_per_link_rates, name_of_losses
 from topokit.network.model import require_network
@@ -75,7 +75,8 @@ from topokit.text.inexact import About
 from topokit.text.tables import Mean, weightings_differ
 
 UNUSED_WEIGHTS_WARNING = (
-    "the chosen weights were not used, because a comparison applies them only to graphs; these rows have their own"
+    "the chosen weights were not used, because a comparison applies them only to graphs, and optimal ones to "
+    "built-in sequences; these rows have their own"
 )
 # The columns that a comparison with failures shows by default.
 DEFAULT_COLUMNS_WITH_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")
@@ -122,7 +123,8 @@ def compare(
     nodes : int or iterable of int, optional
         Numbers of nodes of the topologies. Default: the size of the first graph or schedule.
     weights : str or function, or an iterable of them, optional
-        Weightings to apply to the graphs; see `topokit.design`. Default: each topology's own default.
+        Weightings to apply to the graphs; see `topokit.design`. ``"fdla"``, ``"fmmc"`` and ``"auto"`` also optimize the
+        period of a built-in sequence. Default: each topology's own default.
     weight_options : mapping, optional
         Options for optimal weights; see `topokit.design`.
     link_failures, node_failures : float or iterable of float, optional
@@ -251,8 +253,9 @@ def compare(
     missing_baselines: list[str] = []
     rows += builder.baseline_rows(schedules, designed, failure_cells, sigma, zeta, missing_baselines)
     left_out += missing_baselines
-    for note in (*design_notes, *missing_baselines):
-        warn_user(note)
+    missing_rows = (*design_notes, *missing_baselines)
+    for note in missing_rows:
+        warn_user(note, MissingRowWarning)
     notes = (
         *_notes_on_input(rows),
         *_notes_on_pairs(rows),
@@ -269,6 +272,7 @@ def compare(
         notes,
         bool(chosen_columns),
         goal,
+        missing_rows=missing_rows,
     )
     # The answer needs the rounds to agree, which may take much longer than the chosen columns.
     return replace(table, answer=cast(str, partial(best_schedule_sentence, table)))
@@ -304,7 +308,7 @@ def _warn_of_unused_weights(
     items: Sequence[ComparedItem], rules: list[Weighting | None], weight_options: Mapping[str, Any] | None
 ) -> None:
     """Warn if no item takes the weightings, or if no weighting takes the options."""
-    if rules not in ([None], ["given"]) and not any(item.source.takes_weights for item in items):
+    if rules not in ([None], ["given"]) and not any(item.source.accepts(rule) for item in items for rule in rules):
         warn_user(UNUSED_WEIGHTS_WARNING)
     if weight_options and not any(rule is not None and rule.optimise for rule in rules):
         warn_of_unused_options(weight_options)

@@ -20,10 +20,12 @@ from topokit.text.inexact import Inexact, qualified_mean
 from topokit.text.tables import (
     Mean,
     add_weightings_to_labels,
+    as_plain_label,
     find_column,
     format_for_display,
     format_table,
     is_number,
+    latex_comment,
     to_csv,
     to_data_frame,
     to_html,
@@ -52,6 +54,8 @@ COST_PER_ROUND_KEYS = dict(zip((column.key for column in PER_STEP_COLUMNS), COST
 EIGENVALUES_COLUMN = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
 # Only the goal of agreement adds this column, which is also filled for random rounds.
 ROUNDS_TO_AGREE_COLUMN = Column("rounds_to_agree", "rounds to agree", "rounds", marked="_rounds_cell")
+# The heading "rounds". People read the rounds to agree in it, also those of random rounds, which have no worst case.
+ROUNDS_COLUMN = Column("worst_case_rounds", "rounds", "rounds", marked="_rounds_cell")
 DISTANCE_ERROR_COLUMN = Column("steady_distance_error", "error", "error")
 # With pairwise schedules, rows and CSV keep these columns in rounds, and add them in steps under these keys.
 STEP_KEYS = {
@@ -95,6 +99,12 @@ class Compared:
         """The name of the schedule's weighting, or None if its construction fixes the weights."""
         return None if self.schedule is None else self.schedule.origin.weights
 
+    @property
+    def typeset_label(self) -> str:
+        """The label for LaTeX and figures. Only a label that the user chose may hold formulas."""
+        label = self.label or self.name
+        return label if self.has_own_label else as_plain_label(label)
+
     def cell(self, column: Column) -> Cell:
         """Return the value in a column, or None if there is no value."""
         if column.of_row or self.report is None:
@@ -118,11 +128,11 @@ class Compared:
 def columns_named(names: Sequence[str], *, shows_rounds_to_agree: bool = False) -> tuple[Column, ...]:
     """Find columns by their key or any of their headings, or else by a prefix or a substring.
 
-    The heading "rounds" stands above the worst case, unless the table `shows_rounds_to_agree`.
+    The heading "rounds" has the key of the worst case, unless the table `shows_rounds_to_agree`.
     """
     by_full_name = _columns_by_full_name()
-    if shows_rounds_to_agree:
-        by_full_name["rounds"] = by_full_name["steps"] = ROUNDS_TO_AGREE_COLUMN
+    by_full_name["rounds"] = ROUNDS_TO_AGREE_COLUMN if shows_rounds_to_agree else ROUNDS_COLUMN
+    by_full_name["steps"] = by_full_name["rounds"]
     headings = {column.key: column.heading for column in _abbreviable_columns()}
     columns = []
     for name in names:
@@ -199,6 +209,8 @@ class Comparison(PickledWithoutCaches):
         The goal of the comparison. With one, the printed table begins with the `answer`.
     answer : str
         A sentence that names the best schedule, by the goal's measure. Without a goal, it is that of agreement.
+    missing_rows : tuple of str
+        Those of the notes that name rows which were left out. Text, HTML and LaTeX output ends with them.
     """
 
     compared: tuple[Compared, ...]
@@ -207,11 +219,12 @@ class Comparison(PickledWithoutCaches):
     selected: bool = True
     goal: Goal | None = None
     answer: str = lazy_field(default="")
+    missing_rows: tuple[str, ...] = ()
 
     @cached_property
     def rows(self) -> list[dict[str, Cell]]:
         """One dict per schedule, which maps column keys to values. The steady distance adds the key of its error."""
-        columns = list(self.columns)
+        columns = self._exported_columns
         if any(column.key == "steady_distance" for column in columns):
             columns.append(DISTANCE_ERROR_COLUMN)
         rows = []
@@ -235,8 +248,16 @@ class Comparison(PickledWithoutCaches):
         return {STEP_KEYS[column.key]: column for column in self.columns if column.key in STEP_KEYS}
 
     @property
+    def _exported_columns(self) -> list[Column]:
+        """The columns, and the rounds to agree under their own key if random rounds have no worst case to show."""
+        has_random_rounds = any(row.report and row.report.period is None for row in self.compared)
+        if has_random_rounds and ROUNDS_COLUMN in self.columns and ROUNDS_TO_AGREE_COLUMN not in self.columns:
+            return [*self.columns, ROUNDS_TO_AGREE_COLUMN]
+        return list(self.columns)
+
+    @property
     def _exported_keys(self) -> list[str]:
-        return [*(column.key for column in self.columns), *self._columns_in_steps]
+        return [*(column.key for column in self._exported_columns), *self._columns_in_steps]
 
     def shown(self, row: Compared, column: Column) -> Cell | Mean:
         """Return a cell as people read it, in the unit of its `heading`."""
@@ -282,11 +303,9 @@ class Comparison(PickledWithoutCaches):
         columns = [column for column in self.columns if self.selected or column.key in main_keys]
         headings, rows = self._table_with_merged_seeds(columns, latex=True)
         is_sweep_of_one_metric = columns[:-1] == [NAME_COLUMN, *SWEEP_COLUMNS]
-        if is_sweep_of_one_metric:
-            by_size = _sizes_as_columns(rows)
-            if by_size is not None:
-                return to_latex(*by_size, title=headings[-1])
-        return to_latex(headings, rows)
+        by_size = _sizes_as_columns(rows) if is_sweep_of_one_metric else None
+        table = to_latex(headings, rows) if by_size is None else to_latex(*by_size, title=headings[-1])
+        return table + "".join(map(latex_comment, self.missing_rows))
 
     def to_pandas(self) -> Any:
         """Return the rows as a pandas DataFrame. Raise `InputError` if pandas is not installed."""
@@ -297,7 +316,7 @@ class Comparison(PickledWithoutCaches):
         return self._table_with_merged_seeds(self.columns)
 
     def __str__(self) -> str:
-        lines = format_table(*self.table())
+        lines = [*format_table(*self.table()), *self.missing_rows]
         if self.goal:
             lines = [self.answer, *lines]
         return "\n".join(lines)
@@ -305,7 +324,7 @@ class Comparison(PickledWithoutCaches):
     __repr__ = __str__
 
     def _repr_html_(self) -> str:
-        html = to_html(*self.table())
+        html = to_html(*self.table()) + "".join(f"<p>{escape(note)}</p>" for note in self.missing_rows)
         if self.goal:
             return f"<p>{escape(self.answer)}</p>{html}"
         return html
@@ -328,7 +347,7 @@ class Comparison(PickledWithoutCaches):
         """Return the rows with the names and the cells that a table with these columns shows."""
         names = [row.name for row in self.compared]
         if latex:
-            names = [row.label or row.name for row in self.compared]
+            names = [row.typeset_label for row in self.compared]
         if WEIGHTS_COLUMN not in columns:
             names = add_weightings_to_labels(names, [row.weights for row in self.compared])
         rows = []

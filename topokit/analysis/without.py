@@ -16,7 +16,6 @@ from topokit.analysis.node_loss import MAX_LISTED_NODES, NodeLoss, reweight_rema
 from topokit.analysis.report import Report, shown_gap
 from topokit.building.facts import Facts
 from topokit.building.find_weighting import choose_weighting
-from topokit.building.named import Name
 from topokit.building.source import Source
 from topokit.errors import CheckError, GraphError, InputError, by_name, join_with_and
 from topokit.graphs.links import Links
@@ -43,7 +42,7 @@ def postpone_node_removal(sources: Sequence[Source]) -> list[Source]:
         return list(sources)
     removed_now = [source for source in sources if _must_remove_before_design(source)]
     if removed_now:  # a named topology takes its size from the reduced graph, so it must not lose the nodes again
-        removed_now += [source for source in sources if isinstance(source.content, Name)]
+        removed_now += [source for source in sources if source.given is None]
     result = []
     for source in sources:
         if source in removed_now:
@@ -58,7 +57,7 @@ def _must_remove_before_design(source: Source) -> bool:
 
     This holds for a graph, with failures or label counts, and for a schedule that was saved without these nodes.
     """
-    content = source.content
+    content = source.given
     inputs = source.inputs
     if isinstance(content, Links) or inputs.has_failures or inputs.label_counts is not None:
         return True
@@ -123,9 +122,9 @@ def schedule_after_node_loss(
 
 def _with_ids(loss: NodeLoss, source: Source) -> NodeLoss:
     """Identify the nodes that were removed from a graph whose labels repeat."""
-    if not isinstance(source.content, Links) or source.facts is None:
+    if not isinstance(source.given, Links) or source.facts is None:
         return loss
-    before = node_names_of(source.content)
+    before = node_names_of(source.given)
     if not before.labels or not before.stored_ids:
         return loss
     remaining = tuple(source.facts.names.ids)

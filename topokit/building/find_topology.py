@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from inspect import Parameter, Signature, signature
 from numbers import Integral, Real
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard
 
 import networkx as nx
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 Named: TypeAlias = str | Callable[..., Any]  # a name with its parameters, or a function
 
 IMPORT_PATH_PATTERN = re.compile(rf"([^\W\d][\w.]*|{PYTHON_FILE_PATTERN}):([^\W\d]\w*)(?=$|[:,])")
+LAST_GRAPH_PARAMETER_PATTERN = re.compile(r"(?P<start>.*?)[:,]graph=(?P<graph>.+)", re.DOTALL)
 
 
 @dataclass(frozen=True, eq=False)
@@ -120,6 +122,20 @@ def is_built_in(text: str) -> bool:
     return all(nested_topology_families(text))
 
 
+def lacks_graph(text: str) -> bool:
+    """Return whether a name is that of a topology that is built on a graph, but does not say on which.
+
+    Examples
+    --------
+    >>> lacks_graph("matcha:budget=0.3"), lacks_graph("matcha:graph=torus"), lacks_graph("ring")
+    (True, False, False)
+    """
+    family = PARAMETER_SEPARATOR.split(text)[0]
+    if not (TOPOLOGIES.knows(family) and TOPOLOGIES.resolve(family)[0].takes_graph):
+        return False
+    return LAST_GRAPH_PARAMETER_PATTERN.fullmatch(text) is None
+
+
 def nested_topology_families(text: str) -> Iterator[Topology | None]:
     """Yield the family of a name, and those of the names within it.
 
@@ -144,7 +160,22 @@ def parse_topology_name(text: str) -> tuple[str, dict[str, Any]]:
         if text != path and not pairs:
             raise InputError(f"the parameters of {path} must have the form name=value; got {text}")
         return path, find_topology(path)[0].read_parameters(pairs)
-    return TOPOLOGIES.read(text)
+    return _parse_built_in_name(text)
+
+
+def _parse_built_in_name(text: str) -> tuple[str, dict[str, Any]]:
+    """Parse a registered name. If its parameter ``graph`` is no name but a file, it becomes a `Path`."""
+    if not TOPOLOGIES.resolve(PARAMETER_SEPARATOR.split(text)[0])[0].takes_graph:
+        return TOPOLOGIES.read(text)
+    last = LAST_GRAPH_PARAMETER_PATTERN.fullmatch(text)
+    if last and os.path.exists(last["graph"]):  # a path may have commas and colons, which do not end it
+        topology, parameters = TOPOLOGIES.read(last["start"])
+        parameters["graph"] = last["graph"]
+    else:
+        topology, parameters = TOPOLOGIES.read(text)
+    if "graph" in parameters and not is_name(parameters["graph"]):
+        parameters["graph"] = Path(parameters["graph"])
+    return topology, parameters
 
 
 def find_topology(name: Named) -> tuple[Topology, dict[str, Any]]:

@@ -112,6 +112,12 @@ class Name:
         """Whether each seed draws its own schedule. A learned graph is a design, which all seeds share."""
         return "seed" in self.entry.parameters and "seed" not in self.parameters and not self.entry.searches
 
+    @property
+    def graph_file(self) -> Path | None:
+        """The file of the graph on which the topology is built, as in ``pairwise:graph=edges.csv``."""
+        graph = self.parameters.get("graph")
+        return graph if self.entry.takes_graph and isinstance(graph, Path) else None
+
     def arguments(self, further: Mapping[str, Any], seed: Seed | None) -> dict[str, Any]:
         """Return all arguments of the family, with their defaults. A seed in the name replaces `seed`."""
         fixed = dict(self.preset)

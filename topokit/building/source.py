@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeAlias, Unpack
+from typing import Any, TypeAlias, TypeVar, Unpack
 
 from topokit.building.apply_weights import require_node_count
 from topokit.building.designer import design_from_facts
@@ -17,7 +17,8 @@ from topokit.building.find_topology import (
     is_name,
     name_of,
 )
-from topokit.building.find_weighting import choose_weighting
+from topokit.building.find_weighting import choose_weighting, find_weighting
+from topokit.building.given_graphs import read_as_graph, removed_and_listing_provenance
 from topokit.building.inputs import Inputs, Keywords, Reading
 from topokit.building.named import Name, design_named_topology
 from topokit.errors import InputError
@@ -30,9 +31,10 @@ from topokit.schedule.notes import raise_if_interrupted, warn_if_interrupted
 from topokit.system.arguments import checks_keywords, require_integer
 from topokit.text.frames import Frame
 
-NAME_WITH_PARAMETERS_PATTERN = re.compile(r"([\w.:-]+):([\w-]+=\S+)")
+NAME_WITH_PARAMETERS_PATTERN = re.compile(r"([\w.:-]+):([\w-]+=.+)")
 
 ScheduleLike: TypeAlias = "Schedule | Named | Path | Graph | MatrixLike | Frame | Collection[Any]"
+WeightsT = TypeVar("WeightsT", bound=WeightsLike)
 
 
 @checks_keywords
@@ -51,7 +53,8 @@ def as_schedule(
     Parameters
     ----------
     what : Schedule, str, function, Path, networkx graph, matrix, DataFrame, edges, or sequence of graphs or matrices
-        The name of a topology, optionally with parameters (``"ring-lattice:degree=4"``); your own function
+        The name of a topology, optionally with parameters (``"ring-lattice:degree=4"``, or
+        ``"matcha:graph=edges.csv"`` for rounds on a file's links); your own function
         (see `topokit.design`); a file of a schedule, of matrices or of edges; or a graph or a matrix, or one for each
         round of a period. A matrix of 0 and 1 is an adjacency matrix. In other matrices, W[i, j] is the weight that
         node i gives to the value from node j. `Schedule.notes` says how the input was read and repaired.
@@ -225,17 +228,23 @@ def resolve_schedule(
 
 @dataclass(frozen=True, eq=False)
 class Source:
-    """An argument that describes a schedule: its name in messages, its parsed content, and the input keywords."""
+    """An argument that describes a schedule: its name in messages, its parsed content, and the input keywords.
+
+    A topology on a file, such as ``pairwise:graph=edges.csv``, also has that file's links as its `graph`.
+    """
 
     text: str
     content: Name | Links | Schedule
     inputs: Inputs
+    graph: Links | None = None
 
     @classmethod
     def read(cls, what: Any, inputs: Inputs, weights: WeightsLike | None = None) -> Source:
         """Read one of several arguments, for `reconcile_sources`. A rule for `weights` implies a graph."""
         if is_name(what):
-            return cls(name_of(what), Name.read(what), inputs)
+            name = Name.read(what)
+            graph = read_as_graph(name.graph_file, inputs) if name.graph_file else None
+            return cls(name_of(what), name, inputs, graph)
         content = inputs.read(what, weights)
         text = str(what) if isinstance(what, str | Path) else content.name
         return cls(text, content, inputs)
@@ -245,12 +254,17 @@ class Source:
         """Read the argument of a function that takes one schedule, and check that the inputs apply to it."""
         return reconcile_sources([cls.read(what, inputs, weights)])[0]
 
+    @property
+    def given(self) -> Links | Schedule | None:
+        """The user's links or schedule, which determine the nodes. None for a topology that only needs their number."""
+        return self.graph if isinstance(self.content, Name) else self.content
+
     @cached_property
     def facts(self) -> Facts | None:
-        """What is known about the nodes. A topology has none before it is designed."""
-        if isinstance(self.content, Name):
+        """What is known about the nodes that are `given`."""
+        if self.given is None:
             return None
-        return read_facts(self.content, self.inputs)
+        return read_facts(self.given, self.inputs)
 
     @property
     def nodes(self) -> int | None:
@@ -274,12 +288,26 @@ class Source:
             return Source.read(name.parameters["inner"], Inputs()).takes_weights
         return self.is_graph
 
+    def accepts(self, weights: WeightsLike | None) -> bool:
+        """Return whether a weighting applies. Optimal weights also replace those of a built-in sequence."""
+        if weights is None or self.takes_weights:
+            return True
+        has_optimisable_period = isinstance(self.content, Name) and self.content.entry.has_optimisable_period
+        return has_optimisable_period and find_weighting(weights).optimises_periods
+
+    def applicable_weights(self, weightings: Sequence[WeightsT | None]) -> list[WeightsT | None]:
+        """Return the weightings that it `accepts`. One None, for its own weights, stands for all others."""
+        accepted = [weights for weights in weightings if self.accepts(weights)]
+        if len(accepted) == len(weightings) or None in accepted:
+            return accepted
+        return [None, *accepted]
+
     def require_nodes(self, nodes: int | None) -> None:
         """Refuse a number of nodes that the input contradicts. It may count the nodes of ``without``, or not."""
-        if isinstance(self.content, Name) or nodes is None:
+        if self.given is None or nodes is None:
             return
         if require_integer("the number of nodes", nodes) != self.nodes:
-            require_node_count(self.text, self.content.nodes, nodes)
+            require_node_count(self.text, self.given.nodes, nodes)
 
     def design(
         self,
@@ -290,7 +318,7 @@ class Source:
     ) -> tuple[Schedule, Facts]:
         """Return the schedule, to which no failures were added yet, and the facts about its nodes."""
         weighting = choose_weighting(weights, seed)
-        if isinstance(self.content, Name):
+        if isinstance(self.content, Name) and self.facts is None:
             if nodes is None and self.inputs.label_counts is not None:
                 nodes = self.inputs.label_counts.nodes
             if nodes is None:
@@ -300,6 +328,8 @@ class Source:
             return raise_if_interrupted(built.schedule), built.facts(self.inputs)
         assert self.facts is not None
         self.require_nodes(nodes)
+        if isinstance(self.content, Name):
+            return _design_on_graph(self.content, self.facts, weighting, weight_options, seed), self.facts
         if isinstance(self.content, Links):
             return design_from_facts(self.facts, weighting, weight_options), self.facts
         if weighting is not None and weighting.name != "given":
@@ -307,6 +337,21 @@ class Source:
                 "weights= applies only to graphs and named topologies; schedules and matrices have their own"
             )
         return self.content, self.facts
+
+
+def _design_on_graph(
+    name: Name, facts: Facts, weighting: Weighting | None, options: Mapping[str, Any] | None, seed: int | None
+) -> Schedule:
+    """Build a topology such as MATCHA on the user's links, after nodes were removed from them."""
+    assert facts.links is not None
+    on_graph = replace(name, parameters={**name.parameters, "graph": facts.links.graph})
+    schedule = raise_if_interrupted(
+        design_named_topology(on_graph, facts.names.nodes, weighting, options, seed).schedule
+    )
+    notes = list(dict.fromkeys([*facts.links.notes, *schedule.notes]))  # the first ones say how the file was read
+    if notes:
+        schedule = schedule.recording(notes=notes)
+    return schedule.recording(**removed_and_listing_provenance(facts.names))
 
 
 def removed_node_names(sources: Iterable[Source]) -> list[int | str]:
@@ -318,9 +363,9 @@ def reconcile_sources(sources: Sequence[Source]) -> list[Source]:
     """Refuse inputs that apply to none of the sources. Topologies get the nodes that ``without`` leaves of a graph."""
     if not sources:
         return []
-    contents = [source.content for source in sources if not isinstance(source.content, Name)]
+    contents = [source.given for source in sources if source.given is not None]
     sources[0].inputs.check_keywords_apply(contents, sources[0].text)
-    given = [source for source in sources if not isinstance(source.content, Name)]  # graphs, matrices and schedules
+    given = [source for source in sources if source.given is not None]  # graphs, matrices and schedules
     is_mixed_with_topologies = 0 < len(given) < len(sources)
     if not is_mixed_with_topologies:
         return list(sources)
@@ -343,6 +388,18 @@ def name_in_words(text: str) -> str:
     if match is None:
         return text
     return f"{match[1]} ({parameters_in_words(text)})"
+
+
+def label_with_parameters(name: str, source: Source) -> str:
+    """Return a schedule's default label: its name, and the parameters that the user has given its topology.
+
+    Examples
+    --------
+    >>> label_with_parameters("random-matching-20", Source.read("random-matching:peers=2", Inputs()))
+    'random-matching-20 (peers 2)'
+    """
+    parameters = parameters_in_words(source.text) if isinstance(source.content, Name) else ""
+    return f"{name} ({parameters})" if parameters else name
 
 
 def parameters_in_words(text: str) -> str:

@@ -31,7 +31,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.origin import RECIPE_KEY
 from topokit.text.commands import command_line
 from topokit.text.files import write_text
-from topokit.text.tables import format_for_display, make_labels_unique, weightings_differ
+from topokit.text.tables import as_plain_label, format_for_display, make_labels_unique, weightings_differ
 from topokit.version import __version__
 
 if TYPE_CHECKING:
@@ -193,7 +193,9 @@ def _overview_section(entries: Mapping[str, PageEntry]) -> str:
     if weightings_differ(weightings.values()):
         figures = {name: {"weights": weightings[name] or NO_VALUE, **each} for name, each in figures.items()}
     averaging_entries = {name: entry for name, entry in entries.items() if entry.schedule.mixing != "push-pull"}
-    schedules = with_weightings_in_labels({name: entry.schedule for name, entry in averaging_entries.items()})
+    schedules = with_weightings_in_labels(
+        {as_plain_label(name): entry.schedule for name, entry in averaging_entries.items()}
+    )
     reports = {label: entry.report for label, entry in zip(schedules, averaging_entries.values(), strict=True)}
     analysed = SchedulesWithReports(schedules, reports)
     seed = next(iter(entries.values())).report.seed
@@ -235,7 +237,8 @@ def _schedule_section(name: str, entry: PageEntry, anchor: str, *, has_heading: 
         level = "h2"
         head = ""
         attributes = f'id="{anchor}"'
-    analysed = SchedulesWithReports({name: schedule}, {name: report})
+    label = as_plain_label(name)
+    analysed = SchedulesWithReports({label: schedule}, {label: report})
     consensus = partial(plot_consensus, analysed, seed=report.seed, width=FIGURE_WIDTH_INCHES)
     has_one_panel = schedule.period == 1 and schedule.trees is None
     css_class = "wide" if has_one_panel else "rounds"

@@ -35,13 +35,15 @@ from topokit.schedule import Schedule
 from topokit.skew.decay_factors import DEFAULT_DECAY, append_distance_settings
 from topokit.system.arguments import checks_keywords, require_type
 from topokit.text.inexact import AtLeast, AtMost
-from topokit.text.tables import Mean, add_weightings_to_labels, is_number
+from topokit.text.tables import Mean, add_weightings_to_labels, as_plain_label, is_number, label_as_text
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 PANEL_INCHES = 2.35  # the least width in inches of panels that stand side by side, and their height
 WEIGHTING_DASHES = (*DASHES, (0, (8, 2)), (0, (5, 1.5, 1, 1.5, 1, 1.5)), (0, (1, 3)), (0, (3, 4)))
+
+NO_VALUES_SUFFIX = ": no values"
 
 PointsByLabel = dict[str, tuple[float, float]]  # messages and distance by label
 
@@ -141,12 +143,13 @@ def short_labels(schedules: Mapping[str, Schedule]) -> tuple[str, dict[str, Sche
     ('8 nodes', ['ring', 'base-2'])
     """
     sizes = {schedule.nodes for schedule in schedules.values()}
-    if len(sizes) != 1 or not all(label.startswith(schedule.name) for label, schedule in schedules.items()):
+    names = {label: as_plain_label(schedule.name) for label, schedule in schedules.items()}
+    if len(sizes) != 1 or not all(label.startswith(name) for label, name in names.items()):
         return "", dict(schedules)
     (nodes,) = sizes
     title = f"{nodes} nodes"
-    topologies = [schedule.name.removesuffix(f"-{nodes}") for schedule in schedules.values()]
-    details = [label.removeprefix(schedule.name) for label, schedule in schedules.items()]  # such as " (fmmc)"
+    topologies = [name.removesuffix(f"-{nodes}") for name in names.values()]
+    details = [label.removeprefix(name) for label, name in names.items()]  # such as " (fmmc)"
     if len(set(topologies)) == 1 and all(detail.startswith(" (") and detail.endswith(")") for detail in details):
         title = f"{topologies[0]}, {title}"
         labels = [detail[2:-1] for detail in details]
@@ -218,8 +221,17 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
                 curves.setdefault(styles[line]["label"], curve)
             _format_sweep_axes(axes, lines, x_column)
             axes.set_ylabel(_sweep_axis_label(comparison, column))
+        for style in styles.values():  # the legend also names what is missing
+            if style["label"] not in curves:
+                curves[style["label"] + NO_VALUES_SUFFIX] = _blank_handle()
         add_legend(panels[0], curves, ax is None, title)
     return panels[0].figure if ax is None else ax
+
+
+def _blank_handle() -> Any:
+    from matplotlib.lines import Line2D
+
+    return Line2D([], [], linestyle="")
 
 
 def _sweep_x_column_and_lines(comparison: Comparison) -> tuple[Column, list[SweepLine]]:
@@ -266,7 +278,7 @@ def _sweep_styles(comparison: Comparison, line_of_row: list[SweepLine]) -> dict[
     """Return each line's label, the colour and the marker of its topology, and the dashes of its weighting."""
     rows = dict(zip(line_of_row, comparison.compared, strict=True))
     labels = add_weightings_to_labels(
-        [row.label or row.name for row in rows.values()], [row.weights for row in rows.values()]
+        [row.typeset_label for row in rows.values()], [row.weights for row in rows.values()]
     )
     weightings = Counter((line.name, line.failures) for line in rows)
     schedule_of = {(line.name, line.failures): row.schedule for line, row in rows.items()}
@@ -279,7 +291,7 @@ def _sweep_styles(comparison: Comparison, line_of_row: list[SweepLine]) -> dict[
         # The user's own label stays as it is, unless several weightings share it.
         if row.has_own_label and weightings[line.name, line.failures] == 1:
             label = row.label
-        styles[line]["label"] = label + line.failures
+        styles[line]["label"] = label + as_plain_label(line.failures)
     return styles
 
 
@@ -378,7 +390,7 @@ def _counts_steps(table: Comparison) -> bool:
 
 
 def _points_of_comparison(table: Comparison) -> PointsByLabel:
-    labels = [row.label or row.name for row in table.compared]
+    labels = [row.typeset_label for row in table.compared]
     if not any(row.has_own_label for row in table.compared):
         labels = add_weightings_to_labels(labels, [row.weights for row in table.compared])
     reports = [(label, row.report) for label, row in zip(labels, table.compared, strict=True) if row.report is not None]
@@ -391,7 +403,9 @@ def _points_of_comparison(table: Comparison) -> PointsByLabel:
             points[label] = (rounds_per_step * report.messages_per_node_and_round, report.steady_distance)
     missing = [label for label, _ in reports if label not in points]
     if points and missing:
-        warn_user(f"left out of the figure, because there is no steady distance: {join_with_and(missing)}")
+        warn_user(
+            f"left out of the figure, because there is no steady distance: {join_with_and(map(label_as_text, missing))}"
+        )
     return points
 
 

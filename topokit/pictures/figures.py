@@ -20,11 +20,11 @@ from topokit.analysis.compared_items import read_item, read_sizes
 from topokit.analysis.report import Report
 from topokit.analysis.shared_failures import apply_failures_for_plot
 from topokit.analysis.single_metrics import are_rounds_of_one_schedule
-from topokit.analysis.table import Comparison
+from topokit.analysis.table import Compared, Comparison
 from topokit.building.find_topology import is_name, name_of
 from topokit.building.find_weighting import as_weighting_list, choose_weighting
 from topokit.building.inputs import Inputs, Keywords
-from topokit.building.source import ScheduleLike, reconcile_sources
+from topokit.building.source import ScheduleLike, Source, label_with_parameters, reconcile_sources
 from topokit.errors import InputError
 from topokit.kinds.kind import is_matrix
 from topokit.pictures.free_space import has_room_for_legend
@@ -32,7 +32,13 @@ from topokit.pictures.style import COLOURS, DASHES, figure_style, line_styles, n
 from topokit.readers.objects import is_table_or_edge_data
 from topokit.registry import TOPOLOGIES, WeightsLike
 from topokit.schedule import Schedule
-from topokit.text.tables import LABEL_WITH_DETAILS_PATTERN, add_weightings_to_labels, make_labels_unique, split_math
+from topokit.text.tables import (
+    LABEL_WITH_DETAILS_PATTERN,
+    add_weightings_to_labels,
+    as_plain_label,
+    make_labels_unique,
+    split_math,
+)
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -146,7 +152,7 @@ def schedules_by_label(
         for size, rule in product(own_sizes, rules):
             designed.append(source.design(size, None, choose_weighting(rule, seed)))
             needs_size = label is not None and len(own_sizes) > 1
-            labelled_items.append((f"{label} ({size} nodes)" if needs_size else label, item))
+            labelled_items.append((f"{label} ({size} nodes)" if needs_size else label, item, source))
     made = [schedule for (schedule,) in apply_failures_for_plot(designed, seed, uses_rates=uses_rates)]
     labels = _unique_labels(labelled_items, made, has_several_rules=len(rules) > 1)
     named = dict(zip(labels, made, strict=True))
@@ -156,18 +162,18 @@ def schedules_by_label(
 
 
 def _unique_labels(
-    items: Sequence[tuple[str | None, ScheduleLike]], schedules: Sequence[Schedule], *, has_several_rules: bool
+    items: Sequence[tuple[str | None, ScheduleLike, Source]], schedules: Sequence[Schedule], *, has_several_rules: bool
 ) -> list[str]:
     """Return each item's label, or else its schedule's name. Equal ones also name their input or their weighting."""
     names = []
     details = []
-    for (label, item), schedule in zip(items, schedules, strict=True):
-        names.append(schedule.name if label is None else str(label))
+    for (label, item, source), schedule in zip(items, schedules, strict=True):
+        names.append(as_plain_label(label_with_parameters(schedule.name, source)) if label is None else str(label))
         if not has_several_rules and (isinstance(item, str) or is_name(item)):
-            details.append(name_of(item))
+            details.append(as_plain_label(name_of(item)))
         else:
             details.append(schedule.origin.weights or schedule.kind)
-    return make_labels_unique(names, details)
+    return make_labels_unique(names, details, joins_details=True)
 
 
 def _has_own_labels(schedules: Schedules, items: Sequence[tuple[str | None, ScheduleLike]]) -> bool:
@@ -187,7 +193,7 @@ def with_weightings_in_labels(named: Mapping[str, Schedule]) -> dict[str, Schedu
 def _label_item_pairs(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
     """Return (label, item) pairs. The label is None if the user gave none."""
     if isinstance(schedules, Comparison):
-        rows = [(row.name, row.schedule) for row in schedules.compared if row.schedule is not None]
+        rows = [(_label_of_row(row), row.schedule) for row in schedules.compared if row.schedule is not None]
         is_sweep = len(dict(rows)) < len(rows)  # its rows share their names, which lack the number of nodes
         return [(None if is_sweep else name, schedule) for name, schedule in rows]
     if is_table_or_edge_data(schedules):
@@ -199,6 +205,16 @@ def _label_item_pairs(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
         if not schedules or not (is_matrix(schedules) or are_rounds_of_one_schedule(schedules)):
             return [(None, item) for item in schedules]
     return [(None, schedules)]
+
+
+def _label_of_row(row: Compared) -> str:
+    """Return the name of a comparison's row, with the parameters that its label has."""
+    if row.has_own_label or row.schedule is None:
+        return row.name
+    match = LABEL_WITH_DETAILS_PATTERN.fullmatch(row.label)
+    if match is None or not row.name.startswith(row.schedule.name):
+        return as_plain_label(row.name)
+    return as_plain_label(row.schedule.name + row.label.removeprefix(match["name"]))
 
 
 def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]]:
@@ -443,6 +459,11 @@ def wrap_text(text: str, inches: float, size: float, lines: int = 2) -> str:
             wrapped_lines[-1] += "..."
             break
     return "\n".join(line.rstrip() for line in wrapped_lines)
+
+
+def wrap_name(name: object, inches: float, size: float, lines: int = 2) -> str:
+    """Fit the name of a node or a file like `wrap_text`. It holds no formulas."""
+    return wrap_text(as_plain_label(str(name)), inches, size, lines)
 
 
 def wrap_schedule_label(label: str, inches: float, size: float, lines: int) -> str:

@@ -19,7 +19,7 @@ from topokit.pictures.figures import (
     check_drawable_node_count,
     check_panel_count,
     schedules_by_label,
-    wrap_text,
+    wrap_name,
 )
 from topokit.pictures.round_panels import RoundPanel, round_panels, rounds_to_draw
 from topokit.pictures.style import COLOURS, INK_COLOUR
@@ -155,7 +155,7 @@ def _label_nodes(panel: RoundPanel, schedule: Schedule) -> None:
     axes.tick_params(length=0, labelsize=7)
     if schedule.labels is not None and panel.side / rows >= MIN_CELL_INCHES_FOR_NAME:
         names = [
-            wrap_text(name, panel.side / 5, 7, 1) for name in schedule.names.display_names(ID_BEFORE_NAME)
+            wrap_name(name, panel.side / 5, 7, 1) for name in schedule.names.display_names(ID_BEFORE_NAME)
         ] * schedule.copies
         axes.set_xticks(range(rows), names, rotation=90)
         axes.set_yticks(range(rows), names)

@@ -23,7 +23,7 @@ from topokit.pictures.edges import (
     edge_bezier_curves,
     end_curves_at,
 )
-from topokit.pictures.figures import text_width_inches, wrap_text
+from topokit.pictures.figures import text_width_inches, wrap_name
 from topokit.pictures.free_space import ink_of_lines, place_names
 from topokit.pictures.layouts import GraphLayout
 from topokit.pictures.style import COLOURS, FAINT_COLOUR, INK_COLOUR, MUTED_COLOUR
@@ -246,7 +246,7 @@ class GraphPanel:
         """Write each name beside its node, where it covers the least of what has been drawn."""
         point = self.units_per_point
         size = float(np.clip(4 + self.node_diameter / 4, MIN_FONT_SIZE, MAX_NAME_FONT_SIZE))
-        texts = [wrap_text(str(name), MAX_NAME_INCHES, size) for name in names]
+        texts = [wrap_name(name, MAX_NAME_INCHES, size) for name in names]
         boxes = np.array([_text_size(text, size) for text in texts])
         if self.on_graph and boxes.prod(axis=1).sum() > MAX_NAMES_SHARE * (2 * self.limits / point).prod():
             return
@@ -269,7 +269,7 @@ def _half_width_with_margins(layout: GraphLayout, side: float, names: Sequence[i
     """Return half the width of a panel in which the outer nodes have room for their names, or for a frame."""
     margins = np.zeros(2)  # beside and above the centres of the nodes, in points
     if names:
-        texts = [wrap_text(str(name), MAX_NAME_INCHES, MAX_NAME_FONT_SIZE) for name in names]
+        texts = [wrap_name(name, MAX_NAME_INCHES, MAX_NAME_FONT_SIZE) for name in names]
         margins += NODE_MARGIN + np.max([_text_size(text, MAX_NAME_FONT_SIZE) for text in texts], axis=0)
     elif framed:
         # With less than 16.5 points of the circle for each node, the numbers are written around it.

@@ -11,7 +11,7 @@ import numpy as np
 from topokit.analysis.trace_time import SECONDS_PER_UNIT, Timeline, best_time_unit
 from topokit.matrix.trace import Trace
 from topokit.node_names import ID_BEFORE_NAME
-from topokit.pictures.figures import CAPTIONS, font_size, given_or_new_axes, wrap_text
+from topokit.pictures.figures import CAPTIONS, font_size, given_or_new_axes, wrap_name, wrap_text
 from topokit.pictures.style import COLOURS, INK_COLOUR
 from topokit.schedule import Schedule
 
@@ -78,7 +78,7 @@ def _draw_activity(top: Any, bottom: Any, schedule: Schedule, width: float) -> N
     bottom.grid(visible=False)
     names = schedule.names.display_names(ID_BEFORE_NAME)
     ticks = range(0, trace.nodes, ceil(trace.nodes / MAX_NODE_LABELS))
-    bottom.set_yticks(ticks, [wrap_text(names[node], width / 8, 7, 1) for node in ticks], size=7)
+    bottom.set_yticks(ticks, [wrap_name(names[node], width / 8, 7, 1) for node in ticks], size=7)
 
 
 def _bin_edges(items: int, max_bins: float) -> Any:

@@ -7,8 +7,8 @@ from typing import Any
 
 from topokit.building.apply_weights import design_links
 from topokit.building.designer import warn_if_weights_poor_under_loss
+from topokit.building.given_graphs import removed_and_listing_provenance
 from topokit.errors import InputError
-from topokit.request.given_links import removed_and_listing_provenance
 from topokit.request.judge import Judge
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, max_peers_per_round

@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from typing import Any
 
+from topokit.building.given_graphs import removed_and_listing_provenance
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.provenance import graph_provenance
-from topokit.request.given_links import removed_and_listing_provenance
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, Recommendation
 from topokit.schedule import Schedule

@@ -16,6 +16,7 @@ from topokit.building.designer import design
 from topokit.building.facts import Facts, read_facts, with_names_from_counts
 from topokit.building.find_topology import is_name, user_function_path
 from topokit.building.find_weighting import choose_weighting
+from topokit.building.given_graphs import graph_of_first_round, without_edge_values
 from topokit.building.inputs import Inputs, Keywords
 from topokit.building.named import Name, design_named_topology
 from topokit.building.source import ScheduleLike, as_schedule
@@ -35,7 +36,7 @@ from topokit.network.steps import Waiting
 from topokit.node_names import NodeNames
 from topokit.registry import Topology, Weighting, WeightsLike
 from topokit.request.caller import Caller
-from topokit.request.given_links import as_links, graph_of_first_round, renumber_links, without_edge_values
+from topokit.request.given_links import as_links, renumber_links
 from topokit.request.ranking import Fewest, max_peers_per_round
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts, LabelCountsLike

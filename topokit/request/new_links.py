@@ -12,6 +12,7 @@ import numpy as np
 from topokit.analysis.analyzer import lazy_report
 from topokit.analysis.report import stated_rounds_to_agree
 from topokit.building.apply_weights import design_links
+from topokit.building.given_graphs import links_in_schedule
 from topokit.convergence.self_weights import STABLE_WEIGHTS, unstable_self_weight
 from topokit.errors import GraphError, count, join_with_and
 from topokit.graphs.links import Links
@@ -23,7 +24,6 @@ from topokit.matrix import Graph, IntArray
 from topokit.node_names import NamePair, describe_links
 from topokit.registry import WEIGHTS
 from topokit.request.allowed_pairs import ALLOWED_PAIRS, read_allowed_pairs
-from topokit.request.given_links import links_in_schedule
 from topokit.request.model import SEARCH_TIME_SHARE, Request
 from topokit.request.searches import OBJECTIVE_BY_WEIGHTS, worker_count
 from topokit.schedule import Schedule

@@ -15,12 +15,12 @@ import networkx as nx
 import numpy as np
 
 from topokit.building.designer import design, design_graph
+from topokit.building.given_graphs import without_edge_values
 from topokit.errors import GraphError, InputError
 from topokit.learned.rounds.search import LEARNED_ROUNDS_NAME
 from topokit.matrix import FloatArray, Graph, IntArray
 from topokit.network import parse_size, seconds_per_step
 from topokit.network.cost import exchange_seconds
-from topokit.request.given_links import without_edge_values
 from topokit.request.judge import Judge
 from topokit.request.model import Request
 from topokit.request.on_links import ALL_LINKS, learn_rounds_for_request

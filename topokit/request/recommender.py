@@ -12,6 +12,7 @@ import numpy as np
 
 from topokit.building.designer import design
 from topokit.building.facts import add_failures
+from topokit.building.given_graphs import without_edge_values
 from topokit.building.inputs import Reading, check_input_keywords
 from topokit.building.source import ScheduleLike
 from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures
@@ -27,7 +28,7 @@ from topokit.request.candidate_sources import sources_for
 from topokit.request.chosen import check_degree_and_symmetry, design_chosen_schedule
 from topokit.request.exact_mean import ExactMeanJudge, exact_mean_reference
 from topokit.request.for_agreement import AgreementJudge
-from topokit.request.given_links import notes_on_reading_links, without_edge_values
+from topokit.request.given_links import notes_on_reading_links
 from topokit.request.judge import Judge
 from topokit.request.model import Goal, Request, Task
 from topokit.request.new_links import AddedEdges, design_added_edges

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from topokit.building.find_weighting import warn_of_changes, warn_of_self_loops, with_attributes_of_links
+from topokit.building.given_graphs import removed_and_listing_provenance
 from topokit.errors import GraphError, InputError, describe_choices
 from topokit.graphs.attributes import is_weighted
 from topokit.graphs.provenance import graph_provenance
@@ -31,7 +32,7 @@ from topokit.matrix import Graph, MixingMatrix
 from topokit.network import Network, allreduce_seconds, consensus_seconds
 from topokit.registry import Weighting
 from topokit.request.caller import RefusedError
-from topokit.request.given_links import EDGE_VALUES_IGNORED_NOTE, removed_and_listing_provenance
+from topokit.request.given_links import EDGE_VALUES_IGNORED_NOTE
 from topokit.request.model import SEARCH_TIME_SHARE, SEQUENCE_WEIGHTS, Request, Search, options_that_are_set
 from topokit.schedule import Schedule
 from topokit.system.search import deadline_of

@@ -21,7 +21,7 @@ LATEX_REPLACEMENTS |= {"\\": r"\textbackslash{}", "^": r"\textasciicircum{}", "~
 LATEX_REPLACEMENTS |= {letter: f"${letter}$" for letter in "<>|"}  # LaTeX's default text font has other glyphs there
 LATEX_REPLACEMENTS |= {letter: f"{{{letter}}}" for letter in "[*"}  # at the start of a row, they would be options of \\
 LATEX_ESCAPES = str.maketrans(LATEX_REPLACEMENTS)
-INLINE_MATH_PATTERN = re.compile(r"(\$(?!\s)[^$\n]+(?<![\s\\])\$(?!\d))")
+INLINE_MATH_PATTERN = re.compile(r"((?<!\\)\$(?!\s)[^$\n]+(?<![\s\\])\$(?!\d))")
 UNSAFE_LATEX_PATTERN = re.compile(
     r"[%&#]|\^\^|\\(\\|input|include|open|read|write|csname|catcode|[egx]?def|let|begin|end)"
 )
@@ -29,6 +29,7 @@ UNSAFE_LATEX_PATTERN = re.compile(
 LABEL_WITH_DETAILS_PATTERN = re.compile(r"(?P<name>.*) \((?P<details>.*)\)(?P<primes>'*)")
 # Labels use the short name that ``--weights`` accepts, so that a legend fits one column of a paper.
 SHORT_WEIGHTING_NAMES = {"metropolis-hastings": "metropolis"}
+OWN_WEIGHTS_LABEL = "own weights"  # tells a built-in sequence from its optimized version
 MAX_FIXED_POINT_DIGITS = 7  # a column of LaTeX whose numbers would need more digits uses powers of ten
 
 
@@ -118,8 +119,8 @@ def escape_formulas_in_plain_csv(text: str) -> str:
 def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]], title: str = "") -> str:
     r"""Return a LaTeX table in booktabs style. The numbers of a column have equal decimals.
 
-    Text in cells is escaped, except for ``$...$``. Headings are not escaped: they must be LaTeX. So must the
-    `title`, which spans all columns but the first.
+    The first column has labels, as `split_math` reads them. All other text in cells is escaped. Headings are not: they
+    must be LaTeX. So must the `title`, which spans all columns but the first.
 
     Examples
     --------
@@ -133,7 +134,7 @@ def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]], title: s
     \bottomrule
     \end{tabular}
     """
-    columns = [_format_latex_column([row[i] for row in rows]) for i in range(len(headings))]
+    columns = [_format_latex_column([row[i] for row in rows], has_labels=i == 0) for i in range(len(headings))]
     last = len(headings)
     spanning = []
     if title:
@@ -151,9 +152,10 @@ def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]], title: s
     return "".join(f"{line}\n" for line in lines)
 
 
-def _format_latex_column(values: Sequence[object]) -> tuple[str, list[str]]:
+def _format_latex_column(values: Sequence[object], *, has_labels: bool) -> tuple[str, list[str]]:
     """Return the alignment of a column, and its cells."""
-    cells = ["--" if value is None else escape_latex(format_for_display(value)) for value in values]
+    escape_cell = _label_in_latex if has_labels else escape_latex
+    cells = ["--" if value is None else escape_cell(format_for_display(value)) for value in values]
     numbers = {k: number for k, number in enumerate(map(_as_finite_mean, values)) if number is not None}
     if not numbers:
         return "l", cells
@@ -213,26 +215,57 @@ def _format_scientific(number: Mean) -> str:
 
 
 def escape_latex(text: str) -> str:
-    """Escape text for LaTeX, except for its formulas ``$...$``."""
-    return "".join(part if is_math else part.translate(LATEX_ESCAPES) for part, is_math in split_math(text))
+    """Escape text for LaTeX."""
+    return text.translate(LATEX_ESCAPES)
+
+
+def _label_in_latex(label: str) -> str:
+    return "".join(part if is_math else escape_latex(part) for part, is_math in split_math(label))
+
+
+def latex_comment(text: str) -> str:
+    """Return a line that LaTeX ignores."""
+    return f"% {' '.join(text.split())}\n"
+
+
+def as_plain_label(name: str) -> str:
+    """Return the label that shows a name as it is. Only labels that the user chose may hold formulas.
+
+    Examples
+    --------
+    >>> split_math(as_plain_label("$x$.csv"))
+    [('$x$.csv', False)]
+    """
+    return name.replace("$", r"\$")
+
+
+def label_as_text(label: str) -> str:
+    """Undo `as_plain_label`, for output that typesets nothing."""
+    return label.replace(r"\$", "$")
 
 
 def split_math(text: str) -> list[tuple[str, bool]]:
-    """Split a label into its parts, and return each with whether it is a formula ``$...$``.
+    r"""Split a label into its parts, and return each with whether it is a formula ``$...$``.
 
-    A formula has balanced braces, no space next to its dollar signs, and no digit after it. The rest is plain text.
+    A formula has balanced braces, no space next to its dollar signs, and no digit after it. The rest is plain text,
+    in which ``\$`` stands for a dollar sign.
 
     Examples
     --------
     >>> split_math("ring $C_n$"), split_math("$5 or $6")
     ([('ring ', False), ('$C_n$', True)], [('$5 or $6', False)])
     """
-    parts = enumerate(INLINE_MATH_PATTERN.split(text))
-    return [(part, k % 2 == 1 and _is_safe_formula(part)) for k, part in parts if part]
+    parts = []
+    for k, part in enumerate(INLINE_MATH_PATTERN.split(text)):
+        if k % 2 == 1 and _is_safe_formula(part):
+            parts.append((part, True))
+        elif part:
+            parts.append((label_as_text(part), False))
+    return parts
 
 
 def _is_safe_formula(formula: str) -> bool:
-    """Return whether a formula stays within its table cell. Names may come from other people's files."""
+    """Return whether a formula stays within its table cell. Labels may come from other people's runs."""
     unescaped = re.sub(r"\\[{}%&#]", "", formula)
     depth_change = {"{": 1, "}": -1}
     depths = list(accumulate(depth_change.get(letter, 0) for letter in unescaped))
@@ -280,11 +313,19 @@ def to_data_frame(keys: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> Any
     return pandas.DataFrame(rows, columns=keys)
 
 
-def make_labels_unique(names: Sequence[str], sources: Sequence[str]) -> list[str]:
-    """Make repeated names unique by appending their sources: ``ring-8 (mine.json)``."""
+def make_labels_unique(names: Sequence[str], sources: Sequence[str], *, joins_details: bool = False) -> list[str]:
+    """Make repeated names unique by appending their sources: ``ring-8 (mine.json)``.
+
+    With `joins_details`, a name that ends in parentheses gets its source within them: ``ring (degree 4, fdla)``.
+    """
     labels: list[str] = []
     for name, source in zip(names, sources, strict=True):
-        label = name if names.count(name) == 1 else f"{name} ({source})"
+        if names.count(name) == 1:
+            label = name
+        elif joins_details:
+            label = _add_detail_to_label(name, source, {})
+        else:
+            label = f"{name} ({source})"
         while label in labels:
             label += "'"
         labels.append(label)
@@ -311,18 +352,18 @@ def add_weightings_to_labels(labels: Sequence[str], weights: Sequence[str | None
     # A user's own weighting may have a short name.
     short_names = {name: short for name, short in SHORT_WEIGHTING_NAMES.items() if short not in weights}
     return [
-        _add_weighting_to_label(label, weighting, short_names) for label, weighting in zip(labels, weights, strict=True)
+        _add_detail_to_label(label, weighting, short_names) for label, weighting in zip(labels, weights, strict=True)
     ]
 
 
-def _add_weighting_to_label(label: str, weighting: str | None, short_names: Mapping[str, str]) -> str:
-    if weighting is None:
+def _add_detail_to_label(label: str, detail: str | None, short_names: Mapping[str, str]) -> str:
+    if detail is None:
         return label
-    shown = short_names.get(weighting, weighting)
+    shown = short_names.get(detail, detail)
     match = LABEL_WITH_DETAILS_PATTERN.fullmatch(label)
     if match is None:
         return f"{label} ({shown})"
     details = match["details"].split(", ")
-    if weighting in details or shown in details:
+    if detail in details or shown in details:
         return label
     return f"{match['name']} ({match['details']}, {shown}){match['primes']}"

@@ -30,8 +30,9 @@ from topokit_cli.options.sources import (
     SourceOptions,
     check_figure_path,
     check_output_folder,
-    is_topology_name,
+    needs_node_count,
     schedules_by_label,
+    schedules_for_figure,
     write_figure,
 )
 from topokit_cli.printing.output import out
@@ -170,7 +171,7 @@ def analyze(
         reports.append(with_node_loss(report, loss))
     for report, schedule in zip(reports, schedules, strict=True):
         form.show(ReportResult(report, schedule, is_last=report is reports[-1]))
-    _save_plot_and_html(by_label, reports, plot, html)
+    _save_plot_and_html(schedules, variants, reports, plot, html)
     _check_requirements(reports, require, min_gap, max_contraction)
     if form.on_terminal:
         _advise_next_commands(reports, variants, source_options, has_figures=bool(plot or html))
@@ -183,7 +184,7 @@ def _is_users_graph(designed: DesignedSchedule) -> bool:
 
     content = designed.source.content
     if isinstance(content, Name):
-        return bool(user_function_path(content.topology))
+        return bool(content.graph_file or user_function_path(content.topology))
     return designed.schedule.names.is_given
 
 
@@ -208,17 +209,20 @@ def _compute_report(
 
 
 def _save_plot_and_html(
-    by_label: dict[str, topokit.Schedule], reports: list[topokit.Report], plot: str | None, html: str | None
+    schedules: list[topokit.Schedule],
+    variants: list[DesignedSchedule],
+    reports: list[topokit.Report],
+    plot: str | None,
+    html: str | None,
 ) -> None:
     """Write the figure and the page, if they were requested."""
     if plot is not None:
-        from topokit.pictures.figures import with_weightings_in_labels
-
-        write_figure(topokit.plot_spectra(with_weightings_in_labels(by_label)), plot)
+        names = [schedule.name for schedule in schedules]
+        write_figure(topokit.plot_spectra(schedules_for_figure(names, schedules, variants)), plot)
     if html is not None:
         from topokit.page import PageEntry, save_page
 
-        save_page(html, list(map(PageEntry, by_label.values(), reports)))
+        save_page(html, list(map(PageEntry, schedules, reports)))
         out.note(f"wrote {html}")
 
 
@@ -239,7 +243,7 @@ def _infer_node_count(
         return nodes, None
     if counts is not None and nodes is not None and nodes != counts.nodes:
         counts.of_nodes(nodes)  # fail before a large schedule is designed
-    if nodes is not None or not any(map(is_topology_name, sources)):
+    if nodes is not None or not any(map(needs_node_count, sources)):
         return nodes, None
     if counts is not None:
         return counts.nodes, None
@@ -299,8 +303,6 @@ def _place_on_remaining_hosts(
 def _advise_next_commands(
     reports: list[topokit.Report], variants: list[DesignedSchedule], source_options: SourceOptions, *, has_figures: bool
 ) -> None:
-    from topokit.building.named import Name
-
     if not has_figures and "-" not in source_options.sources:
         _advise_plot(reports)
     if len(reports) == 1:
@@ -310,7 +312,7 @@ def _advise_next_commands(
     report, designed = reports[0], variants[0]
     if designed.source.is_graph and report.period == 1 and report.symmetric:
         _advise_exact_mean_on_graph(designed, source_options)
-    elif isinstance(designed.source.content, Name) and report.period != 1:
+    elif designed.source.given is None and report.period != 1:
         _advise_exact_sequence(report)
 
 

@@ -15,7 +15,13 @@ from topokit_cli.options.shared import (
     parse_rounds,
     refuse,
 )
-from topokit_cli.options.sources import SourceOptions, check_figure_path, schedules_by_label, write_figure
+from topokit_cli.options.sources import (
+    SourceOptions,
+    check_figure_path,
+    schedules_by_label,
+    schedules_for_figure,
+    write_figure,
+)
 from topokit_cli.printing.output import out
 
 
@@ -86,7 +92,6 @@ def _read_labelled_schedules(
 ) -> Mapping[str, topokit.Schedule]:
     """Return the schedules to draw by their labels, and print their notes."""
     from topokit.analysis.shared_failures import apply_failures_for_plot
-    from topokit.pictures.figures import with_weightings_in_labels
 
     designs = list(source_options.design(source_options.read(source_options.links.read())))
     schedules_with_facts = [(each.schedule, each.facts) for each in designs]
@@ -94,7 +99,8 @@ def _read_labelled_schedules(
         schedules_with_facts, source_options.seed, uses_rates=what in ("spectrum", "consensus")
     )
     schedules = [schedule for group in groups for schedule in group]
-    origins = [each.origin for each, group in zip(designs, groups, strict=True) for _ in group]
+    designs = [each for each, group in zip(designs, groups, strict=True) for _ in group]
+    origins = [each.origin for each in designs]
     from topokit.schedule.notes import labelled_notes
 
     for note in labelled_notes(zip(origins, schedules, strict=True)):
@@ -102,9 +108,8 @@ def _read_labelled_schedules(
     if labels:
         return schedules_by_label(schedules, origins, labels)
     if what == "graph":
-        return with_weightings_in_labels(schedules_by_label(schedules, origins))
-    legend_labels = list(map(_legend_label, schedules, origins))
-    return with_weightings_in_labels(schedules_by_label(schedules, origins, legend_labels))
+        return schedules_for_figure([schedule.name for schedule in schedules], schedules, designs)
+    return schedules_for_figure(list(map(_legend_label, schedules, origins)), schedules, designs)
 
 
 def _parse_plot_rounds(what: str, rounds: str | None) -> range | None:

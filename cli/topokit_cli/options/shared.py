@@ -76,7 +76,8 @@ SEED = option(0, "--seed", "Random seed.", "S", min=0)
 GRAPH = option(
     None,
     "--graph",
-    "Your own graph: an edge list (such as .csv), .graphml, .gml, Pajek .net, .json, .npz or .mtx.",
+    "Your own graph: an edge list (such as .csv), .graphml, .gml, Pajek .net, .json, .npz or .mtx. The "
+    "topologies matcha, pairwise and chebyshev are built on it.",
     "FILE",
 )
 SOLVER_TOLERANCE = option(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import topokit
 from topokit.errors import GraphError, InputError, count
-from topokit.text.tables import make_labels_unique
+from topokit.text.tables import OWN_WEIGHTS_LABEL, as_plain_label, make_labels_unique
 from topokit_cli.options.shared import (
     GRAPH,
     NODES,
@@ -100,6 +100,13 @@ def is_topology_name(source: str) -> bool:
     return isinstance(name_or_file(source), str)
 
 
+def needs_node_count(source: str) -> bool:
+    """Return whether a source is a topology name that has no file to take its nodes from."""
+    from topokit.building.named import Name
+
+    return is_topology_name(source) and Name.read(source).graph_file is None
+
+
 def read_source(text: str, inputs: Inputs, weights: str | None = None) -> Source:
     """Read a topology name, a file or ``-``."""
     from topokit.building.source import Source
@@ -138,10 +145,10 @@ def _check_node_count(path: str, file_nodes: int, nodes: int | None) -> None:
 
 def refuse_graph_options_for_names(sources: Sequence[str], directed: bool | None, without: object) -> None:
     """Refuse the options for graphs if all sources are topology names."""
-    if directed is not None and all(map(is_topology_name, sources)):
+    if directed is not None and all(map(needs_node_count, sources)):
         why = "it only applies to an edge list; topologies such as ring and directed-ring have their own direction"
         refuse("--directed" if directed else "--undirected", why)
-    if without and all(map(is_topology_name, sources)):
+    if without and all(map(needs_node_count, sources)):
         refuse("--without", "it removes nodes from a graph: pass its file, or fewer --nodes; for --links, pass --avoid")
 
 
@@ -189,16 +196,17 @@ class SourceOptions:
         rules: Sequence[str | None] = [*split_weight_names(self.weights)] or [None]
         sources = combine_sources(given_sources)
         default_nodes = next(filter(None, (source.nodes for source in sources)), None)  # the default for topology names
-        has_graph = any(source.takes_weights for source in sources)
+        is_any_rule_used = any(source.accepts(rule) for source in sources for rule in rules)
         for given_source, source in zip(given_sources, sources, strict=True):
-            # Without any graph, the weights go to all sources, which refuse them.
-            gets_weights = source.takes_weights or not has_graph
-            source_rules = rules if gets_weights else [None]
+            # Weights that apply nowhere go to all sources, which refuse them.
+            source_rules = source.applicable_weights(rules) if is_any_rule_used else rules
             for rule in source_rules:
                 schedule, facts = design_source(source, self.nodes or source.nodes or default_nodes, rule, self.seed)
                 origin = source.text
                 if rule and len(rules) > 1:
                     origin = rule
+                elif len(source_rules) > 1:
+                    origin = OWN_WEIGHTS_LABEL
                 yield DesignedSchedule(schedule, facts, given_source, origin, rule)
 
 
@@ -315,6 +323,19 @@ def check_label_count(labels: Sequence[str], schedules: int) -> None:
     if labels and len(labels) != schedules:
         problem = f"--label is given {count(len(labels), 'time')} for {count(schedules, 'schedule')}"
         raise InputError(f"{problem}; pass it once per schedule, or not at all")
+
+
+def schedules_for_figure(
+    names: Sequence[str], schedules: Sequence[topokit.Schedule], designs: Sequence[DesignedSchedule]
+) -> dict[str, topokit.Schedule]:
+    """Return the schedules by their default labels: their `names`, with typed parameters and differing weightings."""
+    from topokit.building.source import label_with_parameters
+    from topokit.pictures.figures import with_weightings_in_labels
+
+    labels = [label_with_parameters(name, each.source) for name, each in zip(names, designs, strict=True)]
+    labels = make_labels_unique(labels, [Path(each.origin).name for each in designs], joins_details=True)
+    by_label = with_weightings_in_labels(dict(zip(labels, schedules, strict=True)))
+    return {as_plain_label(label): schedule for label, schedule in by_label.items()}
 
 
 def schedules_by_label(

@@ -5,12 +5,15 @@ An option that takes a list may also be repeated.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 FLAG_SYNONYMS = {"--output": "--out", "--steps": "--iterations", "--iterations": "--steps", "-T": "--steps"}
 FLAG_SYNONYMS |= {"--help-all": "--help"}
-SOURCE_FLAGS = ("--topology", "-t", "--graph")
+TOPOLOGY_FLAGS = ("--topology", "-t")
+GRAPH_FLAG = "--graph"
+SOURCE_FLAGS = (*TOPOLOGY_FLAGS, GRAPH_FLAG)
 PARAMETER_FLAGS = ("--param", "-p")
 
 
@@ -35,6 +38,8 @@ def normalize_flags(words: Sequence[str], takes_value: Mapping[str, bool], *, ha
     --------
     >>> normalize_flags(["-t", "ring-lattice", "-n", "8", "-p", "degree=4"], {"-n": True}, has_sources=True)
     ['ring-lattice:degree=4', '-n', '8']
+    >>> normalize_flags(["--graph", "edges.csv", "-t", "matcha", "-p", "budget=0.3"], {}, has_sources=True)
+    ['matcha:budget=0.3:graph=edges.csv']
     """
     all_flags = dict(takes_value)
     if has_sources:
@@ -43,18 +48,66 @@ def normalize_flags(words: Sequence[str], takes_value: Mapping[str, bool], *, ha
     synonyms = dict(FLAG_SYNONYMS)
     if "--learn" in words:  # otherwise, --degree could also mean the parameter of a topology
         synonyms["--degree"] = "--max-degree"
+    groups = list(_group_flags_with_values(words, all_flags, synonyms))
+    if has_sources:
+        groups = _put_topologies_on_graph(_attach_parameters(groups))
     result: list[str] = []
-    source_index = None  # the position of the last name or file
-    for word, *values in _group_flags_with_values(words, all_flags, synonyms):
-        if values and word in SOURCE_FLAGS and word not in takes_value:
-            word = values.pop()
-        if source_index is not None and word in PARAMETER_FLAGS and "=" in "".join(values):  # train's -p takes a number
-            result[source_index] += f":{values[0]}"
-            continue
-        if has_sources and not word.startswith("-"):
-            source_index = len(result)
-        result += [word, *values]
+    for word, *values in groups:
+        is_argument = values and word in SOURCE_FLAGS and word not in takes_value
+        result += values if is_argument else [word, *values]
     return result
+
+
+def _is_source(group: list[str]) -> bool:
+    """Return whether a group's last word is a name or a file."""
+    if len(group) == 1:
+        return not group[0].startswith("-")
+    return group[0] in SOURCE_FLAGS
+
+
+def _attach_parameters(groups: list[list[str]]) -> list[list[str]]:
+    """Move the value of each ``--param`` into the name before it."""
+    result = []
+    last_name = None
+    for group in groups:
+        is_parameter = group[0] in PARAMETER_FLAGS and "=" in "".join(group[1:])  # train's -p takes a number
+        if is_parameter and last_name is not None:
+            last_name[-1] += f":{group[1]}"
+            continue
+        if _is_source(group) and group[0] != GRAPH_FLAG:
+            last_name = group
+        result.append(group)
+    return result
+
+
+def _put_topologies_on_graph(groups: list[list[str]]) -> list[list[str]]:
+    """Move the graph into each name that takes one, such as ``matcha``, so that they mean what they do in `design`."""
+    sources = list(filter(_is_source, groups))
+    graph = _graph_among(sources)
+    if graph is None or len(sources) < 2:
+        return groups
+    from topokit.building.find_topology import is_name, lacks_graph  # late, so that --help does not wait for NumPy
+
+    names = [group for group in sources if group is not graph and lacks_graph(group[-1])]
+    if not names:
+        return groups
+    file = graph[-1]
+    if is_name(file):  # the file has the name of a topology, or does not exist
+        file = os.path.join(os.curdir, file)
+    for name in names:
+        name[-1] += f":graph={file}"
+    return [group for group in groups if group is not graph]
+
+
+def _graph_among(sources: list[list[str]]) -> list[str] | None:
+    """Return the last ``--graph``, or else the only argument beside ``--topology``, if that is a file."""
+    graphs = [group for group in sources if group[0] == GRAPH_FLAG]
+    if graphs:
+        return graphs[-1]
+    arguments = [group for group in sources if group[0] not in TOPOLOGY_FLAGS]
+    if len(arguments) == 1 and os.path.isfile(arguments[0][0]):
+        return arguments[0]
+    return None
 
 
 def merge_repeated_options(

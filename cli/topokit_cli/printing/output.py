@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from itertools import pairwise
 from typing import Any, TextIO
 
-from topokit.errors import EdgeWeightsWarning, InputWarning
+from topokit.errors import EdgeWeightsWarning, InputWarning, MissingRowWarning
 from topokit.system import shell
 from topokit.system.search import Progress, ProgressMessage
 from topokit.text.tables import format_table, is_terminal
@@ -69,6 +69,7 @@ class Output:
         self._printed_warnings = ()
         with warnings.catch_warnings(action="always", category=InputWarning):
             warnings.simplefilter("ignore", EdgeWeightsWarning)  # its note names the file
+            warnings.simplefilter("ignore", MissingRowWarning)  # the result names the row
             warnings.showwarning = show
             yield
 
@@ -135,6 +136,10 @@ class Output:
         """Print a note to standard error, unless `quiet` is set."""
         if not (self.quiet or text.endswith(self._printed_warnings)):
             _write(sys.stderr, f"{_wrap_if_terminal(text, sys.stderr)}\n")
+
+    def warning(self, text: str) -> None:
+        """Print to standard error that a result is incomplete, even if `quiet` is set."""
+        _write(sys.stderr, f"{_wrap_if_terminal(text, sys.stderr)}\n")
 
     def notes(self, label: str, notes: Iterable[str]) -> None:
         """Print each note after a label, such as the name of the file that it is about."""

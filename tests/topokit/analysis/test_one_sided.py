@@ -74,7 +74,7 @@ def functions(case, _):
 def exports(case, folder):
     for form in FORMATS:
         paths = export(case.schedule, form, folder / f"{form}.{SUFFIXES.get(form, form)}")
-        if form == "sendrecv":
+        if form in ("sendrecv", "permutations"):
             assert json.loads(paths[0].read_text())["mixing"] == case.schedule.mixing
         elif len(paths) == 1 or form == "graphml":
             given = paths[0] if len(paths) == 1 else [nx.read_graphml(path, node_type=int) for path in paths]

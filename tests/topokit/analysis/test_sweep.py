@@ -129,7 +129,7 @@ def test_sizes_that_do_not_exist_are_left_out_unless_none_is_left():
         table = topokit.compare(["ring", "hypercube"], [8, 12])
     assert [row["nodes"] for row in table.rows] == [8, 12, 8]
     assert table.left_out == (
-        "hypercube: 1 of 2 schedules left out: hypercube needs a power of two, got 12: use 8 or 16 nodes; "
+        "hypercube: 1 of 2 schedules left out (nodes 12): hypercube needs a power of two, got 12: use 8 or 16 nodes; "
         "base-2 exists for 12",
     )
     with pytest.raises(GraphError, match="needs a power of two, got 12"):

@@ -247,7 +247,7 @@ def _to_pairwise_schedule(source: str, name: Name | None, schedule: Schedule, se
     import networkx as nx
 
     from topokit.building.designer import design
-    from topokit.request.given_links import graph_of_first_round, removed_and_listing_provenance
+    from topokit.building.given_graphs import graph_of_first_round, removed_and_listing_provenance
     from topokit.schedule.recipe import hash_of_inputs, recipe_of, with_recipe
 
     if name is not None:

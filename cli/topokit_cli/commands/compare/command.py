@@ -36,6 +36,7 @@ from topokit_cli.options.sources import (
     check_figure_path,
     check_label_count,
     name_or_file,
+    needs_node_count,
     read_links,
     refuse_graph_options_for_names,
     solver_options,
@@ -111,6 +112,8 @@ def compare(
     With a network (--bandwidth or --links), the table shows predicted seconds, and adds all-reduce algorithms as
     baselines. --plot draws the consensus error and the spectra, or for training, the steady distance against
     the messages.
+
+    The optimal weights fdla, fmmc and auto also replace those of a built-in sequence, as in `topokit design`.
 
     With several seeds, the table, --latex and the plot show the mean, minimum and maximum over them. --csv and --json
     have one row per seed.
@@ -229,7 +232,8 @@ def _print_comparison(
     else:
         form.show(ComparisonResult(shown, is_sweep or has_failures))
     for note in table.left_out:
-        out.note(note)
+        if note not in table.missing_rows:  # the result has named these
+            out.note(note)
 
 
 def _read_items(names: list[str], graph: str | None, sizes: list[int], inputs: Inputs) -> list[Any]:
@@ -239,7 +243,11 @@ def _read_items(names: list[str], graph: str | None, sizes: list[int], inputs: I
         items.append(read_links(graph, inputs))
     if not items:
         refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
-    if not sizes and inputs.label_counts is None and all(isinstance(item, str) for item in items):
+    if (
+        not sizes
+        and inputs.label_counts is None
+        and all(isinstance(item, str) and needs_node_count(item) for item in items)
+    ):
         refuse("--nodes' / '-n", f"pass the number of nodes for {items[0]}")
     return items
 
@@ -287,7 +295,7 @@ def _draw_comparison(
     table: Comparison, is_sweep: bool, width: float | None, seed: int, band: Band, *, shorten: bool
 ) -> Any:
     from topokit.pictures.comparison_plots import plot_comparison, plot_steady_distance, plot_sweep, short_labels
-    from topokit.pictures.figures import with_weightings_in_labels
+    from topokit.pictures.figures import schedules_by_label
 
     width = width or 7.2
     if is_sweep:
@@ -295,8 +303,8 @@ def _draw_comparison(
     selects_distance = table.selected and any(column.key == "steady_distance" for column in table.columns)
     if table.goal == "training" or selects_distance:
         return plot_steady_distance(table, width=width)
-    schedules = {row.name: row.schedule for row in table.compared if row.schedule is not None}
+    schedules = schedules_by_label(table)
     title = ""
     if shorten:
-        title, schedules = short_labels(with_weightings_in_labels(schedules))
+        title, schedules = short_labels(schedules)
     return plot_comparison(schedules, seed=seed, width=width, title=title)

@@ -11,6 +11,7 @@ from topokit.analysis.line_registry import Column
 from topokit.analysis.lines import THEORY_COLUMNS
 from topokit.analysis.report import mark_like_rounds
 from topokit.analysis.shared_failures import OWN_RATES_PREFIX
+from topokit.analysis.table import ROUNDS_COLUMN
 from topokit.analysis.winners import LOWER_BOUND_CAVEAT
 from topokit.errors import join_with_and
 from topokit.kinds.failing import describe_failures
@@ -63,15 +64,23 @@ class ComparisonResult(TableResult):
             out.json(self.table.rows, indent=2)
         else:
             out.json([row.to_dict() for row in self.table.compared], indent=2)
+        self._report_missing_rows()
 
     def print_csv(self) -> None:
         """Print one row per schedule and seed."""
         out.data(self.table.to_csv())
+        self._report_missing_rows()
+
+    def _report_missing_rows(self) -> None:
+        """Name the rows that a format for programs cannot mention, even with --quiet."""
+        for note in self.table.missing_rows:
+            out.warning(note)
 
     def print_latex(self) -> None:
         """Print the table, and say if it is too wide for a page."""
         table = self.table
         out.data(table.to_latex())
+        self._report_missing_rows()
         if not table.selected:
             out.note("only the main columns are shown, so that the table fits a page; select others with --columns")
         elif len(table.columns) > MAX_LATEX_COLUMNS:
@@ -89,6 +98,7 @@ class ComparisonResult(TableResult):
             yield from _legends(table, main_columns)
             if view is View.SHORT:
                 yield f"See {len(other_columns)} more columns with --all."
+        yield from table.missing_rows
         if out.terminal:
             note_negative_weights((row.name, row.schedule) for row in table.compared)
         self._print_row_notes()
@@ -108,10 +118,8 @@ class ComparisonResult(TableResult):
 def _split_off_main_columns(table: Comparison) -> tuple[list[Column], list[Column]]:
     """Return the columns of the short table, and the others with the theory last."""
     columns = {column.key: column for column in table.columns}
-    # Random rounds have no worst case. The key stays, because an all-reduce has its rounds under it.
-    rounds = Column("worst_case_rounds", "rounds", "rounds", "rounds_to_agree", marked="_rounds_cell")
-    if any(row.cell(rounds) is not None for row in table.compared):
-        columns[rounds.key] = rounds
+    if any(row.shown(ROUNDS_COLUMN) is not None for row in table.compared):
+        columns[ROUNDS_COLUMN.key] = ROUNDS_COLUMN
     for key in ("rounds_to_agree", "expected_rounds"):  # they would repeat that column
         columns.pop(key, None)
     main_keys = list(MAIN_KEYS)
@@ -167,6 +175,7 @@ class FailuresResult(ComparisonResult):
         """Yield the rounds, the seconds and the drift. The full view has one row per schedule and probability."""
         if view is not View.SHORT:
             yield Table(*self.table.table())
+            yield from self.table.missing_rows
             return
         grid = _group_reports(self.table)
         reports = [row.report for row in self.table.compared if row.report is not None]
@@ -179,6 +188,7 @@ class FailuresResult(ComparisonResult):
         if drifting:
             yield _metric_table(DRIFT_TITLE, drifting, _rounded_drift)
         yield "See the messages with --all."
+        yield from self.table.missing_rows
 
 
 def _group_reports(table: Comparison) -> ReportGrid:

@@ -192,9 +192,23 @@ class DesignOptions:
         from topokit.registry import PARAMETER_SEPARATOR
 
         name = Name.read(self.topology).topology
-        return replace(
-            self, topology=name, param=[*PARAMETER_SEPARATOR.split(self.topology[len(name) :])[1:], *self.param]
-        )
+        parameters = [*PARAMETER_SEPARATOR.split(self.topology[len(name) :])[1:], *self.param]
+        options = replace(self, topology=name, param=parameters)
+        if any(pair.startswith("graph=") for pair in parameters):
+            return options._with_file_as_graph(text)
+        return options
+
+    def _with_file_as_graph(self, text: str) -> DesignOptions:
+        """Move the file in a name such as ``matcha:graph=edges.csv`` to --graph."""
+        from topokit.building.named import Name
+
+        name = Name.read(text)
+        if name.entry.takes_graph and self.graph is not None:
+            refuse("--graph", f"{text} already has a graph: pass only one")
+        if name.graph_file is None:
+            return self
+        parameters = [f"{key}={value}" for key, value in name.parameters.items() if key != "graph"]
+        return replace(self, graph=str(name.graph_file), param=parameters)
 
     def _accepts_learn_options(self, text: str) -> bool:
         """Return whether the options of --learn apply to a learned name. A ranking uses its graph like any other."""

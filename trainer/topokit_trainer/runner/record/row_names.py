@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from topokit.errors import count, join_with_and
+from topokit.text.tables import as_plain_label
 from topokit_trainer.common.specs import COMPRESSORS
 from topokit_trainer.runner.schedules import Labelled
 
@@ -76,7 +77,10 @@ def row_label(method: str, options: Mapping[str, Any]) -> str:
     >>> row_label("", {"schedule": "ring", "momentum_mixing": "mixed", "correct_drift": True})
     'ring, mixed momentum, drift correction'
     """
-    phrases = [_option_in_label(name, value) for name, value in options.items()]
+    phrases = []
+    for name, value in options.items():
+        phrase = _option_in_label(name, value)
+        phrases.append(phrase if has_own_label(value) else as_plain_label(phrase))
     if method:
         phrases.insert(0, method)
     return ", ".join(phrases)

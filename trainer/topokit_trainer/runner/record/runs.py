@@ -26,10 +26,12 @@ from topokit.schedule import Schedule
 from topokit.text.files import write_text
 from topokit.text.tables import (
     Mean,
+    as_plain_label,
     escape_latex,
     find_column,
     format_table,
     is_number,
+    label_as_text,
     make_labels_unique,
     to_csv,
     to_data_frame,
@@ -358,6 +360,8 @@ class Runs:
         with their names, or if `labelled` with their labels.
         """
         headings, rows = self._headings_and_rows(columns, labelled=labelled)
+        for row in rows:
+            row[0] = label_as_text(row[0])
         return headings, [[str(cell) if isinstance(cell, Mean) else cell for cell in row] for row in rows]
 
     def to_latex(self, columns: Sequence[str] | None = None) -> str:
@@ -541,7 +545,8 @@ def _default_names_and_labels(rows: Sequence[_TableRow]) -> tuple[list[str], lis
     for k, (row, is_numbered) in enumerate(zip(rows, are_only_numbered(folders), strict=True)):
         method = row.runs[0].method
         name = method or row.folder
-        label = max(run.label for run in row.runs) or name  # a seed that was trained on its own has no label
+        # A seed that was trained on its own has no label.
+        label = max(run.label for run in row.runs) or method or as_plain_label(row.folder)
         is_named_by_sweep = method and methods[method + row.suffix] == 1  # several sweeps may use the same name
         if k in differences and not is_named_by_sweep:
             shown = differences[k]

@@ -363,12 +363,12 @@ def _ignored_options(options: Mapping[str, Any], schedules: ScheduleCache) -> se
         return options.get(name, getattr(TrainConfig, name))
 
     source = schedules.source(options)
-    links = source.content if isinstance(source.content, Links) else None
+    links = source.given if isinstance(source.given, Links) else None
     applies = {
-        "nodes": schedules.name(options) is not None,
-        "weights": source.takes_weights and value("algorithm") not in ASYNCHRONOUS,
-        "directed": schedules.name(options) is None,
-        "without": schedules.name(options) is None,
+        "nodes": source.given is None,
+        "weights": source.accepts(options.get("weights")) and value("algorithm") not in ASYNCHRONOUS,
+        "directed": source.given is not None,
+        "without": source.given is not None,
         "header": (links and links.has_columns) or source.inputs.header_of(options["schedule"]) is None,
         "round_length": links and links.has_times,
         "data_path": value("data") != "digits" or value("problem") is not None,
