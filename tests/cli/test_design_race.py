@@ -21,12 +21,13 @@ from topokit.request.training import TrainingRecommendation
 from topokit.request.training_settings import settings_for
 from topokit.skew import as_label_counts
 from topokit_cli.commands.race_files import save_race
-from topokit_cli.commands.train.race import plan_race, tune_lr_and_repeat_seeds
+from topokit_cli.commands.train.race import plan_race
 from topokit_cli.commands.train.race_result import RaceResult
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED
 from topokit_trainer import TrainConfig, compare_runs, plot_runs, sweep
 from topokit_trainer.runner.config.file import settings_to_toml
 from topokit_trainer.runner.record.runs import Record, Runs
+from topokit_trainer.runner.sweeps.training import SweepObserver, train_sweep
 
 from support.commands.quick_commands import leave_unpainted
 
@@ -174,12 +175,13 @@ def test_a_race_has_the_warm_up_of_its_file_as_far_as_it_fits(stored, given, war
 
 
 def test_only_the_best_rate_is_repeated_with_further_seeds():
-    def train(some):
-        return {run: [{"loss": 1.0, "validation_loss": abs(run.config.lr - 0.2)}] for run in some}
+    def train(job, *_):
+        return [{"loss": 1.0, "validation_loss": abs(job.config.lr - 0.2)}]
 
     runs = plan_race({"schedule": "ring", "nodes": 4, "lr": [0.1, 0.2, 0.4]}, {}, Path("race"))
-    done, is_whole = tune_lr_and_repeat_seeds(runs, train)
-    assert is_whole
+    outcome = train_sweep(runs, lambda run: None, SweepObserver(), is_race=True, train_here=train)
+    assert not outcome.missing
+    done = sorted(outcome.records, key=lambda run: run.config.seed)
     assert [(run.config.seed, run.config.lr) for run in done] == [(0, 0.1), (0, 0.2), (0, 0.4), (1, 0.2), (2, 0.2)]
 
 

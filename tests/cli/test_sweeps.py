@@ -10,13 +10,14 @@ import numpy as np
 import pytest
 
 from topokit import design
-from topokit_cli.commands.train.command import LaunchOptions
+from topokit_cli.commands.train import sweep_command
+from topokit_cli.commands.train.launch import LaunchOptions
 from topokit_cli.commands.train.sweep import merge_method_settings, parse_sweep_values, plan_runs
 from topokit_cli.main import main
 from topokit_cli.printing.output import out
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.runner.config.file import COMMAND_OPTIONS, read_settings
-from topokit_trainer.runner.sweeps.execution import TimeLeft
+from topokit_trainer.runner.sweeps.training import train_sweep
 
 from support.commands.quick_commands import leave_unpainted
 from support.commands.words import with_options
@@ -33,11 +34,17 @@ def planned(run, monkeypatch):
     row |= dict.fromkeys(("accuracy", "node_accuracy_mean", "node_accuracy_worst"), 1)
     started = {}
 
-    def record(launch, one, **_):
+    def record(launch, one, report):
         started[one.name] = one
         return [row]
 
+    def record_sweep(*arguments, **options):
+        outcome = train_sweep(*arguments, **options | {"train_here": lambda *_: [row]})
+        started.update({one.name: one for one in outcome.records})
+        return outcome
+
     monkeypatch.setattr(LaunchOptions, "train", record)
+    monkeypatch.setattr(sweep_command, "train_sweep", record_sweep)
 
     def runs_of(line):
         started.clear()
@@ -243,18 +250,8 @@ def test_a_folder_of_mnist_files_is_one_option(tmp_path):
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=[pytest.mark.slow, pytest.mark.dist])])
 def test_a_sweep_prints_one_line_per_run(capfd, processes):
     assert main(f"train ring -n 4 --steps 2 --seed 0,1 --processes {processes}".split()) == 0
-    progress = r"ring-seed0 \(1 of 2\)\nring-seed1 \(2 of 2, about [\d:]+ left\)\n"
+    progress = r"ring-seed0 finished \(1 of 2 runs, about [\d:]+ left\)\nring-seed1 finished \(2 of 2 runs\)\n"
     assert re.fullmatch(rf"{progress}ring has a test accuracy of [\d.]+\n", capfd.readouterr().err)
-
-
-def test_the_time_left_follows_the_size_of_the_remaining_runs(monkeypatch):
-    runs = plan_runs(merge_method_settings({}, {"schedule": ["ring"], "nodes": "4,8", "seed": "0,1"}))
-    monkeypatch.setattr("topokit_trainer.runner.sweeps.execution.monotonic", iter([0, 50, 50, 75]).__next__)
-    time_left = TimeLeft(runs)
-    assert time_left.describe() == ""
-    for run, left in zip(runs, ["0:04:10", "0:01:40"], strict=False):
-        time_left.train_and_time(lambda _: [], run)
-        assert time_left.describe() == f", about {left} left"
 
 
 @pytest.mark.parametrize(

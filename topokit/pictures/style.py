@@ -120,11 +120,14 @@ def save_figure(figure: Figure, path: str | Path, dpi: int = PRINT_DPI) -> None:
     write_bytes(path, figure_bytes(figure, check_figure_suffix(path)[1:], dpi))
 
 
-def figure_bytes(figure: Figure, kind: str, dpi: int = SCREEN_DPI) -> bytes:
-    """Render a figure as "png", "svg" or "pdf", and return the bytes. The output is deterministic."""
+def figure_bytes(figure: Figure, kind: str, dpi: int = SCREEN_DPI, *, title: str = "") -> bytes:
+    """Render a figure as "png", "svg" or "pdf", with a `title` in its metadata. The output is deterministic."""
+    metadata: dict[str, str | None] = {**UNDATED_METADATA_BY_FORMAT[kind]}
+    if title:
+        metadata["Title"] = title
     buffer = BytesIO()
     with figure_style(), warnings.catch_warnings():
         # Names may contain characters that the font lacks. These are drawn as boxes, so no warning is needed.
         warnings.filterwarnings("ignore", message="Glyph .* missing from font")
-        figure.savefig(buffer, format=kind, dpi=dpi, metadata=UNDATED_METADATA_BY_FORMAT[kind])
+        figure.savefig(buffer, format=kind, dpi=dpi, metadata=metadata)
     return buffer.getvalue()

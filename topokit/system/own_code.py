@@ -10,7 +10,7 @@ import importlib.util
 import os
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from pathlib import Path
@@ -144,3 +144,21 @@ def register_object(definition: Any, path: str) -> str:
     while _UNIMPORTABLE_OBJECTS.setdefault(f"{path}#{number}", definition) is not definition:
         number += 1
     return f"{path}#{number}"
+
+
+def unimportable_objects_in(texts: Iterable[str]) -> dict[str, Any]:
+    """Return the objects that these texts name, and that another process could not import, by their paths.
+
+    These are the registered objects, and those of the running script or notebook.
+    """
+    objects = {}
+    for text in texts:
+        for path in re.findall(r"[\w.]+:[\w<>]+(?:#\d+)?", text):
+            if path in _UNIMPORTABLE_OBJECTS or path.startswith("__main__:"):
+                objects[path] = import_object(path, "the object")
+    return objects
+
+
+def adopt_objects(objects: Mapping[str, Any]) -> None:
+    """Let `import_object` find what `unimportable_objects_in` has returned in another process."""
+    _UNIMPORTABLE_OBJECTS.update(objects)

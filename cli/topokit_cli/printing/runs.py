@@ -62,11 +62,18 @@ class RunsResult(TableResult):
         headings, rows = self.runs.table(self.columns, labelled=labelled)
         if view is not View.SHORT or self.columns:
             yield Table(headings, rows)
+            if view is View.ALL:
+                yield from self._tried_rates(labelled=labelled)
             return
         hidden = {"nodes' mean", *self.runs.minor_columns}
         main_headings = [heading for heading in headings[1:] if heading not in hidden]
         yield Table(*self.runs.table(main_headings, labelled=labelled))
         yield f"See {len(headings) - 1 - len(main_headings)} more columns with --all."
+
+    def _tried_rates(self, *, labelled: bool) -> Iterator[Block]:
+        headings, rows = self.runs.tried_rates(labelled=labelled)
+        if rows:
+            yield Table(headings, rows, title="The runs of --lr tune:")
 
     def headline(self) -> str:
         """Return the best run, and what limits the comparison."""

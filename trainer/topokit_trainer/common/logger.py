@@ -47,8 +47,8 @@ if not logger.handlers:
     logger.addHandler(_ProgressBarSafeHandler())
 
 
-def warn(message: str) -> None:
-    """Give a `RuntimeWarning` at the line that called into topokit."""
+def warn(message: str, category: type[Warning] = RuntimeWarning) -> None:
+    """Give a warning at the line that called into topokit."""
     level = 1
     frame = inspect.currentframe()
     while frame is not None:
@@ -57,7 +57,7 @@ def warn(message: str) -> None:
             break
         frame = frame.f_back
         level += 1
-    warnings.warn(message, RuntimeWarning, stacklevel=level)
+    warnings.warn(message, category, stacklevel=level)
 
 
 class NoteLogger:

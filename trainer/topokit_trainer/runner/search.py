@@ -42,6 +42,8 @@ from topokit_trainer.runner.folder.stored_run import (
     refuse_foreign_files,
 )
 from topokit_trainer.runner.folder.writer import write_json
+from topokit_trainer.runner.jobs.job import Job
+from topokit_trainer.runner.jobs.workers import Collector, Jobs, train_all
 from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.record.runs import split_metrics_by_team, team_sizes
 from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key
@@ -266,6 +268,7 @@ def search_active(
     all_powers: bool = False,
     inner: InnerTopology | None = None,
     extra: int | None = None,
+    jobs: Jobs = 1,
     **parts: Any,
 ) -> SearchResult:
     """Find the best number of active nodes. Under a launcher, every rank calls this with the same arguments.
@@ -277,6 +280,8 @@ def search_active(
     config : TrainConfig
         The settings of all runs. The folder ``out`` receives a subfolder for each of `SearchPlan.runs`, the file
         ``search.json``, and the schedule and averaged model of the best candidate.
+    jobs : int or "all"
+        The number of runs that train side by side, as in `topokit_trainer.sweep`. It needs a single rank.
     world, report, **parts
         As for `topokit_trainer.Trainer`.
 
@@ -297,16 +302,20 @@ def search_active(
         if config.out and not config.validate:  # a stored search keeps the data of its first run
             first_run = replace(config, out=StoredRun(config.out).first_run_of_search().folder)
             settings = replace(settings, validate=kept_choices(first_run).defaults.get("validate", settings.validate))
+    configs = {name: replace(settings, out=config.out and config.out / name) for name in plan.runs}
     metrics: dict[str, list[Metrics]] = {}
-    for name, run_schedule in plan.runs.items():
-        sizes = " + ".join(map(str, team_sizes(run_schedule)))
-        say(f"{sizes} of {plan.nodes} nodes active, mixing by {plan.inner}")
-        folder = config.out / name if config.out else None
-        run_config = replace(settings, out=folder)
-        metrics[name] = Trainer(run_schedule, run_config, world, report=report, **parts).run().metrics
+    if jobs != 1 and world.size == 1:
+        runs = [Job(name, run_schedule, configs[name], parts) for name, run_schedule in plan.runs.items()]
+        rows = train_all(runs, jobs, Collector(report))
+        metrics = {run.name: rows[run] for run in runs}
+    else:
+        for name, run_schedule in plan.runs.items():
+            sizes = " + ".join(map(str, team_sizes(run_schedule)))
+            say(f"{sizes} of {plan.nodes} nodes active, mixing by {plan.inner}")
+            metrics[name] = Trainer(run_schedule, configs[name], world, report=report, **parts).run().metrics
     for note in plan.notes:
         say(Note(note))
-    result = _choose_best_candidate(plan, metrics)
+    result = choose_best_candidate(plan, metrics)
     if config.out and world.rank == 0:
         _save_result(config.out, plan, result)
     return result
@@ -321,7 +330,7 @@ def _check_folder(out: Path, plan: SearchPlan, world: World) -> None:
             refuse_foreign_files(out / name)
 
 
-def _choose_best_candidate(plan: SearchPlan, metrics: Mapping[str, list[Metrics]]) -> SearchResult:
+def choose_best_candidate(plan: SearchPlan, metrics: Mapping[str, list[Metrics]]) -> SearchResult:
     """Compare the candidates by their last evaluations. `metrics` has the evaluations of each of the plan's runs."""
     finals: dict[int, Metrics] = {}  # the last evaluation of each number of active nodes
     for name, run_schedule in plan.runs.items():

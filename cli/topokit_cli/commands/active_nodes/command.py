@@ -31,6 +31,7 @@ from topokit_trainer.runner.config.catalog import DIGIT_SAMPLES
 from topokit_trainer.runner.config.groups import DataSettings, OptimizerSettings
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.jobs.workers import Jobs, parse_jobs
 
 if TYPE_CHECKING:
     from topokit.topologies.teleportation.active_nodes import ActiveNodes
@@ -113,6 +114,7 @@ def active_nodes(
         "Task of --search (with the defaults of `topokit train`)",
     ),
     task: SearchTaskOptions = ...,
+    jobs: str | None = option(None, "--jobs", "Number of runs that train side by side, or 'all'.", "N|all"),
 ) -> None:
     """Find the best number of active nodes for TELEPORTATION.
 
@@ -146,6 +148,8 @@ def active_nodes(
     ]
     if search_only_options and not request.search:
         refuse(option_flag(search_only_options[0]), "it only applies with --search")
+    if jobs is not None and not request.search:
+        refuse("--jobs", "it only applies with --search")
     if len(request.seeds) > 1 and not request.search:
         refuse("--seed", "several seeds only apply with --search")
     if request.weights is not None and not request.inner_names:
@@ -155,7 +159,7 @@ def active_nodes(
     check_schedule_path(request.form.out)
     check_figure_path(request.plot)
     if request.search:
-        _choose_by_search(request, task_options)
+        _choose_by_search(request, task_options, parse_jobs(jobs) or 1)
     else:
         _choose_without_training(request, known_constants, task_options)
 
@@ -171,11 +175,11 @@ def _passed_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return passed
 
 
-def _choose_by_search(request: ActiveNodesOptions, options: Mapping[str, Any]) -> None:
+def _choose_by_search(request: ActiveNodesOptions, options: Mapping[str, Any], jobs: Jobs) -> None:
     from topokit.building.find_topology import InnerTopology
 
     topologies = [InnerTopology(name, request.weights) for name in request.inner_names or DEFAULT_SEARCH_TOPOLOGIES]
-    trials = run_trials(request.nodes, topologies, {**request.train_options, **options}, request.seeds)
+    trials = run_trials(request.nodes, topologies, {**request.train_options, **options}, request.seeds, jobs)
     best = trials[0]
     request.form.show(TrialsResult(trials))
     if request.form.out is None:

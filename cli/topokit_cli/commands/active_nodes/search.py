@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Iterator, Mapping, Sequence, Sized
 from dataclasses import asdict, dataclass, replace
 from functools import cache
 from math import inf
@@ -17,13 +17,17 @@ from topokit_cli.commands.train.sweep import merge_method_settings
 from topokit_cli.options.shared import refuse
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Result, Table, View
+from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import DEFAULTS, TrainConfig, config_from_arguments
+from topokit_trainer.runner.jobs.job import Evaluations, Job, Outcome
+from topokit_trainer.runner.jobs.workers import Collector, Jobs, train_all
+from topokit_trainer.runner.sweeps.progress import SweepProgress
 
 if TYPE_CHECKING:
     from topokit.building.find_topology import InnerTopology
-    from topokit_trainer.runner.search import SearchResult
+    from topokit_trainer.runner.search import SearchPlan, SearchResult
 
 # The heading of each metric's column.
 MODEL_METRIC_HEADINGS = {"validation_loss": "validation loss", "loss": "test loss", "accuracy": "accuracy"}
@@ -135,10 +139,12 @@ def _mean_with_spread(values: Sequence[Any]) -> Mean | None:
 
 
 def run_trials(
-    nodes: int, inner: Sequence[InnerTopology], options: Mapping[str, Any], seeds: Sequence[int]
+    nodes: int, inner: Sequence[InnerTopology], options: Mapping[str, Any], seeds: Sequence[int], jobs: Jobs = 1
 ) -> list[Trial]:
     """Search with each inner topology, learning rate and seed. Return the trials, best first."""
     [method] = merge_method_settings({}, options)
+    if method.tunes_rate:
+        refuse("--lr", "list the rates, or tune them with `topokit train --search-active --lr tune`")
     for name in method.values:
         if method.varies(name) and name != "lr":
             refuse(option_flag(name), "a search is for one task; only --lr and --seed accept several values")
@@ -151,11 +157,18 @@ def run_trials(
     if configs[0].problem and "lr" not in options:
         tasks = [tasks[0] | {"lr": _default_learning_rate(nodes, configs[0])}]
     constants = problem_constants(nodes, replace(configs[0], seed=seeds[0])) if configs[0].problem else {}
-    outcomes = []
+    planned = []
     for topology in inner:
         recommended = _recommended_number(nodes, topology, options["steps"], seeds[0], constants)
-        outcomes += [_run_trial(nodes, topology, task | batch, seeds, recommended) for task in tasks]
-    trials = [trial for trial in outcomes if trial is not None]
+        out.status(f"designing the candidates on {topology.name}")
+        plans = {seed: _plan_search(nodes, topology, seed, recommended) for seed in seeds}
+        planned += [_PlannedTrial(topology.name, task | batch, plans) for task in tasks]
+    runs = [run for trial in planned for by_name in trial.runs.values() for run in by_name.values()]
+    printer = _SearchPrinter(len(runs))
+    rows = train_all(runs, jobs, printer)
+    for note in dict.fromkeys(note for trial in planned for plan in trial.plans.values() for note in plan.notes):
+        out.note(Note(note))
+    trials = [trial for each in planned if (trial := each.finish(rows))]
     if not trials:
         raise InputError("no number of active nodes ended with a finite loss: a lower --lr or --clip may help")
     return sorted(trials, key=_trial_sort_key)
@@ -216,53 +229,71 @@ def _reduced_batch_option(nodes: int, config: TrainConfig) -> dict[str, int]:
     return {}
 
 
-def _run_trial(
-    nodes: int, inner: InnerTopology, options: Mapping[str, Any], seeds: Sequence[int], recommended: int | None
-) -> Trial | None:
-    """Search with each seed. Return None if every candidate diverges with some seed."""
-    from topokit_trainer.runner.search import DivergenceError
+def _plan_search(nodes: int, inner: InnerTopology, seed: int, recommended: int | None) -> SearchPlan:
+    from topokit_trainer.runner.search import plan_search
 
-    @cache  # the runs repeat each other's notes
-    def report(line: str) -> None:
-        if line.startswith(("note:", "warning:")):
-            out.note(line)
+    schedule = topokit.design("teleportation", nodes, active=[1], seed=seed)
+    return plan_search(schedule, all_powers=True, seed=seed, inner=inner, extra=recommended)
 
-    try:
-        results = {
-            seed: _search_with_seed(nodes, inner, {**options, "seed": seed}, report, recommended) for seed in seeds
-        }
-    except DivergenceError:
+
+class _PlannedTrial:
+    """The runs of a `Trial`, by their seed and by their name in that seed's plan."""
+
+    def __init__(self, inner: str, options: Mapping[str, Any], plans: Mapping[int, SearchPlan]) -> None:
+        from topokit_trainer.runner.search import config_of_search_runs
+
+        self._trial = Trial(inner, options, {})
+        self.plans = plans
+        self.runs: dict[int, dict[str, Job]] = {}
+        for seed, plan in plans.items():
+            # Only the averaged models at the end decide, so nothing else is evaluated.
+            settings = {**options, "seed": seed, "eval_every": options["steps"], "average_only": True}
+            config = config_of_search_runs(config_from_arguments(settings))
+            title = f"{inner} at rate {self._trial.lr:g}, seed {seed}"
+            self.runs[seed] = {name: Job(title, schedule, config) for name, schedule in plan.runs.items()}
+
+    def finish(self, rows: Mapping[Job, Evaluations]) -> Trial | None:
+        """Return the trial, or None if every candidate diverges with some seed."""
+        from topokit_trainer.runner.search import DivergenceError, choose_best_candidate
+
         results = {}
-    trial = Trial(inner.name, options, results)
-    if not trial.losses:
-        out.note(f"note: every number of active nodes diverged on {inner.name} at rate {trial.lr:g}")
-        return None
-    return trial
+        try:
+            for seed, runs in self.runs.items():
+                results[seed] = choose_best_candidate(self.plans[seed], {name: rows[run] for name, run in runs.items()})
+        except DivergenceError:
+            results = {}
+        trial = replace(self._trial, results=results)
+        if not trial.losses:
+            out.note(Note(f"every number of active nodes diverged on {trial.inner} at rate {trial.lr:g}"))
+            return None
+        return trial
 
 
-def _search_with_seed(
-    nodes: int, inner: InnerTopology, options: Mapping[str, Any], report: Callable[[str], None], recommended: int | None
-) -> SearchResult:
-    from topokit_trainer.runner.ranks.process_group import open_world
-    from topokit_trainer.runner.search import plan_search, search_active
+class _SearchPrinter(Collector):
+    """Shows the progress of all runs, and prints each of their notes once."""
 
-    # Only the averaged models at the end decide, so nothing else is evaluated.
-    config = config_from_arguments({**options, "eval_every": options["steps"], "average_only": True})
-    schedule = topokit.design("teleportation", nodes, active=[1], seed=config.seed)
-    out.status(f"designing the candidates on {inner.name}")
-    total = len(plan_search(schedule, all_powers=True, inner=inner, extra=recommended).runs) * config.steps
-    rate = config.with_defaults().lr
-    done = 0
+    def __init__(self, runs: int) -> None:
+        super().__init__(cache(_print_if_note))
+        self._progress = SweepProgress()
+        self._progress.remaining = runs
+        out.status(self._progress.bar())
 
-    def on_step(_: int) -> None:
-        nonlocal done
-        done += 1
-        out.status(f"searching on {inner.name} at rate {rate:g}, seed {config.seed}: step {done} of {total}")
+    def on_step(self, job: Job, step: int) -> None:
+        """Show the step after the bar."""
+        out.status(f"{self._progress.bar()}, step {step} on {job.name}")
 
-    with open_world(config) as world:
-        return search_active(
-            schedule, config, world, report, all_powers=True, inner=inner, extra=recommended, on_step=on_step
-        )
+    def on_outcome(self, job: Job, outcome: Outcome) -> None:
+        """Keep the evaluations, and show the bar."""
+        super().on_outcome(job, outcome)
+        self._progress.finished += 1
+        self._progress.remaining -= 1
+        self._progress.count_trained_run()
+        out.status(self._progress.bar())
+
+
+def _print_if_note(line: str) -> None:
+    if isinstance(line, Note):
+        out.note(line)
 
 
 def lowest_losses(trials: Sequence[Trial], inner: str, metric: str) -> dict[int, float]:

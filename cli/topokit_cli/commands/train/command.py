@@ -2,41 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from difflib import get_close_matches
 from functools import partial
-from json import loads
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from traceback import format_exc
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 import typer
 
-from topokit.errors import InputError, TopokitError, count
+from topokit.errors import InputError, TopokitError
 from topokit.system import shell
 from topokit.text.commands import command_line
+from topokit_cli.commands.train.curves import CurveOptions
+from topokit_cli.commands.train.launch import LaunchOptions
 from topokit_cli.commands.train.papers import refuse_misnamed_method
-from topokit_cli.commands.train.race import (
-    RESUME_ADVICE,
-    QuietTrainer,
-    learning_rate_notes,
-    notes_on_diverged_runs,
-    plan_race,
-    race_intro_line,
-    resolve_race_paths,
-    tune_lr_and_repeat_seeds,
+from topokit_cli.commands.train.race import plan_race, resolve_race_paths
+from topokit_cli.commands.train.sweep import (
+    CommandSchedules,
+    is_single_run,
+    merge_method_settings,
+    plan_runs,
+    sweep_separators,
 )
-from topokit_cli.commands.train.race_result import RaceResult, choose_race_metric
-from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_settings, plan_runs, sweep_separators
-from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain_error
 from topokit_cli.options.formats import Format, LatexFormat
 from topokit_cli.options.help import REPEATED_OPTIONS_KEY, show_full_help
 from topokit_cli.options.network import TimingOptions
 from topokit_cli.options.shared import (
-    FIGURE_WIDTH,
     LABEL_COUNTS,
     WEIGHTS,
     LinkOptions,
@@ -45,12 +36,10 @@ from topokit_cli.options.shared import (
     option,
     refuse,
 )
-from topokit_cli.options.sources import check_figure_path, write_figure
 from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Result, Table, View
 from topokit_cli.printing.runs import RunsResult
-from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.launchers import current_task, given_ranks
 from topokit_trainer.runner.config.file import (
     COMMAND_OPTIONS,
@@ -59,152 +48,23 @@ from topokit_trainer.runner.config.file import (
     read_settings,
     require_schedule,
 )
-from topokit_trainer.runner.config.given_objects import as_links, is_given_partition, save_links, save_partition
+from topokit_trainer.runner.config.given_objects import as_links
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig
-from topokit_trainer.runner.record.criteria import MIXING_METRICS, MODEL_METRICS, PREDICTED_SECONDS, PROBLEM_METRICS
-from topokit_trainer.runner.sweeps.execution import Evaluations, check_sweep_runs, record_of_run, train_unfinished_runs
-from topokit_trainer.runner.sweeps.planning import SweepRun
+from topokit_trainer.runner.sweeps.execution import record_of_run
+from topokit_trainer.runner.sweeps.planning import SweepRun, runs_of_single_search
+from topokit_trainer.runner.sweeps.shards import parse_shard
 
 if TYPE_CHECKING:
     from topokit.network import Network
     from topokit_trainer.runner.record.runs import Runs
 
 BOOLEAN_SETTINGS = [name for name, kind in SETTING_TYPES.items() if kind is bool and name not in UNSWEPT_OPTIONS]
-METRICS = (*MODEL_METRICS, *PROBLEM_METRICS, *MIXING_METRICS)
 # The key under which the command's context stores the settings file's contents.
 SETTINGS_FILE_KEY = "topokit.train.settings"
 
 
 TrainSettings: Any = make_settings_dataclass()
-
-
-@dataclass(frozen=True)
-class LaunchOptions:
-    """The options that control how a run's processes are started."""
-
-    survive: bool = option(
-        False,
-        "--survive",
-        "Keep training when a rank dies. Each rank runs as its own process, and this command hosts the rendezvous. "
-        "Works with asynchronous algorithms on a real clock, and with 'dsgd' if you pass '--on-failure reweight'.",
-        heading="Failures",
-    )
-    restarts: int | None = option(
-        None,
-        "--restarts",
-        "With --survive, the maximum number of restarts per rank; default: 3 in asynchronous runs. Synchronous runs "
-        "never restart a rank.",
-        "N",
-        min=0,
-    )
-    processes: int = option(1, "--processes -p", "Number of processes that share the nodes.", "P", "Machine", min=1)
-
-    def check(self, run: SweepRun) -> int | None:
-        """Raise an error if the run cannot start. Return the batch size that its DataLoader sets, if any."""
-        from topokit_trainer.runner.launch.dry_run import check_run
-
-        return check_run(run.schedule, run.config, self.processes, self.survive, self.restarts)
-
-    def train(
-        self, run: SweepRun, *, brief: bool = False, noted: set[str] | None = None, advice: str | None = None
-    ) -> Evaluations:
-        """Train and return the evaluations. With --search-active, the only entry is the result of the search.
-
-        `noted` collects the notes of a sweep, so that each is printed once. `advice` says how to resume if Ctrl-C
-        stops several ranks.
-        """
-        from topokit_trainer.runner.folder.stored_run import read_metrics
-        from topokit_trainer.runner.folder.writer import make_folder
-        from topokit_trainer.runner.launch.command import run_schedule
-        from topokit_trainer.runner.launch.forked import start_server
-
-        config = run.config
-        report = None if out.quiet else partial(_print_trainer_line, noted)
-        out.status(f"training on {run.schedule.name}")
-        in_this_process = self.processes == 1 and not self.survive
-        if in_this_process and not config.search_active:
-            return run_schedule(run.schedule, config, report, brief=brief)
-        with TemporaryDirectory() as scratch, ExitStack() as lock:
-            # Ranks return their results through a folder. Without --out, it is temporary and holds no checkpoints.
-            folder = config.out or Path(scratch, "run")
-            if not config.out:
-                config = replace(config, out=folder, checkpoint_every=0)
-            if in_this_process:
-                run_schedule(run.schedule, config, report, brief=brief)
-            else:
-                start_server()  # the fork server imports PyTorch in parallel with this process
-                from topokit_trainer.runner.folder.lock import locking_folder
-                from topokit_trainer.runner.launch.launcher import start_ranks
-
-                lock.enter_context(locking_folder(folder))
-                file = str(Path(scratch, "schedule.json"))
-                run.schedule.save(file)
-                if is_given_partition(config.partition):  # the ranks get only its name
-                    make_folder(folder)
-                    save_partition(config.partition, folder)
-                if config.links is not None:
-                    make_folder(folder)
-                    save_links(config.links, folder)
-                if out.terminal and not brief:
-                    out.note(f"starting {count(self.processes, 'rank')}")
-                out.status("")  # rank 0 shows the progress
-                status = start_ranks(
-                    file,
-                    config,
-                    self.processes,
-                    report,
-                    survive=self.survive,
-                    restarts=self.restarts,
-                    brief=brief,
-                    advice=advice,
-                )
-                if status:
-                    raise typer.Exit(status)
-            return [loads((folder / "search.json").read_text())] if config.search_active else read_metrics(folder)
-
-
-def _print_trainer_line(noted: set[str] | None, line: str) -> None:
-    if noted is not None and isinstance(line, Note):
-        if line in noted:
-            return
-        noted.add(line)
-    out.status("")  # once the trainer reports, it shows its own progress, with the remaining time
-    out.note(line)
-
-
-@dataclass(frozen=True)
-class CurveOptions:
-    """The options for plotting learning curves. `topokit compare-runs` offers more."""
-
-    plot: str | None = option(None, "--plot", "Also plot the learning curves (.png, .svg or .pdf).", "FILE", "Output")
-    metric: list[str] = option([], "--metric", "Column of metrics.csv to plot; may be repeated.", "KEY")
-    against: Literal["step", "rounds", "bytes", "bits", "seconds", "predicted", "nodes"] | None = option(
-        None,
-        "--against",
-        "The x-axis: steps, rounds, megabytes or megabits sent per node, measured or predicted seconds, or nodes (last "
-        "values); default: steps, or predicted seconds with --step-time.",
-    )
-    figure_width: float | None = FIGURE_WIDTH
-
-    def check(self) -> None:
-        """Reject an unwritable file or a misspelt metric before training starts."""
-        check_figure_path(self.plot)
-        for key in self.metric:
-            # Algorithms may add their own metrics, so other names are only checked when the figure is drawn.
-            close_matches = get_close_matches(key, METRICS, n=1, cutoff=0.8)
-            if close_matches and key not in METRICS:
-                raise InputError(f"there is no metric {key!r}; did you mean {close_matches[0]!r}?")
-
-    def draw(self, table: Runs) -> None:
-        """Save the figure, if --plot was passed."""
-        from topokit_trainer.runner.record.plots import plot_runs
-
-        if self.plot is not None and table.records:
-            against = self.against
-            if against is None:
-                against = "predicted" if table.has(PREDICTED_SECONDS) else "step"
-            write_figure(plot_runs(table, self.metric, against, width=self.figure_width or 7.2), self.plot)
 
 
 def _load_settings_argument(context: typer.Context, sources: list[str]) -> list[str]:
@@ -287,7 +147,7 @@ def train(
           --local-steps 5 --trigger constant:1000
       topokit train ring -n 8 --algorithm dsgd,async-gossip --acid \\
           --speeds 1,3:0.1 --step-time 100ms --plot slow.png
-      topokit train ring base-2 -n 8,16 --lr 0.03,0.1 --seed 0,1,2 --plot a.pdf
+      topokit train ring base-2 -n 8,16 --lr tune --seed 0,1,2 --jobs all
 
     With several values, as in the last example, each combination is one run. With --out, repeating a command resumes
     it, and a sweep reuses its runs if you extend one of its lists. You can also resume a run from its run.toml.
@@ -295,7 +155,8 @@ def train(
     To run a sweep, pass several schedules, or comma-separated values. A repeated option takes its last value.
     The table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest
     validation loss. With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run
-    ends. With --step-time, the table also predicts seconds, for the nodes' --speeds and a network.
+    ends. With --lr tune, each row searches for its rate among ... 0.03, 0.1, 0.3, 1 ..., and --all shows those that it
+    tried. With --step-time, the table also predicts seconds, for the nodes' --speeds and a network.
 
     Each --seed draws its own random topology and failures. To use one topology with all seeds, pass a schedule file,
     or a name with a seed, such as random-regular:seed=3. Failures that a file stores are also the same for all seeds.
@@ -304,6 +165,7 @@ def train(
     More examples:
       topokit train ring -n 8 --algorithm dsgd,choco-sgd \\
           --compressor mine:signs --plot bits.png --against bits
+      topokit train ring base-2 -n 8 --lr 0.03,0.1 --seed 0,1,2 --plot a.pdf
       topokit train run.toml --lr 0.05 --link-failures 0,0.3
       torchrun --nproc-per-node 4 -m topokit_trainer schedule.json --out run
     """
@@ -323,12 +185,15 @@ def train(
     if timing.step_time:
         runs = _with_timing(runs, timing, networks, launch.processes)
     add_seconds = partial(timing.add_predicted_seconds, networks=networks)
-    if race:
-        _run_race(runs, launch, curves, form, add_seconds)
-    elif len(runs) == 1:
+    launch.refuse_jobs_beside_ranks(runs)
+    if is_single_run(runs) and not race and not launch.dry_run:
         _train_one(runs[0], launch, curves, form, add_seconds)
     else:
-        _train_sweep(runs, launch, curves, form, add_seconds)
+        from topokit_cli.commands.train.sweep_command import run_sweep  # not at the top, so that --help needs no NumPy
+
+        if runs[0].config.search_active:  # a dry run; those of a sweep have been expanded
+            runs = runs_of_single_search(runs[0])
+        run_sweep(runs, launch, curves, form, add_seconds, is_race=bool(race))
 
 
 def _plan_command(
@@ -436,6 +301,11 @@ def _parse_switch_name(word: str) -> str:
     return name
 
 
+def _print_trainer_line(line: str) -> None:
+    out.status("")  # once the trainer reports, it shows its own progress, with the remaining time
+    out.note(line)
+
+
 def _train_one(
     run: SweepRun, launch: LaunchOptions, curves: CurveOptions, form: Format, add_seconds: Callable[[Runs], Runs]
 ) -> None:
@@ -443,8 +313,12 @@ def _train_one(
     from topokit_trainer.runner.folder.stored_run import NEW_RUN_ADVICE, why_diverged
     from topokit_trainer.runner.record.runs import Runs
 
+    shard = parse_shard(launch.shard)
+    if shard is not None and not shard.owns(0):
+        out.note(f"shard {shard} has nothing to train, because the command has a single run")
+        return
     check_settings(run.schedule, run.config)
-    rows = launch.train(run)
+    rows = launch.train(run, _print_trainer_line)
     folder = run.config.out
     if run.config.search_active:
         form.show(ActiveSearchResult(rows[-1], folder))
@@ -459,99 +333,6 @@ def _train_one(
         curves.draw(add_seconds(Runs([record_of_run(run, rows)])))
     elif form.on_terminal and folder:
         out.advise("Plot the curves", command_line("compare-runs", folder, plot="curves.png"))
-
-
-def _train_sweep(
-    runs: Sequence[SweepRun],
-    launch: LaunchOptions,
-    curves: CurveOptions,
-    form: Format,
-    add_seconds: Callable[[Runs], Runs],
-) -> None:
-    from topokit_trainer.runner.record.runs import Runs
-
-    runs = check_sweep_runs(runs, launch.check, out.note)
-    finished = train_unfinished_runs(runs, partial(launch.train, brief=True, noted=set()), out.note, _report_failure)
-    table = add_seconds(Runs([record_of_run(run, rows) for run, rows in finished.items()]))
-    if finished or form.json:
-        form.show(RunsResult(table, _evaluations_as_json(table, finished)))
-    for note in table.notes:
-        out.note(note)
-    curves.draw(table)
-    if len(finished) < len(runs):
-        raise typer.Exit(BAD_INPUT)
-    _fail_if_all_diverged(table)
-
-
-def _fail_if_all_diverged(table: Runs) -> None:
-    if all(run.divergence for run in table.records):
-        raise TopokitError("every run has diverged")
-
-
-def _run_race(
-    runs: Sequence[SweepRun],
-    launch: LaunchOptions,
-    curves: CurveOptions,
-    form: Format,
-    add_seconds: Callable[[Runs], Runs],
-) -> None:
-    from topokit_trainer.runner.record.runs import Runs
-
-    runs = check_sweep_runs(runs, launch.check, out.note)
-    quiet = QuietTrainer()
-    out.note(race_intro_line(runs))
-    train: Callable[[SweepRun], Evaluations] = quiet.train
-    if launch.processes != 1:
-        train = partial(launch.train, brief=True, noted=set(), advice=RESUME_ADVICE)
-    finished, all_finished = tune_lr_and_repeat_seeds(
-        runs, lambda batch: train_unfinished_runs(batch, train, quiet.announce, _report_failure)
-    )
-    table = add_seconds(Runs([record_of_run(run, rows) for run, rows in finished.items()]))
-    if finished or form.json:
-        form.show(
-            RaceResult(table, _evaluations_as_json(table, finished), metric=choose_race_metric(table, curves.metric))
-        )
-    notes = quiet.notes_on(table, form.everything)
-    if form.everything:
-        notes += table.notes
-    else:
-        notes += learning_rate_notes(table) + notes_on_diverged_runs(table)
-    for note in notes:
-        out.note(note)
-    curves.draw(table)
-    if not all_finished:
-        raise typer.Exit(BAD_INPUT)
-    _fail_if_all_diverged(table)
-
-
-def _evaluations_as_json(table: Runs, runs: Iterable[SweepRun]) -> list[dict[str, Any]]:
-    """Return what --json prints for a sweep."""
-    chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
-    described = {run.name: _run_as_json(run) for run in runs}
-    evaluations = []
-    for record in table.records:
-        is_chosen = (record.name, record.active) in chosen
-        evaluations.append(described[record.name] | {"chosen": is_chosen} | record.last())
-    return evaluations
-
-
-def _report_failure(run: SweepRun, error: Exception) -> None:
-    if not isinstance(error, typer.Exit):  # otherwise, the ranks have already printed the reason
-        _, reason = explain_error(error) or (1, format_exc())
-        out.error(f"{run.name}: {reason}")
-    elif error.exit_code == INTERRUPTED:
-        raise error
-
-
-def _run_as_json(run: SweepRun) -> dict[str, Any]:
-    return {
-        "run": run.name,
-        "method": run.method,
-        "schedule": run.source,
-        "nodes": run.schedule.nodes,
-        "algorithm": run.config.algorithm,
-        "seed": run.config.seed,
-    }
 
 
 @dataclass(frozen=True)

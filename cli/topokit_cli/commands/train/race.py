@@ -6,7 +6,7 @@ import hashlib
 import json
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
@@ -20,7 +20,6 @@ from topokit_cli.printing.output import out
 from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.config.given_objects import partition_of_counts
 from topokit_trainer.runner.config.train_config import DEFAULTS, changed_settings
-from topokit_trainer.runner.sweeps.execution import Evaluations, record_of_run
 from topokit_trainer.runner.sweeps.planning import (
     OWN_LOSS_RATES_SUFFIX,
     MethodSweep,
@@ -36,7 +35,6 @@ if TYPE_CHECKING:
 
 PATH_SETTINGS = ("schedule", "label_counts", "link_failures", "links", "plot", "partition", "data_path", "out")
 DEFAULT_SEEDS = [0, 1, 2]  # their spread tells a lead from noise
-RESUME_ADVICE = "to resume the race, repeat the command without --overwrite"
 CUSTOM_TASK_SETTINGS = {"model", "data", "data_path", "loss", "problem"}
 PARTITION_DESCRIPTIONS = {
     "iid": "equal labels",
@@ -112,8 +110,6 @@ def plan_race(
     note: NoteCallback = out.note,
 ) -> list[SweepRun]:
     """Return the runs of a race. Without ``--out``, each design and task has its own folder below `folder`."""
-    from topokit_trainer.runner.record.telemetry import folder_to_resume
-
     has_out = "out" in {*file, *given}
     defaults: dict[str, Any] = {}
     if not has_out:
@@ -127,17 +123,10 @@ def plan_race(
     if has_out:
         return place_in_sweep_folders(runs, note)
     settings_in_names = {"seed"}
-    if all(method.varies("lr") for method in methods):
+    if all(method.has_several_rates for method in methods):
         settings_in_names.add("lr")
     runs_folder = _folder_of_runs(folder / "runs", runs, settings_in_names)
-    runs = place_in_sweep_folders([replace(run, config=replace(run.config, out=runs_folder)) for run in runs], note)
-    planned = []
-    for run in runs:
-        if folder_to_resume(run.config):
-            planned.append(run)
-        else:  # a run that was killed before its first checkpoint starts again
-            planned.append(replace(run, config=replace(run.config, overwrite=True)))
-    return planned
+    return place_in_sweep_folders([replace(run, config=replace(run.config, out=runs_folder)) for run in runs], note)
 
 
 def _clamp_warmup_to_steps(method: MethodSweep) -> MethodSweep:
@@ -195,33 +184,16 @@ def race_intro_line(runs: Sequence[SweepRun]) -> str:
     return f"racing on {task}; the runs are kept in {config.out.parent}"
 
 
-def tune_lr_and_repeat_seeds(
-    runs: Sequence[SweepRun], train: Callable[[list[SweepRun]], dict[SweepRun, Evaluations]]
-) -> tuple[dict[SweepRun, Evaluations], bool]:
-    """Try all rates on each method's first seed, and the best on its other seeds. Also return whether all finished."""
-    from topokit_trainer.runner.record.runs import Runs
-
-    first_seed = {run.method: run.config.seed for run in reversed(runs)}
-    tuning = [run for run in runs if run.config.seed == first_seed[run.method]]
-    finished = train(tuning)
-    table = Runs([record_of_run(run, rows) for run, rows in finished.items()])
-    chosen = {best.name for best, *_ in table.methods.values()}
-    best_rates = {(run.method, run.config.lr) for run in tuning if run.name in chosen}
-    repeats = [run for run in runs if run not in tuning and (run.method, run.config.lr) in best_rates]
-    finished |= train(repeats)
-    return finished, len(finished) == len(tuning) + len(repeats)
-
-
 def learning_rate_notes(table: Runs) -> list[str]:
     """Say which methods were best at the lowest or the highest of their learning rates."""
     names_by_side: dict[str, list[str]] = {"lower": [], "higher": []}
     for name, (chosen, *_) in table.methods.items():
         rates = {run.config.lr for run in table.records if run.method == chosen.method}
-        if len(rates) > 1 and chosen.config.lr in (min(rates), max(rates)):
+        if len(rates) > 1 and not chosen.is_tuned and chosen.config.lr in (min(rates), max(rates)):
             side = "lower" if chosen.config.lr == min(rates) else "higher"
             names_by_side[side].append(name)
     return [
-        Note(f"{join_with_and(names)} may do better with a {side} --lr")
+        Note(f"{join_with_and(names)} may do better with a {side} --lr; to find it, pass --lr tune")
         for side, names in names_by_side.items()
         if names
     ]
@@ -233,39 +205,3 @@ def notes_on_diverged_runs(table: Runs) -> list[str]:
     if not names:
         return []
     return [Note(f"{join_with_and(names, most=3)} diverged")]
-
-
-class QuietTrainer:
-    """Trains runs in this process, with their progress in the status line. It collects their notes by name."""
-
-    def __init__(self) -> None:
-        self.notes: dict[str, list[str]] = {}
-        self._title = ""
-
-    def announce(self, title: str) -> None:
-        """Show which run is next."""
-        self._title = title
-        out.status(title)
-
-    def notes_on(self, table: Runs, everything: bool) -> list[str]:
-        """Return the notes of the first row, which is the design and has those on the task, or else of all rows."""
-        shown = [run for run, *_ in table.methods.values()]
-        if not everything:
-            shown = shown[:1]
-        return list(dict.fromkeys(note for run in shown for note in self.notes.get(run.name, ())))
-
-    def train(self, run: SweepRun) -> Evaluations:
-        """Train a run. It draws no figure of its own, which would take longer than a short run."""
-        from topokit_trainer.runner.train import train
-
-        def show(step: int) -> None:
-            out.status(f"{self._title}, step {step}")
-
-        lines: list[str] = []
-        try:
-            return train(run.schedule, run.config, report=lines.append, on_step=show).metrics
-        except KeyboardInterrupt:
-            out.note(RESUME_ADVICE)
-            raise
-        finally:
-            self.notes[run.name] = [line for line in lines if isinstance(line, Note)]

@@ -80,9 +80,12 @@ class RaceResult(RunsResult):
         yield Table([_metric_in_words(heading) for heading in headings], rows)
         if view is View.ALL:
             yield Table(*self.runs.table(labelled=True))
+            yield from self._tried_rates(labelled=True)
 
     def headline(self) -> str:
         """Return the sentences on the leaders, on the exact mean and on the reference."""
+        if self.runs.missing:
+            return super().headline()
         runs_by_label = {self.runs.labels[name]: seeds for name, seeds in self.runs.methods.items()}
         final_values = {name: self._final_values(seeds) for name, seeds in runs_by_label.items()}
         if all(values.count(None) == len(values) for values in final_values.values()):

@@ -12,6 +12,7 @@ from topokit_cli.options.sources import combine_sources, design_source, read_sou
 from topokit_cli.printing.output import out
 from topokit_trainer.runner.config.file import FAILURE_OPTIONS, TOML_KEY_TYPES, UNSWEPT_OPTIONS
 from topokit_trainer.runner.config.given_objects import GivenPartition
+from topokit_trainer.runner.config.option_values import TUNE
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import SETTING_CHOICES, SETTING_TYPES
 from topokit_trainer.runner.schedules import ScheduleCache
@@ -65,9 +66,14 @@ def plan_runs(
 ) -> list[SweepRun]:
     """Return the runs of a command. A single run writes directly into ``--out``."""
     runs = expand_to_runs(methods, schedules or CommandSchedules(note), note, plotted=plotted)
-    if len(runs) == 1:
+    if is_single_run(runs):
         return [runs[0].with_schedule_of_seed()]
     return place_in_sweep_folders(runs, note)
+
+
+def is_single_run(runs: Sequence[SweepRun]) -> bool:
+    """Return whether a command is no sweep."""
+    return len(runs) == 1 and not runs[0].is_tuned
 
 
 class CommandSchedules(ScheduleCache):
@@ -120,7 +126,7 @@ def _parse_value(name: str, word: Any, given: Any) -> Any:
     kind = SETTING_TYPES.get(name, str)
     if name in SETTING_CHOICES and word not in SETTING_CHOICES[name]:
         refuse(option_flag(name), f"{word!r} is not one of {', '.join(map(repr, SETTING_CHOICES[name]))}")
-    if kind not in EXPECTED_NUMBER_TEXTS:
+    if kind not in EXPECTED_NUMBER_TEXTS or (name, word) == ("lr", TUNE):
         return word
     try:
         return kind(word)

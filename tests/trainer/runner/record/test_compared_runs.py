@@ -28,7 +28,9 @@ def test_seeds_share_a_row_at_the_rate_with_the_best_validation_loss():
         records.append(Record(f"{name}-{algorithm}-lr{lr}-seed{seed}", config, design(name, 4), rows))
     runs = Runs(records)
     assert runs.table(["lr", "loss"])[1][0] == ["ring-dsgd", 2, "3 ± 1.4"]
-    assert runs.notes[0] == "ring-dsgd: lr 2 chosen by validation loss (1: 1, 2: 0.5); also try a higher lr"
+    assert (
+        runs.notes[0] == "ring-dsgd: lr 2 chosen by validation loss (1: 1, 2: 0.5); also try a higher lr, or --lr tune"
+    )
     lines = plot_runs(runs, "loss").axes[0].lines
     assert [line.get_ydata()[0] for line in lines] == [3] * 4
     styles = {line.get_label(): (line.get_color(), line.get_marker(), line.get_linestyle()) for line in lines}

@@ -13,7 +13,7 @@ from typing import Any
 from topokit.errors import InputError, did_you_mean
 from topokit.text.files import read_bytes, write_bytes
 from topokit_trainer.compat.stored_settings import without_unused_slowmo_defaults
-from topokit_trainer.runner.config.option_values import parse_outer_step
+from topokit_trainer.runner.config.option_values import TUNE, parse_outer_step
 from topokit_trainer.runner.config.settings import option_flag, shorten_value_in_errors
 from topokit_trainer.runner.config.train_config import (
     DEFAULTS,
@@ -34,7 +34,7 @@ SCHEDULE_OPTIONS = {
     "label_counts": str,
 }
 # These settings apply to the whole command.
-COMMAND_OPTIONS = {"processes": int, "survive": bool, "restarts": int}
+COMMAND_OPTIONS = {"processes": int, "survive": bool, "restarts": int, "jobs": int}
 COMMAND_OPTIONS |= {"plot": str, "metric": str, "against": str, "figure_width": float}
 COMMAND_OPTIONS |= {"links": str, "model_size": str, "step_time": str, "waiting": str}
 COMMAND_OPTIONS |= {"race": str}  # the folder of a race that `topokit design` has saved; this is no option
@@ -119,7 +119,7 @@ def _is_sweep_in_text(name: str, value: Any) -> bool:
     """Return whether a value is a sweep in command-line syntax, such as ``"0.03,0.1"``, or ``"8:64"`` for nodes."""
     if name in UNSWEPT_OPTIONS or TOML_KEY_TYPES[name] not in (int, float) or not isinstance(value, str):
         return False
-    return "," in value or (name == "nodes" and ":" in value)
+    return "," in value or (name, value) == ("lr", TUNE) or (name == "nodes" and ":" in value)
 
 
 def _check_type(name: str, value: Any, where: str) -> None:
@@ -129,7 +129,7 @@ def _check_type(name: str, value: Any, where: str) -> None:
         accepted.add(int)
     if name in ("consensus_step", "round_length", "link_failures"):  # a number, or a word or a file
         accepted |= {float, int, str}
-    if type(value) not in accepted:
+    if type(value) not in accepted and (name, value) != ("jobs", "all"):
         raise InputError(f"{where} must be {TYPE_DESCRIPTIONS[expected]}, got {value!r}")
 
 

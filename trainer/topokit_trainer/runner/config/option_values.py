@@ -8,6 +8,8 @@ from math import inf
 from topokit.errors import InputError
 
 PARTITIONS = ("iid", "dirichlet", "sorted")
+TUNE = "tune"  # the value of --lr with which each row of a sweep searches for its rate
+WORKER_VARIABLE = "TOPOKIT_WORKER"  # holds the number of a local worker of --jobs
 DEFAULT_TEXT_LENGTH = 64  # characters per sample
 
 

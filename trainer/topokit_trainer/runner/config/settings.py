@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, Optional, TypeVar
 
 from topokit.errors import InputError
 from topokit.system.own_code import import_path_of, with_module_name
+from topokit_trainer.runner.config.option_values import TUNE
 
 Value = TypeVar("Value")
 
@@ -188,6 +189,8 @@ def _to_finite_number(name: str, value: Any, *, is_integer: bool) -> float:
     try:
         number = operator.index(value) if is_integer else float(value)
     except (TypeError, ValueError):
+        if name == "--lr" and isinstance(value, str) and value == TUNE:
+            raise InputError(f"--lr {TUNE} needs several runs; pass it to `topokit train`, or to sweep()") from None
         expected = "whole number" if is_integer else "number"
         raise InputError(f"{name} must be a {expected}, got {value!r}") from None
     if not isfinite(number):

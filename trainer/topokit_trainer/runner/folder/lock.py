@@ -94,6 +94,19 @@ def locking_folder(out: Path | None) -> Iterator[None]:
         yield
 
 
+def is_locked(folder: Path) -> bool:
+    """Return whether a run is writing to a folder. This creates no file."""
+    if not (folder / LOCK_FILE).exists():
+        return False
+    try:
+        with FileLock(folder / LOCK_FILE, blocking=False, fallback_to_soft=False):
+            return False
+    except Timeout:
+        return True
+    except OSError:  # the file system has no locks, or is read-only
+        return False
+
+
 def _acquire(out: Path, path: Path) -> BaseFileLock | None:
     """Return the acquired lock, or None if the file system has no locks."""
     # The fallback would be a file that outlives a killed run.

@@ -23,6 +23,7 @@ from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, is_settings_fil
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig, add_arguments, config_from_arguments
 from topokit_trainer.runner.folder.stored_run import NEW_RUN_ADVICE, StoredRun, resolve_run_paths, why_diverged
+from topokit_trainer.runner.jobs.workers import Jobs
 from topokit_trainer.runner.launch.forked import exit_when_parent_exits
 from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
 from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
@@ -37,9 +38,12 @@ ERROR_DELAY_SECONDS = 2.0  # seconds that a launcher needs to notice that a rank
 
 
 def run_schedule(
-    source: str | Schedule, config: TrainConfig, report: Reporter | None, *, brief: bool = False
+    source: str | Schedule, config: TrainConfig, report: Reporter | None, *, brief: bool = False, jobs: Jobs = 1
 ) -> list[Metrics]:
-    """Train with a schedule or a schedule file, and return the evaluations. The environment sets the rank."""
+    """Train with a schedule or a schedule file, and return the evaluations. The environment sets the rank.
+
+    The run of a sweep is `brief`: it prints less, and draws no plot. A search trains `jobs` of its runs side by side.
+    """
     from topokit_trainer.common.notes import DivergenceNote
     from topokit_trainer.common.ranks.default_group import count_ranks
     from topokit_trainer.runner.assembly import Overrides
@@ -63,19 +67,20 @@ def run_schedule(
 
             with open_world(config, grouped=False) as world:
                 worker = AsyncWorker(preloaded, config, world, Overrides(on_step=progress.show), say)
-                return worker.run(partial(plot_run, report=progress.say)).metrics
+                return worker.run(None if brief else partial(plot_run, report=progress.say)).metrics
         with open_world(config) as world:
             with world.raising_on_all_ranks():
                 schedule = preloaded or as_schedule(source)
             if config.search_active:
                 from topokit_trainer.runner.search import search_active
 
-                metrics = search_active(schedule, config, world, progress.say, on_step=progress.show).metrics
+                shown = {"on_step": progress.show} if jobs == 1 else {}  # a worker cannot draw this line
+                metrics = search_active(schedule, config, world, progress.say, jobs=jobs, **shown).metrics
             else:
                 trainer = Trainer(schedule, config, world, on_step=progress.show, report=say)
                 metrics = trainer.run().metrics
                 world = trainer.world  # if ranks were lost, another rank may now be rank 0
-            if world.process == 0 and config.out:
+            if world.process == 0 and config.out and not brief:
                 from topokit_trainer.runner.record.plots import plot_run  # slow to import
 
                 stored = StoredRun(config.out)

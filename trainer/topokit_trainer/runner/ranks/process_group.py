@@ -45,6 +45,7 @@ from topokit_trainer.common.ranks.world import (
     collective,
     using_store,
 )
+from topokit_trainer.runner.config.option_values import WORKER_VARIABLE
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.lock import locking_folder_for_ranks
 from topokit_trainer.runner.ranks.threads import using_threads
@@ -96,7 +97,7 @@ def describe_device(config: TrainConfig, world: World, nodes: int) -> list[str]:
     lines = [f"device: {world.device} ({torch.cuda.get_device_name(world.device)}){whose}"]
     gpus = torch.cuda.device_count()
     usable = min(gpus, nodes)
-    if world.size < usable and ":" not in config.device:
+    if world.size < usable and ":" not in config.device and WORKER_VARIABLE not in os.environ:
         lines.append(
             Note(
                 f"this run uses {world.size} of {gpus} GPUs; pass --processes {usable}, or start a script with "

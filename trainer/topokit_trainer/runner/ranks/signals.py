@@ -27,6 +27,7 @@ from topokit_trainer.common.logger import NoteLogger
 from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.launchers import MPICH, OPEN_MPI
 from topokit_trainer.common.ranks.world import CollectiveFailedError, is_lost_contact
+from topokit_trainer.runner.config.option_values import WORKER_VARIABLE
 
 ALONE_SECONDS = 30.0  # the minimum for a single process; ranks wait for each other, so theirs is the run's time-out
 POLL_SECONDS = 0.1
@@ -34,8 +35,8 @@ TERMINATED = 128 + signal.SIGTERM  # the exit status that a shell shows
 # One request to stop can arrive twice. A signal that repeats the first within these seconds is not a second one.
 REPEAT_SECONDS = 0.1  # `timeout` signals its child, and then the child's process group
 FORWARDED_REPEAT_SECONDS = 2.0  # Slurm signals all processes of a job, and a launcher forwards its signal to the ranks
-# These variables show such a launcher: torchrun or --processes, Open MPI's mpirun, and MPICH's.
-FORWARDING_LAUNCHER_VARIABLES = ("TORCHELASTIC_RESTART_COUNT", OPEN_MPI[0], MPICH[0])
+# These variables show such a launcher: torchrun or --processes, Open MPI's mpirun, MPICH's, and a sweep with --jobs.
+FORWARDING_LAUNCHER_VARIABLES = ("TORCHELASTIC_RESTART_COUNT", OPEN_MPI[0], MPICH[0], WORKER_VARIABLE)
 # asyncio.run, and a notebook's cell with `await`, handle SIGINT only to cancel their task at its next `await`.
 EVENT_LOOP_MODULES = ("asyncio.runners", "ipykernel.ipkernel")
 NOTE_SECONDS = 1.0  # for the last note of a process that is stuck
@@ -103,7 +104,7 @@ class StopSignals:
     """A context that catches signals, except those that the program handles itself. It needs the main thread.
 
     A second signal is not deferred: SIGINT raises `KeyboardInterrupt`, and any other ends the process. With a
-    `stall_limit`, one SIGTERM also ends a process that is stuck.
+    `stall_limit`, one SIGTERM also ends a process that is stuck. The first signal calls `on_signal`, from any thread.
 
     Attributes
     ----------
@@ -111,8 +112,11 @@ class StopSignals:
         The first signal that has arrived.
     """
 
-    def __init__(self, *numbers: int, stall_limit: StallLimit | None = None) -> None:
+    def __init__(
+        self, *numbers: int, stall_limit: StallLimit | None = None, on_signal: Callable[[], None] | None = None
+    ) -> None:
         self.received: int | None = None
+        self._on_signal = on_signal
         self._numbers = numbers
         self._stall_limit = stall_limit
         self._has_exited = Event()
@@ -187,6 +191,8 @@ class StopSignals:
         if self.received is None:
             self._received_at = time.monotonic()
             self.received = number
+            if self._on_signal is not None:
+                self._on_signal()
 
     def _is_repeat(self, number: int) -> bool:
         return number == self.received and time.monotonic() - self._received_at < self._repeat_seconds
@@ -217,9 +223,11 @@ class StoppedBySignal(BaseException):
 
 
 @contextmanager
-def deferring_signals(*numbers: int, stall_limit: StallLimit) -> Iterator[StopSignals]:
+def deferring_signals(
+    *numbers: int, stall_limit: StallLimit | None = None, on_signal: Callable[[], None] | None = None
+) -> Iterator[StopSignals]:
     """Defer SIGINT or SIGTERM to the end of the block. Then raise `KeyboardInterrupt`, or terminate the process."""
-    signals = StopSignals(*numbers, stall_limit=stall_limit)
+    signals = StopSignals(*numbers, stall_limit=stall_limit, on_signal=on_signal)
     message = ""
     try:
         with signals:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 from topokit_trainer.runner.record.plots import plot_runs
@@ -12,7 +13,15 @@ from topokit_trainer.runner.record.runs import Runs, read_records
 
 
 class SweepResult(Runs):
-    """The `Runs` of `sweep` or `compare_runs`. ``print`` and notebooks show their table and their notes."""
+    """The `Runs` of `sweep` or `compare_runs`. ``print`` and notebooks show their table and their notes.
+
+    Attributes
+    ----------
+    states : dict of str to str
+        After `sweep`, whether each run is "finished", "begun", "in use" or "missing", by its name.
+    """
+
+    states: Mapping[str, str] = MappingProxyType({})
 
     def plot(self, metrics: str | Sequence[str] = (), against: str = "step", **how: Any) -> Any:
         """Return a figure of the curves. The arguments are those of `plot_runs`."""

@@ -21,6 +21,7 @@ MODEL_METRICS = (
 PROBLEM_METRICS = ("distance_to_optimum", "excess_loss", "gradient_norm")
 MIXING_METRICS = ("consensus_distance", "consensus_step", "contraction", "contraction_bound", "contraction_expected")
 DIVERGENCE_FACTOR = 1e3  # a curve that ends this many times above its start has diverged
+PLATEAU_TOLERANCE = 0.01  # when a rate is tuned, results within this fraction of each other count as equal
 STEPS_TO_TARGET = "steps_to_target"
 SECONDS_TO_TARGET = "seconds_to_target"
 PREDICTED_SECONDS = "predicted_seconds"
@@ -114,6 +115,22 @@ class Criterion(NamedTuple):
         return -value if self.maximize else value
 
 
+def is_clearly_worse(row: Mapping[str, Any], other: Mapping[str, Any], criteria: Sequence[Criterion]) -> bool:
+    """Return whether one evaluation is clearly worse than another, by the first criterion that either has a value for.
+
+    Examples
+    --------
+    >>> [is_clearly_worse({"loss": loss}, {"loss": 2.3}, [Criterion("loss")]) for loss in (2.31, 2.4, None)]
+    [False, True, True]
+    """
+    for criterion in criteria:
+        cost = criterion.cost([row])
+        other_cost = criterion.cost([other])
+        if min(cost, other_cost) < inf:
+            return cost > other_cost + PLATEAU_TOLERANCE * abs(other_cost)
+    return False
+
+
 class Hyperparameters(NamedTuple):
     """What is tuned for a method."""
 
@@ -122,18 +139,21 @@ class Hyperparameters(NamedTuple):
 
 
 def choose_hyperparameters(
-    finals: Mapping[Hyperparameters, FinalMetrics], criteria: Sequence[Criterion], diverged: set[Hyperparameters]
+    finals: Mapping[Hyperparameters, FinalMetrics],
+    criteria: Sequence[Criterion],
+    diverged: set[Hyperparameters],
+    *,
+    failed_at: float = inf,
+    is_tuned: bool = False,
 ) -> tuple[Hyperparameters, str]:
-    """Return the best choice, and a sentence with the best value at each learning rate."""
+    """Return the best choice below the rate `failed_at`, and a sentence with the best value at each learning rate."""
     ranked = sorted(finals, key=lambda choice: [criterion.cost(finals[choice]) for criterion in criteria])
-    best = ranked[0]
+    best = next(choice for choice in ranked if choice.lr < failed_at)
     decisive = next((criterion for criterion in criteria if criterion.cost(finals[best]) < inf), None)
     if decisive is None:
         criteria[-1].require_in(finals[best][0])
-        return (
-            best,
-            f"no lr ended with a finite {metric_in_words(criteria[-1].metric)}; try a lower lr than {best.lr:g}",
-        )
+        advice = f", down to {best.lr:g}" if is_tuned else f"; try a lower lr than {best.lr:g}, or --lr tune"
+        return best, f"no lr ended with a finite {metric_in_words(criteria[-1].metric)}{advice}"
     best_at_rate = {choice.lr: choice for choice in reversed(ranked)}
     outcomes = [
         _describe_outcome(each, decisive, finals[each], each in diverged) for each in sorted(best_at_rate.values())
@@ -142,11 +162,11 @@ def choose_hyperparameters(
     if best.active:
         sentence += f" with {best.active} active"
     sentence += f" chosen by {metric_in_words(decisive.metric)} ({', '.join(outcomes)})"
-    if len(best_at_rate) > 1:
-        if best.lr == min(best_at_rate):
-            sentence += "; also try a lower lr"
-        elif best.lr == max(best_at_rate):
-            sentence += "; also try a higher lr"
+    if failed_at < inf:
+        sentence += f"; another seed failed at {failed_at:g}"
+    if len(best_at_rate) > 1 and best.lr in (min(best_at_rate), max(best_at_rate)):
+        side = "lower" if best.lr == min(best_at_rate) else "higher"
+        sentence += f"; no {side} lr was tried" if is_tuned else f"; also try a {side} lr, or --lr tune"
     return best, sentence
 
 

@@ -60,10 +60,7 @@ class ProgressLine:
         self._draw(f"step {step} of {self.steps}  {rate:.3g} steps/s  {left} left")
 
     def _draw(self, text: str) -> None:
-        # Move the cursor back, so that output from other processes starts at the left margin.
-        sys.stderr.write(f"\r{text.ljust(self._width)}\r")
-        sys.stderr.flush()
-        self._width = len(text)
+        self._width = _overwrite_line(text, self._width)
 
     def say(self, line: str) -> None:
         """Clear the progress line and report a permanent line."""
@@ -80,6 +77,38 @@ class ProgressLine:
         """Clear the progress line."""
         if self._width:
             self._draw("")
+
+
+class DelayedLine:
+    """A line on a terminal or below a notebook's cell, for a call that may be too short to need one."""
+
+    def __init__(self, *, is_wanted: bool) -> None:
+        self._is_visible = is_wanted and (writes_to_notebook() or is_terminal(sys.stderr))
+        self._next_update_time = time.perf_counter() + NOTEBOOK_DELAY_SECONDS
+        self._width = 0
+
+    def is_due(self) -> bool:
+        """Return whether it is time to draw the line again."""
+        return self._is_visible and time.perf_counter() >= self._next_update_time
+
+    def draw(self, text: str) -> None:
+        """Replace the line's text."""
+        if self._is_visible:
+            self._next_update_time = time.perf_counter() + UPDATE_INTERVAL_SECONDS
+            self._width = _overwrite_line(text[: shutil.get_terminal_size().columns - 1], self._width)
+
+    def close(self) -> None:
+        """Clear the line."""
+        if self._width:
+            self._width = _overwrite_line("", self._width)
+
+
+def _overwrite_line(text: str, width: int) -> int:
+    """Write over a line of some width, and return the new width."""
+    # Move the cursor back, so that output from other processes starts at the left margin.
+    sys.stderr.write(f"\r{text.ljust(width)}\r")
+    sys.stderr.flush()
+    return len(text)
 
 
 @contextmanager

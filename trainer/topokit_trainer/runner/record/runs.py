@@ -11,6 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from math import inf
 from operator import attrgetter
 from os import PathLike
 from pathlib import Path
@@ -58,6 +59,7 @@ from topokit_trainer.runner.record.criteria import (
     choose_hyperparameters,
     find_exploded_metric,
     further_metrics,
+    is_clearly_worse,
     metric_in_words,
 )
 from topokit_trainer.runner.record.differences import are_only_numbered, distinguishing_options, options_of_run
@@ -96,6 +98,8 @@ class Record:
         What chooses the learning rate, if the sweep has set it.
     version : str
         The version of topokit that began the run.
+    is_tuned : bool
+        Whether ``--lr tune`` has asked for the run.
     """
 
     name: str
@@ -112,6 +116,7 @@ class Record:
     label: str = ""
     criterion: Criterion | None = None
     version: str = __version__
+    is_tuned: bool = False
 
     @property
     def is_problem(self) -> bool:
@@ -140,6 +145,18 @@ class Record:
         if self.config.validate:
             return [Criterion("validation_loss")]
         return []
+
+    @property
+    def has_learnt(self) -> bool:
+        """Whether the run ends clearly better than it began. On a plateau at chance, it does not."""
+        return is_clearly_worse(self.rows[0], self.rows[-1], self.criteria)
+
+    def fails_beside(self, trial: Record) -> bool:
+        """Return whether this seed has diverged, or has learnt nothing at a rate at which the seed of `trial` has."""
+        if self.has_diverged:
+            return True
+        is_worse = is_clearly_worse(self.rows[-1], trial.rows[-1], self.criteria)
+        return is_worse and trial.has_learnt and not self.has_learnt
 
     @property
     def topology(self) -> str:
@@ -240,11 +257,18 @@ def read_record(folder: Path, name: str | None = None) -> Record:
         label=row.get("label", ""),
         criterion=Criterion(**row["criterion"]) if "criterion" in row else None,
         version=stored.first_version(),
+        is_tuned=row.get("tuned", False),
     )
 
 
 def write_method_file(
-    folder: Path, method: str, position: int, search: str = "", label: str = "", criterion: Criterion | None = None
+    folder: Path,
+    method: str,
+    position: int,
+    search: str = "",
+    label: str = "",
+    criterion: Criterion | None = None,
+    is_tuned: bool = False,
 ) -> None:
     """Store what a sweep knows about a run's row in the table, for `compare_runs`."""
     row: dict[str, Any] = {"method": method, "label": label, "position": position}
@@ -252,6 +276,8 @@ def write_method_file(
         row["search"] = search
     if criterion:
         row["criterion"] = criterion._asdict()
+    if is_tuned:
+        row["tuned"] = True
     if StoredRun(folder).method() != row:
         write_text(folder / METHOD_FILE, json.dumps(row) + "\n")
 
@@ -338,7 +364,10 @@ class Runs:
             tried[choice] = [run for run in runs if run.config.seed in common_seeds] or runs
         finals = {choice: [run.rows[-1] for run in tried[choice]] for choice in sorted(tried)}
         diverged = {choice for choice, seeds in tried.items() if any(run.has_diverged for run in seeds)}
-        best, reason = choose_hyperparameters(finals, choices[best][0].criteria, diverged)
+        is_tuned = any(run.is_tuned for runs in choices.values() for run in runs)
+        failed_at = _rate_given_up(choices, common_seeds) if is_tuned else inf
+        criteria = choices[best][0].criteria
+        best, reason = choose_hyperparameters(finals, criteria, diverged, failed_at=failed_at, is_tuned=is_tuned)
         first = choices[best][0]
         folder = RATE_AND_SEED_SUFFIX.sub("", first.name)
         name = (first.method or folder) + suffix
@@ -363,6 +392,29 @@ class Runs:
         for row in rows:
             row[0] = label_as_text(row[0])
         return headings, [[str(cell) if isinstance(cell, Mean) else cell for cell in row] for row in rows]
+
+    def tried_rates(self, *, labelled: bool = False) -> tuple[list[str], list[list[Any]]]:
+        """Return the headings and the rows of a table with each run that ``--lr tune`` has trained."""
+        records = [run for run in self.records if run.is_tuned]
+        finals = [run.rows[-1] for run in records]
+        criteria = dict.fromkeys(criterion.metric for run in records for criterion in run.criteria[:2])
+        metrics = [metric for metric in criteria if any(row.get(metric) is not None for row in finals)]
+        chosen = {(run.name, run.active) for seeds in self.methods.values() for run in seeds}
+        has_search = any(run.search for run in records)
+        order = {method: k for k, method in enumerate(dict.fromkeys(run.method for run in records))}
+        rows = []
+        for run in sorted(records, key=lambda run: (order[run.method], run.config.lr)):
+            row: list[Any] = [(labelled and run.label) or run.method, run.config.lr, run.config.seed]
+            if has_search:
+                row.append(run.active)
+            row += [run.rows[-1].get(metric) for metric in metrics]
+            if run.has_diverged:
+                row.append("diverged")
+            else:
+                row.append("chosen" if (run.name, run.active) in chosen else "")
+            rows.append(row)
+        headings = ["run", "lr", "seed", ACTIVE_NODES_HEADING] if has_search else ["run", "lr", "seed"]
+        return [*headings, *map(metric_in_words, metrics), ""], rows
 
     def to_latex(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as LaTeX, which needs the booktabs package. The default columns fit the width of a page."""
@@ -559,6 +611,19 @@ def _default_names_and_labels(rows: Sequence[_TableRow]) -> tuple[list[str], lis
         names.append(name + row.suffix)
         labels.append(label + row.suffix)
     return make_labels_unique(names, folders), make_labels_unique(labels, folders)
+
+
+def _rate_given_up(choices: Mapping[Hyperparameters, Sequence[Record]], trial_seeds: set[int]) -> float:
+    """Return the lowest rate at which a further seed has failed and then trained at a lower rate, or else infinity."""
+    lowest_rates: dict[int, float] = {}  # by seed
+    given_up = inf
+    for choice, runs in sorted(choices.items(), key=lambda item: item[0]):
+        trial = next((run for run in runs if run.config.seed in trial_seeds), None)
+        for run in runs:
+            has_retreated = lowest_rates.setdefault(run.config.seed, choice.lr) < choice.lr
+            if trial and run.config.seed not in trial_seeds and has_retreated and run.fails_beside(trial):
+                given_up = min(given_up, choice.lr)
+    return given_up
 
 
 def _notes_on_rows(methods: Mapping[str, Sequence[Record]]) -> list[str]:

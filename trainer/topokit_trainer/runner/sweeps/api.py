@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import takewhile
+from contextlib import closing
 from pathlib import PurePath
-from traceback import format_exc
 from typing import Any
 
 import numpy as np
@@ -13,25 +12,23 @@ import numpy as np
 from topokit.analysis.single_metrics import is_list_of_schedules
 from topokit.building.find_topology import is_name, name_of
 from topokit.building.find_weighting import as_weighting_list
-from topokit.errors import InputError, TopokitError, join_with_and
+from topokit.errors import InputError, join_with_and
 from topokit.network.losses import has_per_link_rates
 from topokit.readers.objects import is_table_or_edge_data
 from topokit.text.frames import is_frame
 from topokit.text.tables import make_labels_unique
-from topokit_trainer.common.logger import NoteLogger, warn
-from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES
 from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, UNSWEPT_OPTIONS, require_known_option, without_omitted
 from topokit_trainer.runner.config.given_objects import as_given_algorithm, as_partition, load_network
 from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig, changed_settings
+from topokit_trainer.runner.jobs.workers import Jobs, parse_jobs
 from topokit_trainer.runner.launch.dry_run import check_run
 from topokit_trainer.runner.record.comparison import SweepResult
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.record.predicted import NO_NETWORK_NOTE, require_predictable_seconds, with_predicted_seconds
 from topokit_trainer.runner.record.telemetry import Reporter
 from topokit_trainer.runner.schedules import Labelled, ScheduleCache
-from topokit_trainer.runner.sweeps.execution import Evaluations, check_sweep_runs, record_of_run, train_unfinished_runs
 from topokit_trainer.runner.sweeps.planning import (
     MAX_RUNS,
     SweepRun,
@@ -39,7 +36,9 @@ from topokit_trainer.runner.sweeps.planning import (
     merge_methods,
     place_in_sweep_folders,
 )
-from topokit_trainer.runner.train import train
+from topokit_trainer.runner.sweeps.script_output import ScriptObserver, without_prefix
+from topokit_trainer.runner.sweeps.shards import parse_shard
+from topokit_trainer.runner.sweeps.training import train_sweep
 
 
 def sweep(
@@ -49,13 +48,17 @@ def sweep(
     methods: Mapping[str, Mapping[str, Any]] | None = None,
     minimize: str | None = None,
     maximize: str | None = None,
+    jobs: int | str | None = None,
+    shard: str | tuple[int, int] | None = None,
+    dry_run: bool = False,
     report: Reporter | None = None,
     **options: Any,
 ) -> SweepResult:
     """Train with every combination of the options' values, as ``topokit train`` does.
 
-    All runs are checked first. An error in the first run is raised. If a later run fails, the others continue after a
-    warning. Nothing is written unless you pass ``out``.
+    All runs are checked first. If the first run of every job fails, that error is raised. Otherwise, the other runs
+    continue after a warning. Nothing is written unless you pass ``out``. With ``lr="tune"``, each row searches for its
+    learning rate.
 
     Parameters
     ----------
@@ -68,8 +71,17 @@ def sweep(
     minimize, maximize : str, optional
         The metric whose last value chooses each row's learning rate, such as one that ``evaluate`` returns. Default:
         the validation loss; for a problem, the steps to the target, and otherwise the distance to the optimum.
+    jobs : int or "all", optional
+        The number of runs that train side by side, each in a process of its own. "all" is one for each GPU, or
+        without GPUs for each core. Default: one, unless ``joblib.parallel_config`` chooses a backend or a number.
+        Workers get copies of your objects, and call your callbacks themselves. They do not inherit settings such as
+        ``torch.set_default_dtype``.
+    shard : str or pair of int, optional
+        ``"I/N"`` trains only share I of N, counted modulo N. It needs ``out``.
+    dry_run : bool
+        Check the runs and read their folders, without training or writing. See the result's ``states``.
     report : callable, optional
-        Called with a line before each run. Pass ``print`` to see the progress.
+        Called with a line after each run. By default, a terminal or a notebook shows a progress bar.
     **options
         A value or a list of values for any setting of `TrainConfig`, and for any keyword argument of `train`,
         `topokit.as_schedule` or `topokit.with_failures`.
@@ -98,6 +110,9 @@ def sweep(
     (['run', 'lr'], [['ring', 0.1], ['star', 0.1]])
     """
     criterion = _criterion_of(minimize, maximize)
+    ranks = count_ranks()
+    workers = _jobs_beside_ranks(parse_jobs(jobs), ranks)
+    share = parse_shard(shard)
     shared = _shared_options(schedule, config, options)
     _check_methods(shared, methods or {"": {}})
     merged = merge_methods({**shared, "methods": methods}, {}, _swept_values)
@@ -106,14 +121,9 @@ def sweep(
         merged, ScheduleCache(notes.append), notes.append, plotted=True, parts=OVERRIDE_NAMES, criterion=criterion
     )
     runs = place_in_sweep_folders(runs, notes.append)
-    ranks = count_ranks()
     timing = runs[0].config  # all runs have the same step time and network
     sizes = dict.fromkeys(run.schedule.nodes for run in runs)
     networks = {nodes: load_network(timing.links, nodes, None) for nodes in sizes}
-
-    def note_and_warn(note: str) -> None:
-        notes.append(note)
-        warn(_without_prefix(note))
 
     def check(run: SweepRun) -> int | None:
         size_of_loader = check_run(run.schedule, run.config, ranks, False, None, **run.parts)
@@ -121,35 +131,30 @@ def sweep(
             require_predictable_seconds(run.name, run.config, run.schedule, networks[run.schedule.nodes])
         return size_of_loader
 
-    runs = check_sweep_runs(runs, check, note_and_warn)
-
-    def on_failure(run: SweepRun, error: Exception) -> None:
-        if run is runs[0] or ranks > 1:  # other ranks may still be inside this run
-            raise error
-        reason = error if isinstance(error, TopokitError) else format_exc()
-        notes.append(f"{run.name} failed: {reason}")
-        warn(notes[-1])
-
-    remarks: dict[str, list[str]] = {}
-    log = NoteLogger()
-    report = report or (lambda line: None)
-    evaluations = train_unfinished_runs(
-        runs, lambda run: _train_and_collect_notes(run, remarks, log), report, on_failure
-    )
-    result = SweepResult([record_of_run(run, rows) for run, rows in evaluations.items()])
+    with closing(ScriptObserver(notes, report, ranks)) as observer:
+        outcome = train_sweep(runs, check, observer, jobs=workers, shard=share, dry_run=dry_run)
+    result = SweepResult(list(outcome.records.values()), missing=outcome.missing)
     if timing.step_time is not None:
         result = with_predicted_seconds(result, networks, timing.step_time, model_size=timing.model_size)
         if timing.links is None:
             notes.append(NO_NETWORK_NOTE)
-    result.notes += dict.fromkeys(map(_without_prefix, notes))
-    for text, names in remarks.items():
+    result.states = outcome.states
+    result.notes += dict.fromkeys(map(without_prefix, [*notes, *outcome.notes]))
+    for text, names in observer.remarks(outcome.states).items():
         if not any(note.endswith(f": {text}") for note in result.notes):  # the table may say it of a whole row
             result.notes.append(f"{join_with_and(names, most=3)}: {text}")
     return result
 
 
-def _without_prefix(line: str) -> str:
-    return line.text if isinstance(line, Note) else line
+def _jobs_beside_ranks(jobs: Jobs, ranks: int) -> Jobs:
+    if ranks == 1:
+        return jobs
+    if jobs not in (None, 1):
+        raise InputError(
+            f"the {ranks} ranks of this program train each run together; omit jobs=, or start the script without a "
+            "launcher"
+        )
+    return 1
 
 
 def _criterion_of(minimize: str | None, maximize: str | None) -> Criterion | None:
@@ -166,21 +171,6 @@ def _shared_options(schedule: Any, config: TrainConfig | None, options: Mapping[
     if schedule is not None:
         shared["schedule"] = schedule
     return shared
-
-
-def _train_and_collect_notes(run: SweepRun, remarks: dict[str, list[str]], log: Reporter) -> Evaluations:
-    """Train a run. `remarks` maps each note to the names of the runs that it is about."""
-    lines: list[str] = []
-    result = train(run.schedule, run.config, report=lines.append, **run.parts)
-    # The notes on the set-up come first. Later ones, such as on divergence, mean little without the run's name.
-    for note in takewhile(lambda line: isinstance(line, Note), lines):
-        log(note)
-    for line in lines:
-        if isinstance(line, Note):
-            remarks.setdefault(line.text, []).append(run.name)
-    if run.criterion:
-        run.criterion.require_in(result.final)
-    return result.metrics
 
 
 def _changed_settings(config: TrainConfig | None) -> dict[str, Any]:

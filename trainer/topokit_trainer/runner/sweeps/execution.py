@@ -1,14 +1,9 @@
-"""Run a sweep: check all runs first, then train those that have not finished yet."""
+"""Check the runs of a sweep before the first starts, and read those that have finished earlier."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from datetime import timedelta
-from math import ceil
-from statistics import fmean
-from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError, join_with_and
@@ -17,18 +12,23 @@ from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.config.given_objects import is_given_partition
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.jobs.job import Evaluations
 from topokit_trainer.runner.sweeps.planning import NoteCallback, SweepRun
 
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Record
 
-Evaluations = Sequence[dict[str, Any]]
 ErrorsByMethod = dict[str, InputError]  # each method with its error
 RunCheck = Callable[[SweepRun], int | None]  # returns the batch size that the run's DataLoader sets, if any
 
 
-def check_sweep_runs(runs: Sequence[SweepRun], check: RunCheck, note: NoteCallback) -> list[SweepRun]:
-    """Return the runs to train, or raise an error if any run cannot start. The message lists each reason once."""
+def check_sweep_runs(
+    runs: Sequence[SweepRun], check: RunCheck, note: NoteCallback, own: Collection[str]
+) -> list[SweepRun]:
+    """Return the runs to train, or raise an error if any run cannot start. The message lists each reason once.
+
+    Only the runs named in `own` are built, because the others belong to other shards.
+    """
     faults = _find_settings_errors(runs)
     left_out: ErrorsByMethod = {}
     loader_sizes: dict[str, int] = {}  # by method
@@ -38,7 +38,7 @@ def check_sweep_runs(runs: Sequence[SweepRun], check: RunCheck, note: NoteCallba
             loader_sizes[run.method] = size
 
     if not faults:
-        faults, left_out = _find_startup_errors(runs, check_and_note_size)
+        faults, left_out = _find_startup_errors([run for run in runs if run.name in own], check_and_note_size)
     runnable = [run for run in runs if run.method not in left_out]
     if not runnable:
         faults |= left_out
@@ -99,8 +99,6 @@ def _find_startup_errors(
     Return the errors that stop the sweep, and those of the methods to leave out.
     """
     from topokit.convergence.drift import UncorrectableError
-    from topokit_trainer.runner.folder.identity import IdentityCheck
-    from topokit_trainer.runner.record.telemetry import folder_to_resume
 
     faults: ErrorsByMethod = {}
     left_out: ErrorsByMethod = {}
@@ -110,21 +108,29 @@ def _find_startup_errors(
             continue  # its other runs would mostly repeat the reason, each with its own folder
         try:
             # Learning rates and seeds do not decide whether a new run can start. A stored run also needs its data.
-            folder = folder_to_resume(run.config)
-            if folder:
-                identity = IdentityCheck(resolved_config(run), run.schedule, run.parts, writes=True)
-                identity.require_same_settings_and_code()
-            data_may_change = run.config.data != "digits" or run.config.problem or run.parts or _has_partition_file(run)
-            model_may_change = ":" in run.config.model
-            if (folder and (data_may_change or model_may_change)) or run.method not in checked:
-                checked.add(run.method)
-                with collecting_new_garbage():
-                    check(run)
+            check_stored_run(run, check, is_first_of_row=run.method not in checked)
+            checked.add(run.method)
         except UncorrectableError as error:  # users cannot foresee this, so the other methods run
             left_out[run.method] = error
         except InputError as error:
             faults[run.method] = error
     return faults, left_out
+
+
+def check_stored_run(run: SweepRun, check: Callable[[SweepRun], object], *, is_first_of_row: bool = False) -> None:
+    """Raise `InputError` if the run's folder holds another run. The first run of a row is built in any case."""
+    from topokit_trainer.runner.folder.identity import IdentityCheck
+    from topokit_trainer.runner.record.telemetry import folder_to_resume
+
+    folder = folder_to_resume(run.config)
+    if folder:
+        identity = IdentityCheck(resolved_config(run), run.schedule, run.parts, writes=True)
+        identity.require_same_settings_and_code()
+    data_may_change = run.config.data != "digits" or run.config.problem or run.parts or _has_partition_file(run)
+    model_may_change = ":" in run.config.model
+    if (folder and (data_may_change or model_may_change)) or is_first_of_row:
+        with collecting_new_garbage():
+            check(run)
 
 
 def _has_partition_file(run: SweepRun) -> bool:
@@ -173,91 +179,22 @@ def record_of_run(run: SweepRun, rows: Evaluations) -> Record:
     from topokit_trainer.runner.record.runs import Record
 
     row: dict[str, Any] = {"method": run.method, "search": run.search, "label": run.label, "criterion": run.criterion}
+    row["is_tuned"] = run.is_tuned
     if run.config.out is not None:
         row["version"] = StoredRun(run.config.out).first_version()
     return Record(run.name, resolved_config(run).with_defaults(), run.schedule, rows, **row)
 
 
-def train_unfinished_runs(
-    runs: Sequence[SweepRun],
-    train: Callable[[SweepRun], Evaluations],
-    note: NoteCallback,
-    failed: Callable[[SweepRun, Exception], None],
-) -> dict[SweepRun, Evaluations]:
-    """Train the runs in order, and return the evaluations of each run that finished.
-
-    Runs that finished earlier are not repeated. If a run fails, the others continue unless `failed` raises.
-    """
-    evaluations = {}
-    stored = {run: _stored_metrics_if_finished(run) for run in runs}
-    time_left = TimeLeft([run for run in runs if not stored[run]])
-    for number, run in enumerate(runs, 1):
-        note(f"{run.name} ({number} of {len(runs)}{time_left.describe()})")
-        if stored[run]:
-            note(f"skipped: {run.config.out} already holds its results")
-        try:
-            with _write_method_file_on_exit(run, number):
-                evaluations[run] = stored[run] or time_left.train_and_time(train, run)
-        except Exception as error:
-            failed(run, error)
-    return evaluations
-
-
-class TimeLeft:
-    """Predicts the time that a sweep still needs, from the seconds per training sample of its runs so far."""
-
-    def __init__(self, runs: Sequence[SweepRun]) -> None:
-        self._samples = {
-            run: run.schedule.nodes * run.config.steps * run.config.with_defaults().batch_size for run in runs
-        }
-        self._seconds_per_sample: list[float] = []
-
-    def train_and_time(self, train: Callable[[SweepRun], Evaluations], run: SweepRun) -> Evaluations:
-        """Train a run. Its time counts unless it fails."""
-        samples = self._samples.pop(run)
-        start = monotonic()
-        with collecting_new_garbage():  # the model or the algorithm may hold the run's tensors in a cycle
-            rows = train(run)
-        self._seconds_per_sample.append((monotonic() - start) / samples)
-        return rows
-
-    def describe(self) -> str:
-        """Return the words to append to a run's number, or nothing before the first run has finished."""
-        if not self._seconds_per_sample or not self._samples:
-            return ""
-        # The first run also loads libraries, or was resumed.
-        rate = fmean(self._seconds_per_sample[1:] or self._seconds_per_sample)
-        seconds = ceil(rate * sum(self._samples.values()))
-        return f", about {timedelta(seconds=seconds)} left"
-
-
-@contextmanager
-def _write_method_file_on_exit(run: SweepRun, position: int) -> Iterator[None]:
-    """Store the name of the run's method in its folder after the block, even if training is interrupted."""
-    from topokit_trainer.runner.folder.stored_run import FolderInUseError, StoredRun
-    from topokit_trainer.runner.record.runs import write_method_file
-
-    folder = run.config.out
-    try:
-        yield
-    except FolderInUseError:
-        folder = None  # it belongs to another run
-        raise
-    finally:
-        if folder is not None and StoredRun(folder).has_metrics:
-            write_method_file(folder, run.method, position, run.search, run.label, run.criterion)
-
-
-def _stored_metrics_if_finished(run: SweepRun) -> Evaluations | None:
+def stored_metrics_if_finished(run: SweepRun) -> Evaluations | None:
     """Return the stored evaluations if this run already finished with the same schedule and settings, else None."""
     from topokit_trainer.runner.folder.stored_run import StoredRun
     from topokit_trainer.runner.record.runs import read_record
 
     stored = StoredRun.to_resume(run.config.out, run.config.overwrite)
-    if stored is None or run.parts or not stored.is_finished:
+    if stored is None or not stored.is_finished:
         return None
     if run.config.resume_anyway and stored.checkpoints():  # starting it records its new identity
         return None
     record = read_record(stored.folder)
     has_same_settings = record.config.trajectory() == resolved_config(run).trajectory()
-    return record.rows if has_same_settings and record.topology == run.schedule.content_hash else None
+    return list(record.rows) if has_same_settings and record.topology == run.schedule.content_hash else None

@@ -17,6 +17,7 @@ from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.config.catalog import ALGORITHMS
 from topokit_trainer.runner.config.file import override_settings, passed_objects
 from topokit_trainer.runner.config.given_objects import GivenAlgorithm
+from topokit_trainer.runner.config.option_values import TUNE
 from topokit_trainer.runner.config.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import (
@@ -30,6 +31,7 @@ from topokit_trainer.runner.config.train_config import (
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.record.row_names import has_own_label, row_label, row_name
 from topokit_trainer.runner.schedules import ScheduleCache, with_label_counts
+from topokit_trainer.runner.sweeps.rates import index_of_rate, rate_at
 
 if TYPE_CHECKING:
     from topokit.schedule import Schedule
@@ -59,6 +61,21 @@ class SweepRun:
     parts: Mapping[str, Any] = field(default_factory=dict)  # a script's own objects, as keyword arguments of `train`
     criterion: Criterion | None = None  # what chooses the learning rate, if a script has set it
     has_own_loss_rates: bool = False  # whether its links fail at measured rates that other rows do not share
+    is_tuned: bool = False  # whether its row searches for its learning rate; the planned run has the first to try
+
+    def name_at_rate(self, rate: str) -> str:
+        """Return the name that the run has at another learning rate."""
+        from topokit_trainer.runner.folder.stored_run import RATE_AND_SEED_SUFFIX
+
+        return RATE_AND_SEED_SUFFIX.sub(f"-lr{rate}-seed{self.config.seed}", self.name)
+
+    def at_rate(self, rate: float) -> SweepRun:
+        """Return the run at another learning rate, in a folder beside this one's."""
+        from topokit_trainer.runner.folder.stored_run import with_kept_defaults
+
+        name = self.name_at_rate(f"{rate:g}")
+        out = self.config.out and self.config.out.parent / name
+        return replace(self, name=name, config=with_kept_defaults(replace(self.config, lr=rate, out=out)))
 
     def with_schedule_of_seed(self) -> SweepRun:
         """Return the run with the schedule of its seed, and with the defaults of a run that its folder holds."""
@@ -92,6 +109,16 @@ class MethodSweep:
         """Return whether an option has several values."""
         return len(self.values.get(name, ())) > 1
 
+    @property
+    def tunes_rate(self) -> bool:
+        """Whether each row searches for its learning rate."""
+        return TUNE in self.values.get("lr", ())
+
+    @property
+    def has_several_rates(self) -> bool:
+        """Whether each row chooses among learning rates."""
+        return self.tunes_rate or self.varies("lr")
+
     def distinguishing_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that name a row: the swept ones, and without a label the schedule and the algorithm."""
         names = {name for name in options if self.varies(name) and name not in OPTIONS_WITHIN_ROW}
@@ -123,6 +150,8 @@ def merge_methods(
         if "data" not in values and _holds_mnist(values.get("data_path", ())):
             values["data"] = ["mnist"]
         methods.append(MethodSweep(label, values, own.keys() - given.keys()))
+        if methods[-1].tunes_rate and methods[-1].varies("lr"):
+            raise InputError(f"--lr {TUNE} chooses the rates itself; pass either {TUNE} or numbers")
     total = sum(prod(map(len, method.values.values())) for method in methods)
     if total > MAX_RUNS:
         raise InputError(f"these options have {total:,} combinations; one command runs at most {MAX_RUNS:,}")
@@ -165,9 +194,12 @@ def expand_to_runs(
     for (method, options), unswept in zip(combinations, differences, strict=True):
         own = passed_objects(options, parts)
         config = _config_of_run(options, own, validate=validate, plotted=plotted)
+        if method.tunes_rate:
+            config = _with_first_rate(config, schedules.of(options), own)
         run = _make_named_run(method, options, config, schedules, shows_weights, unswept)
         has_own_loss_rates = not share_loss_rates and bool(schedules.measured_loss_rates(options))
         run = replace(run, parts=own, criterion=criterion, has_own_loss_rates=has_own_loss_rates)
+        run = replace(run, is_tuned=method.tunes_rate)
         is_labelled = method.label or has_own_label(options["schedule"])
         # No option shows that the failures differ. Beside the user's own labels, a note of the table says so.
         if has_own_loss_rates and not is_labelled:
@@ -182,6 +214,8 @@ def expand_to_runs(
 def _config_of_run(options: Mapping[str, Any], own: Collection[str], *, validate: bool, plotted: bool) -> TrainConfig:
     """Return the settings of one combination, without the options in `own`, whose values are the user's objects."""
     settings = {name: value for name, value in options.items() if name not in own}
+    if settings.get("lr") == TUNE:
+        del settings["lr"]
     if "problem" in own:
         settings["problem"] = USER_PROBLEM_NAME
     if validate and not options.get("problem"):
@@ -192,13 +226,27 @@ def _config_of_run(options: Mapping[str, Any], own: Collection[str], *, validate
     return config
 
 
+def _with_first_rate(config: TrainConfig, schedule: Schedule, own: Collection[str]) -> TrainConfig:
+    """Return the settings with the rate at which ``--lr tune`` starts: the default, rounded down to one of its own."""
+    if "optimizer" in own:
+        raise InputError(
+            f'lr="{TUNE}" cannot change the rate of your own optimizer; pass the name of a built-in one, or one of '
+            "methods= for each rate"
+        )
+    if config.problem:
+        from topokit_trainer.runner.defaults import with_default_lr  # it loads PyTorch
+
+        config, _ = with_default_lr(config, schedule)
+    return replace(config, lr=rate_at(index_of_rate(config.with_defaults().lr)))
+
+
 def _needs_validation(combinations: Sequence[Combination], criterion: Criterion | None) -> bool:
     """Return whether any method needs validation data. All runs then hold it out, so they train on the same data."""
     if len(combinations) > 1 and any(options.get("search_active") for _, options in combinations):
         return True
     if criterion is not None:
         return criterion.metric == "validation_loss"
-    return any(method.varies("lr") and options.get("target_loss") is None for method, options in combinations)
+    return any(method.has_several_rates and options.get("target_loss") is None for method, options in combinations)
 
 
 def _unswept_differences(
@@ -239,7 +287,7 @@ def _make_named_run(
 ) -> SweepRun:
     row = row_name(method.label, method.distinguishing_options(options))
     words = [row]
-    if method.varies("lr"):
+    if method.has_several_rates:
         words.append(f"lr{config.with_defaults().lr:g}")
     words.append(f"seed{config.seed}")
     name = re.sub(r"[^\w.=+-]+", "-", "-".join(words))
@@ -314,6 +362,17 @@ def _expand_active_node_searches(runs: Sequence[SweepRun], note: NoteCallback) -
     for text in notes:
         note(Note(text))
     return expanded
+
+
+def runs_of_single_search(run: SweepRun) -> list[SweepRun]:
+    """Return the runs of a search for active nodes that is no part of a sweep, each in its subfolder."""
+    from topokit_trainer.runner.search import config_of_search_runs, plan_search
+
+    config = config_of_search_runs(run.config)
+    return [
+        replace(run, name=name, schedule=schedule, config=replace(config, out=config.out and config.out / name))
+        for name, schedule in plan_search(run.schedule, seed=config.seed).runs.items()
+    ]
 
 
 def _drop_ignored_options(

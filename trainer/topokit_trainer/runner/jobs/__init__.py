@@ -1,0 +1,1 @@
+"""Train separate runs in turn, or side by side on the workers of joblib."""

@@ -1,0 +1,69 @@
+"""One run as a piece of work: what a process needs to train it, and what comes of it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from topokit.errors import TopokitError
+from topokit.system.garbage import collecting_new_garbage
+from topokit_trainer.runner.config.train_config import TrainConfig
+
+if TYPE_CHECKING:
+    from topokit.schedule import Schedule
+
+Evaluations = list[dict[str, Any]]
+
+
+class WorkerDiedError(TopokitError):
+    """The process that trained a run has ended without an answer."""
+
+
+@dataclass(frozen=True, eq=False)
+class Job:
+    """A run that does not depend on any other.
+
+    Attributes
+    ----------
+    parts : dict
+        A script's own objects, as keyword arguments of `train`.
+    label_folder : callable, optional
+        Called once the run has opened its folder, in the process that trains it.
+    """
+
+    name: str
+    schedule: Schedule
+    config: TrainConfig
+    parts: Mapping[str, Any] = field(default_factory=dict)
+    label_folder: Callable[[], None] | None = None
+
+
+@dataclass
+class Outcome:
+    """The evaluations of a run, or else its error. A worker adds the lines and the warnings that the run has given."""
+
+    rows: Evaluations = field(default_factory=list)
+    error: Exception | None = None
+    lines: list[str] = field(default_factory=list)
+    warnings: list[tuple[str, type[Warning]]] = field(default_factory=list)
+
+
+def train_job(job: Job, report: Callable[[str], None], on_step: Callable[[int], None] | None = None) -> Evaluations:
+    """Train a job in this process. `on_step` is called beside the script's own."""
+    from topokit_trainer.runner.train import train
+
+    callbacks = [callback for callback in (job.parts.get("on_step"), on_step) if callback]
+    label_folder = job.label_folder
+
+    def after_step(step: int) -> None:
+        nonlocal label_folder
+        if label_folder:  # a signal may end the process before the run returns
+            label_folder()
+            label_folder = None
+        for callback in callbacks:
+            callback(step)
+
+    parts = {**job.parts, "on_step": after_step}
+    with collecting_new_garbage():  # the model or the algorithm may hold the run's tensors in a cycle
+        return train(job.schedule, job.config, report=report, **parts).metrics

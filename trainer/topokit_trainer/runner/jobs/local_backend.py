@@ -1,0 +1,147 @@
+"""joblib's local worker processes, set up for long runs.
+
+joblib's default backend keeps all workers in one loky executor, which kills every worker as soon as one dies, and also
+on Ctrl-C. This backend gives each worker an executor of its own, so that a death costs one run.
+
+Each worker watches two pipes. A message in the first makes it send SIGTERM to itself, at which a run saves its state.
+The second closes with the parent, however that ends, and the worker then exits at once.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from importlib import import_module
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection, wait
+from threading import RLock, Thread
+from typing import Any
+
+from joblib import ParallelBackendBase
+from joblib.externals.loky import BrokenProcessPool, ProcessPoolExecutor
+
+from topokit.system.garbage import garbage_collector_paused
+from topokit.system.threads import usable_cores
+from topokit_trainer.runner.config.option_values import WORKER_VARIABLE
+
+
+class LocalBackend(ParallelBackendBase):
+    """Starts `size` workers, which load PyTorch at once. Batches must have one call.
+
+    `result_of_death` gets the arguments of a call whose worker has died, and returns what stands for its result.
+    """
+
+    supports_retrieve_callback = True
+
+    def __init__(self, size: int, result_of_death: Callable[..., Any]) -> None:
+        super().__init__(nesting_level=0)
+        self._result_of_death = result_of_death
+        self._stop_reader, self._stop_writer = Pipe(duplex=False)
+        self._life_reader, self._life_writer = Pipe(duplex=False)
+        self.is_stopping = False
+        self._lock = RLock()  # joblib submits from the threads of the executors
+        self._calls: dict[Future[Any], tuple[int, tuple[Any, ...]]] = {}  # each with its worker and its arguments
+        self._loads = [0] * size
+        self._executors = [self._start_worker(number) for number in range(size)]
+
+    def _start_worker(self, number: int) -> Any:
+        threads = str(max(1, usable_cores() // len(self._loads)))
+        default = os.environ.get("OMP_NUM_THREADS", threads)
+        environment = {name: os.environ.get(name, default) for name in self.MAX_NUM_THREADS_VARS}
+        environment[WORKER_VARIABLE] = str(number)
+        pipes = (self._stop_reader, self._life_reader)
+        executor = ProcessPoolExecutor(1, initializer=_prepare_worker, initargs=pipes, env=environment)
+        with _blocking_ctrl_c():
+            executor.submit(int)  # the first call starts the process
+        return executor
+
+    def effective_n_jobs(self, n_jobs: int) -> int:
+        """Return the number of workers."""
+        return len(self._loads)
+
+    def submit(self, func: Any, callback: Any = None) -> Future[Any]:
+        """Give the call of a batch to a free worker, and replace that worker if it has died."""
+        [(function, arguments, _)] = func.items
+        future: Future[Any]
+        with self._lock:
+            number = self._loads.index(min(self._loads))
+            try:
+                future = self._executors[number].submit(function, *arguments)
+            except BrokenProcessPool as error:
+                if self.is_stopping:
+                    future = Future()
+                    future.set_exception(error)
+                else:
+                    self._executors[number] = self._start_worker(number)
+                    future = self._executors[number].submit(function, *arguments)
+            self._loads[number] += 1
+            self._calls[future] = number, arguments
+        future.add_done_callback(callback)
+        return future
+
+    def retrieve_result_callback(self, out: Future[Any]) -> list[Any]:
+        """Free the worker of a finished call, and return the results of its batch."""
+        with self._lock:
+            number, arguments = self._calls.pop(out)
+            self._loads[number] -= 1
+        try:
+            return [out.result()]
+        except BrokenProcessPool:
+            return [self._result_of_death(*arguments)]
+
+    def stop(self) -> None:
+        """Ask all workers to save their runs and to end. Any thread may call this, and so may a signal handler."""
+        if not self.is_stopping:
+            self.is_stopping = True
+            self._stop_writer.send_bytes(b"")  # no worker reads it, so all see it
+
+    def kill(self) -> None:
+        """End all workers at once."""
+        self.is_stopping = True
+        self._life_writer.close()
+
+    def close(self) -> None:
+        """Wait until all workers have ended."""
+        with ThreadPoolExecutor(len(self._executors)) as threads:  # each takes a moment to unload PyTorch
+            try:
+                list(threads.map(lambda executor: executor.shutdown(), self._executors))
+            finally:
+                self.kill()
+        for pipe in (self._stop_reader, self._stop_writer, self._life_reader):
+            pipe.close()
+
+
+@contextmanager
+def _blocking_ctrl_c() -> Iterator[None]:
+    """Let a process that starts in this block inherit a blocked SIGINT, until it has its own handler."""
+    if not hasattr(signal, "pthread_sigmask"):  # Windows
+        yield
+        return
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def _prepare_worker(stop: Connection, life: Connection) -> None:
+    signal.signal(signal.SIGINT, lambda *_: None)  # a terminal sends Ctrl-C to all processes, but the parent decides
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if hasattr(signal, "pthread_sigmask"):
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+    Thread(target=_follow_parent, args=(stop, life), name="topokit parent", daemon=True).start()
+    with garbage_collector_paused():  # imports create many objects, and little garbage
+        import_module("topokit_trainer.runner.jobs.parcels")
+        import_module("topokit_trainer.runner.train")
+    gc.freeze()  # loky searches for garbage between calls
+
+
+def _follow_parent(stop: Connection, life: Connection) -> None:
+    if life not in wait([stop, life]):
+        signal.raise_signal(signal.SIGTERM)
+        wait([life])
+    os._exit(1)
