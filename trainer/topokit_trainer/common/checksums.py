@@ -11,7 +11,7 @@ import hashlib
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -64,7 +64,45 @@ class Checksum(NamedTuple):
 Checksums = dict[str, Checksum]  # by the names of the values
 
 
-def differing_names(own: Mapping[str, Checksum], other: Mapping[str, Checksum]) -> list[str]:
+class Sketch(NamedTuple):
+    """The result of `project`, and the distance by which rounding may move it."""
+
+    values: Sequence[float]
+    tolerance: float
+
+    def matches(self, other: Sketch) -> bool:
+        """Return whether the values are equal up to rounding."""
+        if len(self.values) != len(other.values):
+            return False
+        return math.dist(self.values, other.values) <= max(self.tolerance, other.tolerance)
+
+
+_Comparable = TypeVar("_Comparable", Checksum, Sketch)
+
+
+def project(tensors: Iterable[Tensor]) -> FloatArray:
+    """Return a few weighted sums of all values. Their distances are about those of the tensors.
+
+    Examples
+    --------
+    >>> x = torch.randn(100_000, generator=torch.Generator().manual_seed(0))
+    >>> bool(0.4 < np.linalg.norm(project([x])) / x.norm().item() < 1)
+    True
+    """
+    sums = np.zeros(MAX_SUMS)
+    count = 0
+    for tensor in tensors:
+        for piece in _pieces(tensor):
+            values = piece.double().numpy()
+            if not np.isfinite(values).all():
+                values = with_finite_values(values)
+            weighted = np.pad(values * irregular_weights()[: len(values)], (0, -len(values) % MAX_SUMS))
+            sums += irregular_weights()[count % MAX_PIECE_SIZE] * weighted.reshape(-1, MAX_SUMS).sum(axis=0)
+            count += 1
+    return sums
+
+
+def differing_names(own: Mapping[str, _Comparable], other: Mapping[str, _Comparable]) -> list[str]:
     """Return the names that both sides have, and whose values differ by more than rounding.
 
     Examples
@@ -126,20 +164,25 @@ class _FloatSums:
             values = piece.astype(np.float64)
         norm = math.sqrt(values @ values)
         if not math.isfinite(norm):
-            values = np.nan_to_num(values, nan=NAN_SUBSTITUTE, posinf=INFINITY_SUBSTITUTE, neginf=-INFINITY_SUBSTITUTE)
-            values = values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE)
+            values = with_finite_values(values)
             norm = math.sqrt(values @ values)
         direction = 0.0
         size = 0.0
         if norm:
-            direction = values @ _weights()[: len(values)] / norm
+            direction = values @ irregular_weights()[: len(values)] / norm
             size = math.log(norm)
         tolerance = self._min_tolerance
         if _is_float(piece):
             tolerance = max(tolerance, _rounding_tolerance(piece, values))
-        factor = _weights()[self._count % MAX_PIECE_SIZE]  # so that the order of the pieces counts
+        factor = irregular_weights()[self._count % MAX_PIECE_SIZE]  # so that the order of the pieces counts
         self._sums[self._count % MAX_SUMS] += factor * direction, factor * size, (factor * tolerance) ** 2
         self._count += 1
+
+
+def with_finite_values(values: FloatArray) -> FloatArray:
+    """Return the values with numbers in place of NaN and Inf, and small enough to be squared."""
+    values = np.nan_to_num(values, nan=NAN_SUBSTITUTE, posinf=INFINITY_SUBSTITUTE, neginf=-INFINITY_SUBSTITUTE)
+    return values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE)
 
 
 def _rounding_tolerance(piece: Any, values: FloatArray) -> float:
@@ -185,13 +228,7 @@ def _is_float(piece: Any) -> bool:
 
 
 @cache
-def _weights() -> FloatArray:
+def irregular_weights() -> FloatArray:
     """Return irregular numbers with both signs and sizes from 0.5 to 1, which are equal on all processors."""
     numbers = np.arange(1, MAX_PIECE_SIZE + 1, dtype=np.int64) ** 3 * 7919 % 1_000_003
     return np.where(numbers % 2, 1, -1) * (1 + numbers / 1_000_003) / 2
-
-
-def checksum_of_readings(sums: Sequence[float], epsilon: float) -> Checksum:
-    """Return the checksum of one sum for each of some samples, whose coarsest dtype has the precision `epsilon`."""
-    # Versions of a library decode and resize images a little differently.
-    return checksum_of([np.array(sums, dtype=np.float64)], tolerance=max(1e-3, 2 * epsilon))

@@ -28,7 +28,7 @@ OBSERVER_MARK = "topokit_only_observes"  # an attribute of the hooks of `observe
 
 
 def clone_on_write(tensor: Tensor) -> Tensor:
-    """Return a clone that shares the tensor's memory until either is written to, if PyTorch can do that.
+    """Return a clone that shares the tensor's memory until either is written to, if it is on the CPU.
 
     ``data_ptr`` and ``numpy`` count as writing.
 
@@ -40,7 +40,8 @@ def clone_on_write(tensor: Tensor) -> Tensor:
     """
     storage = tensor.untyped_storage()
     # A write copies the whole storage. One that cannot be resized belongs to a mapped file, or NumPy has its address.
-    if storage.nbytes() == tensor.nbytes and storage.resizable():
+    # Older versions of PyTorch copy a GPU's memory without selecting its device first.
+    if tensor.is_cpu and storage.nbytes() == tensor.nbytes and storage.resizable():
         with suppress(AttributeError, RuntimeError):
             return torch._lazy_clone(tensor)
     return tensor.clone()

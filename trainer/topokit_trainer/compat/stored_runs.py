@@ -43,6 +43,7 @@ def averaged_local_layers(first_metrics: Mapping[str, Any], shared_bytes: int, a
 
 def upgrade_node_state(state: dict[str, Any], unsaved_names: Collection[str]) -> dict[str, Any]:
     """Move the non-persistent buffers, which topokit 0.16 or earlier saved among the others, to their own entry."""
+    state = {"late tensors": {}} | state  # topokit 0.17 and earlier did not save them
     if "unsaved buffers" in state:
         return state
     buffers = {}
@@ -59,6 +60,8 @@ def upgrade_node_state(state: dict[str, Any], unsaved_names: Collection[str]) ->
 
 def upgrade_checkpoint_header(header: dict[str, Any], read_schedule: Callable[[], Schedule | None]) -> dict[str, Any]:
     """Return a checkpoint's header in today's form. `read_schedule` returns the schedule that the run mixes with."""
+    if header["version"] == 4:  # only the states of its nodes differ
+        return header | {"version": 5}
     if header["version"] != 3:
         return header
     progress = {key: value for key, value in dict(header["progress"]).items() if key not in FORMER_PROGRESS_KEYS}
@@ -67,7 +70,7 @@ def upgrade_checkpoint_header(header: dict[str, Any], read_schedule: Callable[[]
     if settings.get("correct_drift") and "drift" not in constants and (schedule := read_schedule()):
         rule = _drift_rule_of_0_10(schedule, scale_weights=settings.get("scale_weights") != "no")
         progress["constants"] = constants | {"drift": rule.to_dict()}
-    return {"lost": []} | header | {"version": 4, "progress": progress}
+    return {"lost": []} | header | {"version": 5, "progress": progress}
 
 
 def _drift_rule_of_0_10(schedule: Schedule, *, scale_weights: bool) -> DriftRule:
@@ -80,14 +83,15 @@ def _drift_rule_of_0_10(schedule: Schedule, *, scale_weights: bool) -> DriftRule
 
 def upgrade_snapshots_header(header: dict[str, Any]) -> dict[str, Any]:
     """Return the header of the snapshots of a run on a real clock in today's form."""
-    if header["version"] != 1:
+    if header["version"] not in (1, 2):
         return header
-    return {"version": 2, "trajectory": header["trajectory"]}
+    return {"version": 3, "trajectory": header["trajectory"]}
 
 
 def trained_frozen_norms(header: dict[str, Any]) -> bool:
     """Return whether topokit 0.16 or earlier has saved these checkpoints or snapshots, and so trained frozen norms."""
-    return header.get("version") in (1, 3)  # of snapshots, and of checkpoints
+    is_of_checkpoint = "progress" in header
+    return header.get("version") == (3 if is_of_checkpoint else 1)
 
 
 def split_of_old_run(folder: Path, config: Mapping[str, Any], schedule: Schedule | None) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from itertools import chain
@@ -32,7 +32,8 @@ from topokit_trainer.runner.checks import check_failures, require_known_optimum
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
-from topokit_trainer.runner.folder.identity import DataAndModel
+from topokit_trainer.runner.folder.identity import DataAndModel, DataRecord, StoredReading
+from topokit_trainer.runner.folder.split import Split
 from topokit_trainer.runner.folder.stored_run import StoredRun, kept_choices
 from topokit_trainer.runner.for_data import design_schedule_for_data
 from topokit_trainer.runner.local.copies import ModelCopier
@@ -46,11 +47,12 @@ from topokit_trainer.runner.local.data import (
     with_batch_size_of_loader,
     with_workers,
 )
+from topokit_trainer.runner.local.data_checksums import data_records
 from topokit_trainer.runner.local.forms import Signature, lacks_targets
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.gradient_engines import GradientEngine, choose_engine
-from topokit_trainer.runner.local.input_checksums import data_checksums, model_checksums, unused_buffers
 from topokit_trainer.runner.local.losses import Loss, choose_loss, cross_entropy
+from topokit_trainer.runner.local.model_checksums import ModelProbe, model_checksums, unused_buffers
 from topokit_trainer.runner.local.model_trial import check_model_on_batch, frozen_layers, norms_in_evaluation_mode
 from topokit_trainer.runner.local.models import IMAGE_MODELS, ModelFactory, mlp
 from topokit_trainer.runner.local.optimizers import (
@@ -67,9 +69,10 @@ from topokit_trainer.runner.local.optimizers import (
     parameter_names_by_group,
 )
 from topokit_trainer.runner.local.own_split import (
+    read_split,
     restrict_to_trained_classes,
-    split_by_partition_file,
     tests_only_trained_classes,
+    training_shares,
 )
 from topokit_trainer.runner.local.samples import BatchRequest, Samples
 from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
@@ -103,6 +106,10 @@ class Overrides:
     on_evaluation: EvaluationCallback | None = None
     on_step: Callable[[int], None] | None = None
     problem: ProblemLike | None = None
+
+    def passed(self) -> dict[str, Any]:
+        """Return the objects that differ from the defaults, by name."""
+        return {name: value for name, value in vars(self).items() if value is not getattr(Overrides, name)}
 
 
 OVERRIDE_NAMES = tuple(f.name for f in fields(Overrides))
@@ -176,11 +183,13 @@ def assemble(
     engine: str = "",
     *,
     continues_run: bool = True,
+    reading: StoredReading = StoredReading(),  # noqa: B008  # it is immutable
 ) -> Assembly:
     """Build this rank's nodes, without communicating with other ranks.
 
     Pass `engine`, the name of a gradient engine, to override ``config.gradients``, as a resumed run does. Pass
-    ``continues_run=False`` if the nodes are only measured, so that they need no checksums.
+    ``continues_run=False`` if the nodes are only measured, so that they need no checksums. `reading` says how
+    the stored run has read its data.
     """
     config = with_problem(config, given.problem)
     if config.problem:
@@ -219,13 +228,23 @@ def assemble(
         copier.frozen_norms = frozen_layers(model, norms_in_evaluation, set(chain(*groups)))
     copier.set_training_mode(model)
     samples = Samples.of(readable.train)
-    choose_model_loss = partial(
-        choose_loss, _requested_loss(config, given, world.device), samples, Samples.of(readable.test)
-    )
+    requested_loss = _requested_loss(config, given, world.device)
+    choose_model_loss = partial(choose_loss, requested_loss, samples, Samples.of(readable.test))
     inputs, targets = first_batch
     traits, loss = check_model_on_batch(
         copier, (inputs[0], targets[0]), choose_model_loss, world.device, config.autocast
     )
+    checksums = DataAndModel(unused_buffers=partial(unused_buffers, copier, inputs[0], world.device, config.autocast))
+    checksums.batch_size = config.batch_size
+    checksums.split = split.from_file
+    if type(algorithm).activity is Algorithm.activity:
+        checksums.batches_per_epoch = batches.batches_per_epoch
+    if continues_run and (config.out or world.size > 1):
+        checksums.data = data_records(readable, _source_of_data(config, given), reading, for_ranks=world.size > 1)
+    if continues_run and config.out:
+        loss_module = requested_loss if isinstance(requested_loss, nn.Module) else None
+        probe = ModelProbe(copier, loss, loss_module, traits.statistics, config, world.device)
+        _record_model(checksums, probe, readable, given, has_own_loss=not isinstance(requested_loss, str))
     copies = algorithm.copies(schedule)
     stacks_without = partial(
         NodeStacks,
@@ -237,12 +256,8 @@ def assemble(
         copier,
     )
     stacks, notes_on_local = _build_stacks_with_local_layers(stacks_without, model, config, world.size)
-    checksums = DataAndModel(unused_buffers=partial(unused_buffers, copier, inputs[0], world.device, config.autocast))
-    checksums.batch_size = config.batch_size
-    if continues_run and (config.out or world.size > 1):
-        checksums.data = data_checksums(readable)
-    if continues_run and config.out and (given.model or ":" in config.model):
-        checksums.model = model_checksums(model)
+    if continues_run and config.out:
+        stacks.watch_late_tensors()
     optimizer = _build_node_optimizer(stacks, template, make_optimizer, config, given)
     algorithm.check(schedule, optimizer)
 
@@ -271,6 +286,26 @@ def assemble(
     )
 
 
+def _source_of_data(config: TrainConfig, given: Overrides) -> Hashable:
+    """Return a value that is equal for the runs of a command that have the same data."""
+    if given.data is None:
+        return config.data, config.data_path, config.seed if ":" in config.data else None
+    return id(given.data), config.seed if callable(given.data) else None  # the command keeps that object alive
+
+
+def _record_model(
+    checksums: DataAndModel, probe: ModelProbe, data: Data, given: Overrides, *, has_own_loss: bool
+) -> None:
+    """Add the tensors and the results of the user's model or loss. Built-in ones follow from the settings."""
+    has_own_model = given.model is not None or ":" in probe.config.model
+    if has_own_model:
+        checksums.model = model_checksums(probe.copier.template)
+    if probe.loss_module is not None:
+        checksums.model |= {f"the loss's {name}": x for name, x in model_checksums(probe.loss_module).items()}
+    if has_own_model or has_own_loss:
+        checksums.results = probe.results(data)
+
+
 class _SplitData(NamedTuple):
     """The samples of a run. `shares` has each node's indices into `train`, or is None for a built-in partition."""
 
@@ -278,6 +313,7 @@ class _SplitData(NamedTuple):
     test: Dataset[Any]
     validation: Dataset[Any]
     shares: list[IntArray] | None
+    from_file: Split | None = None
 
 
 def _split_data(
@@ -290,11 +326,13 @@ def _split_data(
     validation = held_out.test
     if config.partition in PARTITIONS:
         return _SplitData(train, test, validation, None), []
-    shares, notes = split_by_partition_file(data, schedule, config, is_built_in)
+    split, notes = read_split(data, schedule, config, is_built_in)
+    shares, notes_on_sizes = training_shares(split, data, config)
+    notes += notes_on_sizes
     if is_built_in and tests_only_trained_classes(config):
         (test, validation), notes_on_classes = restrict_to_trained_classes([test, validation], train, shares)
         notes += notes_on_classes
-    return _SplitData(train, test, validation, shares), notes
+    return _SplitData(train, test, validation, shares, split), notes
 
 
 def _build_evaluator(
@@ -352,9 +390,9 @@ def _assemble_problem(
     names = _names_of_overrides(given, optimizer=template)
     if config.problem == USER_PROBLEM_NAME:
         names["problem"] = _qualified_name(problem.gradients)
-    checksums = DataAndModel()
+    checksums = DataAndModel(split=problem.split if isinstance(problem, Linear) else None)
     if config.out or world.size > 1:
-        checksums.data = {"problem": engine.checksums()}
+        checksums.data = {"problem": DataRecord(engine.checksums())}
     loss = str(config.problem)
     return Assembly(
         None, nodes, evaluator, lambda _: (engine, reason), reason, notes, names, schedule, checksums, loss, config

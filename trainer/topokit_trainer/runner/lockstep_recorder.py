@@ -18,6 +18,7 @@ from topokit_trainer.runner.divergence import (
     describe_explosion,
     last_good_evaluation,
 )
+from topokit_trainer.runner.folder.modes import replacing
 from topokit_trainer.runner.folder.stored_run import (
     AVERAGED_MODEL_FILE,
     DIVERGED,
@@ -53,6 +54,7 @@ class LockstepRecorder:
         self._progress = setup.progress
         self.folder = RunFolder(self._config.out if setup.world.process == 0 else None)
         self.folder.identity = setup.identity.content()
+        self.folder.split = setup.identity.split
 
     @property
     def _world(self) -> World:
@@ -204,8 +206,11 @@ class LockstepRecorder:
         out = self._config.out
         if out is not None and world.process == 0:
             if not has_diverged:
-                with nodes.stacks.copier.state_dict_to_save(model) as state:
-                    write_state_dict(out / AVERAGED_MODEL_FILE, state)
+                with (
+                    nodes.stacks.copier.state_dict_to_save(model) as state,
+                    replacing(out / AVERAGED_MODEL_FILE) as file,
+                ):
+                    write_state_dict(file, state)
             summary = {"finished": not has_diverged, "engine": self._setup.engine_reason, "ranks": world.size}
             summary |= self.folder.rows[-1]
             summary["loss_function"] = self._setup.assembly.loss_name

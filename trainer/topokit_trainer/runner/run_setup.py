@@ -74,7 +74,7 @@ class RunSetup:
         self, schedule: Schedule, config: TrainConfig, world: World, given: Overrides, *, writes: bool
     ) -> None:
         self.config, self._notes_on_defaults = with_run_defaults(config, schedule, vars(given))
-        self.identity = IdentityCheck(self.config, schedule, vars(given), writes=writes)
+        self.identity = IdentityCheck(self.config, schedule, given.passed(), writes=writes)
         self.algorithm = make_algorithm(self.config)
         self._schedule = schedule
         self._world = world
@@ -82,7 +82,10 @@ class RunSetup:
 
     def build_nodes(self, engine: str = "") -> Assembly:
         """Load the data and the model, and add them to the identity. `engine` overrides ``config.gradients``."""
-        assembly = assemble(self._schedule, self.config, self._world, self._given, self.algorithm, engine)
+        reading = self.identity.stored_reading
+        assembly = assemble(
+            self._schedule, self.config, self._world, self._given, self.algorithm, engine, reading=reading
+        )
         refuse_diverging_steps(assembly.nodes, assembly.config)
         assembly.notes.extend(self._notes_on_defaults)
         self.identity.complete(assembly.checksums)

@@ -13,7 +13,6 @@ Y. Takezawa, S. U. Stich, Scalable decentralized learning with teleportation, IC
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from math import inf
@@ -33,6 +32,7 @@ from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.modes import copy_with_mode, remove_keeping_mode
 from topokit_trainer.runner.folder.stored_run import (
     AVERAGED_MODEL_FILE,
     SCHEDULE_FILE,
@@ -348,9 +348,9 @@ def _save_result(out: Path, plan: SearchPlan, result: SearchResult) -> None:
     best = result.best
     result.schedule.save(out / SCHEDULE_FILE)
     if best.diverged:  # it reached its target first, and the saved model is that of another candidate
-        (out / AVERAGED_MODEL_FILE).unlink(missing_ok=True)
+        remove_keeping_mode(out / AVERAGED_MODEL_FILE)
     else:
-        shutil.copyfile(out / plan.run_of(best.active) / AVERAGED_MODEL_FILE, out / AVERAGED_MODEL_FILE)
+        copy_with_mode(out / plan.run_of(best.active) / AVERAGED_MODEL_FILE, out / AVERAGED_MODEL_FILE)
     content = {"nodes": plan.nodes, "inner": plan.inner, "best": best.active}
     write_json(out / SEARCH_FILE, content | {"candidates": [asdict(one) for one in result.candidates]})
 

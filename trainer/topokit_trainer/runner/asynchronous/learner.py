@@ -18,7 +18,7 @@ from topokit_trainer.runner.assembly import Assembly
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
 from topokit_trainer.runner.divergence import are_finite
 from topokit_trainer.runner.nodes import Losses
-from topokit_trainer.runner.record.checkpoint import load_node_states, state_of_node
+from topokit_trainer.runner.record.checkpoint import load_node_states, states_of_nodes
 from topokit_trainer.runner.record.estimates import FULL_TEST_SET, SampleSizes
 from topokit_trainer.runner.record.evaluation import MEASURED_METRICS, Evaluator
 
@@ -122,7 +122,7 @@ class Learner:
             rows = range(len(self.evaluator.nodes))
             metrics = self.evaluator.measure_nodes(rows, range(nodes.schedule.nodes), sizes).flatten().tolist()
             nodes.losses = Losses()
-        saved = state_of_node(nodes, 0) | {
+        saved = states_of_nodes(nodes)[0] | {
             "count": self.count,
             "x": [values.to("cpu", own.dtype) for values, own in zip(x, fast, strict=True)],
             "tilde": [values.to("cpu", own.dtype) for values, own in zip(tilde, fast, strict=False)],

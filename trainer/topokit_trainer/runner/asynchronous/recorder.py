@@ -30,6 +30,7 @@ from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.divergence import describe_divergence, describe_explosion, last_good_evaluation
 from topokit_trainer.runner.folder.identity import IdentityCheck, RankInputs
+from topokit_trainer.runner.folder.modes import replacing
 from topokit_trainer.runner.folder.stored_run import (
     AVERAGED_MODEL_FILE,
     DIVERGED,
@@ -106,6 +107,7 @@ class Recorder:
             identity.require_same_data_and_model()
             resumed = self.snapshots.prepare_folder(identity.identity.settings, config.overwrite)
             self.folder.identity = identity.content()
+            self.folder.split = identity.split
             last_kept_step = config.steps if resumed else 0
             if resumed and self.has_diverged:  # try again from the snapshots
                 last_kept_step = self.last_evaluated_step() - 1
@@ -255,8 +257,11 @@ class Recorder:
             self._average_snapshots(step, ranks)
         if self.evaluator.stacks.followed and (first := self.snapshots.at(min(self._averaged_ranks, default=0), step)):
             self.evaluator.stacks.warn_of_misfit(first["x"], self.evaluator.average)
-        with self.evaluator.stacks.copier.state_dict_to_save(self.evaluator.average) as state:
-            write_state_dict(self.out / AVERAGED_MODEL_FILE, state)
+        with (
+            self.evaluator.stacks.copier.state_dict_to_save(self.evaluator.average) as state,
+            replacing(self.out / AVERAGED_MODEL_FILE) as file,
+        ):
+            write_state_dict(file, state)
         newest = (self.snapshots.at(rank, step) for rank in range(size))
         left_out = [rank for rank in range(size) if rank not in self._averaged_ranks]
         summary = {

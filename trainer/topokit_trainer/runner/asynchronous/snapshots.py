@@ -18,8 +18,10 @@ from topokit.errors import InputError
 from topokit.text.files import open_atomic_write
 from topokit_trainer.common.saved_state import RefusedTypeError
 from topokit_trainer.compat.stored_runs import upgrade_snapshots_header
+from topokit_trainer.runner.folder.modes import remove_keeping_mode
 from topokit_trainer.runner.folder.stored_run import (
     SNAPSHOTS_FOLDER,
+    SUMMARY_FILE,
     StoredRun,
     keep_model_before_extension,
     remove_states_and_results,
@@ -27,7 +29,7 @@ from topokit_trainer.runner.folder.stored_run import (
 from topokit_trainer.runner.folder.writer import make_folder, write_json
 from topokit_trainer.runner.record.checkpoint import read_header, read_node_states_file
 
-VERSION = 2
+VERSION = 3
 Snapshot = dict[str, Any]
 
 
@@ -59,7 +61,7 @@ class Snapshots:
             saved = read_header(self._header, VERSION, upgrade_snapshots_header, "use another --out or --overwrite")
             if saved["trajectory"]["steps"] < trajectory["steps"]:
                 keep_model_before_extension(self.out, trajectory["steps"])
-                (self.out / "summary.json").unlink(missing_ok=True)
+                remove_keeping_mode(self.out / SUMMARY_FILE)
         self.folder.mkdir(parents=True, exist_ok=True)
         write_json(self._header, {"version": VERSION, "trajectory": trajectory})
         return resumed

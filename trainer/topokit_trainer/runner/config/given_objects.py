@@ -42,6 +42,7 @@ class GivenPartition(str):
     """The file name of a split, which carries the file's content."""
 
     content: bytes
+    origin = ""  # the user's file, if the split was read from one
 
 
 def as_partition(value: Any) -> str:
@@ -67,7 +68,9 @@ def partition_of_counts(label_counts: LabelCounts) -> GivenPartition:
     writer.writerow(["node", *(label_counts.classes or range(label_counts.counts.shape[1]))])
     names = label_counts.names or range(label_counts.nodes)
     writer.writerows([name, *row] for name, row in zip(names, label_counts.counts.tolist(), strict=True))
-    return _partition_named_by_hash(text.getvalue().encode(), "csv")
+    partition = _partition_named_by_hash(text.getvalue().encode(), "csv")
+    partition.origin = label_counts.origin
+    return partition
 
 
 def _partition_named_by_hash(content: bytes, extension: str) -> GivenPartition:

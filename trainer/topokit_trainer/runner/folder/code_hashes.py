@@ -1,8 +1,10 @@
-"""Hashes of the user's own code and partition file, so that a run does not resume after one of them changed."""
+"""Hashes of the user's code that acts later in a run, such as an algorithm, an optimizer or ``evaluate``.
+
+The data, the model and the loss can be tried before the run, and are judged by what they return instead.
+"""
 
 from __future__ import annotations
 
-import hashlib
 import inspect
 import re
 import sys
@@ -14,19 +16,16 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from topokit.errors import InputError, join_with_and
-from topokit.text.files import read_bytes
 from topokit_trainer.common.checksums import Checksum, Checksums, differing_names, float_sums
 from topokit_trainer.common.seeding import import_with_fixed_seed
 from topokit_trainer.common.specs import name_of_function
-from topokit_trainer.runner.config.given_objects import is_given_partition
-from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.object_hashes import INITIAL_WEIGHTS_KEY, ObjectHashes, is_library
-from topokit_trainer.runner.local.losses import cross_entropy
+from topokit_trainer.runner.folder.split import hash_of_file
 
 # The checksums have the hash of each module's file under its name, and those of objects under "part: name".
-PARTITION_KEY = "--partition"  # the name of that file's hash, which no module can have
 IMPORTABLE_SETTINGS = ("algorithm", "problem", "data", "model", "loss")  # in the order in which a new run imports them
+MODEL_PARTS = ("model", "loss")
 CALLBACK_NAMES = ("on_evaluation", "on_step", "report")  # they do not affect the results
 # By module. A file may be edited while a sweep runs the old code.
 _MODULE_HASH_CACHE: dict[str, _LoadedModule] = {}
@@ -44,22 +43,30 @@ class _LoadedModule(NamedTuple):
 class UserCodeHashes:
     """The user's code at the start of a run: what the settings name, and the `parts` that a script passes.
 
+    Set `hashes_model` for a stored run that has recorded the code of its model and loss, instead of their results.
+
     Attributes
     ----------
     checksums : dict
-        Those of the modules' files and, with `hashes_objects`, those of the objects and of the partition's file.
+        Those of the modules' files and, with `hashes_objects`, those of the objects.
     python : str
         The version of Python whose bytecode was hashed.
     passed_parts : dict
         Those of `parts` that are the user's objects, and affect the results.
     """
 
-    def __init__(self, config: TrainConfig, parts: Mapping[str, Any], *, hashes_objects: bool = True) -> None:
+    def __init__(
+        self, config: TrainConfig, parts: Mapping[str, Any], *, hashes_objects: bool = True, hashes_model: bool = False
+    ) -> None:
         self._config = config
         self._hashes_objects = hashes_objects
-        self._imported_objects = _import_configured_objects(config)  # all ranks import them in the same order
+        self._unhashed = {"data"} if hashes_model else {"data", *MODEL_PARTS}
+        imported = _import_configured_objects(config)  # all ranks import them in the same order
+        self._imported_objects = {part: value for part, value in imported.items() if part not in self._unhashed}
         self.passed_parts = {
-            part: value for part, value in parts.items() if part not in CALLBACK_NAMES and _is_user_object(value)
+            part: value
+            for part, value in parts.items()
+            if part not in (*CALLBACK_NAMES, *self._unhashed) and _is_user_object(value)
         }
         self.python = f"{sys.version_info.major}.{sys.version_info.minor}"
         files: dict[str, str] = {}
@@ -68,8 +75,6 @@ class UserCodeHashes:
         self._objects = self._hash_objects()
         for hashes in self._objects.values():
             files = _hash_module_files(hashes.imported) | files
-        if hashes_objects and config.partition not in PARTITIONS:
-            files[PARTITION_KEY] = partition_hash(config)
         self.checksums = {name: Checksum(digest) for name, digest in files.items()}
         for part, hashes in self._objects.items():
             self.checksums |= _checksums_of_part(part, hashes)
@@ -80,7 +85,7 @@ class UserCodeHashes:
         if not self._hashes_objects:
             return {}
         objects = self._imported_objects | self.passed_parts
-        return {part: ObjectHashes(value, is_data=part == "data") for part, value in objects.items()}
+        return {part: ObjectHashes(value) for part, value in objects.items()}
 
     @contextmanager
     def ignoring_own_changes(self) -> Iterator[None]:
@@ -100,15 +105,15 @@ class UserCodeHashes:
     def changed_names(self, stored: Checksums, stored_python: str | None) -> list[str]:
         """Return the names of the checksums that differ from the `stored` ones. Changed files hide other changes."""
         own_parts = _parts_in(self.checksums)
-        stored_parts = _parts_in(stored)
+        stored_parts = _parts_in(stored) - {f"{part}: " for part in self._unhashed}
         other_parts = stored_parts - own_parts
         if stored_python is not None:
             other_parts |= own_parts - stored_parts
         if other_parts:
             return sorted(other_parts)
-        # Samples have an empty hash. A name that only one side has shows in the hash of the code that reads it.
+        # A name that only one side has shows in the hash of the code that reads it.
         differing = differing_names(self.checksums, stored)
-        changed = [name for name in differing if self.checksums[name].digest and stored[name].digest]
+        changed = [name for name in differing if stored[name].digest]  # an old record may have none
         if files := [name for name in changed if ": " not in name]:
             return files
         if stored_python == self.python:
@@ -116,11 +121,16 @@ class UserCodeHashes:
         # Bytecode differs between versions of Python, whereas files do not.
         return [name for name in changed if not self._is_covered_by_file_hash(name.partition(":")[0])]
 
+    @property
+    def parts_with_omegaconf(self) -> list[str]:
+        """The parts that read a configuration of Hydra."""
+        return [part for part, hashes in self._objects.items() if hashes.reads_omegaconf]
+
     def uncomparable_parts(self, stored_python: str | None) -> list[str]:
         """Return the parts whose changes go unnoticed, if the stored run has only the hashes of files."""
         if stored_python is not None:
             return []
-        return [part for part in self._objects if part != "data" and not self._is_covered_by_file_hash(part)]
+        return [part for part in self._objects if not self._is_covered_by_file_hash(part)]
 
     def describe_change(self, changed: list[str], folder: Path, stored_python: str | None) -> tuple[str, str]:
         """Say which code has changed since the run in `folder`, and how to get the same code again."""
@@ -162,8 +172,8 @@ def _checksums_of_part(part: str, hashes: ObjectHashes) -> Checksums:
 
 
 def _parts_in(checksums: Checksums) -> set[str]:
-    """Return the names of the parts' own hashes. The data may be passed in any form, because its samples count."""
-    return {name for name in checksums if name.endswith(": ")} - {"data: "}
+    """Return the names of the parts' own hashes."""
+    return {name for name in checksums if name.endswith(": ")}
 
 
 def _format_changed_names(names: list[str]) -> str:
@@ -173,8 +183,8 @@ def _format_changed_names(names: list[str]) -> str:
 
 
 def _is_user_object(value: object) -> bool:
-    """Return whether an argument is neither a default nor a name, which the settings record."""
-    return value is not cross_entropy and not isinstance(value, str | None)
+    """Return whether an argument was passed, and is no name, which the settings record."""
+    return not isinstance(value, str | None)
 
 
 def _import_configured_objects(config: TrainConfig) -> dict[str, Any]:
@@ -187,15 +197,6 @@ def _import_configured_objects(config: TrainConfig) -> dict[str, Any]:
     if name_of_function(config.compressor):
         objects["compressor"] = import_with_fixed_seed(config.compressor, "--compressor")
     return objects
-
-
-def partition_hash(config: TrainConfig) -> str:
-    """Return the hash of the partition's file, or the name of a built-in partition."""
-    if is_given_partition(config.partition):
-        return Path(config.partition).name  # which has a hash in it
-    if config.partition in PARTITIONS:
-        return config.partition
-    return _hash_source(read_bytes(config.partition))
 
 
 def _add_module_hashes(value: Any, hashes: dict[str, str]) -> None:
@@ -226,7 +227,7 @@ def _hash_module_files(modules: set[str]) -> dict[str, str]:
                 continue  # looking for a submodule would import the library
             spec = find_spec(name)
             if spec is not None and _is_user_module(name, spec.origin):
-                hashes[name] = _hash_source(read_bytes(str(spec.origin)))
+                hashes[name] = hash_of_file(str(spec.origin))
     return hashes
 
 
@@ -238,10 +239,5 @@ def _is_user_module(module: str, file: str | None) -> bool:
 def _module_hash(module: ModuleType) -> str:
     name = module.__name__
     if name not in _MODULE_HASH_CACHE or _MODULE_HASH_CACHE[name].spec is not module.__spec__:
-        source = Path(str(module.__file__)).read_bytes()
-        _MODULE_HASH_CACHE[name] = _LoadedModule(module.__spec__, _hash_source(source))
+        _MODULE_HASH_CACHE[name] = _LoadedModule(module.__spec__, hash_of_file(str(module.__file__)))
     return _MODULE_HASH_CACHE[name].digest
-
-
-def _hash_source(source: bytes) -> str:
-    return hashlib.sha256(source.replace(b"\r\n", b"\n")).hexdigest()

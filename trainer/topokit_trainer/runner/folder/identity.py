@@ -1,29 +1,33 @@
 """Decide whether a folder holds the same run: one with the same settings, code, data and initial model.
 
 Both training loops and the checks before a sweep use `IdentityCheck`. It compares the settings and the code first,
-because loading the data and the model takes long.
+because loading the data and the model takes long. Those two are compared by what they return.
 """
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import asdict, dataclass, field
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import TypeAdapter
 
 from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
 from topokit.schedule.notes import UNKNOWN_DIFFERENCE, describe_difference
 from topokit.text.commands import command_line
-from topokit_trainer.common.checksums import Checksums, differing_names
+from topokit_trainer.common.checksums import Checksums, Sketch, differing_names
 from topokit_trainer.common.logger import warn
-from topokit_trainer.compat.run_identities import identity_of_old_run
+from topokit_trainer.compat.run_identities import identity_of_old_run, upgrade_identity
 from topokit_trainer.compat.stored_settings import todays_settings
+from topokit_trainer.runner.config.given_objects import GivenPartition
+from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.code_hashes import PARTITION_KEY, UserCodeHashes, partition_hash
+from topokit_trainer.runner.folder.code_hashes import UserCodeHashes
+from topokit_trainer.runner.folder.split import Split, hash_of_file, partition_hash, stored_split
 from topokit_trainer.runner.folder.stored_run import (
     IDENTITY_FILE,
     NEW_RUN_ADVICE,
@@ -34,11 +38,27 @@ from topokit_trainer.runner.folder.stored_run import (
     why_diverged,
 )
 
-VERSION = 1
+VERSION = 2
 MAX_LISTED_NAMES = 4
 SAME_DATA_ADVICE = "use the same files, give random splits a fixed seed, and sort sets and lists of files"
 SAME_MODEL_ADVICE = "load the same pretrained weights, and seed those that are random"
 OTHER_RUN_ADVICE = "pass another --out or --overwrite for a new run, or --resume-anyway to continue despite the change"
+
+
+@dataclass(frozen=True)
+class DataRecord:
+    """The checksums of a dataset or a problem. A name may have a condition after a semicolon, such as a count."""
+
+    checksums: Checksums
+    count: int | None = None  # of the samples that were read
+    random_parts: list[str] = field(default_factory=list)  # "inputs" or "targets", if they differ at each reading
+
+
+class StoredReading(NamedTuple):
+    """How the stored run has read its data, so that a comparison does not depend on the time that reading takes."""
+
+    counts: Mapping[str, int | None] = {}
+    is_of_old_run: bool = False
 
 
 @dataclass
@@ -51,28 +71,42 @@ class RunIdentity:
         `TrainConfig.trajectory`, and the hash of the schedule.
     code, python
         See `UserCodeHashes`. Without the version of Python, only files were hashed.
+    partition
+        See `partition_hash`.
     data
-        The checksums of the training data and the test data, or of the problem.
+        The records of the training data and the test data, or of the problem.
     model
-        Those of the user's initial model. A built-in model follows from the settings.
+        The checksums of the user's initial model and loss. A built-in model follows from the settings.
+    results
+        What they compute; see `ModelProbe`. It is None if both are built in.
+    is_of_old_run
+        Whether topokit 0.17 or earlier has recorded this. It hashed the model's code instead of its results, and
+        stored no split.
     """
 
     settings: dict[str, Any]
     code: Checksums = field(default_factory=dict)
     python: str | None = None
-    data: dict[str, Checksums] = field(default_factory=dict)
+    partition: str | None = None
+    data: dict[str, DataRecord] = field(default_factory=dict)
     model: Checksums = field(default_factory=dict)
+    results: dict[str, Sketch] | None = None
+    is_of_old_run: bool = False
 
 
 @dataclass
 class DataAndModel:
     """The parts of a `RunIdentity` that need the nodes to be built. `unused_buffers` is the function of that name.
 
-    `batch_size` is the one that the nodes use, which may be that of a DataLoader. A problem has none.
+    `batch_size` is the one that the nodes use, which may be that of a DataLoader. A problem has none. `split` is that
+    of a partition's file. `batches_per_epoch` is set only if each node takes one batch in each step.
     """
 
-    data: dict[str, Checksums] = field(default_factory=dict)
+    data: dict[str, DataRecord] = field(default_factory=dict)
     model: Checksums = field(default_factory=dict)
+    results: dict[str, Sketch] | None = None  # None for a built-in model and loss
+    split: Split | None = None
+    batches_per_epoch: int | None = None
     batch_size: int | None = None
     unused_buffers: Callable[[Collection[str]], set[str]] = lambda names: set()
 
@@ -82,7 +116,7 @@ class RankInputs:
     """What a rank has read from its own files. All ranks must have the same."""
 
     values: dict[str, Any]
-    data: dict[str, Checksums]
+    data: dict[str, DataRecord]
 
     def require_same_as_rank_0(self, rank: int, first: RankInputs) -> None:
         """Raise `InputError` if these inputs of `rank` differ from rank 0's."""
@@ -109,21 +143,38 @@ class IdentityCheck:
         self._has_own_data = callable(parts.get("data")) or ":" in config.data or config.data_path is not None
         may_have_loader = parts.get("data") is not None or ":" in config.data
         self._awaits_batch_size = may_have_loader and config.omits_batch_size
-        self.code = UserCodeHashes(config, parts, hashes_objects=self._hashes_code)
-        settings = config.trajectory() | {"schedule": schedule.content_hash}
-        self.identity = RunIdentity(settings, self.code.checksums, self.code.python)
         self._folder = config.out or Path()
         self._stored = _stored_identity(config)
+        is_old = self._stored is not None and self._stored.is_of_old_run
+        self.code = UserCodeHashes(config, parts, hashes_objects=self._hashes_code, hashes_model=is_old)
+        settings = config.trajectory() | {"schedule": schedule.content_hash}
+        self.identity = RunIdentity(settings, self.code.checksums, self.code.python, partition_hash(config))
+        self._has_changed = False
         self._built = DataAndModel()
         self._kept = kept_choices(config)
 
+    @property
+    def stored_reading(self) -> StoredReading:
+        """How the data must be read, so that it can be compared with that of the stored run."""
+        if self._stored is None:
+            return StoredReading()
+        counts = {part: record.count for part, record in self._stored.data.items()}
+        return StoredReading(counts, self._stored.is_of_old_run)
+
+    @property
+    def split(self) -> Split | None:
+        """The split that the run's folder stores, if the partition is a file."""
+        return self._built.split
+
     def content(self) -> dict[str, Any]:
         """Return what the run's folder stores."""
-        return {"version": VERSION, **asdict(self.identity), "kept": asdict(self._kept)}
+        content = {"version": VERSION, **asdict(self.identity), "kept": asdict(self._kept)}
+        del content["is_of_old_run"]
+        return content
 
     def inputs_of_rank(self, values: Mapping[str, Any]) -> RankInputs:
         """Return what this rank compares with rank 0, including some further `values`."""
-        return RankInputs({**values, "partition": partition_hash(self._config)}, self.identity.data)
+        return RankInputs({**values, "partition": self.identity.partition}, self.identity.data)
 
     def require_same_settings_and_code(self) -> None:
         """Raise `InputError` if the folder holds a run with other settings or code. Only the steps may grow."""
@@ -134,28 +185,45 @@ class IdentityCheck:
         for name, value in self.identity.settings.items():
             if name == "batch_size" and self._awaits_batch_size:
                 continue
+            if name == "partition" and self._file_behind_header():
+                continue
             stored_value = stored_settings.get(name)
             is_extension = name == "steps" and stored_settings["steps"] < value
             if _without_lambda_counter(stored_value) != _without_lambda_counter(value) and not is_extension:
                 raise self._other_setting_error(name, stored_settings)
-        changed = []
-        if self._hashes_code:
-            changed = self.code.changed_names(self._stored.code, self._stored.python)
+        changed = self._changed_code(self._stored)
         self._require_same_learning_rates(stored_settings["steps"], changed)
-        if PARTITION_KEY in changed:
-            changed.remove(PARTITION_KEY)
-            difference = f"--partition {self._config.partition} differs from the file that the run in {self._folder}"
-            self._refuse(f"{difference} began with", f"restore that file, or {OTHER_RUN_ADVICE}")
+        file = self._file_behind_header()
+        partition = hash_of_file(file) if file else self.identity.partition
+        if self._stored.partition not in (None, partition) and self._config.partition not in PARTITIONS:
+            difference = f"--partition {file or self._config.partition} differs from the file that the run in"
+            self._refuse(f"{difference} {self._folder} began with", f"restore that file, or {OTHER_RUN_ADVICE}")
         if changed:
             difference, remedy = self.code.describe_change(changed, self._folder, self._stored.python)
             self._refuse(difference, f"{remedy}. Otherwise, {OTHER_RUN_ADVICE}")
         if self._hashes_code:
             self._warn_of_missing_records(self._stored)
 
+    def _changed_code(self, stored: RunIdentity) -> list[str]:
+        if not self._hashes_code:
+            return []
+        changed = self.code.changed_names(stored.code, stored.python)
+        uncomparable = tuple(f"{part}: " for part in self.code.parts_with_omegaconf if stored.is_of_old_run)
+        return [name for name in changed if not name.startswith(uncomparable)]
+
+    def _file_behind_header(self) -> str | None:
+        """Return the partition's file, if an old run began with it, and ``--header`` now says how that run read it."""
+        partition = self._config.partition
+        if self._stored is None or not self._stored.is_of_old_run or not isinstance(partition, GivenPartition):
+            return None
+        is_same_file = partition.origin and Path(partition.origin) == Path(self._stored.settings.get("partition", ""))
+        return partition.origin if is_same_file else None
+
     def complete(self, built: DataAndModel) -> None:
         """Add the data and the model to the identity."""
         self.identity.data = built.data
         self.identity.model = built.model
+        self.identity.results = built.results
         if built.batch_size is not None:
             self.identity.settings["batch_size"] = built.batch_size
         self._built = built
@@ -170,15 +238,71 @@ class IdentityCheck:
         whose = f"the run in {self._folder}"
         if difference := _describe_other_data(built.data, self._stored.data, whose):
             self._refuse(difference, f"{OTHER_RUN_ADVICE}. If you have not changed the data, {SAME_DATA_ADVICE}")
-        differing = differing_names(built.model, self._stored.model)
+        self._require_same_split()
+        self._require_same_model(self._stored)
+        if not self._has_changed and not self._stored.is_of_old_run:
+            self._keep_uncompared_records(self._stored)
+
+    def _require_same_split(self) -> None:
+        """Refuse a run without a stored split, if its epochs show that it has read the file by other rules."""
+        batches = self._built.batches_per_epoch
+        if self._built.split is None or batches is None or self._has_changed or stored_split(self._config):
+            return
+        for row in StoredRun(self._folder).metrics()[-1:]:
+            if row.get("epoch") and not math.isclose(row["step"] / row["epoch"], batches):
+                self._refuse(
+                    f"the run in {self._folder} took another number of samples from its --partition, because its "
+                    "version of topokit read that file by other rules",
+                    "if the file is a table, give the roles that its columns had, as in --header node,count,count,-, "
+                    f"where - leaves out a column. Otherwise, {OTHER_RUN_ADVICE}",
+                )
+
+    def _require_same_model(self, stored: RunIdentity) -> None:
+        built = self._built
+        whose = f"the run in {self._folder}"
+        differing = differing_names(built.model, stored.model)
         unused = built.unused_buffers(differing)
         differing = [name for name in differing if name not in unused]
         if differing:
             names = join_with_and(differing, MAX_LISTED_NAMES)
             advice = f"{OTHER_RUN_ADVICE}. If you have not changed the model, {SAME_MODEL_ADVICE}"
             self._refuse(f"the initial model differs from that of {whose}, in {names}", advice)
+        if self._has_changed or stored.is_of_old_run:  # other data or weights give other results
+            return
+        if (built.results is None) != (stored.results is None):
+            kind = "a built-in model and loss" if stored.results is None else "your own model or loss"
+            self._refuse(f"{self._folder} holds a run with {kind}", f"use the same again, or {OTHER_RUN_ADVICE}")
+        elif differing := differing_names(built.results or {}, stored.results or {}):
+            self._refuse(
+                f"the model or its loss differs from that of {whose}: for a fixed batch, there is a change in "
+                f"{_join_without_conditions(differing)}",
+                f"restore them, or {OTHER_RUN_ADVICE}",
+            )
+
+    def _keep_uncompared_records(self, stored: RunIdentity) -> None:
+        """Keep what this start could not compute, such as the results on another device, for a later one."""
+        unknown = [
+            f"the {name} of the {part}"
+            for part, record in self.identity.data.items()
+            for name in sorted({*record.random_parts, *stored.data.get(part, record).random_parts})
+        ]
+        results = self.identity.results
+        if results is not None and stored.results is not None:
+            if results.keys().isdisjoint(stored.results):
+                unknown.append("the model's results")
+            self.identity.results = stored.results | results
+        if unknown and self._hashes_code:
+            warn(
+                f"cannot check whether {join_with_and(unknown)} changed since the run in {self._folder}, because they "
+                "are random in a way that the run's seed does not fix"
+            )
+        self.identity.data = {
+            part: replace(record, checksums=stored.data.get(part, record).checksums | record.checksums)
+            for part, record in self.identity.data.items()
+        }
 
     def _refuse(self, difference: str, advice: str) -> None:
+        self._has_changed = True
         if not self._config.resume_anyway:
             raise InputError(f"{difference}; {advice}")
         if self._hashes_code:  # on one rank
@@ -207,6 +331,8 @@ class IdentityCheck:
 
     def _warn_of_missing_records(self, stored: RunIdentity) -> None:
         unknown = self.code.uncomparable_parts(stored.python)
+        if stored.is_of_old_run:
+            unknown += [part for part in self.code.parts_with_omegaconf if part not in unknown]
         if self._has_own_data and not stored.data:
             unknown.append("the data")
         if unknown:
@@ -258,13 +384,15 @@ def _stored_identity(config: TrainConfig) -> RunIdentity | None:
         content = identity_of_old_run(stored.salvaged_settings(), stored.newest_header(), stored.intact_schedule())
         if not content:  # its checkpoint is damaged, which loading it reports
             return None
-    elif content.get("version") != VERSION:
+    try:
+        content = upgrade_identity(content)
+        if content.get("version") == VERSION:
+            identity = TypeAdapter(RunIdentity).validate_python(content)
+    except (ValueError, TypeError, LookupError) as error:
+        raise stored.damaged_identity_error() from error
+    if content.get("version") != VERSION:
         file = stored.folder / IDENTITY_FILE
         raise InputError(f"{file} has version {content.get('version')}, this topokit reads version {VERSION}")
-    try:
-        identity = TypeAdapter(RunIdentity).validate_python(content)
-    except ValidationError as error:
-        raise stored.damaged_identity_error() from error
     # An extension that was killed or has diverged before its first checkpoint does not bind the run to its steps.
     saved_steps = stored.newest_header().get("trajectory", {}).get("steps")
     has_result = stored.is_finished and not _has_diverged(stored)
@@ -277,12 +405,16 @@ def _has_diverged(run: StoredRun) -> bool:
     return any(map(why_diverged, run.metrics()[-1:]))
 
 
-def _describe_other_data(own: Mapping[str, Checksums], other: Mapping[str, Checksums], whose: str) -> str | None:
+def _describe_other_data(own: Mapping[str, DataRecord], other: Mapping[str, DataRecord], whose: str) -> str | None:
     """Say where the data differs from `other`, which belongs to `whose`."""
-    for part, checksums in own.items():
-        if differing := differing_names(checksums, other.get(part, {})):
-            return f"the {part} differs from that of {whose}, in {join_with_and(differing, MAX_LISTED_NAMES)}"
+    for part, record in own.items():
+        if part in other and (differing := differing_names(record.checksums, other[part].checksums)):
+            return f"the {part} differs from that of {whose}, in {_join_without_conditions(differing)}"
     return None
+
+
+def _join_without_conditions(names: Iterable[str]) -> str:
+    return join_with_and(list(dict.fromkeys(name.partition(";")[0] for name in names)), MAX_LISTED_NAMES)
 
 
 def _without_lambda_counter(setting: Any) -> Any:

@@ -89,11 +89,6 @@ class _HashAndFloats(NamedTuple):
 class ObjectHashes:
     """The hashes of an object, and of the user's functions, classes and variables that it reaches.
 
-    Parameters
-    ----------
-    is_data : bool
-        Whether only code and numbers count. Data may move to another folder, and has checksums of its own.
-
     Attributes
     ----------
     by_name : dict
@@ -104,13 +99,16 @@ class ObjectHashes:
         The modules that functions import when they are called.
     reads_config : bool
         Whether the object reaches a whole `TrainConfig`, whose hash leaves out the number of steps.
+    reads_omegaconf : bool
+        Whether it reaches a configuration of Hydra, which topokit 0.17 and earlier hashed in another way.
     """
 
-    def __init__(self, root: object, *, is_data: bool = False) -> None:
+    def __init__(self, root: object) -> None:
         self.by_name: dict[str, ObjectHash] = {}
         self.floats: dict[str, tuple[str, list[Any]]] = {}
         self.imported: set[str] = set()
         self.reads_config = False
+        self.reads_omegaconf = False
         self._values_by_name: dict[str, Any] = {}
         self._queued_names: deque[str] = deque()
         self._option_groups = 0
@@ -120,13 +118,10 @@ class ObjectHashes:
             name = self._queued_names.popleft()
             value = self._values_by_name[name]
             is_code = _is_user_code(value)
-            code_only = is_data and not is_code and not isinstance(value, int | float)
-            digest, outline, floats = self._hash_object(value, name, code_only)
-            if code_only:
-                digest = ""
+            digest, outline, floats = self._hash_object(value, name)
             identity = 0 if is_code else id(value)
             self.by_name[name] = ObjectHash(digest, identity)
-            if floats and not (is_code or code_only):  # a constant in code is exact
+            if floats and not is_code:  # a constant in code is exact
                 self.floats[name] = outline, floats
         if self._weights:
             digests = sorted(digest for digest, _ in self._weights)
@@ -147,9 +142,9 @@ class ObjectHashes:
 
     def _hash_unnamed(self, root: Any) -> str:
         """Hash an object that has no name, such as a member of a set."""
-        return self._hash_object(root, None, code_only=False).digest
+        return self._hash_object(root, None).digest
 
-    def _hash_object(self, root: Any, name: str | None, code_only: bool) -> _HashAndFloats:
+    def _hash_object(self, root: Any, name: str | None) -> _HashAndFloats:
         """Hash an object by a depth-first traversal of its parts."""
         digest = hashlib.sha256()
         outline = hashlib.sha256()
@@ -176,10 +171,7 @@ class ObjectHashes:
             else:
                 if not isinstance(value, tuple | frozenset):  # Python may or may not share equal constants
                     seen[id(value)] = len(seen), value
-                if code_only:
-                    parts = _parts_that_may_hold_code(value)
-                else:
-                    parts = self._object_parts(value, name)
+                parts = self._object_parts(value, name)
                 stack += [*parts, len(parts), _type_name(value)]
         return _HashAndFloats(digest.hexdigest()[:16], outline.hexdigest()[:16], floats)
 
@@ -209,6 +201,7 @@ class ObjectHashes:
             is_enclosed = operation.startswith("LOAD") and operation.endswith("DEREF")
             scope = function.__globals__ if is_global else cells
             if (is_global or is_enclosed) and name in scope:
+                self.reads_omegaconf |= _is_omegaconf(scope[name])
                 path, value = _follow_attribute_access(name, scope[name], instructions[place + 1 :])
                 read.append(self._queue_for_hashing(path, value))
             elif operation == "IMPORT_NAME":
@@ -233,6 +226,9 @@ class ObjectHashes:
             return [type(value), *self._queue_options(vars(value), lambda key: f"{name}.{key}".lstrip("."))]
         if name and value is self._values_by_name[name] and _is_dict_of_options(value):
             return self._queue_options(value, lambda key: f"{name}[{key!r}]")
+        if _is_omegaconf(value):
+            self.reads_omegaconf = True
+            return [_content_of_omegaconf(value)]
         if type(value) is torch.nn.Parameter and value.requires_grad:
             return self._record_weight(value, name)
         if type(value) in (list, tuple):
@@ -257,7 +253,7 @@ class ObjectHashes:
     def _record_weight(self, parameter: torch.nn.Parameter, name: str | None) -> list[Any]:
         """Add a trainable parameter to the hash of the initial weights. In its owner, only its shape counts."""
         position = 0 if name is None else len(self._weights)  # the members of a set have no order
-        digest, _, floats = self._hash_object([position, parameter.detach()], None, code_only=False)
+        digest, _, floats = self._hash_object([position, parameter.detach()], None)
         self._weights.append((digest, floats))
         return [tuple(parameter.shape)]
 
@@ -454,6 +450,9 @@ def _follow_attribute_access(name: str, value: Any, following: list[tuple[str, A
                 name, value = f"{name}.{key}", getattr(value, key)
             except Exception:  # the code may read a property only where it applies
                 break
+        elif _is_omegaconf(value) and (is_attribute or is_subscript) and _has_option(value, key):
+            name = f"{name}.{key}"
+            value = value[key]
         elif is_attribute and key in attributes and not _is_cached_property(value, key):
             name = f"{name}.{key}"
             value = attributes[key]
@@ -462,6 +461,29 @@ def _follow_attribute_access(name: str, value: Any, following: list[tuple[str, A
         else:
             break
     return name, value
+
+
+def _is_omegaconf(value: object) -> bool:
+    return type(value).__module__ in ("omegaconf.dictconfig", "omegaconf.listconfig")
+
+
+def _has_option(config: Any, key: object) -> bool:
+    if not (isinstance(config, Mapping) and isinstance(key, str) and key in config):
+        return False
+    try:
+        config[key]
+    except ValueError:  # the code may read an interpolation only where it can be resolved
+        return False
+    return True
+
+
+def _content_of_omegaconf(config: Any) -> Any:
+    """Return a node of a configuration as plain containers. The node itself refers to all others, such as the steps."""
+    to_container = sys.modules["omegaconf"].OmegaConf.to_container
+    try:
+        return to_container(config, resolve=True)
+    except ValueError:  # an interpolation cannot be resolved
+        return to_container(config)
 
 
 def _is_from_topokit(value: Any) -> bool:
@@ -596,15 +618,3 @@ def _parts_from_pickling(value: Any) -> list[Any]:
 
 def _is_cached_property(owner: object, name: object) -> bool:
     return isinstance(getattr(type(owner), str(name), None), cached_property)
-
-
-def _parts_that_may_hold_code(value: Any) -> list[Any]:
-    """Return the parts of an object that may lead to code, such as a dataset's transforms. No sample is read."""
-    if isinstance(value, list | tuple | dict):
-        items = value.values() if isinstance(value, dict) else value
-        if len(items) > MAX_SEARCHED_ITEMS:
-            return [type(value)]
-        return [type(value), *items]
-    if isinstance(value, partial):
-        return [value.func, value.args, value.keywords]
-    return _parts_of_library_code(value) or [type(value), getattr(value, "__dict__", None)]

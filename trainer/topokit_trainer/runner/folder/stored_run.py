@@ -27,6 +27,7 @@ from topokit_trainer.compat.stored_settings import defaults_of_old_run, version_
 from topokit_trainer.runner.config.given_objects import links_path, load_partition
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig, changed_settings
+from topokit_trainer.runner.folder.modes import close_folder_like, copy_with_mode, remove_keeping_mode
 
 SETTINGS_KEYS = {"engine", "keep_checkpoints"}  # every release has written them to config.json
 HEADER_KEYS = {"version", "trajectory"}  # and these to the header of checkpoints and snapshots
@@ -41,6 +42,7 @@ SEARCH_FILE = "search.json"  # the result of --search-active
 CHECKPOINTS_FOLDER = "checkpoints"
 SNAPSHOTS_FOLDER = "marks"  # of a run on a real clock, which has no checkpoints
 IDENTITY_FILE = "identity.json"  # see `RunIdentity`; its entry "kept" holds the `KeptChoices`
+SPLIT_FILE = "split.npz"  # see `Split`
 RATE_AND_SEED_SUFFIX = re.compile(r"(-lr[\d.e+-]+)?-seed\d+$")  # the end of a folder's name in a sweep
 AVERAGED_MODEL_FILE = "averaged-model.pt"
 EARLIER_MODELS_FOLDER = "earlier-models"  # those of a finished run, before each of its extensions
@@ -59,6 +61,7 @@ RUN_NAMES = (
     RUN_FILE,
     SCHEDULE_FILE,
     DESIGNED_FILE,
+    SPLIT_FILE,
     METRICS_FILE,
     "metrics.csv",
     METHOD_FILE,
@@ -438,27 +441,37 @@ def keep_model_before_extension(folder: Path, steps: int) -> None:
     copy = folder / EARLIER_MODELS_FOLDER / f"step-{former_steps:08d}.pt"
     try:
         copy.parent.mkdir(exist_ok=True)
-        shutil.copy(model, copy)
+        copy_with_mode(model, copy)
     except OSError as error:
         raise InputError(f"cannot write {copy}: {error.strerror}") from error
 
 
 def remove_states_and_results(folder: Path) -> None:
-    """Remove what a new run would not replace at its start. The user's files in the run's subfolders stay."""
+    """Remove what a new run would not replace at its start. The user's files in the run's subfolders stay.
+
+    What was private stays so: the next files get the modes of these, and an emptied subfolder stays if it is private.
+    """
     for name in RESULT_FILES:
-        (folder / name).unlink(missing_ok=True)
+        remove_keeping_mode(folder / name)
     for name, pattern in ENTRY_PATTERNS.items():
-        remove_entries(folder / name, pattern)
-        with suppress(OSError):  # it is missing, or has other files
-            (folder / name).rmdir()
+        subfolder = folder / name
+        if not subfolder.is_dir():
+            continue
+        is_private = close_folder_like(subfolder, _entries(subfolder, pattern))
+        remove_entries(subfolder, pattern)
+        if not is_private:
+            with suppress(OSError):  # it has other files
+                subfolder.rmdir()
 
 
 def remove_entries(folder: Path, pattern: str) -> None:
     """Remove the files and subfolders whose names match a regular expression."""
-    for entry in list(folder.glob("*")):
-        if not re.fullmatch(pattern, entry.name):
-            continue
+    for entry in _entries(folder, pattern):
         if entry.is_dir() and not entry.is_symlink():
             shutil.rmtree(entry)
         else:
             entry.unlink()
+
+
+def _entries(folder: Path, pattern: str) -> list[Path]:
+    return [entry for entry in folder.glob("*") if re.fullmatch(pattern, entry.name)]

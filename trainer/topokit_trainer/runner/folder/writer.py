@@ -16,6 +16,8 @@ from topokit.version import __version__
 from topokit_trainer.runner.config.file import write_run_settings
 from topokit_trainer.runner.config.given_objects import save_links, save_partition
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.modes import remove_keeping_mode, replacing
+from topokit_trainer.runner.folder.split import Split
 from topokit_trainer.runner.folder.stored_run import (
     DESIGNED_FILE,
     IDENTITY_FILE,
@@ -24,6 +26,7 @@ from topokit_trainer.runner.folder.stored_run import (
     RUN_FILE,
     SCHEDULE_FILE,
     SETTINGS_FILE,
+    SPLIT_FILE,
     SUMMARY_FILE,
     StoredRun,
     keep_model_before_extension,
@@ -33,7 +36,8 @@ from topokit_trainer.runner.folder.stored_run import (
 
 def write_json(path: Path, content: Mapping[str, Any]) -> None:
     """Write a JSON file of a run, atomically."""
-    write_text(path, json.dumps(content, indent=1, sort_keys=True) + "\n")
+    with replacing(path) as target:
+        write_text(target, json.dumps(content, indent=1, sort_keys=True) + "\n")
 
 
 def append_line(path: Path, entry: Mapping[str, Any]) -> None:
@@ -64,6 +68,7 @@ class RunFolder:
         self.path = path
         self.rows: list[dict[str, Any]] = []
         self.identity: Mapping[str, Any] = {}  # see `IdentityCheck.content`
+        self.split: Split | None = None
         self._columns: list[str] = []  # of metrics.csv
 
     def open(
@@ -83,12 +88,16 @@ class RunFolder:
         write_text(self.path / IDENTITY_FILE, json.dumps(self.identity) + "\n")
         schedule.save(self.path / SCHEDULE_FILE)
         save_partition(config.partition, self.path)
+        if self.split is None:
+            (self.path / SPLIT_FILE).unlink(missing_ok=True)
+        else:
+            self.split.save(self.path)
         save_links(config.links, self.path)
         write_run_settings(self.path / RUN_FILE, config, self.path / SCHEDULE_FILE, ranks)
         if step < config.steps:
-            (self.path / SUMMARY_FILE).unlink(missing_ok=True)  # the run is being extended or replaced
+            remove_keeping_mode(self.path / SUMMARY_FILE)  # the run is being extended or replaced
         if step == 0:
-            (self.path / METHOD_FILE).unlink(missing_ok=True)  # it named the run that is being replaced
+            remove_keeping_mode(self.path / METHOD_FILE)  # it named the run that is being replaced
         self.take_over(self.path, step)
 
     def store_designed(self, schedule: Schedule | None) -> None:

@@ -25,6 +25,7 @@ from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.config.given_objects import GivenPartition, is_given_partition
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.split import Split, partition_hash, stored_split
 from topokit_trainer.runner.folder.stored_run import StoredRun, kept_choices
 from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_indices
 from topokit_trainer.runner.local.samples import Samples
@@ -44,20 +45,26 @@ class SharesAndNotes(NamedTuple):
 def split_by_partition_file(
     data: Data, schedule: Schedule, config: TrainConfig, is_built_in: bool = False
 ) -> SharesAndNotes:
-    """Read ``config.partition``. The file refers to the whole training set; validation samples are removed after it.
+    """Return the shares of `read_split` that the nodes train on."""
+    split, notes = read_split(data, schedule, config, is_built_in)
+    shares, notes_on_sizes = training_shares(split, data, config)
+    return SharesAndNotes(shares, notes + notes_on_sizes)
+
+
+def read_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: bool) -> tuple[Split, list[str]]:
+    """Return the split that the run has stored, or else read ``config.partition``. Also return notes.
 
     `is_built_in` says that ``config.data`` names the data. The digits only stand in for the user's data, so label
     counts that exceed them are scaled to fit.
     """
     size = len(cast(Sized, data.train))
-    is_held = np.zeros(size, dtype=bool)
-    if config.validate:
-        is_held[validation_indices(data)] = True
+    source = partition_hash(config)
+    stored = stored_split(config)
+    if stored and (stored.source, stored.samples, len(stored.shares)) == (source, size, schedule.nodes):
+        return stored, []
+    is_held = _is_validation_sample(data, config)
     found = _read_partition_file(config, lambda: _count_classes(data.train))
-    if isinstance(config.partition, GivenPartition):
-        name = "partition"
-    else:
-        name = config.partition
+    name = _name_in_messages(config)
     names = schedule.names
     rows = kept_choices(config).partition_rows
     if rows is not None:
@@ -72,11 +79,30 @@ def split_by_partition_file(
             notes = ["read sample indices"]
             if note:
                 notes.append(note)
-        largest = max(map(len, shares))  # with its validation samples, whose number depends on the seed
-        position = np.cumsum(~is_held) - 1  # of each sample, once the validation samples are removed
-        shares = [position[share[~is_held[share]]] for share in shares]
-        notes += _check_and_describe_sizes([len(share) for share in shares], largest, config)
+    return Split(shares, source, config.seed, size), [f"{name}: {note}" for note in notes]
+
+
+def training_shares(split: Split, data: Data, config: TrainConfig) -> SharesAndNotes:
+    """Remove the validation samples from a split, which refers to the whole training set."""
+    is_held = _is_validation_sample(data, config)
+    largest = max(map(len, split.shares))  # with its validation samples, whose number depends on the seed
+    position = np.cumsum(~is_held) - 1  # of each sample, once the validation samples are removed
+    shares = [position[share[~is_held[share]]] for share in split.shares]
+    name = _name_in_messages(config)
+    with prefixing_errors(name):
+        notes = _check_and_describe_sizes([len(share) for share in shares], largest, config)
     return SharesAndNotes(shares, [f"{name}: {note}" for note in notes])
+
+
+def _is_validation_sample(data: Data, config: TrainConfig) -> np.ndarray:
+    is_held = np.zeros(len(cast(Sized, data.train)), dtype=bool)
+    if config.validate:
+        is_held[validation_indices(data)] = True
+    return is_held
+
+
+def _name_in_messages(config: TrainConfig) -> str:
+    return "partition" if isinstance(config.partition, GivenPartition) else config.partition
 
 
 def _select_rows(split: LabelCounts | SampleLists, rows: list[int]) -> LabelCounts | SampleLists:

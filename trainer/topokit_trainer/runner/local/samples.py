@@ -154,6 +154,12 @@ class Samples(Dataset[Any]):
         )
         return list(results)
 
+    def run(self, task: Task) -> Any:
+        """Return ``task(samples)``, from a worker if there are any. The samples must not be a subset of theirs."""
+        assert self.workers is None or self.workers.dataset is self.dataset
+        [result] = self._run_tasks([task])
+        return result
+
     def notes(self) -> list[str]:
         """Say how a sample is split into inputs and target, if that is a guess or leaves tensors unused."""
         [notes] = self._run_tasks(
@@ -197,7 +203,7 @@ def _inherits_method(value: Any, kind: type[Any], method: str) -> bool:
     return getattr(type(value), method, None) is getattr(kind, method, None)
 
 
-def _read_and_collate(source: Samples, indices: Iterable[int]) -> tuple[Any, int]:
+def read_and_collate(source: Samples, indices: Iterable[int]) -> tuple[Any, int]:
     """Return a batch as a DataLoader would, and its size."""
     dataset = source.dataset
     chosen = list(indices)
@@ -215,7 +221,7 @@ def _read_and_collate(source: Samples, indices: Iterable[int]) -> tuple[Any, int
 
 def _read_batch(signature: Signature, request: BatchRequest, source: Samples) -> Batch:
     with seeded_global_rngs(request.seed, source.device):
-        return signature.split(*_read_and_collate(source, request.indices))
+        return signature.split(*read_and_collate(source, request.indices))
 
 
 def _read_singly(
@@ -223,7 +229,7 @@ def _read_singly(
 ) -> list[Any]:
     with seeded_global_rngs(request.seed, source.device):
         return _ListPickledByValue(
-            clone_tensors(keep(signature.split(*_read_and_collate(source, [index])))) for index in request.indices
+            clone_tensors(keep(signature.split(*read_and_collate(source, [index])))) for index in request.indices
         )
 
 
@@ -236,7 +242,7 @@ def _read_stacked(signature: Signature, requests: list[BatchRequest], source: Sa
 
 def _notes_on_sample_format(signature: Signature, request: BatchRequest, source: Samples) -> list[str]:
     with seeded_global_rngs(request.seed, source.device):
-        return signature.notes(_read_and_collate(source, request.indices)[0])
+        return signature.notes(read_and_collate(source, request.indices)[0])
 
 
 class _ListPickledByValue(list[Any]):

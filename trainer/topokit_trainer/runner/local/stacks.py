@@ -44,6 +44,7 @@ from topokit_trainer.common.torch_private import persistent_buffers
 from topokit_trainer.runner.local.activations import ActivationSizes
 from topokit_trainer.runner.local.calls import call_model, clone_tensors
 from topokit_trainer.runner.local.copies import ModelCopier
+from topokit_trainer.runner.local.late_tensors import LateTensors
 
 LossFunction = Callable[[Any, Tensor], Tensor]
 MAX_COPIED_BYTES = 1 << 16  # nodes share a larger non-persistent buffer, unless the first pass changes it
@@ -136,8 +137,10 @@ def _rebind_tensor(model: nn.Module, name: str, values: Tensor) -> None:
     parameter = getattr(module, attribute, None)
     if isinstance(parameter, nn.Parameter):
         parameter.data = values
-    else:
+    elif hasattr(module, attribute):
         setattr(module, attribute, values)
+    else:
+        module.register_buffer(attribute, values)
 
 
 def _mark_as_used(is_used: np.ndarray, index: int, _: Tensor) -> None:
@@ -216,6 +219,7 @@ class NodeStacks:
         # Each module's parameters, and their views of the stacks.
         self._bindings: list[list[tuple[Tensor, Tensor]]] = []
         self._changed_late: set[str] = set()
+        self._late: LateTensors | None = None
         self._unsaved: list[UnsavedBuffers] = []  # of each module
         self._initial_unsaved: Copies = {}
 
@@ -341,6 +345,31 @@ class NodeStacks:
         if row < len(self._modules):
             self._unsaved[row].load_state_dict(state)
 
+    def watch_late_tensors(self) -> None:
+        """Note the values of the tensors without rows, so that `late_states` can tell which of them change."""
+        self._late = LateTensors(self._tensors_without_rows(self.template))
+
+    def _tensors_without_rows(self, model: nn.Module) -> dict[str, Tensor]:
+        tensors = _saved_untrained_tensors(model)
+        return {name: x for name, x in tensors.items() if name not in self.buffers and x.layout == torch.strided}
+
+    def late_states(self) -> list[dict[str, Any]]:
+        """Return each node's changes of the tensors that have no rows, because the first pass did not change them."""
+        if self._late is None:
+            return [{} for _ in range(self.rows)]
+        written = self._late.written()
+        assigned = [self._late.assigned(self._tensors_without_rows(module)) for module in self._modules[: self.rows]]
+        assigned += [{}] * (self.rows - len(assigned))
+        return [{"written": written, "assigned": own} if written or own else {} for own in assigned]
+
+    def load_late_state(self, row: int, state: dict[str, Any]) -> None:
+        """Restore an entry of `late_states`."""
+        if not state or self._late is None:
+            return
+        self._late.load_written(state["written"])
+        for name, values in state["assigned"].items():
+            _rebind_tensor(self.modules[row], name, values.to(self.all_stacks[0].device, copy=True))
+
     def reattach(self) -> None:
         """After an evaluation, return all parameters to the stacks, and drop the values that it has given them."""
         for parameter, view in chain.from_iterable(self._bindings):
@@ -384,15 +413,14 @@ class NodeStacks:
         """Give `module` the first node's values of the tensors that have changed, although they have no rows."""
         first_module = self._modules[0] if self._modules else self.template
         first = _saved_untrained_tensors(first_module)
-        late = [name for name in first if name in own and name not in self.buffers]
-        late = [name for name in late if not _are_equal(first[name], own[name])]
+        late = [name for name in first if name not in self.buffers]
+        late = [name for name in late if name not in own or not _are_equal(first[name], own[name])]
         for name in late:
             _rebind_tensor(module, name, first[name].detach().clone())
         if new := [name for name in late if name not in self._changed_late]:
             self._changed_late.update(new)
             warn(
                 f"training has changed {join_with_and(new, MAX_LISTED_TENSORS)}, which the first forward pass did not. "
-                "The nodes of a "
-                "process share such state, other processes do not get it, and a resumed run loses it; the averaged "
-                "model has the values of the first node. Train this model in your own loop, with GossipMixer"
+                "The nodes of a process share such state, and other processes do not get it; the averaged model has "
+                "the values of the first node. To give each node its own, train in your own loop, with GossipMixer"
             )

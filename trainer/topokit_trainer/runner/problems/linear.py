@@ -13,6 +13,7 @@ from scipy.special import expit, log_expit
 
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
+from topokit_trainer.runner.folder.split import Split
 from topokit_trainer.runner.problems.problem import Index, Problem
 from topokit_trainer.runner.problems.quadratic import draw_heterogeneous_gradients
 
@@ -73,6 +74,7 @@ class Linear(Problem):
         self._sizes = sizes
         self._starts = np.cumsum(sizes) - sizes
         self.loss_factors = loss_factors
+        self.split: Split | None = None  # which the run stores, if the shares come from a file
         self._factors = np.ones(len(sizes)) if loss_factors is None else loss_factors
         self._weights = np.repeat(self._factors / (len(sizes) * sizes), sizes)
         self._sample_loss = loss

@@ -24,9 +24,9 @@ from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_generat
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.problem_specs import PROBLEM_SETTINGS, USER_PROBLEM_NAME, parse_problem
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.code_hashes import partition_hash
+from topokit_trainer.runner.folder.split import Split, partition_hash, stored_split
 from topokit_trainer.runner.local.data import Data, partition
-from topokit_trainer.runner.local.own_split import split_by_partition_file
+from topokit_trainer.runner.local.own_split import read_split, training_shares
 from topokit_trainer.runner.node_weights import loss_factors
 from topokit_trainer.runner.problems.linear import LOSSES, Linear
 from topokit_trainer.runner.problems.problem import ARRAY_SIZE_LIMIT, Problem
@@ -61,7 +61,9 @@ def load_problem(
 def problem_cache_key(config: TrainConfig, schedule: Schedule) -> object:
     """Return a value that is equal for runs with the same built-in problem."""
     split = schedule.nodes, schedule.labels, partition_hash(config), config.alpha, config.node_weights
-    return config.problem, config.seed, split, config.data_path and _file_version(config.data_path)
+    stored = stored_split(config)  # another version of topokit may have read it
+    stored_shares = stored and tuple(share.tobytes() for share in stored.shares)
+    return config.problem, config.seed, split, stored_shares, config.data_path and _file_version(config.data_path)
 
 
 def _build_user_problem(problem: Any, nodes: int, seed: int) -> Problem:
@@ -100,14 +102,16 @@ def _build_linear_problem(
         features, targets = _read_libsvm(config.data_path)
     dense_rows_per_node = 1 if sparse.issparse(features) else settings.get("batch", 1)
     ARRAY_SIZE_LIMIT.check(schedule.nodes * features.shape[1] * dense_rows_per_node)
-    shares, notes = _split_among_nodes(targets, config, schedule)
+    shares, split, notes = _split_among_nodes(targets, config, schedule)
     if name == "logistic" and config.data_path is not None:
         classes = len(np.unique(targets))
         if classes != 2:
             raise InputError(f"--problem logistic needs two classes, but {config.data_path} has {classes}")
         targets = np.where(targets == targets.max(), 1.0, -1.0)
     factors = loss_factors(config, shares)
-    return Linear(LOSSES[name], features, targets, shares, config.seed, loss_factors=factors, **settings), notes
+    problem = Linear(LOSSES[name], features, targets, shares, config.seed, loss_factors=factors, **settings)
+    problem.split = split
+    return problem, notes
 
 
 def _generate_samples(
@@ -150,16 +154,19 @@ def _read_libsvm(path: Path) -> tuple[Any, FloatArray]:
 
 def _split_among_nodes(
     targets: FloatArray, config: TrainConfig, schedule: Schedule
-) -> tuple[list[IntArray], list[str]]:
-    """Return each node's samples, and notes."""
+) -> tuple[list[IntArray], Split | None, list[str]]:
+    """Return each node's samples, the split to store if they come from a file, and notes."""
     labels = TensorDataset(torch.zeros(len(targets), 1), torch.from_numpy(targets))
     if config.partition not in PARTITIONS:
         any_size = replace(config, problem=None, batch_size=1)  # batches with replacement fit a share of any size
-        return split_by_partition_file(Data(labels, labels), schedule, any_size)
+        data = Data(labels, labels)
+        split, notes = read_split(data, schedule, any_size, is_built_in=False)
+        shares, notes_on_sizes = training_shares(split, data, any_size)
+        return shares, split, notes + notes_on_sizes
     if len(targets) < schedule.nodes:
         raise InputError(f"{len(targets)} samples are too few for {schedule.nodes} nodes")
     left_out = len(targets) % schedule.nodes
     notes = []
     if left_out:
         notes.append(f"equal shares leave out {left_out} of the {len(targets)} samples, also from the optimum")
-    return list(partition(labels, schedule.nodes, config)), notes
+    return list(partition(labels, schedule.nodes, config)), None, notes

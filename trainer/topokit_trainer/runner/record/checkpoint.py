@@ -38,8 +38,9 @@ from topokit_trainer.runner.folder.stored_run import (
 from topokit_trainer.runner.folder.writer import make_folder, write_json
 from topokit_trainer.runner.nodes import Losses, Nodes
 
-VERSION = 4
-NOT_AVERAGED = {"unsaved buffers"}  # the entries of a node's state that a revived node copies from the first one
+VERSION = 5
+# The entries of a node's state that a revived node copies from the first one.
+NOT_AVERAGED = {"unsaved buffers", "late tensors"}
 
 
 @dataclass
@@ -139,7 +140,7 @@ class RunCheckpoints:
             "contraction": nodes.contraction,
             "loss_total": torch.tensor(float(nodes.losses.total), dtype=torch.float64),
             "loss_count": nodes.losses.count,
-            "nodes": {key: state_of_node(nodes, row) for row, key in enumerate(nodes.keys)},
+            "nodes": dict(zip(nodes.keys, states_of_nodes(nodes), strict=True)),
         }
         with open_atomic_write(temporary / files[self.world.rank]) as file:
             torch.save(content, file)
@@ -264,8 +265,13 @@ def _average_states(values: list[Any]) -> Any:
     return first
 
 
-def state_of_node(nodes: Nodes, row: int) -> dict[str, Any]:
-    """Return the state to save for one local node."""
+def states_of_nodes(nodes: Nodes) -> list[dict[str, Any]]:
+    """Return the state to save for each local node."""
+    late_states = nodes.stacks.late_states()
+    return [_state_of_node(nodes, row) | {"late tensors": late_states[row]} for row in range(len(nodes.keys))]
+
+
+def _state_of_node(nodes: Nodes, row: int) -> dict[str, Any]:
     return {
         "parameters": [stack.detach()[row].cpu() for stack in nodes.stacks.all_stacks],
         "buffers": {name: stack[row].cpu() for name, stack in nodes.stacks.buffers.items()},
@@ -297,6 +303,7 @@ def load_node_states(nodes: Nodes, states: list[dict[str, Any]], example: dict[s
         for name, value in buffers.items():
             nodes.stacks.buffers[name][row].copy_(value)
         nodes.stacks.load_unsaved_state(row, state["unsaved buffers"])
+        nodes.stacks.load_late_state(row, state["late tensors"])
         for name, algorithm_state in nodes.states.items():
             for part, value in zip(algorithm_state.of(row), state["states"][name], strict=True):
                 part.copy_(value)

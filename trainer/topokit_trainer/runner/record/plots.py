@@ -27,6 +27,7 @@ from topokit.pictures.style import SCREEN_DPI, line_styles, save_figure
 from topokit.schedule import Schedule
 from topokit.text.tables import as_plain_label
 from topokit_trainer.common.notes import Note
+from topokit_trainer.runner.folder.modes import replacing
 from topokit_trainer.runner.folder.stored_run import read_metrics
 from topokit_trainer.runner.record.criteria import (
     MIXING_METRICS,
@@ -68,11 +69,9 @@ BASELINE_ALGORITHMS = ("dsgd", "allreduce")
 def plot_run(folder: Path, report: Callable[[str], None]) -> None:
     """Save ``plot.png`` in the folder of a finished run. If that fails, report why instead of raising."""
     try:
-        save_figure(
-            plot_single_run(as_plain_label(folder.resolve().name), read_metrics(folder)),
-            folder / "plot.png",
-            SCREEN_DPI,
-        )
+        figure = plot_single_run(as_plain_label(folder.resolve().name), read_metrics(folder))
+        with replacing(folder / "plot.png") as file:
+            save_figure(figure, file, SCREEN_DPI)
     except InputError as error:
         report(Note(f"no plot was drawn: {error}"))
 

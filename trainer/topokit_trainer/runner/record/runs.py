@@ -42,6 +42,7 @@ from topokit.text.tables import (
 from topokit.version import __version__
 from topokit_trainer.compat.stored_settings import todays_settings
 from topokit_trainer.runner.config.train_config import TrainConfig, config_from_arguments
+from topokit_trainer.runner.folder.modes import replacing
 from topokit_trainer.runner.folder.stored_run import (
     METHOD_FILE,
     RATE_AND_SEED_SUFFIX,
@@ -279,7 +280,8 @@ def write_method_file(
     if is_tuned:
         row["tuned"] = True
     if StoredRun(folder).method() != row:
-        write_text(folder / METHOD_FILE, json.dumps(row) + "\n")
+        with replacing(folder / METHOD_FILE) as file:
+            write_text(file, json.dumps(row) + "\n")
 
 
 class _TableRow(NamedTuple):
