@@ -16,7 +16,7 @@ pytestmark = pytest.mark.integration
 CONTENT = b'{"hidden_size": 768}\n'
 NAMES_OF_A_RUN = [
     *("config.json", "identity.json", "run.toml", "schedule.json", "designed-schedule.json"),
-    *("method.json", "search.json"),
+    *("method.json", "search.json", "split.npz"),
     *("metrics.jsonl", "metrics.csv", "summary.json", "averaged-model.pt", "plot.png", "launcher.jsonl"),
     *("checkpoints/step-00000002/model.pt", "checkpoints/.git/HEAD", "marks/run.json", "ranks/rank-00000.jsonl"),
 ]

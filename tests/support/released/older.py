@@ -17,6 +17,7 @@ def as_older_release(folder, rules="0.14"):
         entries = {"topokit_rules": rules, "code": {"--python": "3.11"}}
         file.write_text(json.dumps(json.loads(file.read_text()) | entries))
         file.with_name("identity.json").unlink()
+        file.with_name("split.npz").unlink(missing_ok=True)
         for header in file.parent.glob("checkpoints/*/run.json"):
             header.write_text(json.dumps(json.loads(header.read_text()) | {"version": 3}))
 

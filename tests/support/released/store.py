@@ -24,7 +24,7 @@ from topokit_trainer.runner.folder.code_hashes import UserCodeHashes
 from support.released import runs, trainers
 from support.released.runs import ELASTIC, MIXERS, RUNS, cases_of, free_port
 
-CODE_HASHES = Path(__file__).parents[2] / "trainer/runner/record/released_code_hashes.json"
+CODE_HASHES = Path(__file__).parents[2] / "trainer/runner/folder/released_code_hashes.json"
 
 
 def on_ranks(size, function, *arguments):
@@ -97,7 +97,7 @@ def store_code_hashes():
         original = sys.modules["__main__"]
         sys.modules["__main__"] = script
         exec(code, vars(script))
-        hashes = UserCodeHashes(TrainConfig(), {"loss": script.f})
+        hashes = UserCodeHashes(TrainConfig(), {"loss": script.f}, hashes_model=True)
         records[__version__][code] = {"python": hashes.python, "code": hashes.checksums}
         sys.modules["__main__"] = original
     CODE_HASHES.write_text(json.dumps(records, indent=1) + "\n")

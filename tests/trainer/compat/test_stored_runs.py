@@ -139,3 +139,18 @@ def test_single_runs_of_an_old_version_still_share_a_row():
     ]
     seeds = {name: [each.config.seed for each in runs] for name, runs in Runs(records).methods.items()}
     assert seeds == {"first (topokit 0.16.0)": [0, 1], "third (topokit 0.17.0)": [2]}
+
+
+def test_a_run_of_0_17_compares_what_it_has_recorded_and_then_its_results(tmp_path, monkeypatch):
+    out = shutil.copytree(runs.unpack("1281826d", tmp_path / "all") / "runs" / "dsgd", tmp_path / "run")
+    with monkeypatch.context() as patch:
+        patch.setattr("torch.utils.data.TensorDataset", lambda x, y: TensorDataset(-x, y))
+        with pytest.raises(InputError, match=r"the training data differs .* in its inputs"):
+            runs.run_trainer("dsgd", out)
+    with monkeypatch.context() as patch:
+        patch.setattr(runs, "small_model", lambda: nn.Sequential(nn.Linear(6, 5), nn.ReLU(), nn.Linear(5, 4)))
+        with pytest.raises(InputError, match="the code of model changed"):
+            runs.run_trainer("dsgd", out)
+    runs.run_trainer("dsgd", out)
+    monkeypatch.setattr(runs, "small_model", lambda: nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 4)))
+    assert runs.run_trainer("dsgd", out).final["step"] == runs.STEPS

@@ -69,9 +69,12 @@ class Sketch(NamedTuple):
 
     values: Sequence[float]
     tolerance: float
+    generator: str = ""  # the one that has drawn random numbers for the values, if any
 
     def matches(self, other: Sketch) -> bool:
-        """Return whether the values are equal up to rounding."""
+        """Return whether the values are equal up to rounding, or cannot be compared."""
+        if self.generator and other.generator and self.generator != other.generator:
+            return True  # devices and versions of PyTorch draw different masks of dropout from the same seed
         if len(self.values) != len(other.values):
             return False
         return math.dist(self.values, other.values) <= max(self.tolerance, other.tolerance)

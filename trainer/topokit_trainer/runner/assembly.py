@@ -303,7 +303,7 @@ def _record_model(
     if probe.loss_module is not None:
         checksums.model |= {f"the loss's {name}": x for name, x in model_checksums(probe.loss_module).items()}
     if has_own_model or has_own_loss:
-        checksums.results = probe.results(data)
+        checksums.results = probe.results(data, checksums.data)
 
 
 class _SplitData(NamedTuple):

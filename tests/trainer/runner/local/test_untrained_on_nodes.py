@@ -13,7 +13,7 @@ from topokit_trainer import Trainer
 from topokit_trainer.common.parameters.untrained import Kind, classify_untrained_tensors
 from topokit_trainer.elastic import ElasticMixer
 
-from support.cases.problems import blobs, settings
+from support.cases.problems import CLASSES, FEATURES, blobs, settings
 from support.processes.ranks import run_ranks
 from support.runner.summing import Summing, saved_by_four_nodes
 
@@ -71,6 +71,39 @@ def test_state_that_begins_to_change_late_is_saved_and_named():
     with pytest.warns(RuntimeWarning, match="training has changed rebound, frozen and average.bias"):
         saved = trainer.run().model
     assert saved.rebound == trainer.nodes.stacks.modules[0].rebound != 0
+
+
+class ChangesLate(nn.Linear):
+    """Changes its tensors in its second step, in each possible way, and then uses them."""
+
+    def __init__(self):
+        super().__init__(FEATURES, CLASSES)
+        self.frozen = nn.Parameter(torch.zeros(FEATURES), requires_grad=False)
+        self.register_buffer("steps", torch.zeros((), dtype=torch.long))
+        for name in ("written", "through_data", "assigned"):
+            self.register_buffer(name, torch.zeros(FEATURES))
+        self.register_buffer("unset", None)
+
+    def forward(self, x):
+        self.steps += self.training
+        if self.training and self.steps == 2:
+            self.written.copy_(x[0])
+            self.through_data.data.add_(x[1])
+            self.assigned = x[2].clone()
+            self.frozen.data = x[3].clone()
+            self.unset = x.mean(0)
+            self.register_buffer("new", x.std(0))
+        return super().forward(x - sum(self.buffers()) / 10 - self.frozen)
+
+
+@pytest.mark.filterwarnings("ignore:training has changed")
+@pytest.mark.parametrize("topology", ["complete", "pairwise"])
+def test_a_run_resumes_with_state_that_began_to_change_late(tmp_path, topology):
+    for steps in (5, 6, 8):  # the second run must save what it has only loaded
+        resumed = trainer_of(topology, ChangesLate, steps=steps, out=tmp_path, checkpoint_every=1).run().model
+    whole = trainer_of(topology, ChangesLate, steps=8).run().model
+    assert all(buffer.any() for buffer in whole.buffers())
+    torch.testing.assert_close(dict(resumed.state_dict()), dict(whole.state_dict()), rtol=0, atol=0)
 
 
 def test_the_kinds_of_state():

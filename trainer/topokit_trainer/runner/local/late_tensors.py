@@ -25,9 +25,8 @@ class LateTensors:
         self._initial = self._fingerprints()  # copies would double the memory of a frozen base
 
     def _fingerprints(self) -> dict[str, str]:
-        return dict(
-            zip(self._constants, ordered_fingerprints(x.detach() for x in self._constants.values()), strict=True)
-        )
+        fingerprints = ordered_fingerprints(x.detach() for x in self._constants.values())
+        return dict(zip(self._constants, fingerprints, strict=True))
 
     def written(self) -> dict[str, Tensor]:
         """Return the shared tensors that have changed in place, on the CPU."""

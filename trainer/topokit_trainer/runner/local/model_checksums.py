@@ -4,16 +4,16 @@ There is a pass in evaluation mode on test samples, and one in training mode, wi
 Each runs three times:
 
 1. The first result is recorded.
-2. The second must be equal. Otherwise the model or the data has a generator of its own, and the pass is left out.
+2. The second must be equal. Otherwise the model or its loss has a generator of its own, and the pass is left out.
 3. The third has slightly moved weights. It shows how much this model amplifies rounding errors.
 
-The name of a result may have a condition after a semicolon. Results with different conditions are not compared.
+The name of a result ends in the size of its batch, so that results for different sizes are not compared.
 """
 
 from __future__ import annotations
 
 import platform
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -29,6 +29,7 @@ from topokit_trainer.common.parameters.buffers import restoring_buffers
 from topokit_trainer.common.precision import full_precision, tf32
 from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.identity import DataRecord
 from topokit_trainer.runner.local.calls import Batch, clone_tensors, move_batch, run_forward, tensors_in
 from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.data import Data
@@ -75,30 +76,29 @@ class ModelProbe:
     config: TrainConfig
     device: torch.device
 
-    def results(self, data: Data) -> dict[str, Sketch]:
-        """Return what the model and the loss compute. This leaves the template and the generators as they are."""
+    def results(self, data: Data, records: Mapping[str, DataRecord]) -> dict[str, Sketch]:
+        """Return what the model and the loss compute, for those datasets whose `records` have no random part."""
         is_half = self.config.autocast or self.config.dtype == "bfloat16"
         rounding = HALF_PRECISION if is_half else FULL_PRECISION
         model = self.copier.independent_copy()
-        train = Samples.of(data.train)
-        test = Samples.of(data.test)
-        test_size = min(self.config.batch_size, test.batch_size or len(test), len(test))
-        passes = {
-            f"in evaluation; {test_size} samples": partial(self._run, model, test, test_size, self._evaluate),
-            f"in training; {self.config.batch_size} samples": partial(
-                self._run, model, train, self.config.batch_size, self._train
-            ),
-        }
+        passes = {}
+        if not records["test data"].random_parts:
+            test = Samples.of(data.test)
+            size = min(self.config.batch_size, test.batch_size or len(test), len(test))
+            passes[f"in evaluation; {size} samples"] = partial(self._run, model, test, size, self._evaluate)
+        if not records["training data"].random_parts:
+            train = Samples.of(data.train)
+            size = self.config.batch_size
+            passes[f"in training; {size} samples"] = partial(self._run, model, train, size, self._train)
         with _without_tf32(self.device):
             repeated = {mode: (run(), run()) for mode, run in passes.items()}
             _move_weights(model, rounding.weights)
             moved = {mode: run() for mode, run in passes.items()}
         sketches = {}
         for mode, (first, second) in repeated.items():
-            # Devices and versions of PyTorch draw different masks of dropout from the same seed.
-            condition = f", drawn by {_describe_generator(self.device)}" if first.is_random else ""
+            generator = _describe_generator(self.device) if first.is_random else ""
             for name, sketch in _sketches_of_pass(first, second, moved[mode], rounding).items():
-                sketches[f"{name} {mode}{condition}"] = sketch
+                sketches[f"{name} {mode}"] = sketch._replace(generator=generator)
         return sketches
 
     def _run(

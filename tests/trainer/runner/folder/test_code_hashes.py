@@ -4,7 +4,9 @@ import json
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
+from pickle import PicklingError
 from types import ModuleType
 
 import pytest
@@ -87,19 +89,14 @@ CELLS = [
     "class A(Algorithm):\n def step(self): return self.a\nf = type('B', (A,), {'a': 11})",
 ]
 MINE = "class Mine(Algorithm):\n def step(self, nodes, step): nodes.descend(step + 11); nodes.mix(step)\n"
-LOSS = "lambda x, y: 11 * torch.nn.functional.cross_entropy(x, y)"
 RUNS = {
     "algorithm": f"{MINE}named = dict(algorithm=Mine)",
     "algorithm local": f"{MINE}def make():\n class Local(Mine): pass\n return Local\nnamed = dict(algorithm=make())",
-    "loss": f"parts['loss'] = {LOSS}",
-    "loss named": f"named = dict(loss={LOSS})",
-    "model": "parts['model'] = lambda: torch.nn.Sequential(linear(), torch.nn.LeakyReLU(0.11))",
     "optimizer": "parts['optimizer'] = lambda model: torch.optim.SGD(model.parameters(), lr=0.11)",
     "scheduler": "parts['scheduler'] = lambda optimizer: torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.11)",
     "evaluate": "parts['evaluate'] = lambda model: {'mine': 11}",
     "problem": "a = np.full(2, 11)\nparts = dict(problem=topokit_trainer.Problem(lambda x, index: x - a, 2))",
     "problem named": "parts = {}\nnamed = dict(problem=lambda n: topokit_trainer.Problem(lambda x, index: x - 11, 2))",
-    "data": "class Few(list):\n def rarely(self): return 11\nparts['data'] = Few(blobs().train), blobs().test",
 }
 
 
@@ -125,7 +122,7 @@ def train_in(cell, steps=1):
 
 
 def hashes_of(loss):
-    return UserCodeHashes(TrainConfig(), {"loss": loss})
+    return UserCodeHashes(TrainConfig(), {"loss": loss}, hashes_model=True)
 
 
 def changes(now, stored):
@@ -144,7 +141,7 @@ def test_new_processes_give_the_same_hashes():
     cells = [*CELLS, "f = torch.compile(lambda x: 11 * x)"]
     script = (
         f"{IMPORTS}from topokit_trainer.runner.folder.code_hashes import UserCodeHashes\n"
-        f"for code in {cells}:\n exec(code)\n print(UserCodeHashes(TrainConfig(), dict(loss=f)).checksums)"
+        f"for code in {cells}:\n exec(code)\n print(UserCodeHashes(TrainConfig(), dict(evaluate=f)).checksums)"
     )
     command = [sys.executable, "-c", script]
     first, second = (
@@ -153,6 +150,38 @@ def test_new_processes_give_the_same_hashes():
     )
     assert first == second
     assert len(first) == len(cells)
+
+
+def test_a_worker_that_gets_the_code_through_cloudpickle_gives_the_same_hashes(cell):
+    cloudpickle = pytest.importorskip("cloudpickle")
+    local = "def make():\n class A(Algorithm):\n  def step(self): return super().step(11)\n return A\nf = make()"
+    sent = {}
+    for code in [*CELLS, local]:
+        if "Lock()" not in code and "sys.stdout" not in code:  # these cannot be sent
+            function = cell(code).f
+            with suppress(TypeError, PicklingError):
+                sent[code] = cloudpickle.dumps(function), hashes_of(function).checksums
+    script = (
+        "import pickle, sys\n"
+        "from topokit_trainer import TrainConfig\n"
+        "from topokit_trainer.runner.folder.code_hashes import UserCodeHashes\n"
+        "for code, (function, stored) in pickle.load(sys.stdin.buffer).items():\n"
+        " hashes = UserCodeHashes(TrainConfig(), {'loss': pickle.loads(function)}, hashes_model=True)\n"
+        " if changed := hashes.changed_names(stored, hashes.python): print(repr(code), changed)"
+    )
+    command = [sys.executable, "-c", script]
+    output = subprocess.check_output(command, input=cloudpickle.dumps(sent), env=environment(), timeout=200)
+    assert not output, output.decode()
+    assert len(sent) > len(CELLS) - 5
+
+
+@pytest.mark.parametrize(
+    "code", ["f = lambda: cfg.opt.lr", "f = lambda: cfg['opt']", "f = functools.partial(print, cfg.opt)"]
+)
+def test_only_the_options_of_hydra_that_are_read_count(cell, code):
+    pytest.importorskip("omegaconf")
+    code = "import omegaconf\ncfg = omegaconf.OmegaConf.create(dict(steps=77, lr=11, opt={'lr': '${lr}'}))\n" + code
+    test_only_an_edit_that_matters_is_a_change(cell, code)
 
 
 @pytest.mark.parametrize("part", RUNS)
@@ -237,11 +266,11 @@ def test_modules_are_hashed_as_files_and_as_loaded_objects(cell, tmp_path, monke
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "hashed_late.py").write_text("b = 1")
     (tmp_path / "hashed.py").write_text("a = 'mean'\ndef f():\n import hashed_late\n return a")
-    config = TrainConfig(loss="hashed:f")
+    config = TrainConfig(problem="hashed:f")
     stored = UserCodeHashes(config, {})
-    assert not stored.changed_names(stored.checksums | {"loss: ": Checksum("other bytecode")}, "3.0")
+    assert not stored.changed_names(stored.checksums | {"problem: ": Checksum("other bytecode")}, "3.0")
     cell("import hashed\nhashed.a = 'median'")
-    assert changes(UserCodeHashes(config, {}), stored) == ["loss: a"]
+    assert changes(UserCodeHashes(config, {}), stored) == ["problem: a"]
     (tmp_path / "hashed_late.py").write_text("b = 2")
     assert changes(UserCodeHashes(config, {}), stored) == ["hashed_late"]
 
@@ -250,8 +279,11 @@ def test_modules_are_hashed_as_files_and_as_loaded_objects(cell, tmp_path, monke
     ("code", "name"),
     [
         ("began = 11\nparts['evaluate'] = lambda model: {'elapsed': 20 - began}", "began"),
-        ("a = linear()\nnext(a.parameters()).data += 11\nparts['model'] = lambda: deepcopy(a)", "initial weights"),
-        ("args = argparse.Namespace(epochs=11)\nparts['model'] = lambda: args and linear()", "args.epochs"),
+        (
+            "a = linear()\nnext(a.parameters()).data += 11\nparts['evaluate'] = lambda model: a and {}",
+            "initial weights",
+        ),
+        ("args = argparse.Namespace(epochs=11)\nparts['evaluate'] = lambda model: args and {}", "args.epochs"),
     ],
 )
 def test_a_harmless_change_needs_resume_anyway_once(cell, code, name):

@@ -1,0 +1,151 @@
+"""A model and its loss are compared by what they compute, however the script builds them."""
+
+import json
+import random
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+from topokit import design
+from topokit.errors import InputError
+from topokit_trainer import Trainer, sweep
+from topokit_trainer.common.seeding import generator_states
+
+from support.cases.problems import CLASSES, FEATURES, blobs, linear, settings
+
+pytestmark = pytest.mark.integration
+
+DIFFERS = "the model or its loss differs from that of the run in .*: for a fixed batch, there is a change in"
+
+
+class Applies(nn.Module):
+    def __init__(self, function):
+        super().__init__()
+        self.function = function
+
+    def forward(self, x):
+        return self.function(x)
+
+
+def around(layer):
+    return {"model": lambda: nn.Sequential(nn.Linear(FEATURES, 16), layer(), nn.Linear(16, CLASSES))}
+
+
+def scaled_gradient(factor):
+    return around(lambda: Applies(lambda x: factor * x + ((1 - factor) * x).detach()))
+
+
+def trainer(out, parts, **changes):
+    config = settings(**{"steps": 2, "checkpoint_every": 2, "out": out, "gradients": "loop"} | changes)
+    return Trainer(design("ring", 2), config, **{"data": blobs(), "model": linear} | parts)
+
+
+# Each gives the parts for a value, and two values.
+CHANGES = {
+    "dropout": (lambda p: around(partial(nn.Dropout, p)), 0.1, 0.2),
+    "dropout removed": (lambda p: around(partial(nn.Dropout, p)), 0.5, 0),
+    "dropout added": (lambda p: around(partial(nn.Dropout, p)), 0, 0.1),
+    "activation": (around, nn.ReLU, nn.GELU),
+    "slope": (lambda slope: around(partial(nn.LeakyReLU, slope)), 0.01, 0.02),
+    "momentum of statistics": (lambda momentum: around(partial(nn.BatchNorm1d, 16, momentum=momentum)), 0.1, 0.05),
+    "gradient alone": (scaled_gradient, 1, 0.5),
+    "smoothing": (lambda share: {"loss": partial(cross_entropy, label_smoothing=share)}, 0, 0.1),
+    "constant in the loss": (lambda shift: {"loss": lambda x, y: cross_entropy(x, y) + shift}, 0, 0.01),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_change_that_no_tensor_shows_is_refused(tmp_path, name):
+    parts, old, new = CHANGES[name]
+    trainer(tmp_path, parts(old)).run()
+    with pytest.raises(InputError, match=DIFFERS):
+        trainer(tmp_path, parts(new))
+    assert trainer(tmp_path, parts(old), steps=4).progress.step == 2
+
+
+@pytest.mark.parametrize("precision", [{"dtype": "bfloat16"}, {"dtype": "float32", "autocast": True}])
+def test_another_dropout_is_refused_in_half_precision(tmp_path, precision):
+    parts, old, new = CHANGES["dropout"]
+    trainer(tmp_path, parts(old), **precision).run()
+    with pytest.raises(InputError, match=DIFFERS):
+        trainer(tmp_path, parts(new), **precision)
+
+
+def test_other_code_with_the_same_results_resumes(tmp_path):
+    trainer(tmp_path, around(nn.ReLU)).run()
+    rewritten = around(lambda: Applies(lambda x: x.clamp(min=0))) | {"loss": nn.CrossEntropyLoss()}
+    assert trainer(tmp_path, rewritten, steps=4).progress.step == 2
+
+
+def test_resuming_anyway_is_needed_once(tmp_path):
+    trainer(tmp_path, around(nn.ReLU)).run()
+    with pytest.warns(RuntimeWarning, match=f"{DIFFERS} .*resuming anyway"):
+        trainer(tmp_path, around(nn.GELU), steps=4, resume_anyway=True).run()
+    assert trainer(tmp_path, around(nn.GELU), steps=6).progress.step == 4
+
+
+def test_an_own_model_cannot_be_left_out(tmp_path):
+    trainer(tmp_path, {}).run()
+    with pytest.raises(InputError, match="holds a run with your own model or loss"):
+        trainer(tmp_path, {"model": None})
+
+
+def test_the_masks_of_another_generator_are_not_compared_but_the_evaluation_is(tmp_path, monkeypatch):
+    def masked(offset, scale=1):
+        def drop(x):
+            torch.rand(offset)  # so the same seed gives another mask
+            return x * scale
+
+        return around(lambda: nn.Sequential(Applies(drop), nn.Dropout(0.5)))
+
+    trainer(tmp_path, around(partial(nn.Dropout, 0.5))).run()
+    with pytest.raises(InputError, match=DIFFERS):
+        trainer(tmp_path, masked(7))
+    monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.99.0"))
+    assert trainer(tmp_path, masked(7), steps=4).progress.step == 2
+    with pytest.raises(InputError, match=f"{DIFFERS} the outputs in evaluation"):
+        trainer(tmp_path, masked(7, scale=2))
+
+
+@pytest.mark.gpu
+def test_a_model_with_dropout_resumes_on_another_device(tmp_path):
+    parts = around(partial(nn.Dropout, 0.5))
+    for steps, device in [(2, "cpu"), (4, "cuda"), (6, "cpu")]:
+        resumed = trainer(tmp_path, parts, steps=steps, device=device, dtype="float32")
+        assert resumed.progress.step == steps - 2
+        resumed.run()
+
+
+def test_a_model_with_a_generator_of_its_own_resumes_with_a_warning(tmp_path):
+    generator = random.Random(0)
+    parts = around(lambda: Applies(lambda x: x * generator.uniform(0.5, 1.5)))
+    trainer(tmp_path, parts).run()
+    with pytest.warns(RuntimeWarning, match="cannot check whether the model's results changed"):
+        assert trainer(tmp_path, parts, steps=4).progress.step == 2
+
+
+def test_the_comparison_changes_neither_the_run_nor_the_generators(tmp_path):
+    parts = around(lambda: nn.Sequential(nn.BatchNorm1d(16), nn.Dropout(0.5)))
+    before = generator_states()
+    stored = trainer(tmp_path, parts).run().model
+    assert generator_states() == before
+    assert len(json.loads((tmp_path / "identity.json").read_text())["results"]) == 6
+    torch.testing.assert_close(stored.state_dict(), trainer(None, parts).run().model.state_dict(), rtol=0, atol=0)
+
+
+def test_a_sweep_does_not_reuse_the_runs_of_another_named_loss(tmp_path, monkeypatch):
+    (tmp_path / "scaled_loss.py").write_text(
+        "import pathlib, torch\n"
+        "def loss(x, y): return float(pathlib.Path('scale').read_text()) * torch.nn.functional.cross_entropy(x, y)\n"
+    )
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    compare = partial(sweep, "ring", nodes=2, steps=1, loss="scaled_loss:loss", gradients="loop", out="runs")
+    (tmp_path / "scale").write_text("1")
+    compare(seed=[1])
+    (tmp_path / "scale").write_text("2")
+    with pytest.raises(InputError, match=DIFFERS):
+        compare(seed=[0, 1])
