@@ -157,7 +157,7 @@ def test_a_worker_that_gets_the_code_through_cloudpickle_gives_the_same_hashes(c
     local = "def make():\n class A(Algorithm):\n  def step(self): return super().step(11)\n return A\nf = make()"
     sent = {}
     for code in [*CELLS, local]:
-        if "Lock()" not in code and "sys.stdout" not in code:  # these cannot be sent
+        if not any(word in code for word in ("Lock()", "sys.stdout", "@functools.cache\n")):  # these cannot be sent
             function = cell(code).f
             with suppress(TypeError, PicklingError):
                 sent[code] = cloudpickle.dumps(function), hashes_of(function).checksums

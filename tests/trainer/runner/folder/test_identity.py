@@ -78,7 +78,8 @@ def test_an_extension_that_has_saved_nothing_can_be_shortened(tmp_path):
 
 
 def test_the_first_call_gives_its_result_again_after_an_extension_has_diverged(tmp_path):
-    options = {"nodes": 4, "problem": "quadratic", "lr": 100.0, "checkpoint_every": 1000, "out": tmp_path}
+    options = {"nodes": 4, "problem": "quadratic", "lr": 0.05, "checkpoint_every": 3000, "out": tmp_path}
     finished = train("ring", steps=2, **options).metrics
-    assert train("ring", steps=1000, **options).diverged
+    assert "diverged" not in finished[-1]
+    assert train("ring", steps=3000, **options).diverged
     assert train("ring", steps=2, **options).metrics == finished

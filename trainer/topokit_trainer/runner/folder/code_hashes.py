@@ -114,6 +114,7 @@ class UserCodeHashes:
         # A name that only one side has shows in the hash of the code that reads it.
         differing = differing_names(self.checksums, stored)
         changed = [name for name in differing if stored[name].digest]  # an old record may have none
+        changed = [name for name in changed if not _has_gained_metrics(name, self.checksums, stored)]
         if files := [name for name in changed if ": " not in name]:
             return files
         if stored_python == self.python:
@@ -169,6 +170,14 @@ def _checksums_of_part(part: str, hashes: ObjectHashes) -> Checksums:
             checksum = Checksum(digest, outline, float_sums(arrays))
         checksums[f"{part}: {name}"] = checksum
     return checksums
+
+
+def _has_gained_metrics(name: str, own: Checksums, stored: Checksums) -> bool:
+    """Return whether `name` is the hash of all of a report's metrics, to which a later version has added one.
+
+    The simple metrics have hashes of their own, which are still compared.
+    """
+    return name.endswith("to_dict()") and any(each.startswith(f"{name}[") for each in own.keys() - stored.keys())
 
 
 def _parts_in(checksums: Checksums) -> set[str]:

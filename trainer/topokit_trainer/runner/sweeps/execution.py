@@ -127,7 +127,7 @@ def check_stored_run(run: SweepRun, check: Callable[[SweepRun], object], *, is_f
         identity = IdentityCheck(resolved_config(run), run.schedule, run.parts, writes=True)
         identity.require_same_settings_and_code()
     data_may_change = run.config.data != "digits" or run.config.problem or run.parts or _has_partition_file(run)
-    model_may_change = ":" in run.config.model
+    model_may_change = ":" in run.config.model or ":" in run.config.loss
     if (folder and (data_may_change or model_may_change)) or is_first_of_row:
         with collecting_new_garbage():
             check(run)

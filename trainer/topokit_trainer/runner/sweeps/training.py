@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 from topokit.errors import InputError, count
 from topokit_trainer.common.notes import Note
+from topokit_trainer.runner.folder.once import reading_data_once
 from topokit_trainer.runner.folder.stored_run import FolderInUseError, StoredRun, why_diverged
 from topokit_trainer.runner.jobs.job import Evaluations, Job, Outcome, train_job
 from topokit_trainer.runner.jobs.workers import Jobs, Listener, Trainer, Workers
@@ -109,7 +110,8 @@ def train_sweep(
     tasks = divide_into_tasks(runs, is_race=is_race)
     own = {run.name for k, task in enumerate(tasks) if shard is None or shard.owns(k) for run in task.planned}
     likely = [] if dry_run else _likely_to_train([run for run in runs if run.name in own])
-    with Workers(jobs, [run.config for run in likely], train_here) as workers:  # they start during the checks
+    # The workers start during the checks.
+    with reading_data_once(), Workers(jobs, [run.config for run in likely], train_here) as workers:
         runs = check_sweep_runs(runs, check, observer.note, own)
         observer.on_checked(runs)
         tasks = divide_into_tasks(runs, is_race=is_race)
