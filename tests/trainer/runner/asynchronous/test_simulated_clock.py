@@ -130,16 +130,11 @@ def test_invalid_settings_are_refused_with_a_reason():
         made(config_of("gossip"), optimizer=lambda model: torch.optim.LBFGS(model.parameters()))
 
 
-def test_the_constants_are_reported():
+def test_acceleration_gets_a_note_only_if_it_cannot_help():
     said = []
     made(config_of("acid"), report=said.append)
-    [note] = (line for line in said if "A2CiD2" in line)
-    assert "agree 1.98 times as fast" in note
-    assert "eta is 0.578563, alpha~ 0.987669, chi_1 1.70711 and chi_2 0.4375" in note
-    said.clear()
     made(config_of("gossip"), report=said.append)
-    assert "note: this run does not use A2CiD2 (the paper's chi_1 is 1.70711, and chi_2 0.4375)" in said
-    said.clear()
+    assert not any("A2CiD2" in line for line in said)
     made(config_of("acid"), graph="complete", report=said.append)
     assert "note: A2CiD2 has nothing to gain on this graph, because chi_1 and chi_2 are equal" in said
 

@@ -229,5 +229,5 @@ def test_a_settings_file_may_leave_a_part_of_the_timing_to_the_command(lines, re
     assert run_rank(["a.toml"]) == 0
 
 
-def test_a_note_says_that_eta_is_halved():
-    assert made(config_of(acid=True)).algorithm.notes()[-1] == "like real ranks, the nodes use half of that eta"
+def test_a_run_on_the_timed_clock_has_no_note():
+    assert made(config_of(acid=True)).algorithm.notes() == []

@@ -24,6 +24,7 @@ from topokit_trainer.common.compression.quantize import SignCompressor
 from topokit_trainer.common.seeding import keyed_generator
 
 INT_DTYPE_OF_ITEMSIZE = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+BLOCK_VALUES = 1 << 16  # short rows are searched together, in blocks that fit into the cache
 THRESHOLD_SAMPLE_SIZE = 1 << 16  # the number of entries that are sampled to estimate the top-k threshold
 
 
@@ -157,8 +158,15 @@ def top_k_positions(x: Tensor, k: int) -> Tensor:
     bits = x.view(INT_DTYPE_OF_ITEMSIZE[x.dtype.itemsize])
     if on_cpu(x):
         places = np.empty((len(x), k), dtype=np.int64)
-        for row, row_positions in zip(bits.numpy(), places, strict=True):
-            row_positions[:] = _top_k_of_row(row, k)
+        rows = bits.numpy()
+        rows_per_block = BLOCK_VALUES // x.shape[1]
+        if rows_per_block > 1:  # for a short row, the calls would take longer than the search
+            for first in range(0, len(rows), rows_per_block):
+                block = slice(first, first + rows_per_block)
+                places[block] = _top_k_of_rows(rows[block], k)
+        else:
+            for row, row_positions in zip(rows, places, strict=True):
+                row_positions[:] = _top_k_of_row(row, k)
         return torch.from_numpy(places)
     return _top_k_with_torch(bits, k)
 
@@ -177,13 +185,22 @@ def _top_k_of_row(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64]:
     candidates = _top_k_candidates(bits, k)
     if candidates is not None:
         return candidates[_top_k_of_row(bits[candidates], k)]
+    return _top_k_of_rows(bits[np.newaxis], k).ravel()
+
+
+def _top_k_of_rows(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64]:
+    rows, columns = bits.shape
     magnitudes = bits & np.iinfo(bits.dtype).max
-    threshold = np.partition(magnitudes, -k)[-k]
-    chosen = magnitudes >= threshold
-    surplus = int(np.count_nonzero(chosen)) - k
-    if surplus:
-        chosen[np.flatnonzero(magnitudes == threshold)[-surplus:]] = False
-    return np.flatnonzero(chosen)
+    thresholds = np.partition(magnitudes, -k, axis=1)[:, -k]
+    chosen = magnitudes >= thresholds[:, np.newaxis]
+    if np.count_nonzero(chosen) > rows * k:  # there are ties
+        surpluses = np.count_nonzero(chosen, axis=1) - k
+        for row in np.flatnonzero(surpluses):
+            ties = np.flatnonzero(magnitudes[row] == thresholds[row])
+            chosen[row, ties[-surpluses[row] :]] = False
+    places = np.flatnonzero(chosen).reshape(rows, k)
+    places -= columns * np.arange(rows)[:, np.newaxis]
+    return places
 
 
 def _top_k_candidates(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64] | None:

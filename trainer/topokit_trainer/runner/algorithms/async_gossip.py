@@ -107,28 +107,14 @@ class AsyncGossip(Configured):
         (tally,) = nodes.keep("tally", [torch.zeros((len(rows), 2), dtype=torch.int64)])
         self.tally = tally.numpy()  # a NumPy view of the tensor that checkpoints save
 
-    def _note_on_clock(self) -> str:
-        return "the clock is simulated: a step is one unit of time, in which a node of speed 1 computes one gradient"
+    def _notes_on_clock(self) -> list[str]:
+        return ["the clock is simulated: a step is one unit of time, in which a node of speed 1 computes one gradient"]
 
     def notes(self) -> list[str]:
-        """Return notes on the clock and the constants of A²CiD²."""
-        lines = [self._note_on_clock()]
-        eta = self.dynamics.eta
-        alpha_tilde = self.dynamics.alpha_tilde
-        if self.dynamics.accelerated:
-            # Invert the formulas for eta and alpha~.
-            chi1 = alpha_tilde / eta
-            chi2 = 1 / (4 * alpha_tilde * eta)
-            lines.append(
-                f"in theory, A2CiD2 makes the nodes agree {2 * alpha_tilde:.3g} times as fast on this graph (the "
-                f"paper's eta is {eta:.6g}, alpha~ {alpha_tilde:.6g}, chi_1 {chi1:.6g} and chi_2 {chi2:.6g})"
-            )
-            if alpha_tilde < 0.5 * (1 + 1e-6):
-                lines.append("A2CiD2 has nothing to gain on this graph, because chi_1 and chi_2 are equal")
-        elif not self.partners:
-            chi1 = self.nodes.schedule.claims.chi1 or nan
-            chi2 = self.nodes.schedule.claims.chi2 or nan
-            lines.append(f"this run does not use A2CiD2 (the paper's chi_1 is {chi1:.6g}, and chi_2 {chi2:.6g})")
+        """Return notes on the clock, and on A²CiD² if it cannot help."""
+        lines = self._notes_on_clock()
+        if self.dynamics.accelerated and self.dynamics.alpha_tilde < 0.5 * (1 + 1e-6):
+            lines.append("A2CiD2 has nothing to gain on this graph, because chi_1 and chi_2 are equal")
         return lines
 
     def step(self, nodes: Nodes, step: int) -> None:

@@ -107,18 +107,8 @@ class TimedGossip(AsyncGossip):
         links = LinkTimes(network, rule.edges, config.message_bytes(nodes.stacks.bytes_per_node))
         return Timeline(rule, config.step_seconds / self.clocks.speeds, links, config.seed, ad_psgd=self.partners)
 
-    def _note_on_clock(self) -> str:
-        note = f"the timed clock simulates real ranks: a gradient takes about {self.config.step_seconds:g} s at speed 1"
-        if self.config.links is None:
-            note += ", and messages take no time"
-        return note
-
-    def notes(self) -> list[str]:
-        """Add how A²CiD² departs from the paper's constants; see `mixing_interval`."""
-        lines = super().notes()
-        if self.dynamics.accelerated:
-            lines.append("like real ranks, the nodes use half of that eta")
-        return lines
+    def _notes_on_clock(self) -> list[str]:
+        return []  # the user has chosen this clock, or has passed its step time
 
     def figures(self) -> dict[str, float]:
         """Add the simulated seconds."""
