@@ -75,7 +75,7 @@ def test_a_file_gets_a_note_only_if_it_has_another_number_of_nodes(run, tmp_path
 def test_an_option_goes_to_the_algorithms_that_have_it(run):
     words = ("ring", "-n", 8, "--algorithm", "dsgd,choco-sgd", "--consensus-step", 0.1, *QUICK)
     outcome = run("train", *words, "--compressor", "top-k:0.01+sign", "--json")
-    assert "note: --compressor does not apply to ring-dsgd" in outcome.stderr
+    assert "does not apply" not in outcome.stderr
     common = {"steps": 2, "batch_size": 4, "device": "cpu", "gradients": "loop"}
     choco = TrainConfig(algorithm="choco-sgd", compressor="top-k:0.01+sign", consensus_step=0.1, **common)
     for row, config in zip(json.loads(outcome.stdout), (TrainConfig(**common), choco), strict=True):

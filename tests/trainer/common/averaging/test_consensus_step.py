@@ -1,5 +1,7 @@
 """The consensus step size of compressed gossip: the formula of the proof, and the best of a few by a run of gossip."""
 
+from math import inf, log
+
 import numpy as np
 import pytest
 import torch
@@ -7,7 +9,13 @@ from torch import nn
 
 from topokit import design, design_matrix
 from topokit_trainer import Trainer
-from topokit_trainer.common.averaging.compressed import CANDIDATE_STEP_SIZES, _shrink_shapes, theoretical_consensus_step
+from topokit_trainer.common.averaging.compressed import (
+    CANDIDATE_STEP_SIZES,
+    _search_coarsely,
+    _search_finely,
+    _shrink_shapes,
+    theoretical_consensus_step,
+)
 from topokit_trainer.runner.algorithms import compressed
 from topokit_trainer.runner.ranks.process_group import open_world
 
@@ -127,3 +135,17 @@ def find_apart(folder, stop):
 def test_all_ranks_use_the_step_tuned_by_rank_0_also_after_resuming(tmp_path):
     calls = [(find_apart, tmp_path, stop) for stop in (6, None)]
     assert run_ranks(in_turn, 2, calls) == [[(0.1, 6), (0.1, 14)]] * 2
+
+
+@pytest.mark.parametrize("best", CANDIDATE_STEP_SIZES)
+@pytest.mark.parametrize("margin", [1.01, 2, 1000])
+def test_the_search_finds_the_best_step_without_trying_much_smaller_ones(best, margin):
+    """Steps above `margin` times the best one diverge."""
+    tried = set()
+
+    def distance(step):
+        tried.add(step)
+        return inf if step > margin * best else 0.1 + 0.1 * abs(log(step / best))
+
+    assert _search_finely(distance, _search_coarsely(distance)) == best
+    assert min(tried) > best / 10

@@ -56,7 +56,7 @@ def test_an_estimate_takes_three_passes_over_10_000_samples(validate):
 @pytest.mark.parametrize("targets", [1, 64])
 def test_the_nodes_cover_the_sample_of_the_averaged_model(nodes, targets):
     total = 1_000_000
-    sizes = estimates.evaluation_sample_sizes(TrainConfig(), nodes, 1, [total], targets)
+    sizes = estimates.evaluation_sample_sizes(TrainConfig(batch_size=32), nodes, 1, [total], targets)
     assert sizes.average >= 10_000 // targets
     shares = torch.cat([torch.from_numpy(share) for share in estimates.shares_of_nodes(total, nodes, sizes)])
     (sample,) = estimates.fixed_random_subset(TensorDataset(torch.arange(total)), sizes.average).tensors

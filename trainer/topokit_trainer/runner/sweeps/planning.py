@@ -410,7 +410,8 @@ def _drop_ignored_options(
                 left_out.setdefault(name, {})[row] = None
         result.append((method, remaining))
     for name, rows in left_out.items():
-        note(Note(f"{option_flag(name)} does not apply to {join_with_and(list(rows))}"))
+        if name in UNLABELLED_OPTIONS:  # otherwise the labels show which rows use the option
+            note(Note(f"{option_flag(name)} does not apply to {join_with_and(list(rows))}"))
     return result, set(left_out)
 
 
