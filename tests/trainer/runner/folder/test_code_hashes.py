@@ -4,9 +4,7 @@ import json
 import shutil
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
-from pickle import PicklingError
 from types import ModuleType
 
 import pytest
@@ -152,27 +150,36 @@ def test_new_processes_give_the_same_hashes():
     assert len(first) == len(cells)
 
 
-def test_a_worker_that_gets_the_code_through_cloudpickle_gives_the_same_hashes(cell):
-    cloudpickle = pytest.importorskip("cloudpickle")
-    local = "def make():\n class A(Algorithm):\n  def step(self): return super().step(11)\n return A\nf = make()"
-    sent = {}
-    for code in [*CELLS, local]:
-        if not any(word in code for word in ("Lock()", "sys.stdout", "@functools.cache\n")):  # these cannot be sent
-            function = cell(code).f
-            with suppress(TypeError, PicklingError):
-                sent[code] = cloudpickle.dumps(function), hashes_of(function).checksums
-    script = (
-        "import pickle, sys\n"
-        "from topokit_trainer import TrainConfig\n"
-        "from topokit_trainer.runner.folder.code_hashes import UserCodeHashes\n"
-        "for code, (function, stored) in pickle.load(sys.stdin.buffer).items():\n"
-        " hashes = UserCodeHashes(TrainConfig(), {'loss': pickle.loads(function)}, hashes_model=True)\n"
-        " if changed := hashes.changed_names(stored, hashes.python): print(repr(code), changed)"
+@pytest.mark.slow
+def test_workers_record_the_identity_that_their_caller_would(cell):
+    cell("""
+import random
+@dataclasses.dataclass(slots=True)
+class Options:
+    scale: int = 11
+options = Options()
+def main(jobs, steps, out):
+    class Local(Algorithm):
+        def step(self, nodes, step): nodes.descend(step + 0 * options.scale); nodes.mix(step)
+    class Noisy(torch.utils.data.Subset):
+        def __getitems__(self, indices): return [(x * random.random(), y) for x, y in super().__getitems__(indices)]
+    data = lambda: (Noisy(blobs().train, range(32)), blobs().test)
+    model = lambda: torch.nn.Sequential(torch.nn.Dropout(0.2), linear())
+    settings = dict(nodes=2, batch_size=4, seed=[0, 1], gradients="loop", steps=steps, out=out, jobs=jobs)
+    topokit_trainer.sweep("ring", algorithm=Local, data=data, model=model, **settings)
+main(2, 1, "workers")
+main(1, 1, "caller")
+""")
+    keys = ("code", "data", "model", "results")
+    there, here = (
+        [[json.loads(file.read_text())[key] for key in keys] for file in sorted(Path(out).glob("*/identity.json"))]
+        for out in ("workers", "caller")
     )
-    command = [sys.executable, "-c", script]
-    output = subprocess.check_output(command, input=cloudpickle.dumps(sent), env=environment(), timeout=200)
-    assert not output, output.decode()
-    assert len(sent) > len(CELLS) - 5
+    assert len(there) == 2
+    assert there == here
+    cell("main(2, 2, 'caller')\noptions.scale = 12")
+    with pytest.raises(InputError, match="the code of algorithm"):
+        cell("main(2, 3, 'caller')")
 
 
 @pytest.mark.parametrize(

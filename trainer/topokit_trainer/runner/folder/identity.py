@@ -27,6 +27,7 @@ from topokit_trainer.runner.config.given_objects import GivenPartition
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.code_hashes import UserCodeHashes
+from topokit_trainer.runner.folder.once import code_of_caller
 from topokit_trainer.runner.folder.split import Split, hash_of_file, partition_hash, stored_split
 from topokit_trainer.runner.folder.stored_run import (
     IDENTITY_FILE,
@@ -145,8 +146,7 @@ class IdentityCheck:
         self._awaits_batch_size = may_have_loader and config.omits_batch_size
         self._folder = config.out or Path()
         self._stored = _stored_identity(config)
-        is_old = self._stored is not None and self._stored.is_of_old_run
-        self.code = UserCodeHashes(config, parts, hashes_objects=self._hashes_code, hashes_model=is_old)
+        self.code = _hash_code(config, parts, self._stored, hashes_objects=self._hashes_code)
         settings = config.trajectory() | {"schedule": schedule.content_hash}
         self.identity = RunIdentity(settings, self.code.checksums, self.code.python, partition_hash(config))
         self._has_changed = False
@@ -372,6 +372,20 @@ class IdentityCheck:
                 "without options for its weights or failures"
             )
         return InputError(message)
+
+
+def code_checksums(config: TrainConfig, parts: Mapping[str, Any]) -> Checksums:
+    """Return the hashes of the code that a run in this process would record; see `using_code_of_caller`."""
+    return _hash_code(config, parts, _stored_identity(config), hashes_objects=True).checksums
+
+
+def _hash_code(
+    config: TrainConfig, parts: Mapping[str, Any], stored: RunIdentity | None, *, hashes_objects: bool
+) -> UserCodeHashes:
+    is_old = stored is not None and stored.is_of_old_run
+    code = UserCodeHashes(config, parts, hashes_objects=hashes_objects, hashes_model=is_old)
+    code.checksums = code_of_caller() or code.checksums
+    return code
 
 
 def _stored_identity(config: TrainConfig) -> RunIdentity | None:

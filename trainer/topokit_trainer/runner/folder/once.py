@@ -1,4 +1,4 @@
-"""Let the runs of one command share what they have read from their data."""
+"""Compute the parts of an identity only once in a command: its runs share the data, and its workers get the code."""
 
 from __future__ import annotations
 
@@ -8,12 +8,16 @@ from contextvars import ContextVar
 from typing import Any
 
 _READINGS: ContextVar[dict[Hashable, Any] | None] = ContextVar("readings", default=None)
+_CODE_OF_CALLER: ContextVar[dict[str, Any] | None] = ContextVar("code_of_caller", default=None)
 
 
 @contextmanager
-def reading_data_once() -> Iterator[None]:
-    """Compute the checksums of each dataset only once within the block. A script may edit its data after it."""
-    token = _READINGS.set(shared_readings())
+def reading_data_once(readings: dict[Hashable, Any] | None = None) -> Iterator[None]:
+    """Compute the checksums of each dataset only once within the block. A script may edit its data after it.
+
+    A worker passes the same `readings` for all its runs.
+    """
+    token = _READINGS.set(shared_readings() if readings is None else readings)
     try:
         yield
     finally:
@@ -24,3 +28,21 @@ def shared_readings() -> dict[Hashable, Any]:
     """Return the cache of the enclosing `reading_data_once`. Outside one, return a new, empty one."""
     readings = _READINGS.get()
     return {} if readings is None else readings
+
+
+@contextmanager
+def using_code_of_caller(checksums: dict[str, Any] | None) -> Iterator[None]:
+    """Give a run in a worker the hashes of its code that the calling process has computed.
+
+    The worker's own could differ, because cloudpickle rebuilds a class without its slots and its qualified name.
+    """
+    token = _CODE_OF_CALLER.set(checksums)
+    try:
+        yield
+    finally:
+        _CODE_OF_CALLER.reset(token)
+
+
+def code_of_caller() -> dict[str, Any] | None:
+    """Return the hashes of the enclosing `using_code_of_caller`, if any."""
+    return _CODE_OF_CALLER.get()

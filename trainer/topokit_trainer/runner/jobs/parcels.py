@@ -10,7 +10,7 @@ import os
 import pickle
 import sys
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from contextlib import chdir, contextmanager, suppress
 from dataclasses import replace
 from functools import lru_cache
@@ -26,6 +26,7 @@ from topokit.system.own_code import adopt_objects, unimportable_objects_in
 from topokit_trainer.common.logger import logger
 from topokit_trainer.runner.config.option_values import WORKER_VARIABLE
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.once import reading_data_once, using_code_of_caller
 from topokit_trainer.runner.jobs.job import Job, Outcome, train_job
 
 # A run seeds the global generators and sets the number of threads, so a worker with several threads trains one run.
@@ -39,6 +40,7 @@ class Parcel(NamedTuple):
     objects: bytes
     working_folder: str
     log_level: int
+    code: dict[str, Any] | None  # the hashes of the user's code, if the run has a folder
 
 
 class Packer:
@@ -58,7 +60,17 @@ class Packer:
             self._last_objects = _pickle((self._token, job.parts, named), {**job.parts, **named})
             self._last_key = key
         bare = _pickle(replace(job, parts={}), {"the schedule": job.schedule})
-        return Parcel(bare, self._last_objects, os.getcwd(), logger.level)
+        return Parcel(bare, self._last_objects, os.getcwd(), logger.level, _code_of(job))
+
+
+def _code_of(job: Job) -> dict[str, Any] | None:
+    if job.config.out is None:
+        return None
+    from topokit_trainer.runner.folder.identity import code_checksums  # it loads PyTorch
+
+    with suppress(InputError):  # the run reports a damaged folder as its own failure
+        return code_checksums(job.config.with_defaults(), job.parts)
+    return None
 
 
 def _pickle(content: object, suspects: Mapping[str, Any]) -> bytes:
@@ -85,7 +97,8 @@ def train_parcel(parcel: Parcel) -> bytes:
             with _in_folder_of_caller(parcel.working_folder):
                 job = _unpack(parcel)
                 _select_gpu(job.config)
-                outcome.rows = train_job(job, outcome.lines.append)
+                with reading_data_once(_readings_of(parcel.objects)), using_code_of_caller(parcel.code):
+                    outcome.rows = train_job(job, outcome.lines.append)
         except Exception as error:
             outcome.error = _portable(error)
     outcome.warnings = list(dict.fromkeys((str(each.message), each.category) for each in caught))
@@ -120,6 +133,12 @@ def _unpack(parcel: Parcel) -> Job:
 def _load_objects(pickled: bytes) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
     _, parts, named = pickle.loads(pickled)
     return parts, named
+
+
+@lru_cache(maxsize=1)
+def _readings_of(objects: bytes) -> dict[Hashable, Any]:
+    """Return the cache of the data's checksums, which lasts as long as the result of `_load_objects`."""
+    return {}
 
 
 def _select_gpu(config: TrainConfig) -> None:
