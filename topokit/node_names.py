@@ -1,8 +1,9 @@
 """The one rule that decides which node a row, a link, a host or a rank is.
 
 Names decide if both sides have them, and a graph's ids count as well as its labels. Positions decide only if one side
-has no names, with a note if the other side has, which for a user's graph is a warning. Names that match in part are an
-error, and so are positions for the named nodes of an edge list, which has no order.
+has no names, with a note if the other side has, which for a user's graph is a warning. Names that count up, such as
+client_0 and client_1, need no note. Names that match in part are an error, and so are positions for the named nodes of
+an edge list, which has no order.
 """
 
 from __future__ import annotations
@@ -219,7 +220,7 @@ class NodeNames(PickledWithoutCaches):
         if were_sorted:
             order = f"the sorted nodes, although the graph lists them as {_format_name_list(self.listing)}"
             return RowMatch(rows, f"{what}: matched by position with {order}; name the rows to be sure")
-        if not self.has_names:
+        if not self.has_names or all(map(_count_up, self.name_lists)):
             return RowMatch(rows)
         labels_or_aliases = own_names if self.labels else self.name_lists[-1]
         return RowMatch(rows, _matched_by_position_note(what, rows, labels_or_aliases))
@@ -248,6 +249,10 @@ class NodeNames(PickledWithoutCaches):
             row_names = _strip_common_prefix(ordered_rows) if self.is_given else ordered_rows
             if _names_conflict(row_names, _strip_common_prefix(own_names)):
                 return None
+        do_numbers_agree = list(_strip_common_prefix(ordered_rows)) == list(_strip_common_prefix(own_names))
+        do_both_count_up = _count_up(ordered_rows) and _count_up(own_names) and not self.listing
+        if do_numbers_agree or do_both_count_up:  # no other matching is plausible
+            return RowMatch(order)
         return RowMatch(order, _matched_by_position_note(what, ordered_rows, own_names))
 
 
@@ -316,6 +321,11 @@ def names_give_an_order(names: Sequence[Any]) -> bool:
         return True
     numbers = _strip_common_prefix(list(map(canonical_name, names)))
     return _are_numeric_ids(numbers) and _argsort_if_numeric(numbers) == list(range(len(names)))
+
+
+def _count_up(names: Sequence[str]) -> bool:
+    """Return whether the numbers in the names are 0, 1, 2, ... or 1, 2, 3, ..., in this order."""
+    return _are_consecutive_numbers(_strip_common_prefix(names)) and not are_numbered_out_of_order(names)
 
 
 def _are_consecutive_numbers(names: Sequence[str]) -> bool:

@@ -2,6 +2,7 @@
 
 import json
 import warnings
+from itertools import combinations, pairwise
 
 import networkx as nx
 import numpy as np
@@ -55,7 +56,7 @@ def test_one_misspelt_id_is_refused(start):
         distance(ring(lambda i: start + i), lambda i: 160 if i == 5 else start + i)
 
 
-@pytest.mark.parametrize(("nodes", "rows"), [(int, client), (lambda i: i + 1, int), (int, lambda i: i + 1)])
+@pytest.mark.parametrize(("nodes", "rows"), [(lambda i: i + 1, int), (int, lambda i: i + 1)])
 def test_numbered_rows_are_matched_by_position_with_a_warning(nodes, rows):
     with pytest.warns(InputWarning, match=f"matched by position.*: {rows(0)} is {nodes(0)}, ") as caught:
         assert distance(ring(nodes), rows) == pytest.approx(RIGHT, abs=5e-5)
@@ -79,8 +80,15 @@ def test_unnamed_rows_are_not_matched_with_misordered_numbered_nodes_of_a_file(s
         topokit.steady_distance(graph, label_counts=ARCS)
     with pytest.raises(InputError, match="loss rates: the rows have no names"):
         topokit.with_failures(graph, link_failures=np.full((N, N), 0.1))
-    with pytest.warns(InputWarning, match=f"0 is client_{start}"):
-        topokit.steady_distance(nx.cycle_graph(client(start + i) for i in range(N)), label_counts=ARCS)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("nodes", [int, client, lambda i: i + 1, lambda i: client(i + 1)])
+def test_names_that_count_up_are_matched_without_a_warning(nodes):
+    graph = nx.cycle_graph(map(nodes, range(N)))
+    assert topokit.steady_distance(graph, label_counts=ARCS, memory=0.98) == pytest.approx(RIGHT, abs=5e-5)
+    assert distance(graph, int) == pytest.approx(RIGHT, abs=5e-5)
+    assert distance(ring(int), client) == pytest.approx(RIGHT, abs=5e-5)
 
 
 GPUS = nx.Graph([("gpu0", "gpu2", {"p": 0.1}), ("gpu2", "gpu1", {"p": 0.4}), ("gpu1", "gpu3", {"p": 0.2})])
@@ -131,7 +139,7 @@ def test_the_graphs_order_does_not_decide_after_its_nodes_were_renumbered():
         topokit.steady_distance(moved, label_counts=np.eye(4))
 
 
-@pytest.mark.parametrize("ids", [["101", "9", "17"], ["02", "00", "01"], ["5", "0", "2"]])
+@pytest.mark.parametrize("ids", [["101", "9", "17"], ["12", "10", "11"], ["03", "00", "01"], ["5", "0", "2"]])
 def test_sample_indices_and_counts_are_both_sorted_by_id(ids):
     names = topokit.design("ring", 3).names
     shares, note = SampleLists(list(np.arange(3.0)[:, None]), ids).of_nodes(names, 3)
@@ -225,6 +233,33 @@ def test_hosts_are_matched_with_nodes_like_other_names():
         round_seconds(topokit.design(nx.path_graph(3)), network, 1e6)
     with pytest.raises(InputError, match="no node is called a, b and c; the nodes are 10, 20 and 30"):
         round_seconds(topokit.design(nx.path_graph([10, 20, 30])), network, 1e6)
+
+
+def measured(names, slow="1Mbit/s"):
+    pairs = combinations(names, 2)
+    rows = [f"{u},{v},{slow if (u, v) == (names[0], names[2]) else '1Gbit/s'}" for u, v in pairs]
+    return Network.loads("\n".join(["from,to,bandwidth", *rows]))
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    ("nodes", "names", "cause"),
+    [("abcd", "0123", "an edge list does not order its nodes"), ("0123", "wxyz", "links does not order its hosts")],
+)
+def test_the_order_of_lines_places_no_node_unless_it_has_no_effect(nodes, names, cause):
+    schedule = topokit.as_schedule(list(pairwise(nodes)))
+    with pytest.raises(InputError, match=f"{cause}.*use the same names"):
+        round_seconds(schedule, measured(names), 1e6)
+    assert round_seconds(schedule, measured(nodes), 1e6).seconds < 0.1
+    assert round_seconds(schedule, measured(names, slow="1Gbit/s"), 1e6).seconds < 0.1
+    assert round_seconds(topokit.design("path", 4), measured(names), 1e6).seconds < 0.1
+
+
+@pytest.mark.filterwarnings("ignore:.*matched by position")
+@pytest.mark.parametrize(("nodes", "names"), [("acbd", "0123"), ("0213", "wxyz")])
+def test_a_search_may_place_nodes_that_have_no_order(nodes, names):
+    request = Request.of(list(pairwise(nodes)), network=measured(names), message_bytes=1e6, place=True)
+    assert round_seconds(answer(request).schedule, measured(names), 1e6).seconds < 0.1
 
 
 @pytest.mark.parametrize(("what", "size"), [(4, 5), (nx.path_graph(5), 4)])

@@ -75,7 +75,7 @@ def as_schedule(
         How to read the input, and what fails. All are optional.
 
         - ``directed`` (bool): Whether the links of an edge list are one-way. Default: only below the header
-          ``sender,receiver``.
+          ``sender,receiver``, and for lines such as ``a -> b``.
         - ``header`` (str or list of str): The role of each column of an edge list, such as ``"time,source,target,-"``,
           whether or not the file has a header. The roles are ``source`` and ``target`` (or ``sender`` and
           ``receiver``), ``weight``, ``connected``, ``round``, ``date``, ``time`` (or ``start``), ``end``, ``duration``,

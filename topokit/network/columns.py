@@ -5,13 +5,16 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from difflib import get_close_matches
+from itertools import takewhile
 
-from topokit.errors import InputError
+from topokit.errors import InputError, join_with_and
 from topokit.network.parts import RESERVED_HOST_NAMES
 from topokit.network.quantities import RATE_UNITS, TIME_UNITS
 from topokit.text import columns as roles
+from topokit.text.cells import Row
 from topokit.text.columns import IGNORED_ROLE, MEASUREMENT_ROLES, InputColumn, assign_roles_by_heading
 from topokit.text.files import MISSING_VALUE_WORDS
+from topokit.text.pairs import with_endpoint_roles
 
 HOST_COLUMNS = ("host", "nodes", "send", "receive", "both", "inside")
 SITE_COLUMNS = ("site", "nodes", "send", "receive", "both", "latency")
@@ -74,12 +77,32 @@ def table_of_header(cells: Sequence[str]) -> str | None:
     return None
 
 
+def find_unnamed_link_columns(rows: Sequence[Row], k: int) -> list[InputColumn]:
+    """Return the columns if row k is the header of links whose ends have other headings, such as node_a and node_b."""
+    _, cells = rows[k]
+    if any(cell[:1].isdigit() or cell.lower() in ("nodes", "fabric") for cell in cells):
+        return []
+    columns = assign_roles_by_heading(cells, roles.LINK_ROLES)
+    measured = [position for position, column in enumerate(columns) if column.role in MEASUREMENT_ROLES]
+    if not measured or table_of_header(cells) == "from":
+        return []
+    below = list(takewhile(lambda row: table_of_header(row[1]) is None, rows[k + 1 :]))
+    if measured[0] == 0 and len(below) == len(cells) - 1:  # a matrix has its unit in the first cell
+        return []
+    filled = roles.fill_columns(columns, below)[: len(columns)]
+    first_values = [filled[position].cells[0] for position in measured] if below else []
+    if not any(value[:1].isdigit() or value.lower() in MISSING_MEASUREMENT_WORDS - {""} for value in first_values):
+        return []  # a title may also mention a latency
+    return with_endpoint_roles(filled)
+
+
 def explain_missing_header(cells: Sequence[str]) -> str:
     """Explain why the first row of a file is not the header of a table."""
     if any(column.role in MEASUREMENT_ROLES for column in assign_roles_by_heading(cells, roles.LINK_ROLES)):
+        headings = join_with_and([repr(cell[:20]) for cell in cells], most=6)
         return (
-            "the columns of a link's two ends are not named source and target; rename them, or pass the header with "
-            "these two names in --header"
+            f"it is unclear which of the columns {headings} hold a link's two ends; call them source and target, or "
+            "name each column in --header, with - for unused ones"
         )
     return NO_MEASUREMENT_MESSAGE
 
@@ -90,7 +113,7 @@ def validate_columns(
     """Validate the columns of a header, and normalise the spelling of their units."""
     used = {column.role: column.heading.lower() for column in columns if column.role != IGNORED_ROLE}
     ignored = [column.heading for column in columns if column.role == IGNORED_ROLE and column.heading]
-    absent = [role for role in COLUMNS_BY_TABLE[table] if role not in (*used, "rtt", "success")]
+    absent = [role for role in COLUMNS_BY_TABLE[table] if role not in (*used, "rtt", "success", "connected")]
     if not is_given:
         for heading in ignored:
             if heading.lower() in used.values():
@@ -103,7 +126,8 @@ def validate_columns(
         raise InputError(f"the column {missing[0]} is missing; expected {', '.join(COLUMNS_BY_TABLE[table])}")
     if table == "from" and used.keys().isdisjoint(MEASUREMENT_ROLES):
         raise InputError(NO_MEASUREMENT_MESSAGE)
-    if ignored:
+    has_unknown_heading = any(roles.parse_heading(each.heading, [each.role]).role != each.role for each in columns)
+    if ignored or (has_unknown_heading and not is_given):
         notes.append(roles.describe_column_roles(columns))
     return [_normalise_column_unit(column) for column in columns]
 

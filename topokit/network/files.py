@@ -17,9 +17,11 @@ from topokit.network.measurements import Measurements, parse_node_range
 from topokit.network.parts import DEFAULT_TCP_WINDOW_BYTES, Host, Link, LinkEnd, LinkTable, Site, group_index_per_node
 from topokit.network.quantities import format_rate, format_seconds, format_size, parse_rate, parse_seconds, parse_window
 from topokit.network.tables import Rows, read_tables, record_unique_key
+from topokit.node_names import names_give_an_order
 from topokit.system.sizes import LINKS_FILE_NODES_LIMIT, PAIRWISE_LINKS_NODES_LIMIT
 from topokit.text.cells import Table, read_table
 from topokit.text.files import decode_text
+from topokit.text.tables import escape_formulas_in_plain_csv
 
 
 def format_tables(
@@ -57,6 +59,11 @@ def format_tables(
     yield [LINK_COLUMNS, *map(link_row, links)]
 
 
+def format_network(tables: Iterable[list[Sequence[str]]]) -> str:
+    """Return the text of a links file with the tables of `format_tables`."""
+    return "\n".join("".join(",".join(row) + "\n" for row in table) for table in tables)
+
+
 def _format_node_ranges(nodes: Iterable[int]) -> str:
     runs: list[list[int]] = []
     for node in sorted(nodes):
@@ -92,7 +99,9 @@ def parse_network(
     default_bandwidth = None if bandwidth is None else parse_rate(bandwidth)
     default_latency = None if latency is None else parse_seconds(latency)
     lines = measurements.links(default_bandwidth, default_latency)
+    has_ordered_hosts = bool(hosts or measurements.names)  # a table of hosts or a matrix gives their order
     hosts = hosts or _hosts_from_link_names(measurements)
+    is_unordered = not has_ordered_hosts and not names_give_an_order([host.name for host in hosts])
     names = {host.name for host in hosts}
     hosts = hosts or _one_host_per_node(measurements, sites, nodes)
     host_of = _host_name_by_node(hosts, nodes)
@@ -101,8 +110,14 @@ def parse_network(
             source, target = (_resolve_link_end(end, len(host_of), names) for end in (link.source, link.target))
         lines[k] = line, replace(link, source=source, target=target)
     _require_all_nodes(host_of)
-    notes += _notes_on_overridden_links(lines, host_of)[:1]
     links = tuple(link for _, link in lines)
+    if overridden := _describe_overridden_link(lines, hosts):
+        # `Network.save` writes every link of a network, and what it wrote must open again.
+        has_all_rates = not any(math.isnan(host.send + host.receive) for host in hosts)
+        saved = format_network(format_tables(hosts, sites, fabric, overhead, links, window)) if has_all_rates else ""
+        if text not in (saved, escape_formulas_in_plain_csv(saved)):
+            raise InputError(overridden)
+        notes.append(overridden)
     return {
         "hosts": _fill_missing_host_rates(hosts, links),
         "links": links,
@@ -110,6 +125,7 @@ def parse_network(
         "overhead": overhead,
         "sites": sites,
         "window": window,
+        "is_unordered": is_unordered,
         "notes": tuple(dict.fromkeys(notes)),
     }
 
@@ -248,21 +264,24 @@ def _resolve_link_end(end: LinkEnd, nodes: int, hosts: Collection[str]) -> LinkE
     return matches[0]
 
 
-def _notes_on_overridden_links(lines: Sequence[tuple[int, Link]], host_of: Mapping[int, str]) -> list[str]:
-    """Return notes on the rows that a later row overrides completely."""
+def _describe_overridden_link(lines: Sequence[tuple[int, Link]], hosts: Sequence[Host]) -> str:
+    """Describe the first row that a later row overrides completely, or return an empty string."""
+    # Apart from the wildcard, a node is also matched by its host, and a host by its only node.
+    same_end: dict[LinkEnd, LinkEnd] = {node: host.name for host in hosts for node in host.nodes}
+    same_end |= {host.name: host.nodes[0] for host in hosts if len(host.nodes) == 1}
     later_lines: dict[tuple[LinkEnd, LinkEnd], int] = {}
-    notes = []
+    description = ""
     for line, link in reversed(lines):
         ends = link.source, link.target
-        # The ends that also match each of these: the wildcard, and for a node its host.
-        wider = [{end, None, host_of[end] if isinstance(end, int) else None} for end in ends]
+        wider = [{end, None, same_end.get(end)} for end in ends]
         overriding_lines = [later_lines[pair] for pair in product(*wider) if pair in later_lines]
         if overriding_lines:
-            notes.append(
-                f"line {line} has no effect: line {min(overriding_lines)} overrides it; put general lines first"
+            description = (
+                f"line {line} has no effect: line {min(overriding_lines)} overrides it, because the last matching row "
+                "applies; put general lines first, or delete one of the two"
             )
         later_lines[ends] = line
-    return notes[::-1]
+    return description
 
 
 def _fill_missing_host_rates(hosts: Sequence[Host], links: Sequence[Link]) -> tuple[Host, ...]:

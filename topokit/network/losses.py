@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -12,7 +12,7 @@ from numpy.typing import ArrayLike
 from scipy import sparse
 
 from topokit import readers
-from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
+from topokit.errors import InputError, count, join_with_and, prefixing_errors, warn_user
 from topokit.graphs.links import Links
 from topokit.graphs.strays import node_labels_or_numbers
 from topokit.kinds.failing import LinkLosses, check_failure_probability
@@ -21,6 +21,7 @@ from topokit.node_names import NodeNames, canonical_name
 from topokit.text.cells import Table
 from topokit.text.columns import (
     IGNORED_ROLE,
+    LINK_EVENT_WORDS,
     LOSS_TABLE_ROLES,
     RATE_ROLES,
     ColumnTable,
@@ -28,18 +29,30 @@ from topokit.text.columns import (
     apply_header_roles,
     assign_roles,
     describe_column_roles,
+    format_header_with_role,
+    parse_on_off,
     read_columns,
     require_headings_for_all_cells,
 )
 from topokit.text.files import decode_text, read_bytes, read_number
 from topokit.text.frames import Frame, index_matches_columns, is_default_index, is_frame, table_of_frame
+from topokit.text.pairs import (
+    assign_roles_by_position,
+    count_data_columns,
+    has_named_columns,
+    is_edge_header,
+    may_mean_no_link,
+    read_link_states,
+    with_endpoint_roles,
+)
 
 if TYPE_CHECKING:
     from topokit.readers.rate_matrices import RateMatrix
-    from topokit.readers.rates import MeasuredDelivery
+    from topokit.readers.rates import MeasuredDelivery, NodePair
 
 RATES_DESCRIPTION = "loss rates"
 DEFAULT_COLUMNS = ["source", "target", "loss"]
+STATE_ROLES = ("connected", "state")
 MEASURED_FAILURES_NOTE = "its links fail at the measured rates; pass --link-failures 0 for reliable links"
 
 
@@ -216,7 +229,7 @@ def _table_from_frame(frame: Any, header: str | None = None) -> LossTable:
 
 
 def _parse_loss_table(origin: str, table: Table, header: str | None) -> LossTable:
-    data = read_columns(table, readers.edge_tables.is_edge_header)
+    data = read_columns(table, is_edge_header)
     rows = data.rows
     if not rows:
         raise InputError("the table has no links; expected rows of source,target,loss")
@@ -226,12 +239,25 @@ def _parse_loss_table(origin: str, table: Table, header: str | None) -> LossTabl
     pairs = enumerate(zip(map(canonical_name, source), map(canonical_name, target), strict=True))
     # Self-loops are left out.
     cells = [readers.rates.RateCell(u, v, rates, k, f"line {rows[k][0]}") for k, (u, v) in pairs if not u or u != v]
+    states = [read_link_states(column, rows) for column in columns if column.role in STATE_ROLES]
+    working = [cell for cell in cells if all(is_up[cell.row] for is_up in states)]
     is_plain = [column.heading.lower() for column in columns] == DEFAULT_COLUMNS
     notes = list(data.notes)
     notes.append("" if is_plain else describe_column_roles(columns))  # empty notes are dropped later
     may_repeat = bool(header) and any(column.role == IGNORED_ROLE for column in columns)
-    measurements = readers.rates.read_delivery_rates(cells, notes, may_repeat=may_repeat)
-    return _combine_directions(origin, measurements, notes)
+    measurements = readers.rates.read_delivery_rates(working, notes, may_repeat=may_repeat)
+    down_pairs = {(cell.source, cell.target) for cell in cells} - {row.pair for row in measurements}
+    return _with_failed_links(_combine_directions(origin, measurements, notes), down_pairs)
+
+
+def _with_failed_links(table: LossTable, pairs: set[NodePair]) -> LossTable:
+    """Let the links between these pairs always fail. An exchange needs both directions."""
+    if not pairs:
+        return table
+    failed = pairs | {(v, u) for u, v in pairs}
+    rows = [row for row in table.rows if row[:2] not in failed] + [(u, v, 1.0) for u, v in sorted(failed, key=str)]
+    note = f"left out {count(len(failed) // 2, 'pair')} without a connection"
+    return replace(table, rows=tuple(rows), notes=(*table.notes, note))
 
 
 def _combine_directions(origin: str, measurements: list[MeasuredDelivery], notes: list[str]) -> LossTable:
@@ -243,20 +269,47 @@ def _combine_directions(origin: str, measurements: list[MeasuredDelivery], notes
 
 def _assign_loss_roles(data: ColumnTable, header: str | None) -> list[InputColumn]:
     """Give the columns their roles. Without a header, three columns are the source, the target and the loss."""
-    if header is None and not data.headings and len(data.columns) == len(DEFAULT_COLUMNS):
-        header = ",".join(DEFAULT_COLUMNS)
-    if header is None:
-        require_headings_for_all_cells(data)
-        columns = readers.edge_tables.with_endpoint_roles(assign_roles(data.columns, LOSS_TABLE_ROLES))
-    else:
+    if header is not None:
         # The header may also describe the table as a graph, whose weights are ignored.
         named = apply_header_roles(data.columns, header, (*LOSS_TABLE_ROLES, "weight"))
         columns = [column._replace(role=IGNORED_ROLE) if column.role == "weight" else column for column in named]
+    elif has_named_columns(data):
+        require_headings_for_all_cells(data)
+        by_heading = assign_roles(data.columns, LOSS_TABLE_ROLES)
+        columns = with_endpoint_roles([_ignore_other_states(column) for column in by_heading])
+    elif count_data_columns(data) == len(DEFAULT_COLUMNS):
+        columns = assign_roles_by_position(data, DEFAULT_COLUMNS)
+    else:
+        columns = []
     roles = {"loss" if column.role in RATE_ROLES else column.role for column in columns}
     if missing := [role for role in DEFAULT_COLUMNS if role not in roles]:
+        headings = join_with_and([repr(column.heading[:20]) for column in data.columns], most=6)
         raise InputError(
-            f"no column has the role {missing[0]}; name the columns source, target, and loss or delivery, or pass one "
-            "role for each column in --header, with - for unused ones; the loss is the share of messages that do not "
-            "arrive"
+            f"no column has the role {missing[0]} among {headings}; name the columns source, target, and loss or "
+            "delivery, or pass one role for each column in --header, with - for unused ones; the loss is the share of "
+            "messages that do not arrive"
         )
+    if header is None and roles.isdisjoint(STATE_ROLES):
+        _refuse_unread_link_states(columns)
     return columns
+
+
+def _ignore_other_states(column: InputColumn) -> InputColumn:
+    """Take the role from a column "state" or "status" that says something else than up and down."""
+    if column.role == "state" and not {cell.lower() for cell in column.cells} <= LINK_EVENT_WORDS.keys():
+        return column._replace(role=IGNORED_ROLE)
+    return column
+
+
+def _refuse_unread_link_states(columns: list[InputColumn]) -> None:
+    for column in columns:
+        cells = set(column.cells)
+        if column.role != IGNORED_ROLE or not any(may_mean_no_link(column.heading, cell) for cell in cells):
+            continue
+        advice = "delete the rows of such links"
+        if None not in map(parse_on_off, cells):
+            advice = f"pass {format_header_with_role(columns, column, 'connected')} to leave out such links"
+        raise InputError(
+            f"{column.heading!r} may say which links exist; {advice}, or pass "
+            f"{format_header_with_role(columns, column, IGNORED_ROLE)} to ignore it"
+        )

@@ -14,7 +14,7 @@ from numpy.typing import ArrayLike
 
 from topokit.errors import InputError, prefixing_errors
 from topokit.matrix import BoolArray, FloatArray, IntArray
-from topokit.network.files import format_tables, parse_network
+from topokit.network.files import format_network, format_tables, parse_network
 from topokit.network.parts import (
     DEFAULT_TCP_WINDOW_BYTES,
     RESERVED_HOST_NAMES,
@@ -59,6 +59,8 @@ class Network(PickledWithoutCaches):
         at most one window per round trip. Pass ``math.inf`` for RDMA, or for many parallel connections.
         BBR may not fill a link even then: it slows down when acknowledgements queue behind a host's outgoing data;
         try ``net.ipv4.tcp_congestion_control=cubic``.
+    is_unordered : bool, default False
+        Whether the hosts only have the order in which the lines of a links file happen to mention them.
 
     Raises
     ------
@@ -80,6 +82,7 @@ class Network(PickledWithoutCaches):
     notes: tuple[str, ...] = field(default=(), repr=False, compare=False)
     sites: tuple[Site, ...] = ()
     window: float = DEFAULT_TCP_WINDOW_BYTES
+    is_unordered: bool = field(default=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         _check_hosts(self.hosts)
@@ -233,7 +236,7 @@ class Network(PickledWithoutCaches):
     def dumps(self) -> str:
         """Return the text of the links file."""
         tables = format_tables(self.hosts, self.sites, self.fabric, self.overhead, self.links, self.window)
-        return "\n".join("".join(",".join(row) + "\n" for row in table) for table in tables)
+        return format_network(tables)
 
     @cached_property
     def nodes(self) -> int:

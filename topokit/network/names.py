@@ -6,7 +6,9 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from topokit.errors import InputError, count, warn_user
+import numpy as np
+
+from topokit.errors import InputError, count, join_with_and, warn_user
 from topokit.network.model import Network
 from topokit.network.parts import Host, LinkEnd
 from topokit.node_names import NodeNames
@@ -23,8 +25,11 @@ def reorder_network_by_names(network: Network, names: NodeNames) -> Network:
     return subnetwork(network, order)
 
 
-def match_nodes_to_network(network: Network, names: NodeNames) -> list[int]:
-    """Return the network's number for each node, by the rule of `NodeNames`. Warn if positions decide."""
+def match_nodes_to_network(network: Network, names: NodeNames, *, is_start: bool = False) -> list[int]:
+    """Return the network's number for each node, by the rule of `NodeNames`. Warn if positions decide.
+
+    If the result `is_start` of a search for a better order, even the order of a file's lines may decide.
+    """
     # A built-in topology fits any hosts.
     if not (names.has_names or names.is_given) or names.name_lists[0] == node_names(network):
         return list(range(network.nodes))
@@ -44,19 +49,43 @@ def match_nodes_to_network(network: Network, names: NodeNames) -> list[int]:
     if not has_default_host_names(network):
         hosts = node_names(network)
     if set(hosts).isdisjoint(name for each in names.name_lists for name in each):
-        if ends <= {None} and _has_equal_hosts(network):  # the order has no effect
+        if _are_nodes_interchangeable(network):
             return numbers
         if len(network.hosts) != network.nodes:  # nodes that share a host have no names
             hosts = []
     # A links file numbers its hosts itself, so the numbers in their names contradict nothing.
     rows, note = replace(names, is_given=False).match(hosts or numbers, HOSTS_DESCRIPTION)
+    if not is_start:
+        _refuse_order_of_lines(network, names, hosts)
     warn_user(note)
     return rows
 
 
-def _has_equal_hosts(network: Network) -> bool:
+def _refuse_order_of_lines(network: Network, names: NodeNames, hosts: Sequence[str]) -> None:
+    """Refuse to match a user's graph by position if only the order of a file's lines gives one side its positions."""
+    is_by_name = any(set(each) <= set(hosts) for each in names.name_lists)
+    if is_by_name or not names.is_given or not (names.is_unordered or network.is_unordered):
+        return
+    nodes = join_with_and(names.name_lists[0], MAX_LISTED_HOSTS)
+    if names.is_unordered:
+        cause = f"an edge list does not order its nodes ({nodes}), and the hosts do not have their names"
+    else:
+        cause = f"a list of links does not order its hosts ({_format_host_list(hosts)}), and the nodes are {nodes}"
+    raise InputError(
+        f"{HOSTS_DESCRIPTION}: {cause}, so the order of the lines would decide where each node runs; use the same "
+        "names in the graph and in the links file, or let `topokit design --place` choose"
+    )
+
+
+def _are_nodes_interchangeable(network: Network) -> bool:
+    """Return whether every order of the nodes gives the same network."""
     kinds = {replace(host, name="", nodes=()) for host in network.hosts}
-    return len(kinds) == 1 and len(network.hosts) in (1, network.nodes) and not network.sites
+    if len(kinds) > 1 or len(network.hosts) not in (1, network.nodes) or network.sites:
+        return False
+    if all(link.source is None and link.target is None for link in network.links):
+        return True
+    is_pair = ~np.eye(network.nodes, dtype=bool)
+    return all(len(np.unique(values[is_pair])) <= 1 for values in network.bare_links)
 
 
 def without_hosts(network: Network, hosts: Collection[str]) -> Network:

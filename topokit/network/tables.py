@@ -14,6 +14,7 @@ from topokit.network.columns import (
     REQUIRED_COLUMNS,
     explain_missing_header,
     find_unit,
+    find_unnamed_link_columns,
     is_rate_unit,
     normalise_quantity,
     normalise_unit,
@@ -28,8 +29,6 @@ from topokit.text.columns import (
     IGNORED_ROLE,
     LINK_ROLES,
     MEASUREMENT_ROLES,
-    NO_LINK_WORDS,
-    TOTAL_HEADING_PATTERN,
     InputColumn,
     apply_header_roles,
     assign_roles_by_heading,
@@ -42,6 +41,8 @@ from topokit.text.columns import (
     refuse_totals_in_matrix,
 )
 from topokit.text.files import read_number
+from topokit.text.pairs import may_mean_no_link, numbers_the_columns, read_link_state
+from topokit.text.words import names_a_total
 
 Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # a table's rows: each row's line number and cells by column
 
@@ -78,7 +79,7 @@ class _LinksFileParser:
         self.file = file
         self.rows = file.rows
         commas = (re.search("[0-9],[0-9]", cell) for _, cells in file.rows for cell in cells)
-        self.decimal_comma = file.separator == ";" or (file.separator == "\t" and any(commas))
+        self.decimal_comma = file.separator == ";" or (file.separator != "," and any(commas))
         self.measurements = measurements
         self.notes = measurements.notes
         self.tables: dict[str, Rows] = {"host": [], "site": [], "fabric": []}
@@ -91,7 +92,7 @@ class _LinksFileParser:
 
     def read_with_roles(self, header: str) -> None:
         """Read all rows as one table of links, with the roles of ``--header``."""
-        data = read_columns(self.file, _is_table_start)
+        data = read_columns(self.file, lambda rows, k: _is_table_start(rows, k) or numbers_the_columns(rows, k))
         self.notes += data.notes
         self.table = "from"
         self.has_given_roles = True
@@ -108,12 +109,10 @@ class _LinksFileParser:
             self._read_matrix(line, cells, matrix)
             return 1 + len(matrix)
         with prefixing_errors(f"line {line}"):
-            if table := table_of_header(cells):
-                self.table = table
-                record_unique_key(self.header_lines, self.table, line, f"the table with the column {self.table}")
-                self.columns = validate_columns(
-                    table, assign_roles_by_heading(cells, COLUMNS_BY_TABLE[table]), self.notes
-                )
+            if self.table != "from" and (columns := find_unnamed_link_columns(self.rows, position)):
+                self._begin_table("from", line, columns)
+            elif table := table_of_header(cells):
+                self._begin_table(table, line, assign_roles_by_heading(cells, COLUMNS_BY_TABLE[table]))
             elif titles := self._find_titles(position):
                 self.notes += describe_titles(titles)
                 return len(titles)
@@ -121,6 +120,11 @@ class _LinksFileParser:
                 self._refuse_broken_matrix(position)
                 self._read_row(line, cells)
         return 1
+
+    def _begin_table(self, table: str, line: int, columns: Sequence[InputColumn]) -> None:
+        self.table = table
+        record_unique_key(self.header_lines, table, line, f"the table with the column {table}")
+        self.columns = validate_columns(table, columns, self.notes)
 
     def finish(self) -> None:
         """Refuse a matrix of times that may be round trips. Beside bandwidths, such a matrix has one-way times."""
@@ -156,7 +160,7 @@ class _LinksFileParser:
 
     def _read_row(self, line: int, cells: Sequence[str]) -> None:
         name = next(filter(None, cells))
-        if TOTAL_HEADING_PATTERN.fullmatch(name) and self._is_total(name, cells):
+        if names_a_total(name) and self._is_total(name, cells):
             self.notes.append(f"line {line} was skipped as a total")
             return
         if not self.table:
@@ -165,7 +169,7 @@ class _LinksFileParser:
             headings = ",".join(column.heading for column in self.columns)
             raise InputError(f"there are {len(cells)} cells under {len(self.columns)} columns ({headings})")
         cells_by_role = {}
-        has_success = any(column.role == "success" for column in self.columns)
+        has_success = any(column.role in ("success", "connected") for column in self.columns)
         may_hide_failures = self.table == "from" and not self.has_given_roles and not has_success
         for column, cell in zip(self.columns, cells, strict=False):
             if column.role != IGNORED_ROLE and cell:
@@ -173,7 +177,7 @@ class _LinksFileParser:
                     cells_by_role[column.role] = self._read_quantity(column, cell)
                 else:
                     cells_by_role[column.role] = cell
-            elif may_hide_failures and cell.lower() in NO_LINK_WORDS:
+            elif may_hide_failures and may_mean_no_link(column.heading, cell):
                 raise InputError(
                     f"{column.heading!r} is {cell}, so the link may not exist; pass "
                     f"{format_header_with_role(self.columns, column, IGNORED_ROLE)} to ignore that column, or "
@@ -201,6 +205,9 @@ class _LinksFileParser:
             )
         measured = self.measurements.of(source, target, line)
         if cells_by_role.get("success") and parse_on_off(cells_by_role["success"]) is False:
+            return
+        states = (column for column in self.columns if column.role == "connected")
+        if not all(read_link_state(column.heading, cells_by_role.get("connected", "")) for column in states):
             return
         values = {
             name: cells_by_role[name]
@@ -289,7 +296,7 @@ class _LinksFileParser:
                 name for name in column_names + row_names if column_names.count(name) != 1 or row_names.count(name) != 1
             )
             odd_name = next(unmatched, corner)
-            if TOTAL_HEADING_PATTERN.fullmatch(odd_name):
+            if names_a_total(odd_name):
                 raise InputError(f"the column {odd_name} holds totals; remove it")
             raise InputError(
                 f"a matrix needs the same names for its rows and its columns, each once; see {odd_name!r}; "
@@ -298,7 +305,9 @@ class _LinksFileParser:
 
 
 def _is_table_start(rows: list[Row], k: int) -> bool:
-    return bool(table_of_header(rows[k][1]) or match_rows_to_column_names(rows, k))
+    return bool(
+        table_of_header(rows[k][1]) or match_rows_to_column_names(rows, k) or find_unnamed_link_columns(rows, k)
+    )
 
 
 def _have_common_names(column_names: Sequence[str], row_names: Sequence[str]) -> bool:

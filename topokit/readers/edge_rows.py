@@ -12,11 +12,13 @@ from typing import Any, NamedTuple
 from topokit.errors import GraphError
 from topokit.graphs.links import ONE_WAY_HEADER_NOTE
 from topokit.text.cells import Row
-from topokit.text.columns import IGNORED_ROLE, RATE_ROLES, InputColumn, format_header_with_role, parse_on_off
+from topokit.text.columns import IGNORED_ROLE, RATE_ROLES, InputColumn, format_header_with_role
 from topokit.text.files import MISSING_VALUE_WORDS, read_number
+from topokit.text.pairs import read_link_states
 from topokit.text.times import RoundLength
 
 TIME_ROLES = ("round", "time", "date")
+ONE_WAY_ARROWS_NOTE = "the arrows make the links one-way; for two-way links, pass --undirected"
 
 
 class ReadOptions(NamedTuple):
@@ -104,13 +106,7 @@ class EdgeTable:
         """Return for each row whether a column says that the link exists. Without that column, all links exist."""
         if role not in self.columns_by_role:
             return [True] * len(self.rows)
-        heading, _, _, cells = self.columns_by_role[role]
-        meanings = {cell: parse_on_off(cell) for cell in dict.fromkeys(cells)}
-        for cell, meaning in meanings.items():
-            if meaning is None:
-                line = self.rows[cells.index(cell)][0]
-                raise GraphError(f"line {line}: {heading} is {cell[:40]!r}; expected up or down, true or false, 1 or 0")
-        return [bool(meanings[cell]) for cell in cells]
+        return read_link_states(self.columns_by_role[role], self.rows)
 
     @cached_property
     def zero_weight_cells(self) -> set[str]:
@@ -172,7 +168,7 @@ def infer_directed(table: EdgeTable, requested: bool | None, notes: list[str]) -
         others = (column.cells for role, column in table.columns_by_role.items() if role not in ("source", "target"))
         rows = set(zip(table.pairs, *others, strict=True))
         if any((pair[::-1], *rest) not in rows for pair, *rest in rows):
-            notes.append(ONE_WAY_HEADER_NOTE)
+            notes.append(ONE_WAY_HEADER_NOTE if table.has_header else ONE_WAY_ARROWS_NOTE)
             return True
     if requested is None and not all(table.row_is_link):
         _require_symmetric_links(table)

@@ -6,17 +6,13 @@ import numpy as np
 
 from topokit.errors import GraphError
 from topokit.readers.edge_rows import TIME_ROLES, has_attribute_dict
-from topokit.readers.edge_tables import (
-    ENDPOINT_ROLES,
-    UNAMBIGUOUS_SOURCE_HEADINGS,
-    find_edge_headings,
-    is_edge_header,
-    is_one_simulator_trace,
-)
-from topokit.readers.matrix_files import find_named_matrix_rows, is_column_number_row
+from topokit.readers.edge_tables import find_edge_headings, is_one_simulator_trace
+from topokit.readers.link_lines import has_signs_between_nodes
+from topokit.readers.matrix_files import find_named_matrix_rows, split_matrix_table
 from topokit.text.cells import Row, Table
-from topokit.text.columns import find_header
+from topokit.text.columns import find_header, format_header_option
 from topokit.text.files import read_number
+from topokit.text.pairs import ENDPOINT_ROLES, UNAMBIGUOUS_SOURCE_HEADINGS, is_edge_header
 
 EDGES_OR_MATRIX_ADVICE = (
     "for edges, pass --header source,target,weight; for a matrix, name its rows and columns, or save it as .npy"
@@ -24,8 +20,8 @@ EDGES_OR_MATRIX_ADVICE = (
 
 
 def has_edge_header(table: Table) -> bool:
-    """Return whether headings, or the ONE simulator's events, show that a table has edges."""
-    if is_one_simulator_trace(table.rows):
+    """Return whether headings, arrows or the ONE simulator's events show that a table has edges."""
+    if is_one_simulator_trace(table.rows) or has_signs_between_nodes(table.rows):
         return True
     columns = find_edge_headings(table)
     if any(column.heading.lower() in UNAMBIGUOUS_SOURCE_HEADINGS or column.role in TIME_ROLES for column in columns):
@@ -39,16 +35,29 @@ def has_edge_header(table: Table) -> bool:
 def is_clearly_edge_list(table: Table) -> bool:
     """Return whether the first rows of a table can only be edges, and not matrices."""
     if find_named_matrix_rows(table.rows):
-        return False
+        return _may_be_frame_of_edges(table.rows)
     if has_edge_header(table):
         return True
-    _, _, rows = find_header(table, is_column_number_row, of_numbers=True)
+    _, _, rows = split_matrix_table(table)
     body = rows or table.rows
     if any(len(cells) > 3 and not has_attribute_dict(cells) for _, cells in body):
         return _has_column_of_names(body)
     # With no other nodes than 0 and 1, the rows may be small matrices.
     ends = {read_number(cell) for _, cells in body for cell in cells[:2]}
     return not (ends <= {0, 1} or _begins_with_weights(body) or _has_percent_or_negative_weights(body))
+
+
+def _may_be_frame_of_edges(rows: list[Row]) -> bool:
+    """Return whether a square that pandas has numbered may be two edges, or three with weights."""
+    (_, header), *below = rows
+    if header not in (["", "0", "1"], ["", "0", "1", "2"]) or any(len(cells) != len(header) for _, cells in below):
+        return False
+    square = [cells[1:] for _, cells in below]
+    ends = {cell for row in square for cell in row[:2]}
+    are_names = all(cell.isdecimal() or cell[:1].isalpha() for cell in ends) and not ends <= {"0", "1"}
+    has_zero_diagonal = all(read_number(row[k]) == 0 for k, row in enumerate(square))
+    is_symmetric = len(square) == 3 and square == list(map(list, zip(*square, strict=True)))
+    return are_names and all(row[0] != row[1] for row in square) and not (has_zero_diagonal or is_symmetric)
 
 
 def _has_column_of_names(rows: list[Row]) -> bool:
@@ -60,10 +69,16 @@ def _has_column_of_names(rows: list[Row]) -> bool:
 def is_matrix(table: Table) -> bool:
     """Return whether a table is a matrix and not a list of edges. Raise `GraphError` if it could be either."""
     if find_named_matrix_rows(table.rows):
+        if _may_be_frame_of_edges(table.rows):
+            roles = ["-", "source", "target", "weight"][: len(table.rows)]
+            raise GraphError(
+                f"the rows could be a matrix or edges; for edges, pass {format_header_option(roles)}, and for a "
+                "matrix, save it as .npy"
+            )
         return True
     if has_edge_header(table):
         return False
-    _, header, rows = find_header(table, is_column_number_row, of_numbers=True)
+    _, header, rows = split_matrix_table(table)
     return _begins_with_weights(rows) or _is_adjacency_matrix(rows, has_header=header is not None)
 
 

@@ -32,7 +32,7 @@ from topokit.matrix import Graph
 from topokit.readers import matrix_files
 from topokit.readers.adjacency_lists import describe_name_mismatch, require_space_separated_names
 from topokit.readers.edge_rows import EdgeTable, ReadOptions, infer_directed, read_edge_attributes
-from topokit.readers.edge_tables import ENDPOINT_ROLES, build_edge_table, is_edge_header, read_table_with_comment_header
+from topokit.readers.edge_tables import build_edge_table, read_table_with_comment_header
 from topokit.readers.edges_or_matrix import is_matrix
 from topokit.readers.graph_builder import ID_ATTRIBUTES, GraphBuilder, NamedEdge
 from topokit.readers.matrix_files import Matrices, matrix_from_named_rows
@@ -45,9 +45,11 @@ from topokit.system.garbage import garbage_collector_paused
 from topokit.text.cells import Table
 from topokit.text.columns import IGNORED_ROLE, describe_column_roles
 from topokit.text.files import decode_text, read_bytes, read_json, refusing_deep_nesting
+from topokit.text.pairs import ENDPOINT_ROLES, is_edge_header, is_marked_absent
 
 __all__ = ["READERS", "links_of_file", "links_of_object", "read_graph", "relabel"]
 
+GML_NUMPY_FLOAT_PATTERN = re.compile(r"(?m)(?<= )NP\.FLOAT64\(([^()\n]*)\)$")  # as networkx writes a float of NumPy 2
 TUPLE_NODES_PATTERN = re.compile(r"(?m)^\([0-9]+, [0-9]+[0-9, ]*\) \(")  # as networkx writes the nodes of a grid
 
 
@@ -65,7 +67,7 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
     directed : bool, optional
         Whether the edges of an edge table are directed. Other formats specify this themselves, and a matrix is
         undirected if it is symmetric. Default: Gephi's column ``Type`` if present, directed below the header
-        ``sender,receiver``, and otherwise undirected.
+        ``sender,receiver`` and for lines such as ``a -> b``, and otherwise undirected.
     header : str, optional
         The roles of a table's columns; see `topokit.as_schedule`.
 
@@ -240,6 +242,8 @@ def _add_edge_table(builder: GraphBuilder, table: EdgeTable, separator: str) -> 
             u, v = table.pairs[row]
             place = f"line {line}"
             attributes = read_edge_attributes(table, row)
+            if is_marked_absent(attributes):
+                continue
             builder.add_edge(u, v, place, attributes)
             if line in table.attribute_texts:
                 builder.add_rates(u, v, place, find_rate_attribute(attributes))
@@ -286,6 +290,8 @@ def _read_with_networkx(builder: GraphBuilder, format_name: str, parse_graph: Ca
             for attributes in builder.nodes.values():
                 attributes[OWN_ATTRIBUTES] = node_defaults
     for u, v, attributes in graph.edges(data=True):
+        if is_marked_absent(defaults | attributes):
+            continue
         builder.edge_attributes.append((u, v, defaults | all_attributes(attributes)))
         builder.add_edge(u, v, f"the edge {u} - {v}", defaults | attributes)
         builder.add_rates(u, v, f"the edge {u} - {v}", find_rate_attribute(defaults | attributes))
@@ -307,7 +313,7 @@ def _read_graphml(builder: GraphBuilder, data: bytes) -> None:
 
 
 def _read_gml(builder: GraphBuilder, data: bytes) -> None:
-    text = decode_text(data)
+    text = GML_NUMPY_FLOAT_PATTERN.sub(r"\1", decode_text(data))
     if "multigraph" not in text:  # otherwise networkx rejects parallel edges
         text = re.sub(r"(?m)^(\s*graph\s*\[)", r"\1\n multigraph 1", text, count=1)
     labels = re.findall(r'(?m)^\s*label\s+("[^"]*"|\S+)\s*$', text)

@@ -27,12 +27,13 @@ from topokit.system.sizes import (
     SCHEDULE_NODES_LIMIT,
     UNPACKED_BYTES_LIMIT,
 )
-from topokit.text.cells import Row, Table, match_rows_to_column_names, read_table
+from topokit.text.cells import Row, Table, match_rows_to_column_names, read_table, unwrap_numpy_scalars
 from topokit.text.columns import (
     MAX_TITLE_ROWS,
     describe_titles,
     find_header,
     is_index_sequence,
+    is_number_cell,
     refuse_totals_in_matrix,
 )
 from topokit.text.files import decode_text, read_number
@@ -153,6 +154,7 @@ def read_table_or_nested_list(text: str) -> Table:
     """
     if not NESTED_LIST_PATTERN.match(text):
         return read_table(text)
+    text = unwrap_numpy_scalars(text)
     if "..." in text:
         raise InputError(f"the printed matrix is shortened with '...'; {SAVE_MATRIX_ADVICE}")
     if text.count("[") != text.count("]"):
@@ -176,6 +178,7 @@ def find_named_matrix_rows(rows: list[Row]) -> list[Row]:
         below = rows[first + 1 :]
         if all(len(cells) == len(header) + 1 for _, cells in below):  # R writes no cell above the rows' names
             header = ["", *header]
+        header = _with_names_of_rows(header, below)
         has_weights = any(0 < (read_number(cell) or 0) < 1 for cell in header)  # a first row of numbers has no names
         if not has_weights:
             named = match_rows_to_column_names([(line, header), *below])
@@ -187,12 +190,47 @@ def find_named_matrix_rows(rows: list[Row]) -> list[Row]:
     return []
 
 
+def _with_names_of_rows(header: list[str], below: list[Row]) -> list[str]:
+    """Name the columns like the rows, if only these have names. pandas then writes 0, 1, ..., and R V1, V2, ...."""
+    corner, *headings = header
+    if corner or len(headings) != len(below):
+        return header
+    names = [cells[0] for _, cells in below]
+    if any(map(is_number_cell, names)) or not is_index_sequence([heading.removeprefix("V") for heading in headings]):
+        return header
+    return header if set(names) == set(headings) else ["", *names]
+
+
+def split_matrix_table(table: Table) -> tuple[list[Row], Row | None, list[Row]]:
+    r"""Return the titles, the header and the rows of a table of numbers, without row numbers below an empty heading.
+
+    Examples
+    --------
+    >>> split_matrix_table(read_table(",a,b\n1,0.9,0.1\n2,0.1,0.9"))
+    ([], (1, ['a', 'b']), [(2, ['0.9', '0.1']), (3, ['0.1', '0.9'])])
+    """
+    titles, header, rows = find_header(table, _is_column_number_row, of_numbers=True)
+    if header is None or header[1][0] or not _are_row_numbers(header[1][1:], rows):
+        return titles, header, rows
+    line, headings = header
+    return titles, (line, headings[1:]), [(line, cells[1:]) for line, cells in rows]
+
+
+def _are_row_numbers(headings: Sequence[str], rows: list[Row]) -> bool:
+    """Return whether the first cells only number the rows. Beside a square, other numbers would name the nodes."""
+    if not all(len(cells) > 1 and cells[0].isdecimal() for _, cells in rows):
+        return False
+    if len(rows) != len(headings):
+        return True
+    return is_index_sequence([cells[0] for _, cells in rows]) and not any(map(is_number_cell, headings))
+
+
 def matrices_from_table(table: Table) -> Matrices:
     """Read a table as a matrix, with or without names, or as several matrices one below the other."""
     named = find_named_matrix_rows(table.rows)
     if named:
         return Matrices([matrix_from_named_rows(named)], [cells[0] for _, cells in named], table.notes)
-    titles, header, rows = find_header(table, is_column_number_row, of_numbers=True)
+    titles, header, rows = split_matrix_table(table)
     if all(read_number(cell) is None for _, cells in rows for cell in cells):
         raise InputError("the file has no row of numbers")
     if all(read_number(cells[0]) is None for _, cells in rows):
@@ -203,6 +241,11 @@ def matrices_from_table(table: Table) -> Matrices:
             raise InputError(f"line {line} has {count(len(cells), 'cell')}, but line {rows[0][0]} has {size}")
     numbers = np.array([_parse_number_row(line, cells) for line, cells in rows])
     if len(rows) % size:
+        if size == len(rows) + 1 and is_index_sequence([cells[0] for _, cells in rows]):
+            raise InputError(
+                "a matrix must be square, but column 1 seems to number the rows; delete it, or add a first line that "
+                "numbers the columns alike, after an empty cell"
+            )
         raise InputError(f"a matrix must be square, but there are {count(len(rows), 'row')} of {count(size, 'number')}")
     names = None
     if header is not None and len(set(header[1])) == len(header[1]) == size:
@@ -212,9 +255,11 @@ def matrices_from_table(table: Table) -> Matrices:
     return Matrices(list(numbers.reshape(-1, size, size)), names, [*table.notes, *describe_titles(titles)])
 
 
-def is_column_number_row(rows: list[Row], k: int) -> bool:
-    """Return whether a row numbers the columns of the square matrix below it, as pandas does."""
+def _is_column_number_row(rows: list[Row], k: int) -> bool:
+    """Return whether a row numbers the columns, as pandas does: of a square matrix, or beside the rows' numbers."""
     _, cells = rows[k]
+    if cells[:3] == ["", "0", "1"] and is_index_sequence(cells[1:]):
+        return all(row[0].isdecimal() for _, row in rows[k + 1 :])
     num_rows_below = len(rows) - k - 1
     return num_rows_below == len(cells) and cells[0].isdecimal() and is_index_sequence(cells)
 

@@ -11,13 +11,13 @@ from topokit.errors import InputError, count
 from topokit.readers.matrix_files import (
     BINARY_READERS,
     find_named_matrix_rows,
-    is_column_number_row,
     read_matrices,
     read_table_or_nested_list,
+    split_matrix_table,
 )
 from topokit.readers.rates import RateCell
 from topokit.text.cells import Table
-from topokit.text.columns import PERCENT_PATTERN, RATE_ROLES, find_header, parse_heading
+from topokit.text.columns import PERCENT_PATTERN, RATE_ROLES, parse_heading
 from topokit.text.files import MISSING_VALUE_WORDS, decode_text
 from topokit.text.frames import is_default_index, is_frame, table_of_frame
 
@@ -48,7 +48,7 @@ def read_rate_matrix(what: Any, header: str, suffix: str = "") -> RateMatrix:
         nodes = [cells[0] for _, cells in named]
         rows = [cells[1:] for _, cells in named]
     else:
-        _, header_row, below = find_header(table, is_column_number_row, of_numbers=True)
+        _, header_row, below = split_matrix_table(table)
         rows = [cells for _, cells in below]
         nodes = header_row[1] if header_row else range(len(rows))
     width = max(map(len, rows), default=0)

@@ -31,6 +31,7 @@ from topokit.readers.edge_rows import EdgeTable
 from topokit.system.sizes import TRACE_CONTACTS_LIMIT, TRACE_NODE_ROUNDS_LIMIT, TRACE_ROUNDS_LIMIT
 from topokit.text.columns import InputColumn
 from topokit.text.files import MISSING_VALUE_WORDS, read_number
+from topokit.text.pairs import is_marked_absent
 from topokit.text.times import SECONDS_PER_DAY, RoundLength, detect_time_format, read_times, round_seconds
 
 # The round lengths that messages suggest.
@@ -356,7 +357,9 @@ def links_of_graphs(graphs: Sequence[Graph]) -> Links:
     has_zeros = False
     for graph in graphs:
         view = graph.to_directed(as_view=True) if directed else graph
-        all_edges: WeightedEdges = list(view.edges(data="weight"))
+        all_edges: WeightedEdges = [
+            (u, v, data.get("weight")) for u, v, data in view.edges(data=True) if not is_marked_absent(data)
+        ]
         union.add_nodes_from(graph.nodes(data=True))
         rounds.append([(u, v, weight) for u, v, weight in all_edges if u == v or not is_zero_weight(weight)])
         union.add_edges_from(edge[:2] for edge in rounds[-1])

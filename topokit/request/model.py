@@ -269,7 +269,7 @@ class Request:
         """Give the nodes of the user's graph the numbers of their hosts in the network."""
         if self.network is None or self.links is None or self.links.rounds:
             return self
-        host_numbers = match_nodes_to_network(self.network, node_names_of(self.links))
+        host_numbers = match_nodes_to_network(self.network, node_names_of(self.links), is_start=self.place)
         links = renumber_links(self.links, host_numbers)
         losses = self.link_failures
         counts = self.label_counts

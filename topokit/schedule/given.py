@@ -57,6 +57,7 @@ from topokit.system.own_code import is_function
 from topokit.text.cells import Table
 from topokit.text.files import decode_text, read_bytes, read_json
 from topokit.text.frames import frame_node_names, is_frame
+from topokit.text.pairs import is_marked_absent
 from topokit.text.times import RoundLength
 from topokit.version import __version__
 
@@ -205,10 +206,12 @@ def _read_table_or_graph(what: Table | Graph, reading: ReadOptions, as_weights: 
 
 
 def is_clean_graph(graph: Graph) -> bool:
-    """Return whether a graph has no rates to read, parallel edges to merge, or zeros and bare self-loops to drop."""
+    """Return whether a graph has no rates to read, parallel edges to merge, or absent links and bare loops to drop."""
     if graph.is_multigraph() or has_loss_rates(graph):
         return False
     if any(u != v and is_zero_weight(data.get("weight")) for u, v, data in graph.edges(data=True)):
+        return False
+    if any(is_marked_absent(data) for *_, data in graph.edges(data=True)):
         return False
     return all("weight" in data for *_, data in nx.selfloop_edges(graph, data=True))
 

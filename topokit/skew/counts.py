@@ -23,26 +23,27 @@ from topokit.skew.tables import (
     count_dicts_to_rows,
     counts_from_table,
     find_node_column,
-    find_unclear_classes,
-    is_total_heading,
     long_format_roles,
 )
+from topokit.skew.unclear_columns import MIN_ROWS_FOR_SUMS, find_sum_of_others, find_unclear_classes, says_class
 from topokit.system.sizes import (
     LABEL_COUNT_CLASSES_LIMIT,
     LABEL_COUNT_FILE_BYTES_LIMIT,
     LABEL_COUNT_NODES_LIMIT,
     PER_SAMPLE_ROWS_ADVICE,
 )
-from topokit.text.cells import read_table
-from topokit.text.columns import HEADING_PATTERNS, TOTAL_HEADING_PATTERN, are_mostly_words
+from topokit.text.cells import Table, read_table
+from topokit.text.columns import HEADING_PATTERNS, are_mostly_words
 from topokit.text.files import decode_text, read_bytes, read_json
 from topokit.text.frames import csv_of_frame, is_default_index, is_frame, refuse_schedule, table_of_csv
+from topokit.text.words import is_total_heading, names_a_total
 
 LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
 EXPECTED_SHAPE_TEXT = "expected one row per node and one column per class"
 JSON_FORMAT_TEXT = 'JSON of the form {node: {label: count}}, such as {"0": {"cat": 30, "dog": 5}, "1": {"dog": 20}}'
 PRINTED_DICT_PATTERN = re.compile(r"\{\s*([0-9]+|'[^']*')\s*:")  # the start of a dictionary, as Python prints it
 NUMBERED_NODE_PATTERN = re.compile(r"(?i)(node|client|worker|rank|site|host|machine|party|user|device)[\W_]?[0-9]+")
+SAVED_COUNTS_START = b'"node",'  # topokit quotes the headings of the counts that it saves, and pandas does not
 MIN_INDEX_LIST_LENGTH = 20  # lists of sample indices are recognised from this length
 
 
@@ -148,11 +149,11 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
     Parameters
     ----------
     what : array_like of shape (nodes, classes), DataFrame, mapping, str or Path
-        Counts or shares. A mapping has the form ``{node: {label: count}}`` or ``{node: [counts]}``. A file is ``.npy``,
-        ``.json``, or a text table with one row per node, with or without a header and node names. A table with the
-        header ``node,label,count`` has one row per node and class. Totals, sizes and indices are left out by
-        their headings. If a class has such a name, begin it with ``class_``. Beside numbered classes, any other
-        column, such as ``seed`` or ``other``, is an error unless `header` gives its role.
+        Counts or shares. A mapping has the form ``{node: {label: count}}``, with any labels, or ``{node: [counts]}``.
+        A file is ``.npy``, ``.json``, or a text table with one row per node, with or without a header and node names.
+        A table with the header ``node,label,count`` has one row per node and class. A table's totals, sizes and
+        indices are left out by their headings. If a class has such a name, begin it with ``class_``. Beside numbered
+        classes, any other column, such as ``seed`` or ``other``, is an error unless `header` gives its role.
     header : str, optional
         The roles of a text table's columns, such as ``"node,-,count,count"`` or ``"label,node,count"``.
 
@@ -228,12 +229,31 @@ def _parse_counts_file(data: bytes) -> RawLabelCounts:
 
 
 def counts_of_csv(data: bytes, header: str | None = None) -> LabelCounts:
-    """Read the result of `counts_as_csv`."""
+    """Read the result of `counts_as_csv`, or the label counts that a run has saved."""
     with prefixing_errors("the frame as CSV"):
-        raw = counts_from_table(table_of_csv(data), roles=header)
+        table = table_of_csv(data)
+        if header is None and data.startswith(SAVED_COUNTS_START):
+            return _validate_counts(_with_summary(_counts_of_saved_table(table)))
+        raw = counts_from_table(table, roles=header)
     if not header:
         raw = _check_rows_are_nodes(raw)
     return _validate_counts(raw)
+
+
+def read_saved_counts(path: str | Path) -> LabelCounts:
+    """Read the label counts that topokit saved for a race."""
+    data = read_bytes(path)
+    if not data.startswith(SAVED_COUNTS_START):
+        return read_label_counts(path)
+    with prefixing_errors(os.fspath(path)):
+        return _validate_counts(_counts_of_saved_table(read_table(decode_text(data))))
+
+
+def _counts_of_saved_table(table: Table) -> RawLabelCounts:
+    """Read counts that topokit has read before and saved. All columns but the first are classes, whatever they hold."""
+    _, headings = table.rows[0]
+    roles = ["node"] + ["count"] * (len(headings) - 1)
+    return counts_from_table(table, roles=",".join(roles))._replace(notes=())
 
 
 def counts_as_csv(frame: Any, header: str | None = None) -> bytes:
@@ -255,20 +275,37 @@ def _counts_from_object(what: Any) -> RawLabelCounts:
     names = None
     classes: list[str] = []
     if isinstance(what, Mapping):
-        what = {name: row for name, row in what.items() if not TOTAL_HEADING_PATTERN.fullmatch(str(name))}
+        what = {name: row for name, row in what.items() if not names_a_total(str(name))}
         names = list(map(str, what))
         what = list(what.values())
+    are_records = names is None  # their keys are the headings of a table; those below a node are its labels
     if isinstance(what, list | tuple) and what and all(isinstance(row, Mapping) for row in what):
-        if names is None:
-            names, what = _split_off_node_ids(what)
-        what, classes = count_dicts_to_rows(_without_totals(what))
+        if are_records:
+            names, records = _split_off_node_ids(what)
+            what = _without_totals(records)
+        what, classes = count_dicts_to_rows(what)
     refuse_schedule(what, "label counts")
     try:
-        return RawLabelCounts(np.asarray(what, dtype=np.float64), names, classes=classes)
+        counts = np.asarray(what, dtype=np.float64)
     except (TypeError, ValueError, OverflowError):
         raise InputError(
             f"the label counts must be numbers, equally many in each row; {EXPECTED_SHAPE_TEXT}, or {JSON_FORMAT_TEXT}"
         ) from None
+    if classes and counts.ndim == 2:
+        _refuse_total_as_label(counts, classes, are_records=are_records)
+    return RawLabelCounts(counts, names, classes=classes)
+
+
+def _refuse_total_as_label(counts: FloatArray, classes: Sequence[str], *, are_records: bool) -> None:
+    """Refuse a key whose count is the sum of the others, if it is named like a total, or is a column of a table."""
+    column = find_sum_of_others(counts)
+    if column is None or says_class(classes[column]):
+        return
+    if is_total_heading(classes[column]) or (are_records and len(counts) >= MIN_ROWS_FOR_SUMS):
+        raise InputError(
+            f"{classes[column]!r} is the sum of the other counts of every node; remove it, or if it is a class, begin "
+            "its name with class_"
+        )
 
 
 def _without_totals(nodes: Sequence[Mapping[Any, Any]]) -> list[dict[Any, Any]]:
@@ -295,6 +332,10 @@ def _check_rows_are_nodes(raw: RawLabelCounts) -> RawLabelCounts:
             "no number occurs twice, so the rows seem to list the indices of samples; count each node's labels, for "
             f"instance with np.bincount(labels[indices], minlength=classes), and save a table or {JSON_FORMAT_TEXT}"
         )
+    return _with_summary(raw)
+
+
+def _with_summary(raw: RawLabelCounts) -> RawLabelCounts:
     counts, names, notes, classes = raw
     of_nodes = f" ({join_with_and(names, most=2)})" if names else ""
     of_classes = f" ({join_with_and(classes, most=2)})" if classes else ""

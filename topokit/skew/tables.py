@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from topokit.errors import InputError, count, join_with_and
+from topokit.errors import InputError, count
 from topokit.graphs.links import map_texts_to_equal_numbers
 from topokit.matrix import FloatArray
+from topokit.skew.unclear_columns import refuse_long_table, require_clear_count_columns
 from topokit.system.sizes import LABEL_COUNT_CLASSES_LIMIT, LABEL_COUNT_NODES_LIMIT, PER_SAMPLE_ROWS_ADVICE
 from topokit.text.cells import Row, Table
 from topokit.text.columns import (
@@ -19,29 +19,21 @@ from topokit.text.columns import (
     HEADING_PATTERNS,
     IGNORED_ROLE,
     LABEL_COUNT_ROLES,
-    SUMMARY_HEADING_PATTERN,
-    TOTAL_HEADING_PATTERN,
     ColumnTable,
     InputColumn,
     apply_header_roles,
     are_mostly_words,
     describe_column_roles,
-    format_header_option,
+    fill_columns,
     is_index_sequence,
     is_number_cell,
     parse_heading,
     read_columns,
 )
 from topokit.text.files import MISSING_VALUE_WORDS, read_number
+from topokit.text.words import is_total_heading
 
 INDEX_HEADING_PATTERN = re.compile(r"(?i)|unnamed: \d+|([a-z]+[\W_])?(c?id|idx|index)")  # pandas writes the first two
-SIZE_HEADING_PATTERN = re.compile(
-    r"(?i)((total|local|train|test|val|data(set)?|sample|client|node|n|num|number|of)[\W_]?){0,4}"
-    r"(total|size|amount|samples|examples|images|instances|len)"
-    r"|(n|num|number)[\W_]?(of[\W_])?(train|test|val|data|classes|labels)"
-)
-COUNT_HEADINGS = {"n", "num", "number", "count"}  # these may name a size or a class
-NUMBERED_HEADING_PATTERN = re.compile(r"(\D*)[0-9]+(\.0)?")
 SHARE_SUM_TOLERANCE = 0.02  # shares may sum to 1 with this error
 
 
@@ -72,39 +64,7 @@ def find_node_column(header: Sequence[object]) -> int | None:
 
 
 def _role_of_heading(heading: str) -> str:
-    return parse_heading(heading, LABEL_COUNT_ROLES).role
-
-
-def is_total_heading(heading: str) -> bool:
-    """Return whether a heading names a total or a size, and so neither a class nor a node.
-
-    Examples
-    --------
-    >>> [is_total_heading(heading) for heading in ("Total", "num_samples", "train size", "train", "class_total")]
-    [True, True, True, False, False]
-    """
-    return bool(TOTAL_HEADING_PATTERN.fullmatch(heading) or SIZE_HEADING_PATTERN.fullmatch(heading))
-
-
-def find_unclear_classes(headings: Sequence[str]) -> list[str]:
-    """Return the headings that may not name a class: words such as "All", and any other word beside numbered classes.
-
-    Examples
-    --------
-    >>> find_unclear_classes(["class_0", "class_1", "seed", "class_other"]), find_unclear_classes(["cat", "dog", "n"])
-    (['seed'], ['n'])
-    """
-    stems = [match[1] if (match := NUMBERED_HEADING_PATTERN.fullmatch(heading)) else None for heading in headings]
-    common_stem, times = Counter(stems).most_common(1)[0] if stems else (None, 0)
-    num_numbered = times if common_stem is not None else 0
-    are_numbered = num_numbered > 1 and 2 * num_numbered >= len(headings)
-    unclear = []
-    for heading, stem in zip(headings, stems, strict=True):
-        is_summary = bool(SUMMARY_HEADING_PATTERN.fullmatch(heading)) or heading.lower() in COUNT_HEADINGS
-        is_odd = are_numbered and stem != common_stem and not heading.lower().startswith(("class", "label"))
-        if is_summary or is_odd:
-            unclear.append(heading)
-    return unclear
+    return "count" if is_total_heading(heading) else parse_heading(heading, LABEL_COUNT_ROLES).role
 
 
 def counts_from_table(table: Table, lines: Sequence[str] = (), roles: str | None = None) -> RawLabelCounts:
@@ -124,6 +84,10 @@ def counts_from_table(table: Table, lines: Sequence[str] = (), roles: str | None
         columns = apply_header_roles(data.columns, given_roles, LABEL_COUNT_ROLES)
         notes.append(describe_column_roles(columns))
     else:
+        if _is_transposed(data):
+            notes += [f"the row {cells[0]} was left out" for _, cells in data.rows if is_total_heading(cells[0])]
+            class_rows = [(line, cells) for line, cells in data.rows if not is_total_heading(cells[0])] or data.rows
+            data = data._replace(rows=class_rows, columns=fill_columns(data.columns, class_rows))
         columns = _assign_wide_format_roles(data)
         left_out = [column.heading for column in columns if column.role == IGNORED_ROLE]
         notes += [f"the column {heading} was left out" for heading in left_out]
@@ -132,7 +96,7 @@ def counts_from_table(table: Table, lines: Sequence[str] = (), roles: str | None
 
 
 def _is_header(rows: list[Row], k: int) -> bool:
-    """Return whether a row begins with a heading such as ``node``, or numbers the classes as pandas does."""
+    """Return whether a row begins with a heading such as ``node``, or has the numbers of the classes."""
     corner, *others = rows[k][1]
     below = [cells for _, cells in rows[k + 1 : k + 1 + LABEL_COUNT_NODES_LIMIT.most]]
     if not others or not below or not any(map(is_number_cell, below[0])):  # a title may begin with any word
@@ -141,13 +105,27 @@ def _is_header(rows: list[Row], k: int) -> bool:
         return True
     if k and len(rows[k - 1][1]) == len(rows[k][1]):  # below a header, 0, 1, 2 are a node's counts
         return False
+    labels = [read_number(cell) for cell in (corner, *others) if is_number_cell(cell)]
+    are_labels = len(set(labels)) == len(labels) > 1 and all(label is not None and label % 1 == 0 for label in labels)
+    if are_labels and -1 in labels:  # no count is negative
+        return True
     if is_number_cell(corner):
         return len(others) > 1 and read_number(corner) == 0 and is_index_sequence([corner, *others])
-    numbers = [cell for cell in others if is_number_cell(cell)]
-    if len(numbers) < 2 or not is_index_sequence(numbers):
-        return not corner and are_mostly_words([cells[0] for cells in below])
-    # As in a cross table, the corner is empty, or is a word above numbers.
-    return not corner or not are_mostly_words([cells[0] for cells in below])
+    return _is_cross_table(corner, [cell for cell in others if is_number_cell(cell)], below, are_labels=are_labels)
+
+
+def _is_cross_table(corner: str, numbers: Sequence[str], below: Sequence[list[str]], *, are_labels: bool) -> bool:
+    """Return whether a row that begins with a word or an empty cell is a header, as pandas and R write it."""
+    names = [cells[0] for cells in below]
+    are_class_numbers = len(numbers) > 1 and is_index_sequence(numbers)
+    if not corner:
+        return are_class_numbers or are_mostly_words(names) or (are_labels and is_index_sequence(names))
+    if not are_mostly_words(names):  # a word above numbers is a heading
+        is_word = corner[0].isalpha() and corner.lower() not in MISSING_VALUE_WORDS
+        return are_class_numbers or (are_labels and is_word and len(set(names)) == len(names))
+    # Among shares, 0 and 1 may be those of a node.
+    are_counts = any((read_number(cell) or 0) > 1 for cells in below for cell in cells[1:])
+    return are_class_numbers and read_number(numbers[0]) == 0 and are_counts
 
 
 def long_format_roles(header: Sequence[str]) -> str | None:
@@ -166,16 +144,21 @@ def long_format_roles(header: Sequence[str]) -> str | None:
     return ",".join([IGNORED_ROLE] * start + roles)
 
 
+def _is_transposed(data: ColumnTable) -> bool:
+    return bool(data.headings) and _role_of_heading(data.headings[0]) == "label"
+
+
 def _assign_wide_format_roles(data: ColumnTable) -> list[InputColumn]:
     """Give roles to the columns of a table with one row per node, or per class if its first heading is the label."""
     headings = data.headings
-    is_transposed = bool(headings) and _role_of_heading(headings[0]) == "label"
+    is_transposed = _is_transposed(data)
     row_limit, column_limit = LABEL_COUNT_NODES_LIMIT, LABEL_COUNT_CLASSES_LIMIT
     if is_transposed:
         row_limit, column_limit = column_limit, row_limit
     row_limit.check(len(data.rows))
     column_limit.check(len(data.columns) - 2)  # without a name and a total
     if any(heading.casefold() in ("label", "class") for heading in headings[1:]):
+        refuse_long_table(data)
         raise InputError(
             f"the labels are in one column, but no column is known to hold their counts; {PER_SAMPLE_ROWS_ADVICE}; "
             "otherwise, name the roles node, label and count with --header"
@@ -188,18 +171,22 @@ def _assign_wide_format_roles(data: ColumnTable) -> list[InputColumn]:
     if name_column is not None:
         roles[name_column] = "label" if is_transposed else "node"
     columns = [column._replace(role=role) for column, role in zip(data.columns, roles, strict=True)]
-    _require_clear_count_columns(columns, data, are_classes=not is_transposed)
+    require_clear_count_columns(columns, data, are_classes=not is_transposed)
     return columns
 
 
 def _find_name_column(data: ColumnTable) -> int | None:
     """Return the column with a heading such as ``node`` or ``id``, or else the first one that has names."""
     headings = data.headings
-    for pattern in (HEADING_PATTERNS["node"], INDEX_HEADING_PATTERN):
-        for k, heading in enumerate(headings):
-            if pattern.fullmatch(heading):
-                return k
-    is_cross_table = len(headings) > 2 and not is_number_cell(headings[0]) and is_index_sequence(headings[1:3])
+    for k, heading in enumerate(headings):
+        if HEADING_PATTERNS["node"].fullmatch(heading):
+            return k
+    if _has_names_beside_row_numbers(data):
+        return 1
+    for k, heading in enumerate(headings):
+        if INDEX_HEADING_PATTERN.fullmatch(heading):
+            return k
+    is_cross_table = len(headings) > 2 and not is_number_cell(headings[0]) and all(map(is_number_cell, headings[1:3]))
     if is_cross_table and not is_total_heading(headings[0]):
         return 0
     for k, column in enumerate(data.columns):
@@ -209,42 +196,12 @@ def _find_name_column(data: ColumnTable) -> int | None:
     return None
 
 
-def _require_clear_count_columns(columns: list[InputColumn], data: ColumnTable, *, are_classes: bool) -> None:
-    """Refuse the columns and rows that may hold something else than counts, and offer both readings."""
-    roles = [column.role for column in columns]
-    counts = [column for column in columns if column.role == "count"]
-    option = format_header_option(roles)
-    if "node" not in roles and are_classes and len(data.rows) > 2 and is_index_sequence(columns[0].cells):
-        raise InputError(
-            f"the first column may number the nodes; if so, pass {format_header_option(['node', *roles[1:]])}, and if "
-            f"it is a class, pass {option}"
-        )
-    names = next((column.cells for column in columns if column.role in ("node", "label")), [""])
-    if SUMMARY_HEADING_PATTERN.fullmatch(names[-1]):
-        raise InputError(
-            f"line {data.rows[-1][0]}: {names[-1]} may be a total; remove it, or to keep it, pass {option}"
-        )
-    texts = [column.heading for column in counts if _has_only_words(column)]
-    unclear = []
-    if data.headings:
-        unclear = find_unclear_classes([column.heading for column in counts if column.heading not in texts])
-    if not (unclear or texts):
-        return
-    ignoring = format_header_option(
-        [IGNORED_ROLE if each.heading in unclear + texts else each.role for each in columns]
-    )
-    if texts:
-        ignored = join_with_and([repr(heading) for heading in (*texts, *unclear)], most=4)
-        raise InputError(f"{texts[0]!r} holds text; to ignore {ignored}, pass {ignoring}")
-    raise InputError(
-        f"{join_with_and(map(repr, unclear), most=4)} may not be a {'class' if are_classes else 'node'}; to ignore it, "
-        f"pass {ignoring}, and to keep it, pass {option}"
-    )
-
-
-def _has_only_words(column: InputColumn) -> bool:
-    words = {cell.casefold() for cell in column.cells} - {"", *MISSING_VALUE_WORDS}
-    return bool(words) and not any(map(is_number_cell, words))
+def _has_names_beside_row_numbers(data: ColumnTable) -> bool:
+    """Return whether pandas or R has numbered the rows, and the next column has a different name in each."""
+    if len(data.headings) < 2 or data.headings[0]:
+        return False
+    numbers, names = (column.cells for column in data.columns[:2])
+    return is_index_sequence(numbers) and are_mostly_words(names) and len(set(names)) == len(names)
 
 
 def _counts_from_columns(

@@ -22,6 +22,13 @@ ESCAPED_FORMULA_PATTERN = re.compile(r"""(?<![^,;\t])"'(?=\s*[-+=@](?:[^"]|""))"
 TRAILING_COMMENT_PATTERN = re.compile(r"\s+#\s.*$")
 MARKDOWN_RULE_PATTERN = re.compile(r" *\|?(?: *:?-{3,}:? *\|)+(?: *:?-{3,}:?)? *")  # the line below a header
 MARKDOWN_MARKUP_PATTERN = re.compile(rf"^{MARKDOWN_RULE_PATTERN.pattern}$|^ *\||\*\*|`")  # also borders, bold and code
+# NumPy 2 writes its scalars as np.float64(0.25) and np.True_ inside tuples, lists and dictionaries.
+NUMPY_SCALAR_PATTERN = re.compile(r"\bnp\.(?:(?:float|u?int)[0-9]+\(([^()\n]*)\)|str_\(('[^'\n]*')\)|(True|False)_)")
+# A whole word such as 0,25 or 1,5ms.
+DECIMAL_COMMA_WORD_PATTERN = re.compile(r"(?<!\S)[-+]?[0-9]+,[0-9]+(?:[eE][-+]?[0-9]+)?(?:%|[a-zA-Z/]+)?(?!\S)")
+SEPARATING_COMMA_PATTERN = re.compile(r",(?! )")  # in a title, a space follows the comma
+R_HEADER_PATTERN = re.compile(r'"[^"\n]*"(?:[ \t]"[^"\n]*")*')
+R_ROW_NUMBER_PATTERN = re.compile(r'"[0-9]+"[ \t]')
 
 Row: TypeAlias = "tuple[int, list[str]]"  # the line number where the row begins, and the row's cells
 
@@ -40,7 +47,7 @@ def read_table(text: str) -> Table:
 
     Empty rows and comments are skipped. A comment is a line that begins with ``#``, or the text after a ``#`` that is
     surrounded by spaces. The nodes of a grid, such as ``(0, 1)``, stay whole, and Markdown loses its borders. A quoted
-    cell loses the apostrophe that keeps a spreadsheet from running it as a formula.
+    cell loses the apostrophe that keeps a spreadsheet from running it as a formula. ``np.float64(0.25)`` is 0.25.
 
     Examples
     --------
@@ -48,7 +55,10 @@ def read_table(text: str) -> Table:
     [(2, ['a', 'b']), (4, ['c;d', 'e'])]
     >>> read_table("(0, 1) (0, 2)").rows
     [(1, ['(0, 1)', '(0, 2)'])]
+    >>> read_table("a b 0,25").rows
+    [(1, ['a', 'b', '0,25'])]
     """
+    text = unwrap_numpy_scalars(text)
     if "(" in text and TUPLE_EDGE_PATTERN.search(text):
         text = TUPLE_CELL_PATTERN.sub(_quote_tuple, text)
     lines = text.split("\n")
@@ -62,8 +72,32 @@ def read_table(text: str) -> Table:
     if "\"'" in text:
         content = [ESCAPED_FORMULA_PATTERN.sub('"', line) for line in content]
     rows = split_rows(content, separator)
+    if _lacks_heading_of_row_numbers(content, rows):
+        line, headings = rows[0]
+        rows[0] = line, ["", *headings]
     notes = _notes_on_comments(lines, separator) if has_comments else []
     return Table(rows, separator, notes)
+
+
+def unwrap_numpy_scalars(text: str) -> str:
+    """Replace what NumPy prints for a scalar by the plain value.
+
+    Examples
+    --------
+    >>> unwrap_numpy_scalars("0 1 {'weight': np.float64(0.25), 'connected': np.True_}")
+    "0 1 {'weight': 0.25, 'connected': True}"
+    """
+    return NUMPY_SCALAR_PATTERN.sub(r"\1\2\3", text) if "np." in text else text
+
+
+def _lacks_heading_of_row_numbers(lines: list[str], rows: list[Row]) -> bool:
+    """Return whether R's ``write.table`` wrote the rows. It quotes their numbers, and writes no cell above them."""
+    if len(rows) < 2:
+        return False
+    (header_line, headings), *below = rows
+    if not R_HEADER_PATTERN.fullmatch(lines[header_line - 1]):
+        return False
+    return all(len(cells) == len(headings) + 1 and R_ROW_NUMBER_PATTERN.match(lines[line - 1]) for line, cells in below)
 
 
 def _quote_tuple(match: re.Match[str]) -> str:
@@ -83,11 +117,23 @@ def _choose_separator(lines: list[str]) -> str:
     unquoted = QUOTED_CELL_PATTERN.sub("x", ATTRIBUTE_DICT_PATTERN.sub("x", "\n".join(lines)))
     filled = [line.strip() for line in unquoted.split("\n") if line.strip()]
     num_lines = {separator: sum(separator in line for line in filled) for separator in SEPARATORS}
+    if num_lines[","] and _has_only_decimal_commas(filled):
+        num_lines[","] = 0
     separator = max(SEPARATORS, key=num_lines.__getitem__)
     is_in_last_line = bool(filled) and separator in filled[-1]
     if 2 * num_lines[separator] < len(filled) and not is_in_last_line:  # it is only in a title
         return " "
     return separator
+
+
+def _has_only_decimal_commas(lines: list[str]) -> bool:
+    """Return whether the commas belong to numbers between spaces, as in "a b 0,25", or else to a title."""
+    if any(SEPARATING_COMMA_PATTERN.search(DECIMAL_COMMA_WORD_PATTERN.sub("x", line)) for line in lines):
+        return False
+    rows = [line.split() for line in lines if DECIMAL_COMMA_WORD_PATTERN.search(line)]
+    is_small_matrix = len(rows) == 2 and all(len(row) == 2 and row[0][0].isdigit() for row in rows)
+    # Two words may be two cells between commas, as in "Room 1,2".
+    return is_small_matrix or (bool(rows) and min(map(len, rows)) > 2)
 
 
 def split_rows(lines: list[str], separator: str) -> list[Row]:

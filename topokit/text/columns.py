@@ -13,11 +13,14 @@ from typing import NamedTuple, TypeAlias
 from topokit.errors import InputError, count, describe_choices
 from topokit.text.cells import Row, Table
 from topokit.text.files import MISSING_VALUE_WORDS, read_number
+from topokit.text.words import heading_words, main_word, names_a_total
 
 
-def _compile_heading_pattern(words: str, qualifiers: str = "id|name|index|number|no") -> re.Pattern[str]:
+def _compile_heading_pattern(words: str, qualifiers: str = "id|idx|name|index|number|no") -> re.Pattern[str]:
     """Match one of the words with a few qualifiers, in any order, as in "src_host" or "Avg RTT"."""
-    return re.compile(rf"(?i)(({qualifiers})[\W_]*){{0,4}}({words})([\W_]*({words}|{qualifiers})){{0,5}}\W*")
+    # "round_num" numbers the rounds, but "num_rounds" counts them.
+    following = f"{words}|{qualifiers}|num|nr"
+    return re.compile(rf"(?i)(({qualifiers})[\W_]*){{0,4}}({words})([\W_]*({following})){{0,5}}\W*")
 
 
 NODE_QUALIFIERS = "region|zone|az|site|host|machine|node|name|id|ip|address"
@@ -26,9 +29,9 @@ SHARE_QUALIFIERS = f"{STATISTIC_QUALIFIERS}|packet|link|rate|ratio|prob(ability)
 HEADING_PATTERNS = {  # any other role has only its own name as a heading
     "source": _compile_heading_pattern("from|source|src|sender|origin|client", NODE_QUALIFIERS),
     "target": _compile_heading_pattern("to|target|dst|dest|destination|receiver|recipient|server", NODE_QUALIFIERS),
-    "round": _compile_heading_pattern("(round|step|iteration|slot|snapshot|time[ _]?(step|slot))s?"),
+    "round": _compile_heading_pattern("(round|step|iteration|slot|snapshot|time[ _]?(step|slot))s?|iter"),
     "date": _compile_heading_pattern("date|day", "start|utc"),
-    "time": _compile_heading_pattern("t|times?|epoch|start|begin|onset", "date|stamp|utc|round|step"),
+    "time": _compile_heading_pattern("t|times?|epoch|start|begin|onset", "date|stamp|utc|round|step|idx|index"),
     "end": _compile_heading_pattern("end|stop|terminus", "t|time|date|stamp|utc|round|step"),
     "duration": _compile_heading_pattern("duration", "in|(milli)?seconds|minutes|hours|days"),
     "weight": re.compile("(?i)weight|value"),
@@ -38,16 +41,18 @@ HEADING_PATTERNS = {  # any other role has only its own name as a heading
     ),
     "rtt": _compile_heading_pattern("rtt|ping|trip", f"{STATISTIC_QUALIFIERS}|round|time|latency|delay"),
     "latency": _compile_heading_pattern("latency|delay", f"{STATISTIC_QUALIFIERS}|one|way"),
-    "success": re.compile("(?i)success(ful)?|ok|connected|reachable"),
+    "connected": _compile_heading_pattern("connected", "is|link|edge"),
+    "success": re.compile("(?i)success(ful)?|ok|reachable"),
     "loss": _compile_heading_pattern("loss(es)?|lost|failures?", SHARE_QUALIFIERS),
     "delivery": _compile_heading_pattern("delivery|pdr|prr", SHARE_QUALIFIERS),
     "node": _compile_heading_pattern("id|name|index|(node|client|worker|rank|site|host|machine|party|user|device)s?"),
     "label": _compile_heading_pattern("(label|classe?|category|target)s?"),
-    "count": re.compile("(?i)counts?|n|size|samples|n(um)?[ _]samples|share|proportion"),
+    "count": re.compile("(?i)counts?|n|size|samples|n(um)?[ _]samples|share|proportion|freq(uency)?"),
 }
-# These name the source and the target only together.
-ENDPOINT_HEADING_PAIRS = [("host", "peer"), ("node1", "node2"), ("u", "v"), ("i", "j")]
-TOTAL_HEADING_PATTERN = re.compile(r"(?i)(grand |row |col(umn)? )?(totals?|sums?)([ _]samples)?\W*")
+# These words give their role whatever precedes them, as in "comm_round". Others do not: a "travel_time" is no clock.
+ROLE_OF_MAIN_WORD = dict.fromkeys(("round", "step", "iter", "iteration"), "round")
+ROLE_OF_MAIN_WORD |= dict.fromkeys(("bandwidth", "bw", "throughput"), "bandwidth")
+ROLE_OF_MAIN_WORD |= {"weight": "weight", "latency": "latency", "rtt": "rtt"}
 SUMMARY_HEADING_PATTERN = re.compile(r"(?i)(all|overall|mean|average|avg)\W*")  # these may also name a class or a node
 IGNORED_ROLE = "-"
 RATE_ROLES = ("delivery", "loss")
@@ -65,9 +70,9 @@ EDGE_ROLES = (
     "type",
     *RATE_ROLES,
 )
-LINK_ROLES = ("source", "target", "bandwidth", "rtt", "latency", "success")
+LINK_ROLES = ("source", "target", "bandwidth", "rtt", "latency", "success", "connected")
 MEASUREMENT_ROLES = ("bandwidth", "latency", "rtt")  # rtt is the round-trip time
-LOSS_TABLE_ROLES = ("source", "target", *RATE_ROLES)
+LOSS_TABLE_ROLES = ("source", "target", "connected", "state", *RATE_ROLES)
 LABEL_COUNT_ROLES = ("node", "label", "count")
 BANDWIDTH_UNIT_REGEX = r"[kmgt]?i?(b|bits?|bytes?)(/s|/sec|ps)|[kmgt]?bit"
 TIME_UNIT_REGEX = "[mun\N{MICRO SIGN}]?s(ec)?|min"
@@ -152,7 +157,33 @@ def assign_roles_by_heading(headings: Sequence[str], roles: Collection[str]) -> 
         best.setdefault("rates" if column.role in RATE_ROLES else column.role, column)
     # Two columns may be equal, so they are compared by identity.
     chosen_ids = {id(column) for column in best.values()}
-    return [column if id(column) in chosen_ids else InputColumn(column.heading) for column in columns]
+    chosen = [column if id(column) in chosen_ids else InputColumn(column.heading) for column in columns]
+    return _with_roles_of_main_words(chosen, roles)
+
+
+def _with_roles_of_main_words(columns: list[InputColumn], roles: Collection[str]) -> list[InputColumn]:
+    """Give each role that is left to a heading that ends in its word, unless there are several such headings.
+
+    Examples
+    --------
+    >>> [column.role for column in assign_roles_by_heading(["comm_round", "old_weight", "new_weight"], EDGE_ROLES)]
+    ['round', '-', '-']
+    """
+    taken = {column.role for column in columns}
+    if taken & {"latency", "rtt"}:  # one can be computed from the other
+        taken |= {"latency", "rtt"}
+    candidates: dict[str, list[int]] = {}
+    for k, column in enumerate(columns):
+        if column.role == IGNORED_ROLE:
+            name, _ = split_name_and_unit(column.heading)
+            candidates.setdefault(ROLE_OF_MAIN_WORD.get(main_word(name), ""), []).append(k)
+    result = list(columns)
+    for role, (k, *rivals) in candidates.items():
+        heading = columns[k].heading
+        if role in roles and role not in taken and not rivals:
+            is_round_trip = role == "latency" and not {"rtt", "trip", "ping"}.isdisjoint(heading_words(heading))
+            result[k] = InputColumn(heading, "rtt" if is_round_trip else role, split_name_and_unit(heading)[1])
+    return result
 
 
 def _heading_sort_key(column: InputColumn) -> tuple[bool, int]:
@@ -336,7 +367,7 @@ def _is_totals_row(row: Row, others: Sequence[Row], *, of_numbers: bool) -> bool
     """
     line, cells = row
     name = next(filter(None, cells))
-    if not TOTAL_HEADING_PATTERN.fullmatch(name) or any(name in other for _, other in others):
+    if not names_a_total(name) or any(name in other for _, other in others):
         return False
     position = cells.index(name)
     following = cells[position + 1 :]
@@ -364,7 +395,7 @@ def require_headings_for_all_cells(table: ColumnTable) -> None:
 
 def refuse_totals_in_matrix(names: Sequence[str]) -> None:
     """Refuse a matrix whose last row and column have a heading such as "Total" or "All"."""
-    if TOTAL_HEADING_PATTERN.fullmatch(names[-1]) or SUMMARY_HEADING_PATTERN.fullmatch(names[-1]):
+    if names_a_total(names[-1]) or SUMMARY_HEADING_PATTERN.fullmatch(names[-1]):
         raise InputError(f"the row and the column {names[-1]} hold totals; remove them, or rename that node")
 
 

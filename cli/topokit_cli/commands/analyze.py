@@ -293,7 +293,8 @@ def _place_on_remaining_hosts(
         names.sort()
     elif set(names) != set(node_names(full_network)):
         refuse("--without", f"{options.links} has other names than the graph: pass the lost hosts to --avoid")
-    ordered_network = reorder_network_by_names(full_network, NodeNames(len(names), names))
+    all_nodes = NodeNames(len(names), names, is_given=schedule.names.is_given)
+    ordered_network = reorder_network_by_names(full_network, all_nodes)
     hosts = subnetwork(ordered_network, [names.index(name) for name in remaining_names])
     # Node k now runs on node k of the network, so the names must not be matched again.
     provenance = {key: value for key, value in schedule.provenance.items() if key != "labels"}

@@ -167,7 +167,7 @@ LINKS = "from,to,bandwidth,latency\n"
         ("", "the file has no table of links"),
         (LINKS, "line 1: the table of links is empty"),
         ("0,1,1Gbit,1ms\n", "line 1: no column is named as a bandwidth or a latency"),
-        ("region_a,region_b,rtt_ms\nx,y,5\n", "line 1: the columns of a link's two ends are not named source and"),
+        ("run,a,b,rtt_ms\n1,x,y,5\n", "line 1: it is unclear which of the columns 'run', 'a', 'b' and 'rtt_ms' hold"),
         (LINKS + "*,*,1Gbit,1ms\n", "the file does not state the number of nodes"),
         (LINKS + "0,1,1G,1ms\n", "line 2: the column bandwidth is '1G'; expected a number with bit/s or B/s"),
         (LINKS + "0,1,0Gbit,1ms\n", "line 2: the column bandwidth is '0Gbit'; expected a rate above 0"),
@@ -253,12 +253,27 @@ def test_formatted_quantities_are_exact(value):
     assert parse_seconds(format_seconds(value)) == value
 
 
-def test_an_overridden_row_gets_a_note():
-    text = "from,to,bandwidth,latency\n0,1,1Mbit/s,0s\n1,0,1Gbit/s,0s\n*,*,1Gbit/s,0s\n"
-    (note,) = Network.loads(text, nodes=2).notes
-    assert note.startswith("line 2 has no effect: line 4 overrides it")
-    rows = text.splitlines(keepends=True)
-    assert not Network.loads(rows[0] + rows[3] + rows[1] + rows[2], nodes=2).notes
+@pytest.mark.parametrize(
+    ("first", "later"), [("0,1", "*,*"), ("0,1", "*,1"), ("0,1", "a,b"), ("a,b", "a,*"), ("a,*", "*,*"), ("b,c", "1,2")]
+)
+def test_a_row_that_a_later_one_overrides_is_refused(first, later):
+    tables = "host,nodes\na,0\nb,1\nc,2\n\nfrom,to,bandwidth\n"
+    with pytest.raises(InputError, match=r"line 7 has no effect: line 8 overrides it.*put general lines first"):
+        Network.loads(f"{tables}{first},1Mbit/s\n{later},1Gbit/s")
+
+
+def test_general_rows_come_first():
+    network = Network.loads("from,to,bandwidth,latency\n*,*,1Gbit/s,0s\n0,1,8Mbit/s,0s\n1,0,8Mbit/s,0s", nodes=2)
+    assert (network.link([0], [1])[0].tolist(), network.notes) == ([1e6], ())
+
+
+def test_a_saved_network_opens_although_it_has_an_overridden_link(tmp_path):
+    hosts = (Host("=a", (0,), 1e8, 1e8), Host("b", (1,), 1e8, 1e8))
+    network = Network(hosts, (Link(0, 1, 1e6), Link(None, None, 1e8)))
+    network.save(tmp_path / "links.csv")
+    for opened in (Network.load(tmp_path / "links.csv"), Network.loads(network.dumps())):
+        assert opened == network
+        assert "has no effect" in opened.notes[0]
 
 
 def test_a_table_may_have_several_titles():

@@ -8,6 +8,7 @@ import pytest
 
 from topokit import InputError, analyze
 from topokit.skew import as_label_counts
+from topokit.skew.counts import counts_of_csv, read_saved_counts
 
 
 @pytest.fixture
@@ -57,7 +58,7 @@ EXTRAS = {
     ),
     "an id in the middle": ("a,client_id,b,c\n10,23,70,1\n90,17,5,5\n7,42,20,60\n33,50,30,4", COUNTS),
     "a short row of totals": ("node,a,b,c\n0,90,5,5\n1,10,70,1\n2,7,20,60\n3,33,30,4\nTotal,335", COUNTS),
-    "json": (json.dumps({k: {"a": a, "b": b, "c": c, "total": 9} for k, (a, b, c) in enumerate(COUNTS)}), COUNTS),
+    "json": (json.dumps([{"a": a, "b": b, "c": c, "total": 9} for a, b, c in COUNTS]), COUNTS),
     "a long table": ("node,label,count\n0,a,1\n0,b,2\n0,total,3\n1,b,5\n1,total,5", [[1, 2], [0, 5]]),
 }
 
@@ -120,6 +121,85 @@ def test_a_plain_array_is_taken_as_it_is():
     assert as_label_counts(counts).counts.tolist() == counts
 
 
+FIVE = [*COUNTS, [2, 41, 18]]
+
+
+def with_column(heading, cells, classes="cat,dog,fox", counts=FIVE):
+    rows = ([name, *row, cell] for name, row, cell in zip("vwxyz", counts, cells, strict=False))
+    return [["node", classes, heading], *rows]
+
+
+@pytest.mark.parametrize(
+    "heading", ["sample_count", "row_total", "Total Records", "total_count", "numRecords", "n_obs", "# samples"]
+)
+def test_a_total_is_known_by_its_words_in_every_layout(read, heading):
+    wide = with_column(heading, [7] * 5)
+    assert read(wide).counts.tolist() == FIVE
+    if not heading.startswith("#"):  # it would begin a comment
+        rows = [["label", "cat", "dog", "fox", heading], *wide[1:]]
+        assert read(zip(*rows, strict=True)).counts.tolist() == FIVE
+
+
+@pytest.mark.parametrize(
+    "classes", ["Y,N,U", "N,S,V", "W,N1,N2", "-1,0,1", "cat_count,dog_count,other", "n_cats,n_dogs,n_foxes", "a,b,N/A"]
+)
+def test_ordinary_labels_are_classes(read, classes):
+    for corner in ("node", ""):
+        found = read([[corner, classes], *([k, *row] for k, row in enumerate(FIVE))])
+        assert (found.classes, found.counts.tolist()) == (tuple(classes.split(",")), FIVE)
+
+
+def test_a_cross_table_keeps_its_numbered_classes(read):
+    assert read("clinic,0,1\na,5,3\nb,2,9").counts.tolist() == [[5, 3], [2, 9]]
+    assert read("a,0,1\nb,0.5,0.5").names == ("a", "b")
+    with pytest.raises(InputError, match="line 1 may number the classes; if so, write node in place of 'clinic'"):
+        read("clinic,1,2\na,5,3\nb,2,9")
+
+
+PERCENT = [[round(100 * count / sum(row), 1) for count in row] for row in FIVE]
+
+
+@pytest.mark.parametrize(
+    ("counts", "cause"),
+    [(FIVE, "'visits' is the sum of the other columns"), (PERCENT, "'visits' stands beside shares")],
+)
+def test_the_values_of_five_rows_can_make_a_column_unclear(read, counts, cause):
+    rows = with_column("visits", map(sum, FIVE), counts=counts)
+    with pytest.raises(InputError, match=f"{cause}.*--header node,count,count,count,-, .*count,count,count,count"):
+        read(rows)
+    assert read(rows[:-1]).counts.shape == (4, 4)
+    assert read(with_column("class_3", map(sum, FIVE), counts=counts)).counts.shape == (5, 4)
+
+
+@pytest.mark.parametrize("row", [[50, 50], [50, 50, 50], [10] * 11, [99, 1, 0], [7, 7, 0]])
+def test_equal_classes_are_neither_totals_nor_percentages(read, row):
+    assert read([row] * 6).counts.tolist() == [row] * 6
+
+
+def test_one_error_names_all_unclear_columns(read):
+    rows = [[k, *row, sum(row)] for k, row in enumerate(FIVE)]
+    with pytest.raises(InputError, match=r"--header node,count,count,count,-, .*'column 5' is the sum"):
+        read(rows)
+
+
+@pytest.mark.parametrize("labels", [["total", "size", "n"], [0, 1, "seed"], ["all", "id", "samples"], [-1, 0, 1]])
+def test_the_keys_below_a_node_are_labels(labels):
+    found = as_label_counts({k: dict(zip(labels, row, strict=True)) for k, row in enumerate(FIVE)})
+    assert sorted(found.classes) == sorted(map(str, labels))
+
+
+def test_a_key_that_is_a_total_by_its_name_and_its_values_is_refused():
+    with pytest.raises(InputError, match="'total' is the sum of the other counts"):
+        as_label_counts({k: {"a": a, "b": b, "total": a + b} for k, (a, b, _) in enumerate(FIVE)})
+
+
+def test_the_counts_that_topokit_has_saved_keep_all_their_classes(tmp_path):
+    text = '"node","a","total","seed"\n' + "".join(f"{k},{a},{b},{a + b}\n" for k, (a, b, _) in enumerate(FIVE))
+    (tmp_path / "shares.csv").write_text(text)
+    for found in (counts_of_csv(text.encode()), read_saved_counts(str(tmp_path / "shares.csv"))):
+        assert found.classes == ("a", "total", "seed")
+
+
 FORM = r"\{node: \{label: count\}\}"
 
 
@@ -129,7 +209,7 @@ FORM = r"\{node: \{label: count\}\}"
         ("site,region,cat,dog\nx,eu,5,1\ny,eu,2,7", "'region' holds text; .*--header node,-,count,count"),
         ("a,b,c,node\n[n],[n],[n],-\n90,5,5,0\n10,70,1,1", r"line 2: '\[n\]' is not a count"),
         ("label,x,y\ngood,5,2\npoor,3,1\naverage,9,20", "line 4: average may be a total"),
-        ('{"a": {"0": 5, "1": 3, "seed": 42}, "b": {"0": 1, "1": 9, "seed": 42}}', "'seed' may not be a class"),
+        ('[{"0": 5, "1": 3, "seed": 42}, {"0": 1, "1": 9, "seed": 42}]', "'seed' may not be a class"),
         ("size,total\n5,1\n2,7\n3,3\n8,4", "at least 2 of each"),
         ('{"clients": 2, "sizes": [[[0, 31], [2, 9]], [[1, 40]]]}', FORM),
         ('{"0": {"x": 9, "y": {"0": 9}}, "1": {"x": 4, "y": {"1": 4}}}', FORM),

@@ -5,11 +5,14 @@ from datetime import timedelta
 from itertools import combinations, product
 from random import Random
 
+import networkx as nx
+import numpy as np
 import pytest
 
 import topokit
 from topokit import InputError
 from topokit.building.find_weighting import choose_weighting
+from topokit.graphs.strays import node_labels_or_numbers
 from topokit.network import Network
 from topokit.network.losses import read_losses
 from topokit.schedule.given import read_input
@@ -321,3 +324,95 @@ def test_a_first_row_with_a_percentage_is_no_header(file, header):
 def test_the_advice_for_a_column_of_states_works(file, on, off, links):
     path = file("source,target,status", f"a,b,{on}", f"b,c,{on}", f"c,a,{off}")
     assert read_input(path, header=suggested(read_input, path)).graph.number_of_edges() == links
+
+
+@pytest.mark.parametrize("heading", ["comm_round", "round_idx", "round_num", "iter", "Global Step No", "flRound"])
+def test_a_heading_is_matched_by_its_words(file, heading):
+    path = file(f"{heading},source,target", "0,0,1", "0,2,3", "1,1,2", "1,0,3")
+    assert rounds(read_input(path)) == [{(0, 1), (2, 3)}, {(1, 2), (0, 3)}]
+
+
+@pytest.mark.parametrize("heading", ["num_rounds", "bytes_per_round", "round_trip_ms", "travel_time", "path_loss"])
+def test_a_figure_of_an_edge_gets_no_role_from_one_of_its_words(file, heading):
+    links = read_input(file(f"source,target,{heading}", "a,b,5", "b,c,3", "c,d,9"))
+    assert (links.rounds, links.graph.size()) == ([], 3)
+
+
+@pytest.mark.parametrize("heading", ["round_counter", "last_round", "sim_time", "phase"])
+def test_a_heading_that_only_mentions_rounds_is_unclear(file, heading):
+    path = file(f"{heading},source,target", "0,0,1", "0,2,3", "1,1,2", "1,0,3")
+    assert len(read_input(path, header=suggested(read_input, path)).rounds) == 2
+
+
+def test_one_error_names_all_unclear_columns(file):
+    with pytest.raises(InputError, match=r"'alive' may say which links exist.*also, 'quality' may hold delivery"):
+        read_input(file("source,target,alive,quality", "a,b,1,0.5", "b,c,1,0.3", "c,a,0,0.2"))
+
+
+@pytest.mark.parametrize(
+    ("line", "one_way"),
+    [("{} -> {}", True), ("{}->{};", True), ("{1} <- {0}", True), ("{} -> {}: 0.5", True), ("{} -- {},0.5", False)],
+)
+@pytest.mark.parametrize("names", ["abcd", ["us-east", "us-west", "eu-1", "eu-2"]])
+def test_a_sign_between_the_nodes_gives_their_direction(file, line, one_way, names):
+    pairs = {(names[k - 1], names[k]) for k in range(4)}
+    graph = topokit.read_graph(file("Our ring", *(line.format(*pair) for pair in sorted(pairs))))
+    named = nx.relabel_nodes(graph, dict(graph.nodes(data="label")))
+    assert (named.is_directed(), named.size()) == (one_way, 4)
+    assert all(named.has_edge(*pair) for pair in pairs)
+
+
+@pytest.mark.parametrize(
+    ("lines", "nodes"),
+    [
+        (["New York - Oslo", "Oslo - San Jose", "San Jose - New York"], 3),
+        (["Lab - A,1", "Lab - B,1", "Lab - C,1"], 4),
+        (["xn--a xn--b", "xn--b xn--c"], 3),
+        (["Room 1,2", "Room 2,2", "Room 3,2"], 4),
+        (["Lab, Oslo", "a b 1", "b c 1", "c a 0,5"], 3),
+        (["0,1", "a,b", "b,c", "c,a"], 3),
+        (["0 1 1", "1 2 1", "2 3 1", "3 0 1"], 4),
+        (["0 1 5", "1 2 7", "2 3 9", "3 0 2"], 4),
+    ],
+)
+def test_names_and_weights_that_resemble_signs_or_row_numbers_keep_their_meaning(file, lines, nodes):
+    assert read_input(file(*lines)).nodes == nodes
+
+
+@pytest.mark.parametrize(
+    "text", ["0,hub,a 1,hub,b 2,hub,c", "1,0,1 2,0,2 3,0,3", ",0,1,2 0,0,1,0.5 1,1,2,0.5 2,2,3,0.5"]
+)
+def test_row_numbers_do_not_become_nodes(file, text):
+    path = file(*text.split())
+    with pytest.raises(InputError, match="--header=-,source,target") as refusal:
+        read_input(path)
+    header = re.search(r"--header=([-a-z,]*[a-z])", str(refusal.value))[1]
+    assert nx.is_tree(read_input(path, header=header).graph)
+
+
+@pytest.mark.parametrize("write", [nx.write_edgelist, nx.write_gml, nx.write_graphml, None])
+def test_a_graph_keeps_its_numpy_weights_and_loses_what_is_not_connected(tmp_path, write):
+    graph = nx.cycle_graph(4)
+    nx.set_edge_attributes(graph, np.float64(0.25), "weight")
+    graph.add_edge(0, 2, weight=0.25, connected=False)
+    what = graph
+    if write is not None:
+        what = tmp_path / f"ring.{write.__name__.split('_')[1]}"
+        write(graph, what)
+    assert topokit.spectral_gap(topokit.as_schedule(what, weights="given")) == pytest.approx(0.5)
+    assert rounds(read_input([graph, graph])) == [{(0, 1), (1, 2), (2, 3), (0, 3)}] * 2
+
+
+def test_a_link_that_is_not_connected_in_one_direction_loses_everything(file):
+    path = file("source,target,loss,status", "a,b,0.1,up", "b,a,0.1,up", "b,c,0.2,up", "c,b,,down")
+    assert set(read_losses(path).rows) == {("a", "b", 0.1), ("b", "a", 0.1), ("b", "c", 1), ("c", "b", 1)}
+
+
+@pytest.mark.parametrize("header", ["node_a,node_b", "host,peer", "site,neighbour", "to_city,from_city"])
+def test_all_readers_find_the_nodes_by_one_rule(file, header):
+    path = file("Our lab", f",{header},bandwidth_mbps,loss", "0,a,b,8,0.1", "1,b,c,8,0.2")
+    first = ("b", "a") if header.startswith("to") else ("a", "b")
+    link = Network.load(path).links[0]
+    links = read_input(path, directed=True)
+    assert (link.source, link.target) == read_losses(path).rows[0][:2] == first
+    assert links.graph.has_edge(*(node_labels_or_numbers(links).index(name) for name in first))

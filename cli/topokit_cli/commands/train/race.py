@@ -55,10 +55,10 @@ def resolve_race_paths(settings: Mapping[str, Any], file: str) -> dict[str, Any]
         return {name: value for name, value in settings.items() if name != "race"}
     resolved = _prefix_paths(Path(os.path.normpath(folder / "..")), settings) | {"race": folder}
     if isinstance(resolved.get("label_counts"), str) and "partition" not in resolved:
-        from topokit.skew.counts import read_label_counts
+        from topokit.skew.counts import read_saved_counts
 
         # A run stores the name of its partition, which must therefore not depend on the current folder.
-        resolved["partition"] = partition_of_counts(read_label_counts(resolved.pop("label_counts")))
+        resolved["partition"] = partition_of_counts(read_saved_counts(resolved.pop("label_counts")))
     _warn_if_winner_was_replaced(file, resolved)
     return resolved
 

@@ -36,7 +36,7 @@ from topokit_trainer.runner.algorithms.pairwise.timeline import (
     LinkTimes,
     Timeline,
 )
-from topokit_trainer.runner.config.given_objects import load_network
+from topokit_trainer.runner.config.given_objects import load_network, with_stored_order
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.local.data import NodeBatches
 from topokit_trainer.runner.local.gradient_engines import VmapGradients
@@ -103,7 +103,7 @@ class TimedGossip(AsyncGossip):
         rule = self.clocks.kind
         network = load_network(config.links, rule.nodes, config.out)
         if network is not None:
-            network = network_in_schedule_order(nodes.schedule, network)
+            network = network_in_schedule_order(*with_stored_order(nodes.schedule, network, config.out))
         links = LinkTimes(network, rule.edges, config.message_bytes(nodes.stacks.bytes_per_node))
         return Timeline(rule, config.step_seconds / self.clocks.speeds, links, config.seed, ad_psgd=self.partners)
 

@@ -17,6 +17,7 @@ import io
 import json
 import re
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from functools import partial
 from inspect import Parameter, signature
 from pathlib import Path, PurePath
@@ -30,6 +31,7 @@ from topokit_trainer.runner.config.option_values import parse_algorithm
 
 if TYPE_CHECKING:
     from topokit.network import Network
+    from topokit.schedule import Schedule
     from topokit.skew import LabelCounts
 
 PARTITION_FILE_PATTERN = re.compile(r"partition-[0-9a-f]{16}\.(json|csv)")
@@ -120,6 +122,7 @@ class GivenNetwork(str):
     """The file name of a network, which carries the file's content."""
 
     content: str
+    is_unordered: bool = False  # see `Network`; the content lists the hosts in an order
 
 
 def as_links(value: Any) -> str | None:
@@ -135,6 +138,7 @@ def as_links(value: Any) -> str | None:
     content = value.dumps()
     name = GivenNetwork(f"links-{hashlib.sha256(content.encode()).hexdigest()[:16]}.csv")
     name.content = content
+    name.is_unordered = value.is_unordered
     return name
 
 
@@ -158,8 +162,21 @@ def load_network(links: str | None, nodes: int, folder: Path | None) -> Network 
     if links is None:
         return None
     if isinstance(links, GivenNetwork):
-        return Network.loads(links.content, "links", nodes=nodes)
+        return replace(Network.loads(links.content, "links", nodes=nodes), is_unordered=links.is_unordered)
     return Network.load(links_path(links, folder), nodes=nodes)
+
+
+def with_stored_order(schedule: Schedule, network: Network, folder: Path | None) -> tuple[Schedule, Network]:
+    """Accept the order of the nodes and of the hosts, if the run in `folder` has stored this network.
+
+    A new run is refused if the order of a file's lines would decide where its nodes run. A stored run keeps its order.
+    """
+    is_unordered = schedule.names.is_unordered or network.is_unordered
+    if not is_unordered or folder is None or not (folder / str(as_links(network))).is_file():
+        return schedule, network
+    if schedule.names.is_unordered:
+        schedule = schedule.recording(columns={**schedule.provenance["columns"], "unordered": False})
+    return schedule, replace(network, is_unordered=False)
 
 
 class GivenAlgorithm(str):

@@ -20,7 +20,7 @@ from topokit.planner.timing import all_reduce_step
 from topokit.schedule import Schedule
 from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_clock
 from topokit_trainer.runner.config.catalog import ALGORITHMS
-from topokit_trainer.runner.config.given_objects import as_links, load_network
+from topokit_trainer.runner.config.given_objects import as_links, load_network, with_stored_order
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig, algorithms_with_option
 from topokit_trainer.runner.local.pace import parse_node_speeds
 from topokit_trainer.runner.record.criteria import (
@@ -257,6 +257,7 @@ def _exchange_seconds(
 
     That is the computation of the slowest node, to which the `speeds` are relative.
     """
+    schedule, network = with_stored_order(schedule, network, config.out)
     averaging = averaging_kind(config)
     n = network.nodes
     if averaging == "gather":
