@@ -41,6 +41,7 @@ def test_round_t_is_the_functions_round_t_however_late():
         assert np.array_equal(schedule.round(t).to_dense(), expected)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("function", "weights"),
     [

@@ -68,6 +68,8 @@ def design(
         own function, or its ``"package.module:function"``: ``f(nodes)`` returns a graph, a matrix or a list of them,
         and ``f(nodes, round)`` returns one, for each round from 0 to ``period - 1``. Pass ``period=``, or give the
         function a parameter of that name. A random function needs a parameter ``seed``, which is 0 by default.
+        Without a period, ``f(nodes, t, seed)`` draws random rounds, for every t >= 0; ``t`` may also be called
+        ``round`` or ``step``.
     nodes : int, optional
         Number of nodes. Required for a name or a function.
     weights : str or function, optional

@@ -106,7 +106,7 @@ class FromFunction(Kind):
         self.mixing = mixing or detect_mixing(list(drawn.values())) or "doubly-stochastic"
         rounds = [self._with_checked_sums(t, W) for t, W in drawn.items()]
         self.lacks = frozenset(name for name, find_fault in FAULT_FINDERS.items() if any(map(find_fault, rounds)))
-        self.fingerprint = _hash_rounds(rounds)
+        self.fingerprint = hash_rounds(rounds)
         self._require_connected()
 
     def round(self, t: int) -> MixingMatrix:
@@ -158,13 +158,14 @@ class FromFunction(Kind):
 
     def _require_repeatable(self, drawn: Mapping[int, MixingMatrix]) -> None:
         """Refuse a function that has a state. The other order also shows one that depends on its previous call."""
-        for t in reversed(list(drawn)):
-            if _hash_rounds([self.source.round(t)]) != _hash_rounds([drawn[t]]):
-                raise InputError(
-                    f"{self.title} returned two different results for round {t}, so ranks would disagree on their "
-                    "peers; create its random generator in each call, from the seed and the round, as in "
-                    "`rng = np.random.default_rng([seed, t])`, and pass it to networkx as `seed=rng`"
-                )
+        backwards = reversed(list(drawn))
+        changed = [t for t in backwards if hash_rounds([self.source.round(t)]) != hash_rounds([drawn[t]])]
+        if changed:
+            raise InputError(
+                f"{self.title} returned two different results for round {min(changed)}, so ranks would disagree on "
+                "their peers; create its random generator in each call, from the seed and the round, as in "
+                "`rng = np.random.default_rng([seed, t])`, and pass it to networkx as `seed=rng`"
+            )
 
     def _require_connected(self) -> None:
         """Draw rounds until they connect all nodes. Raise `GraphError` if they do not."""
@@ -186,7 +187,7 @@ class FromFunction(Kind):
                     raise GraphError(f"{self.title}: {error} in any of the first {rounds:,} rounds") from None
 
 
-def _hash_rounds(rounds: Iterable[MixingMatrix]) -> str:
+def hash_rounds(rounds: Iterable[MixingMatrix]) -> str:
     """Hash the links and the weights. The last digits of the weights, which differ between processors, do not count."""
     digest = hashlib.sha256()
     for W in rounds:

@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from topokit.convergence import round_sample
 from topokit.convergence.drift import CORRECTION_LEAK, DriftRule, StepOperators
 from topokit.convergence.expectation import expected_contraction
-from topokit.convergence.round_sample import sample_of
 from topokit.convergence.steps import why_mean_changes
 from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Drawn, Kind, Pairwise, Teleport, Trees
@@ -282,7 +282,7 @@ class _ResponseSampler:
     def __init__(self, rule: Kind, decay: float, rounds_per_step: int, rounds_factor: int = 1) -> None:
         self.rule = rule
         self.max_rounds = rounds_factor * min(MAX_RANDOM_ROUNDS, MAX_NODES_TIMES_ROUNDS / rule.nodes)
-        self.draw_round = sample_of(rule).round if isinstance(rule, FromFunction) else rule.round
+        self.draw_round = round_sample.sample_of(rule).round if isinstance(rule, FromFunction) else rule.round
         self.nodes = rule.nodes
         self.decay = decay
         self.rounds_per_step = rounds_per_step  # below, the product of these counts as one round
@@ -298,11 +298,12 @@ class _ResponseSampler:
         self.multiplications = 0.0  # the multiplications that these operators need for one vector
         self.settling = self._count_burn_in_rounds()
         # Batches consist of whole periods, and are long enough to be nearly independent.
-        min_steps = MIN_RANDOM_ROUNDS
+        batches = NUM_SAMPLE_BATCHES
+        batch_rounds = max(self.settling / 6, MIN_RANDOM_ROUNDS / batches)
         if isinstance(rule, FromFunction):  # a short measurement could miss its rare rounds, and so seem precise
-            min_steps = max(min_steps, int(self.max_rounds / rounds_per_step / 2))
-        self.batch_rounds = self.period * ceil(max(self.settling / 6, min_steps / NUM_SAMPLE_BATCHES) / self.period)
-        self.draws = NUM_SAMPLE_BATCHES * self.batch_rounds
+            batches = round_sample.NUM_BATCHES
+            batch_rounds = max(self.settling / 3, self.max_rounds / rounds_per_step / 2 // batches, 1)
+        self.draws = batches * self.period * ceil(batch_rounds / self.period)
 
     def distance(self, counts: LabelCounts | None, bias_exponent: float, scale: float) -> Estimate:
         """Combine the responses to noise and to a bias."""
@@ -325,7 +326,7 @@ class _ResponseSampler:
             count = choose_num_directions(self.nodes, effort)
             if self.cycle and count == self.nodes:
                 return Estimate(float(loop.noise_response(self.period, count, self.rng).mean()))
-            return _mean_with_error(loop.noise_response(max(self.draws, len(loop.rounds)), count, self.rng))
+            return self._mean_over_rounds(loop.noise_response(max(self.draws, len(loop.rounds)), count, self.rng))
 
         products = (self.settling + self.draws) * choose_num_directions(self.nodes)
         return _measure_until_precise(measure, self._max_effort_factor(products))
@@ -346,10 +347,10 @@ class _ResponseSampler:
         half = effort * self.draws
         search_loop = loop._replace(rounds=loop.rounds[:half])
         test_loop = loop._replace(rounds=loop.rounds[half:])
-        to_worst_bias = _mean_with_error(test_loop.squared_responses(search_loop.find_worst_bias(self.rng)))
+        to_worst_bias = self._mean_over_rounds(test_loop.squared_responses(search_loop.find_worst_bias(self.rng)))
         # If failures are rare, that bias may suit only the nodes that happened to fail. The mean one is then worse.
         all_biases = zero_mean_directions(self.nodes, choose_num_directions(self.nodes), self.rng)
-        to_mean_bias = _mean_with_error(test_loop.squared_responses(all_biases).sum(axis=1) / (self.nodes - 1))
+        to_mean_bias = self._mean_over_rounds(test_loop.squared_responses(all_biases).sum(axis=1) / (self.nodes - 1))
         return max(to_worst_bias, to_mean_bias)
 
     def label_bias_response(self, counts: LabelCounts) -> Estimate:
@@ -373,11 +374,18 @@ class _ResponseSampler:
                 )
             round_error = 0.0
             if not self.cycle:  # the rounds were sampled
-                round_error = _mean_with_error(squares.sum(axis=1)).error
+                round_error = self._mean_over_rounds(squares.sum(axis=1)).error
             return Estimate(float(squares.sum(axis=1).mean()), float(np.hypot(direction_error, round_error)))
 
         products = (self.settling + self.period) * choose_num_directions(n, 1, MIN_OWN_BIAS_DIRECTIONS)
         return _measure_until_precise(measure, self._max_effort_factor(products))
+
+    def _mean_over_rounds(self, samples: FloatArray) -> Estimate:
+        """Return the mean of one value for each measured round, with its error."""
+        if not isinstance(self.rule, FromFunction):
+            return _mean_with_error(samples)
+        error = round_sample.NUM_STANDARD_ERRORS * round_sample.standard_errors(samples.ravel())
+        return Estimate(float(samples.mean()), float(error))
 
     def _max_effort_factor(self, products: int) -> int:
         """Return how many times a measurement may grow, if it multiplies a round with a vector `products` times."""

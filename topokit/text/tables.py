@@ -20,6 +20,7 @@ LATEX_REPLACEMENTS = {letter: f"\\{letter}" for letter in "{}&%$#_"}
 LATEX_REPLACEMENTS |= {"\\": r"\textbackslash{}", "^": r"\textasciicircum{}", "~": r"\textasciitilde{}"}
 LATEX_REPLACEMENTS |= {letter: f"${letter}$" for letter in "<>|"}  # LaTeX's default text font has other glyphs there
 LATEX_REPLACEMENTS |= {letter: f"{{{letter}}}" for letter in "[*"}  # at the start of a row, they would be options of \\
+LATEX_REPLACEMENTS["±"] = r"$\pm$"
 LATEX_ESCAPES = str.maketrans(LATEX_REPLACEMENTS)
 INLINE_MATH_PATTERN = re.compile(r"((?<!\\)\$(?!\s)[^$\n]+(?<![\s\\])\$(?!\d))")
 UNSAFE_LATEX_PATTERN = re.compile(

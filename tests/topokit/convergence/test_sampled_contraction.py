@@ -149,6 +149,7 @@ def test_an_uncertain_gap_is_a_bound_or_left_out():
         topokit.spectral_gap(large)
 
 
+@pytest.mark.integration
 def test_rounds_without_chance_have_no_error():
     with pytest.warns(RuntimeWarning, match="estimated from drawn rounds: about 0.3333$"):
         gap = topokit.spectral_gap(Lottery([topokit.design("ring", 6).round(0)]).schedule(0))
@@ -157,6 +158,7 @@ def test_rounds_without_chance_have_no_error():
     assert (exact.gap_per_round, exact.rounds_to_agree) == (pytest.approx(1), 1)
 
 
+@pytest.mark.integration
 def test_the_estimated_spectrum_of_random_pairs_is_flat():
     values, _ = expected_eigenvalues(all_pairings(6).schedule(0).rule)
     assert values == pytest.approx(np.full(5, 2 / 5), rel=0.08)

@@ -111,7 +111,7 @@ def test_a_configuration_round_trips_through_the_command_line(values):
     words = list(arguments_from_config(config))
     assert config_from_arguments(parser().parse_args(words)) == config
     with TemporaryDirectory() as folder:
-        write_run_settings(Path(folder, "run.toml"), config, Path("s.json"), processes=2)
+        write_run_settings(Path(folder, "run.toml"), config, {"schedule": "s.json"}, processes=2)
         schedule, settings = read_run_settings(Path(folder, "run.toml"))
     assert (schedule, settings["processes"]) == ("s.json", 2)
     assert config_from_arguments(settings) == replace(config, overwrite=False)
@@ -291,7 +291,7 @@ def test_diloco_does_not_mistake_stored_defaults_of_slowmo_for_its_own(tmp_path)
 
     both = "outer-momentum = 0.5\nouter-lr = 1.0\n"
     assert constants(f'schedule = "s.json"\nalgorithm = "diloco"\nouter-every = 0\n{both}') == (None, None)
-    write_run_settings(tmp_path / "run.toml", TrainConfig(algorithm="diloco"), Path("s.json"), processes=1)
+    write_run_settings(tmp_path / "run.toml", TrainConfig(algorithm="diloco"), {"schedule": "s.json"}, processes=1)
     assert constants((tmp_path / "run.toml").read_text() + both) == (1.0, 0.5)
 
 

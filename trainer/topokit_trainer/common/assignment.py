@@ -72,8 +72,8 @@ def exchange_schedule(
     schedule: Schedule, claims: Sequence[Claim], rank: int, gather: Callable[[Any], list[Any]]
 ) -> tuple[Schedule, list[Claim]]:
     """Like `agree_on_schedule`, but call `gather` twice, whatever the claims are."""
-    text = gather(schedule.dumps() if rank == 0 else None)[0]
-    if claims[rank].rounds != claims[0].rounds:
+    text = gather(schedule.dumps() if rank == 0 and not schedule.has_function else None)[0]
+    if text is not None and claims[rank].rounds != claims[0].rounds:
         first = Schedule.loads(text, "the schedule of rank 0")
         if is_same_design(first, schedule):
             schedule = in_place_of(schedule, first)

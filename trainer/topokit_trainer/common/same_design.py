@@ -63,6 +63,8 @@ def differ_by_rounding(one: Schedule, other: Schedule, tolerance: float = ROUNDI
     """Return whether two schedules have the same messages, and weights that are equal up to rounding errors."""
     if (one.kind, one.nodes, one.period) != (other.kind, other.nodes, other.period):
         return False
+    if one.has_function:  # its hash already ignores rounding errors
+        return one == other
     return _are_close(one.rule.content(), other.rule.content(), tolerance)
 
 

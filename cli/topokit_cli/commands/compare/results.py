@@ -111,7 +111,8 @@ class ComparisonResult(TableResult):
                 continue
             for note in row.report.notes_so_far:
                 is_about_input = row.schedule is not None and note in row.schedule.notes  # the table has those
-                if not is_about_input and f"{row.name}: {note}" not in self.table.left_out:
+                forms_in_table = {note, f"{row.name}: {note}", f"{row.name} on {row.report.nodes} nodes: {note}"}
+                if not is_about_input and forms_in_table.isdisjoint(self.table.left_out):
                     out.note(f"{row.name}: {note}")
 
 

@@ -252,7 +252,9 @@ def _note_network_assumptions(request: Request, options: DesignOptions) -> None:
 def _write_or_advise_saving(answer: Answer, request: Request, options: DesignOptions) -> None:
     """Print the schedule for ``-o -``, or say where it is or how to save it. A file was written before the answer."""
     schedule, ranking, form = answer.schedule, answer.ranking, options.form
-    if form.on_terminal:
+    if schedule.has_function and form.out is None:
+        out.note("no file was written: to save some rounds, use `topokit export` with --to schedule and --rounds")
+    elif form.on_terminal:
         if form.is_brief and ranking is None and has_small_matrix(schedule):  # a ranking already mentions --all
             out.note("\nSee the mixing matrix with --all.")
         else:

@@ -116,11 +116,11 @@ class LaunchOptions:
             else:
                 start_server()  # the fork server imports PyTorch in parallel with this process
                 from topokit_trainer.runner.folder.lock import locking_folder
+                from topokit_trainer.runner.launch.handover import write_for_ranks
                 from topokit_trainer.runner.launch.launcher import start_ranks
 
                 lock.enter_context(locking_folder(folder))
-                file = str(Path(scratch, "schedule.json"))
-                run.schedule.save(file)
+                file = write_for_ranks(run.schedule, scratch)
                 if is_given_partition(config.partition):  # the ranks get only its name
                     make_folder(folder)
                     save_partition(config.partition, folder)

@@ -211,9 +211,10 @@ def read_run_settings(path: str | Path) -> tuple[str, dict[str, Any]]:
     return settings["schedule"], settings
 
 
-def write_run_settings(path: Path, config: TrainConfig, schedule: Path, processes: int) -> None:
-    """Write the settings file of a run. Passing it resumes the run, after the usual checks."""
-    lines = [_toml_line("schedule", str(schedule)), _toml_line("processes", processes)]
+def write_run_settings(path: Path, config: TrainConfig, schedule: Mapping[str, Any], processes: int) -> None:
+    """Write the settings file of a run, with the options of its `schedule`. Passing the file resumes the run."""
+    lines = [_toml_line(_toml_key(name), value) for name, value in schedule.items()]
+    lines.append(_toml_line("processes", processes))
     if processes > 1 and config.on_failure == "reweight":
         lines.append(_toml_line("survive", True))
     values = config.to_dict()

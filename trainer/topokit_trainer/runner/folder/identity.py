@@ -27,6 +27,7 @@ from topokit_trainer.runner.config.given_objects import GivenPartition
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.code_hashes import UserCodeHashes
+from topokit_trainer.runner.folder.function_record import has_recorded_rounds
 from topokit_trainer.runner.folder.once import code_of_caller
 from topokit_trainer.runner.folder.split import Split, hash_of_file, partition_hash, stored_split
 from topokit_trainer.runner.folder.stored_run import (
@@ -202,6 +203,7 @@ class IdentityCheck:
             difference, remedy = self.code.describe_change(changed, self._folder, self._stored.python)
             self._refuse(difference, f"{remedy}. Otherwise, {OTHER_RUN_ADVICE}")
         if self._hashes_code:
+            self._require_same_rounds()
             self._warn_of_missing_records(self._stored)
 
     def _changed_code(self, stored: RunIdentity) -> list[str]:
@@ -218,6 +220,15 @@ class IdentityCheck:
             return None
         is_same_file = partition.origin and Path(partition.origin) == Path(self._stored.settings.get("partition", ""))
         return partition.origin if is_same_file else None
+
+    def _require_same_rounds(self) -> None:
+        """Refuse a function whose later rounds have changed. The hash of its schedule covers only a few of them."""
+        stored = StoredRun(self._folder)
+        if not self._schedule.has_function or stored.intact_schedule() != self._schedule:
+            return
+        if not has_recorded_rounds(self._schedule, stored.function_record()):
+            difference = f"the function of {self._schedule.name} returns other rounds than for the run in"
+            self._refuse(f"{difference} {self._folder}", f"restore that function, or {OTHER_RUN_ADVICE}")
 
     def complete(self, built: DataAndModel) -> None:
         """Add the data and the model to the identity."""
@@ -360,7 +371,9 @@ class IdentityCheck:
         message += "; pass its original settings, a different --out, or --overwrite"
         # No command can pass a script's objects.
         has_command = (self._folder / RUN_FILE).exists() and not run.settings_or_empty("given")
-        if schedule is not None and has_command:
+        if schedule is not None and schedule.has_function and name == "schedule":
+            message += ". The folder holds no code, so the run continues only with the function that it began with"
+        elif schedule is not None and has_command:
             options = {}
             if self._config.steps > stored_settings["steps"] and stored_settings["lr_schedule"] == "constant":
                 options["steps"] = self._config.steps

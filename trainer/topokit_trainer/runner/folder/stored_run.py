@@ -27,6 +27,7 @@ from topokit_trainer.compat.stored_settings import defaults_of_old_run, version_
 from topokit_trainer.runner.config.given_objects import links_path, load_partition
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig, changed_settings
+from topokit_trainer.runner.folder.function_record import schedule_of_record
 from topokit_trainer.runner.folder.modes import close_folder_like, copy_with_mode, remove_keeping_mode
 
 SETTINGS_KEYS = {"engine", "keep_checkpoints"}  # every release has written them to config.json
@@ -34,6 +35,7 @@ HEADER_KEYS = {"version", "trajectory"}  # and these to the header of checkpoint
 SETTINGS_FILE = "config.json"
 RUN_FILE = "run.toml"  # the settings again, as `topokit train` accepts them
 SCHEDULE_FILE = "schedule.json"
+FUNCTION_FILE = "schedule-function.json"  # in its place, if a function draws the rounds; see `function_record`
 DESIGNED_FILE = "designed-schedule.json"  # the schedule that --for-data made from schedule.json
 METRICS_FILE = "metrics.jsonl"
 SUMMARY_FILE = "summary.json"
@@ -60,6 +62,7 @@ RUN_NAMES = (
     IDENTITY_FILE,
     RUN_FILE,
     SCHEDULE_FILE,
+    FUNCTION_FILE,
     DESIGNED_FILE,
     SPLIT_FILE,
     METRICS_FILE,
@@ -209,8 +212,21 @@ class StoredRun:
         return version_of_run(settings) if settings else __version__
 
     def schedule(self) -> Schedule | None:
-        """Return the run's schedule, or None if its file is missing. Raise `InputError` if it is damaged."""
-        return _read_schedule(self.folder / SCHEDULE_FILE)
+        """Return the run's schedule, or None if its file is missing. Raise `InputError` if it is damaged.
+
+        If a function drew the rounds, the schedule equals that of the run, but cannot draw them.
+        """
+        record = self.function_record()
+        if not record:
+            return _read_schedule(self.folder / SCHEDULE_FILE)
+        try:
+            return schedule_of_record(record)
+        except (LookupError, TypeError, ValueError) as error:
+            raise InputError(f"{self.folder / FUNCTION_FILE} cannot be read: {error}") from None
+
+    def function_record(self) -> dict[str, Any]:
+        """Return what the run has stored about the function that draws its rounds, or an empty dict."""
+        return dict(_read_json(self.folder / FUNCTION_FILE))
 
     def intact_schedule(self) -> Schedule | None:
         """Return the run's schedule, or None if its file is missing or damaged. A run can resume without the file."""

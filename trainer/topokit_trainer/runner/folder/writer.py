@@ -16,10 +16,12 @@ from topokit.version import __version__
 from topokit_trainer.runner.config.file import write_run_settings
 from topokit_trainer.runner.config.given_objects import save_links, save_partition
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.function_record import options_of_function, record_of_function
 from topokit_trainer.runner.folder.modes import remove_keeping_mode, replacing
 from topokit_trainer.runner.folder.split import Split
 from topokit_trainer.runner.folder.stored_run import (
     DESIGNED_FILE,
+    FUNCTION_FILE,
     IDENTITY_FILE,
     METHOD_FILE,
     METRICS_FILE,
@@ -61,6 +63,17 @@ def make_folder(out: Path) -> None:
         raise InputError(f"cannot create the folder --out {out}: {error.strerror}") from error
 
 
+def _store_schedule(folder: Path, schedule: Schedule, config: TrainConfig) -> dict[str, Any] | None:
+    """Write the schedule of a run. Return the options with which a command gets it, or None if there are none."""
+    if not schedule.has_function:
+        schedule.save(folder / SCHEDULE_FILE)
+        (folder / FUNCTION_FILE).unlink(missing_ok=True)
+        return {"schedule": str(folder / SCHEDULE_FILE)}
+    write_json(folder / FUNCTION_FILE, record_of_function(schedule, config.steps * config.rounds_per_step))
+    (folder / SCHEDULE_FILE).unlink(missing_ok=True)
+    return options_of_function(schedule, config.seed)
+
+
 class RunFolder:
     """The folder of a run. If the path is None, metrics are only kept in memory."""
 
@@ -86,14 +99,17 @@ class RunFolder:
             settings["given"] = dict(given)
         write_json(self.path / SETTINGS_FILE, settings)
         write_text(self.path / IDENTITY_FILE, json.dumps(self.identity) + "\n")
-        schedule.save(self.path / SCHEDULE_FILE)
+        schedule_options = _store_schedule(self.path, schedule, config)
         save_partition(config.partition, self.path)
         if self.split is None:
             (self.path / SPLIT_FILE).unlink(missing_ok=True)
         else:
             self.split.save(self.path)
         save_links(config.links, self.path)
-        write_run_settings(self.path / RUN_FILE, config, self.path / SCHEDULE_FILE, ranks)
+        if schedule_options is None:
+            (self.path / RUN_FILE).unlink(missing_ok=True)  # it was that of a run that is being replaced
+        else:
+            write_run_settings(self.path / RUN_FILE, config, schedule_options, ranks)
         if step < config.steps:
             remove_keeping_mode(self.path / SUMMARY_FILE)  # the run is being extended or replaced
         if step == 0:

@@ -25,6 +25,7 @@ from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfi
 from topokit_trainer.runner.folder.stored_run import NEW_RUN_ADVICE, StoredRun, resolve_run_paths, why_diverged
 from topokit_trainer.runner.jobs.workers import Jobs
 from topokit_trainer.runner.launch.forked import exit_when_parent_exits
+from topokit_trainer.runner.launch.handover import is_pickled, read_from_launcher
 from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
 from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
 
@@ -214,6 +215,8 @@ def _drop_incomplete_timing(settings: dict[str, Any], typed: dict[str, Any]) -> 
 
 def _schedule_from_options(source: str, parsed: argparse.Namespace, config: TrainConfig) -> str | Schedule:
     """Design the schedule that the options describe, identically on every rank."""
+    if LAUNCHED_ENV_VAR in os.environ and is_pickled(source):
+        return read_from_launcher(source)
     options = {name: getattr(parsed, name) for name in SCHEDULE_OPTIONS if name != "schedule"}
     given = {name: value for name, value in options.items() if value is not None}
     if parsed.nodes is not None and not is_name(source):

@@ -29,6 +29,7 @@ from topokit_trainer.runner.folder.lock import locking_folder
 from topokit_trainer.runner.folder.stored_run import LAUNCHER_LOG, SUMMARY_FILE, StoredRun
 from topokit_trainer.runner.folder.writer import append_line, make_folder, write_json
 from topokit_trainer.runner.launch.command import FAILED, INTERRUPTED, REFUSED
+from topokit_trainer.runner.launch.handover import read_from_launcher
 from topokit_trainer.runner.launch.rank_processes import POLL_SECONDS, RankExit, RankProcesses
 from topokit_trainer.runner.ranks.process_group import configured_device
 from topokit_trainer.runner.ranks.signals import TERMINATED, StopSignals
@@ -70,7 +71,7 @@ def start_ranks(
 
     After a signal, `advice` replaces the advice on how to resume a single run. SIGTERM raises `SystemExit`.
     """
-    schedule = Schedule.load(schedule_path)
+    schedule = read_from_launcher(schedule_path)
     say = report or (lambda line: None)
     survival = check_launch(schedule, config, processes, survive, restarts)
     words = ["-m", "topokit_trainer", schedule_path, *arguments_from_config(config)]

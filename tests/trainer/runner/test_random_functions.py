@@ -1,0 +1,148 @@
+"""Training with the random rounds of a user's function."""
+
+import json
+import sys
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+
+import topokit
+from topokit import InputError
+from topokit_trainer import GossipMixer, TrainConfig, sweep, train
+from topokit_trainer.runner.folder.function_record import (
+    has_recorded_rounds,
+    options_of_function,
+    record_of_function,
+    schedule_of_record,
+)
+from topokit_trainer.runner.folder.stored_run import StoredRun
+
+from support.processes.ranks import run_ranks
+from support.random_functions import pairs
+
+ROUNDS = 80  # more than are drawn when the schedule is designed
+MODULE = """
+import networkx as nx
+import numpy as np
+
+def sparse(nodes, t, seed, chance=0.2):
+    return nx.gnp_random_graph(nodes, chance, seed=np.random.default_rng([seed, t]))
+
+def lazy(graph):
+    return np.eye(len(graph)) - nx.laplacian_matrix(graph) / 4
+"""
+
+
+def config(**settings):
+    return TrainConfig(**{"problem": "quadratic:zeta=3", "lr": 0.01, "steps": ROUNDS, **settings})
+
+
+def end_of(result):
+    return result.metrics[-1]["consensus_distance"]
+
+
+def changed_in(rounds):
+    return lambda nodes, t, seed: pairs(nodes, t, seed + 1000 * (t in rounds))
+
+
+@pytest.mark.parametrize(
+    "link_failures", [0, 0.1, np.array([[0, 1, 2, 3], [1, 0, 4, 5], [2, 4, 0, 6], [3, 5, 6, 0]]) / 10]
+)
+def test_a_record_has_the_hash_of_its_schedule_but_no_rounds(link_failures):
+    schedule = topokit.design(pairs, 4, seed=2, link_failures=link_failures)
+    recorded = schedule_of_record(json.loads(json.dumps(record_of_function(schedule, 5))))
+    assert (recorded, recorded.name, recorded.claims) == (schedule, schedule.name, schedule.claims)
+    assert options_of_function(schedule, 2) is None  # no command can name the function
+    with pytest.raises(InputError, match="holds no code"):
+        recorded.round(0)
+
+
+def test_a_record_notices_changes_anywhere_in_a_long_run(monkeypatch):
+    monkeypatch.setattr("topokit_trainer.runner.folder.function_record.MAX_HASHED_ROUNDS", 50)
+    record = record_of_function(topokit.design(pairs, 8), 10**6)
+    assert has_recorded_rounds(topokit.design(changed_in(range(10**6, 10**7)), 8), record)
+    for rounds in (range(999_000, 10**7), range(20_000, 10**6, 10)):
+        assert not has_recorded_rounds(topokit.design(changed_in(rounds), 8), record)
+
+
+@pytest.mark.integration
+def test_a_run_uses_the_functions_rounds_and_resumes_only_with_them(tmp_path):
+    listed = topokit.as_schedule([pairs(8, t, 3) for t in range(ROUNDS + 10)])
+    train(pairs, config(seed=3, out=tmp_path), nodes=8)
+    assert not {"schedule.json", "run.toml"} & {file.name for file in tmp_path.iterdir()}
+    longer = config(seed=3, steps=ROUNDS + 10, out=tmp_path)
+    changed_early = changed_in([3])
+    changed_early.__name__ = "pairs"
+    with pytest.raises(InputError, match=r"their functions return other rounds.*holds no code"):
+        train(changed_early, longer, nodes=8)
+    with pytest.raises(InputError, match=r"returns other rounds than for the run in .* restore that function"):
+        train(changed_in([70]), longer, nodes=8)
+    resumed = train(lambda nodes, t, seed: pairs(nodes, t, seed), longer, nodes=8)
+    assert end_of(resumed) == pytest.approx(end_of(train(listed, config(seed=3, steps=ROUNDS + 10))))
+
+    train("ring", config(out=tmp_path, overwrite=True), nodes=8)
+    assert StoredRun(tmp_path).schedule().name == "ring-8"
+
+
+@pytest.mark.slow
+def test_the_seeds_of_a_sweep_draw_their_own_rounds_also_on_workers(tmp_path):
+    def anonymous():
+        return {"mine": lambda nodes, t, seed: pairs(nodes, t, seed)}
+
+    settings = {"nodes": 4, "seed": [0, 1], "link_failures": [0, 0.2], "out": tmp_path}
+    runs = sweep(anonymous(), config(steps=5), jobs=2, **settings)
+    assert [len(seeds) for seeds in runs.methods.values()] == [2, 2]
+    stored = [run.schedule() for run in StoredRun(tmp_path).runs_in_subfolders()]
+    assert sorted(schedule.rule.without_failures.seed for schedule in stored) == [0, 0, 1, 1]
+    written = {file: file.stat().st_mtime_ns for file in tmp_path.glob("*/summary.json")}
+    assert sweep(anonymous(), config(steps=5), **settings).methods.keys() == runs.methods.keys()
+    assert len(written) == 4
+    assert written == {file: file.stat().st_mtime_ns for file in written}
+
+
+@pytest.mark.slow
+def test_the_command_trains_on_four_ranks_and_resumes_from_its_settings(tmp_path, monkeypatch):
+    from topokit_cli.main import main
+
+    (tmp_path / "my_random.py").write_text(MODULE)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.delitem(sys.modules, "my_random", raising=False)
+
+    def run(words):
+        monkeypatch.setattr(sys, "argv", ["topokit", "train", *words.split()])
+        assert not main()
+
+    common = "my_random:sparse:chance=0.5 -n 4 --weights my_random:lazy --link-failures 0.1 --seed 2"
+    run(f"{common} --problem quadratic:zeta=3 --lr 0.01 --steps 20 --processes 4 --out ranks")
+    run("ranks/run.toml --steps 30 --processes 1")
+    run(f"{common} --problem quadratic:zeta=3 --lr 0.01 --steps 30 --out alone")
+    ends = [StoredRun(tmp_path / name).metrics()[-1]["consensus_distance"] for name in ("ranks", "alone")]
+    assert ends[0] == pytest.approx(ends[1], rel=1e-4)
+
+
+def mix_on_rank(*_):
+    model = torch.nn.Linear(4, 1, bias=False)
+    mixer = GossipMixer(model, lambda nodes, t, seed: pairs(nodes, t, seed))
+    rows = []
+    for _ in range(ROUNDS):
+        with torch.no_grad():
+            model.weight.copy_(torch.eye(4)[dist.get_rank()])
+        mixer.mix()
+        rows.append(model.weight[0].tolist())
+    state = mixer.state_dict()
+    GossipMixer(torch.nn.Linear(4, 1, bias=False), pairs).load_state_dict(state)
+    with pytest.raises(InputError, match="the state was saved with the schedule"):
+        GossipMixer(torch.nn.Linear(4, 1, bias=False), changed_in([3, 4, 5])).load_state_dict(state)
+    with pytest.raises(InputError, match="schedule"):
+        GossipMixer(model, lambda nodes, t, seed: pairs(nodes, t, dist.get_rank()))
+    return rows
+
+
+@pytest.mark.integration
+def test_the_mixer_applies_the_functions_rounds_on_real_ranks():
+    applied = np.array(run_ranks(mix_on_rank, 4)).transpose(1, 0, 2)
+    schedule = topokit.design(pairs, 4)
+    assert applied == pytest.approx(np.array([schedule.round(t).to_dense() for t in range(ROUNDS)]))
