@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
@@ -25,18 +26,23 @@ ENDLESS = f"{PROBLEM} --steps 100000000 --eval-every 100 --checkpoint-every 1000
 
 
 def processes_of(command):
-    """Return the living processes of a command's session, with their environments."""
+    """Return the names of the living processes that descend from a command, by their ids."""
     processes = {}
     for folder in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            state, _, _, session = (folder / "stat").read_text().rpartition(")")[2].split()[:4]
-            if int(session) == command.pid and state != "Z":
-                processes[int(folder.name)] = (folder / "environ").read_bytes()
+            if f"MARK={command.mark}".encode() in (folder / "environ").read_bytes():
+                processes[int(folder.name)] = (folder / "comm").read_text()
     return processes
 
 
 def workers_of(command):
-    return sorted(pid for pid, environment in processes_of(command).items() if b"TOPOKIT_WORKER=" in environment)
+    return sorted(pid for pid, name in processes_of(command).items() if name.startswith("topokit job"))
+
+
+def signal_all(command, number):
+    for pid in processes_of(command):
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
 
 
 def wait_until(condition, seconds=300):
@@ -50,16 +56,16 @@ def wait_until(condition, seconds=300):
 def started(line, folder):
     """Start a command in a session of its own. After the block, none of its processes may be left."""
     words = [sys.executable, "-m", "topokit_cli", "train", *line.split()]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "MARK": uuid4().hex}
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(words, cwd=folder, env=environment, start_new_session=True, **pipes) as command:
+        command.mark = environment["MARK"]
         try:
             yield command
             command.wait(300)
             wait_until(lambda: not processes_of(command), 60)
         finally:
-            with suppress(ProcessLookupError):
-                os.killpg(command.pid, signal.SIGKILL)
+            signal_all(command, signal.SIGKILL)
 
 
 def table_of(line, folder):
@@ -76,15 +82,15 @@ def evaluations(folder):
 @pytest.mark.parametrize(
     ("send", "number", "status"),
     [
-        (os.killpg, signal.SIGINT, 130),  # as a terminal does
-        (os.kill, signal.SIGTERM, -signal.SIGTERM),
-        (os.killpg, signal.SIGTERM, -signal.SIGTERM),  # as Slurm does
+        (lambda command, number: os.killpg(command.pid, number), signal.SIGINT, 130),  # as a terminal does
+        (subprocess.Popen.send_signal, signal.SIGTERM, -signal.SIGTERM),
+        (signal_all, signal.SIGTERM, -signal.SIGTERM),  # as Slurm does
     ],
 )
 def test_a_signal_saves_every_running_run(tmp_path, send, number, status):
     with started(ENDLESS, tmp_path) as command:
         wait_until(lambda: sum(lines > 1 for lines in evaluations(tmp_path)) == 2)
-        send(command.pid, number)
+        send(command, number)
         _, errors = command.communicate()
     assert command.returncode == status, errors
     assert len(list(tmp_path.glob("runs/*/checkpoints/step-*"))) == len(list(tmp_path.glob("runs/*"))) == 2

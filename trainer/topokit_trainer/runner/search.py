@@ -42,11 +42,11 @@ from topokit_trainer.runner.folder.stored_run import (
     refuse_foreign_files,
 )
 from topokit_trainer.runner.folder.writer import write_json
-from topokit_trainer.runner.jobs.job import Job
-from topokit_trainer.runner.jobs.workers import Collector, Jobs, train_all
 from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.record.runs import split_metrics_by_team, team_sizes
 from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key
+
+RunTrainer = Callable[[Mapping[str, tuple[Schedule, TrainConfig]]], dict[str, list[Metrics]]]
 
 
 class DivergenceError(TopokitError):
@@ -268,7 +268,7 @@ def search_active(
     all_powers: bool = False,
     inner: InnerTopology | None = None,
     extra: int | None = None,
-    jobs: Jobs = 1,
+    train_runs: RunTrainer | None = None,
     **parts: Any,
 ) -> SearchResult:
     """Find the best number of active nodes. Under a launcher, every rank calls this with the same arguments.
@@ -280,8 +280,9 @@ def search_active(
     config : TrainConfig
         The settings of all runs. The folder ``out`` receives a subfolder for each of `SearchPlan.runs`, the file
         ``search.json``, and the schedule and averaged model of the best candidate.
-    jobs : int or "all"
-        The number of runs that train side by side, as in `topokit_trainer.sweep`. It needs a single rank.
+    train_runs : callable, optional
+        Trains the runs in place of this process, as ``--jobs`` does. It gets the schedule and the settings of each by
+        its name, and returns the evaluations of each.
     world, report, **parts
         As for `topokit_trainer.Trainer`.
 
@@ -304,10 +305,8 @@ def search_active(
             settings = replace(settings, validate=kept_choices(first_run).defaults.get("validate", settings.validate))
     configs = {name: replace(settings, out=config.out and config.out / name) for name in plan.runs}
     metrics: dict[str, list[Metrics]] = {}
-    if jobs != 1 and world.size == 1:
-        runs = [Job(name, run_schedule, configs[name], parts) for name, run_schedule in plan.runs.items()]
-        rows = train_all(runs, jobs, Collector(report))
-        metrics = {run.name: rows[run] for run in runs}
+    if train_runs is not None:
+        metrics = train_runs({name: (plan.runs[name], configs[name]) for name in plan.runs})
     else:
         for name, run_schedule in plan.runs.items():
             sizes = " + ".join(map(str, team_sizes(run_schedule)))

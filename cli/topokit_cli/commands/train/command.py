@@ -178,6 +178,7 @@ def train(
     if len(schedules) == 1 and SETTINGS_FILE_KEY not in context.meta:
         refuse_misnamed_method(schedules[0], _command_line_options(context))
     race = (context.default_map or {}).get("race")
+    launch.load_pytorch_for_workers()
     runs = _plan_command(context, given, race, plotted=curves.plot is not None)
     if runs[0].config.search_active and (curves.plot or form.latex or timing.step_time):
         refuse("--search-active", "it only supports --plot, --latex and a network in a sweep, such as one over seeds")

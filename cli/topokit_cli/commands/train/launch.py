@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from json import loads
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,12 +20,16 @@ from topokit_cli.options.shared import (
 from topokit_cli.printing.output import out
 from topokit_trainer.runner.config.given_objects import is_given_partition, save_links, save_partition
 from topokit_trainer.runner.jobs.job import Evaluations, Job
-from topokit_trainer.runner.jobs.workers import parse_jobs
+from topokit_trainer.runner.jobs.workers import Collector, parse_jobs, train_all
 from topokit_trainer.runner.sweeps.planning import SweepRun
 from topokit_trainer.runner.sweeps.shards import parse_shard
 
 if TYPE_CHECKING:
     pass
+
+if TYPE_CHECKING:
+    from topokit.schedule import Schedule
+    from topokit_trainer.runner.config.train_config import TrainConfig
 
 
 @dataclass(frozen=True)
@@ -73,6 +78,13 @@ class LaunchOptions:
         """Whether each run is started as several processes."""
         return self.processes > 1 or self.survive
 
+    def load_pytorch_for_workers(self) -> None:
+        """Start the fork server, which loads PyTorch while this process plans and checks the runs."""
+        if parse_jobs(self.jobs) != 1 and not self.dry_run:
+            from topokit_trainer.runner.launch.forked import start_server
+
+            start_server("topokit_trainer.runner.jobs.local_backend", "topokit_trainer.runner.jobs.parcels")
+
     def refuse_jobs_beside_ranks(self, runs: Sequence[SweepRun]) -> None:
         """Raise `InputError` if several runs, each with several processes, would train side by side."""
         from topokit_trainer.runner.checks import uses_real_clock
@@ -112,7 +124,8 @@ class LaunchOptions:
             if not config.out:
                 config = replace(config, out=folder, checkpoint_every=0)
             if not self.has_ranks:
-                run_schedule(run.schedule, config, shown, jobs=parse_jobs(self.jobs))
+                side_by_side = partial(self._train_side_by_side, report) if parse_jobs(self.jobs) != 1 else None
+                run_schedule(run.schedule, config, shown, train_runs=side_by_side)
             else:
                 start_server()  # the fork server imports PyTorch in parallel with this process
                 from topokit_trainer.runner.folder.lock import locking_folder
@@ -143,6 +156,13 @@ class LaunchOptions:
                 if status:
                     raise typer.Exit(status)
             return [loads((folder / "search.json").read_text())] if config.search_active else read_metrics(folder)
+
+    def _train_side_by_side(
+        self, report: Callable[[str], None], runs: Mapping[str, tuple[Schedule, TrainConfig]]
+    ) -> dict[str, Evaluations]:
+        jobs = [Job(name, *run) for name, run in runs.items()]
+        rows = train_all(jobs, parse_jobs(self.jobs), Collector(report))
+        return {job.name: rows[job] for job in jobs}
 
     def train_job_on_ranks(
         self, advice: str, job: Job, report: Callable[[str], None], on_step: Callable[[int], None]

@@ -5,7 +5,9 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from importlib import import_module
 from pathlib import Path
 from traceback import format_exception
 from typing import TYPE_CHECKING
@@ -53,6 +55,8 @@ class SweepPrinter(SweepObserver):
         """Print what is particular to a run."""
         if isinstance(line, Note):
             self.note(line)
+        elif line == self.resume_advice:  # from the launcher of several ranks
+            out.note(line)
         elif not line.startswith(ROUTINE_LINE_PREFIXES):
             out.note(f"{run.name}: {line}")
 
@@ -66,6 +70,10 @@ class SweepPrinter(SweepObserver):
         out.status(self._bar)
         if line and not is_terminal(sys.stderr):
             self._log(line)
+        has_idle_worker = 0 < progress.remaining < progress.workers and not progress.may_grow
+        if has_idle_worker and self._config.out:  # its core can load the library that will draw the plot
+            with suppress(ImportError):
+                import_module("matplotlib.figure")
 
     def _log(self, line: str) -> None:
         out.note(line)
@@ -105,9 +113,11 @@ class RacePrinter(SweepPrinter):
         out.note(race_intro_line(runs))
 
     def on_line(self, run: SweepRun, line: str) -> None:
-        """Keep a note."""
+        """Keep a note, and leave out the run's log."""
         if isinstance(line, Note):
             self._notes_by_run.setdefault(run.name, []).append(line)
+        elif line == self.resume_advice:
+            out.note(line)
 
     def _log(self, line: str) -> None:
         pass

@@ -5,6 +5,8 @@ on Ctrl-C. This backend gives each worker an executor of its own, so that a deat
 
 Each worker watches two pipes. A message in the first makes it send SIGTERM to itself, at which a run saves its state.
 The second closes with the parent, however that ends, and the worker then exits at once.
+
+If the command has started the fork server, the workers are forked from it, and PyTorch is loaded once for all.
 """
 
 from __future__ import annotations
@@ -14,9 +16,9 @@ import os
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib import import_module
-from multiprocessing import Pipe
+from multiprocessing import Pipe, get_context
 from multiprocessing.connection import Connection, wait
 from threading import RLock, Thread
 from typing import Any
@@ -27,10 +29,11 @@ from joblib.externals.loky import BrokenProcessPool, ProcessPoolExecutor
 from topokit.system.garbage import garbage_collector_paused
 from topokit.system.threads import usable_cores
 from topokit_trainer.runner.config.option_values import WORKER_VARIABLE
+from topokit_trainer.runner.launch.forked import adopt_environment, has_server, hiding_main_script, set_process_title
 
 
 class LocalBackend(ParallelBackendBase):
-    """Starts `size` workers, which load PyTorch at once. Batches must have one call.
+    """Has `size` workers. Batches must have one call.
 
     `result_of_death` gets the arguments of a call whose worker has died, and returns what stands for its result.
     """
@@ -46,18 +49,23 @@ class LocalBackend(ParallelBackendBase):
         self._lock = RLock()  # joblib submits from the threads of the executors
         self._calls: dict[Future[Any], tuple[int, tuple[Any, ...]]] = {}  # each with its worker and its arguments
         self._loads = [0] * size
-        self._executors = [self._start_worker(number) for number in range(size)]
+        self._executors: dict[int, Any] = {}
+        if not has_server():  # the workers load PyTorch while the caller checks its runs
+            for number in range(size):
+                self._start_worker(number, int)
 
-    def _start_worker(self, number: int) -> Any:
-        threads = str(max(1, usable_cores() // len(self._loads)))
-        default = os.environ.get("OMP_NUM_THREADS", threads)
-        environment = {name: os.environ.get(name, default) for name in self.MAX_NUM_THREADS_VARS}
+    def _start_worker(self, number: int, function: Callable[..., Any], *arguments: Any) -> Future[Any]:
+        """Start a worker with its first call."""
+        threads = os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // len(self._loads))))
+        environment = dict.fromkeys(self.MAX_NUM_THREADS_VARS, threads) | dict(os.environ)
         environment[WORKER_VARIABLE] = str(number)
-        pipes = (self._stop_reader, self._life_reader)
-        executor = ProcessPoolExecutor(1, initializer=_prepare_worker, initargs=pipes, env=environment)
-        with _blocking_ctrl_c():
-            executor.submit(int)  # the first call starts the process
-        return executor
+        start = {"context": get_context("forkserver")} if has_server() else {"env": environment}
+        settings = (environment, self._stop_reader, self._life_reader)
+        executor = ProcessPoolExecutor(1, initializer=_prepare_worker, initargs=settings, **start)
+        self._executors[number] = executor
+        with hiding_main_script() if has_server() else _blocking_ctrl_c():
+            future: Future[Any] = executor.submit(function, *arguments)
+        return future
 
     def effective_n_jobs(self, n_jobs: int) -> int:
         """Return the number of workers."""
@@ -66,22 +74,24 @@ class LocalBackend(ParallelBackendBase):
     def submit(self, func: Any, callback: Any = None) -> Future[Any]:
         """Give the call of a batch to a free worker, and replace that worker if it has died."""
         [(function, arguments, _)] = func.items
-        future: Future[Any]
         with self._lock:
             number = self._loads.index(min(self._loads))
-            try:
-                future = self._executors[number].submit(function, *arguments)
-            except BrokenProcessPool as error:
-                if self.is_stopping:
-                    future = Future()
-                    future.set_exception(error)
-                else:
-                    self._executors[number] = self._start_worker(number)
-                    future = self._executors[number].submit(function, *arguments)
+            future = self._call(number, function, arguments)
             self._loads[number] += 1
             self._calls[future] = number, arguments
         future.add_done_callback(callback)
         return future
+
+    def _call(self, number: int, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Future[Any]:
+        future: Future[Any] = Future()
+        if self.is_stopping:
+            future.set_exception(BrokenProcessPool("the workers are stopping"))
+            return future
+        if number in self._executors:
+            with suppress(BrokenProcessPool):
+                future = self._executors[number].submit(function, *arguments)
+                return future
+        return self._start_worker(number, function, *arguments)
 
     def retrieve_result_callback(self, out: Future[Any]) -> list[Any]:
         """Free the worker of a finished call, and return the results of its batch."""
@@ -106,9 +116,9 @@ class LocalBackend(ParallelBackendBase):
 
     def close(self) -> None:
         """Wait until all workers have ended."""
-        with ThreadPoolExecutor(len(self._executors)) as threads:  # each takes a moment to unload PyTorch
+        with ThreadPoolExecutor(len(self._loads)) as threads:  # each takes a moment to unload PyTorch
             try:
-                list(threads.map(lambda executor: executor.shutdown(), self._executors))
+                list(threads.map(lambda executor: executor.shutdown(), list(self._executors.values())))
             finally:
                 self.kill()
         for pipe in (self._stop_reader, self._stop_writer, self._life_reader):
@@ -128,15 +138,18 @@ def _blocking_ctrl_c() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _prepare_worker(stop: Connection, life: Connection) -> None:
+def _prepare_worker(environment: dict[str, str], stop: Connection, life: Connection) -> None:
     signal.signal(signal.SIGINT, lambda *_: None)  # a terminal sends Ctrl-C to all processes, but the parent decides
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     if hasattr(signal, "pthread_sigmask"):
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
     Thread(target=_follow_parent, args=(stop, life), name="topokit parent", daemon=True).start()
+    adopt_environment(environment)
+    set_process_title(f"topokit job {environment[WORKER_VARIABLE]}")
     with garbage_collector_paused():  # imports create many objects, and little garbage
         import_module("topokit_trainer.runner.jobs.parcels")
         import_module("topokit_trainer.runner.train")
+        import_module("torch._dynamo")  # an optimizer's first step needs it
     gc.freeze()  # loky searches for garbage between calls
 
 

@@ -10,7 +10,7 @@ import warnings
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from topokit.building.find_topology import is_name
 from topokit.building.source import as_schedule
@@ -23,11 +23,13 @@ from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, is_settings_fil
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig, add_arguments, config_from_arguments
 from topokit_trainer.runner.folder.stored_run import NEW_RUN_ADVICE, StoredRun, resolve_run_paths, why_diverged
-from topokit_trainer.runner.jobs.workers import Jobs
 from topokit_trainer.runner.launch.forked import exit_when_parent_exits
 from topokit_trainer.runner.launch.handover import is_pickled, read_from_launcher
 from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
 from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
+
+if TYPE_CHECKING:
+    from topokit_trainer.runner.search import RunTrainer
 
 # Exit statuses
 FAILED = 1
@@ -39,11 +41,16 @@ ERROR_DELAY_SECONDS = 2.0  # seconds that a launcher needs to notice that a rank
 
 
 def run_schedule(
-    source: str | Schedule, config: TrainConfig, report: Reporter | None, *, brief: bool = False, jobs: Jobs = 1
+    source: str | Schedule,
+    config: TrainConfig,
+    report: Reporter | None,
+    *,
+    brief: bool = False,
+    train_runs: RunTrainer | None = None,
 ) -> list[Metrics]:
     """Train with a schedule or a schedule file, and return the evaluations. The environment sets the rank.
 
-    The run of a sweep is `brief`: it prints less, and draws no plot. A search trains `jobs` of its runs side by side.
+    The run of a sweep is `brief`: it prints less, and draws no plot. `train_runs` is that of `search_active`.
     """
     from topokit_trainer.common.notes import DivergenceNote
     from topokit_trainer.common.ranks.default_group import count_ranks
@@ -75,8 +82,8 @@ def run_schedule(
             if config.search_active:
                 from topokit_trainer.runner.search import search_active
 
-                shown = {"on_step": progress.show} if jobs == 1 else {}  # a worker cannot draw this line
-                metrics = search_active(schedule, config, world, progress.say, jobs=jobs, **shown).metrics
+                how: dict[str, Any] = {"on_step": progress.show, "train_runs": train_runs}
+                metrics = search_active(schedule, config, world, progress.say, **how).metrics
             else:
                 trainer = Trainer(schedule, config, world, on_step=progress.show, report=say)
                 metrics = trainer.run().metrics

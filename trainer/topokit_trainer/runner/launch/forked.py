@@ -9,7 +9,8 @@ import runpy
 import signal
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from multiprocessing import forkserver
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -21,6 +22,7 @@ from threadpoolctl import threadpool_limits
 PRELOADED = ["topokit_trainer.runner.launch.lifeline", "topokit_trainer.runner.launch.preloaded"]
 PR_SET_PDEATHSIG = 1  # Linux's prctl option for the signal that a process receives when its parent dies
 LINUX = sys.platform == "linux"  # on other systems, no fork server is used, and each program loads PyTorch itself
+_parents_of_servers: set[int] = set()  # a forked child inherits this, but not the server
 
 
 def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseProcess:
@@ -28,14 +30,25 @@ def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseP
     start_server()
     context = multiprocessing.get_context("forkserver") if LINUX else multiprocessing.get_context("spawn")
     process = context.Process(target=_run_program_in_child, args=(words, dict(environment), os.getpid()))
-    # Hide the main script: multiprocessing would run it again in the child, which must only run its own program.
+    with hiding_main_script():
+        process.start()
+    return process
+
+
+@contextmanager
+def hiding_main_script() -> Iterator[None]:
+    """Keep multiprocessing from running the main script again in a process that starts in this block."""
     main = sys.modules["__main__"]
     sys.modules["__main__"] = ModuleType("__main__")
     try:
-        process.start()
+        yield
     finally:
         sys.modules["__main__"] = main
-    return process
+
+
+def has_server() -> bool:
+    """Return whether this process has started the fork server."""
+    return os.getpid() in _parents_of_servers
 
 
 def start_server(*modules: str) -> None:
@@ -46,6 +59,7 @@ def start_server(*modules: str) -> None:
     if LINUX:
         multiprocessing.get_context("forkserver").set_forkserver_preload([*PRELOADED, *modules])
         forkserver.ensure_running()
+        _parents_of_servers.add(os.getpid())
 
 
 def die_with_parent() -> None:
@@ -67,25 +81,36 @@ def exit_when_parent_exits(parent: int) -> None:
     Thread(target=watch, daemon=True).start()
 
 
-def _run_program_in_child(words: Sequence[str], environment: dict[str, str], launcher: int) -> None:
-    os.setsid()  # so that Ctrl-C reaches only the launcher, which notifies the ranks
+def adopt_environment(environment: Mapping[str, str]) -> None:
+    """Make a new process behave like an interpreter that was started with these variables."""
     os.environ.clear()
     os.environ.update(environment)
-    # As in a new interpreter, the program may choose a start method, which its loaders' workers then follow.
+    # The program may choose a start method, which its loaders' workers then follow.
     multiprocessing.set_start_method(None, force=True)
     multiprocessing.current_process().name = "MainProcess"
-    exit_when_parent_exits(
-        os.getppid() if LINUX else launcher
-    )  # a spawned process starts slowly, so its parent may already be gone
-    if LINUX:
-        die_with_parent()
-        if "RANK" in environment:
-            Path("/proc/self/comm").write_text(f"topokit rank {environment['RANK']}")  # the name in `top` and `ps`
     # The preloaded libraries have already read this variable, so apply it explicitly.
     if threads := environment.get("OMP_NUM_THREADS"):
         threadpool_limits(int(threads))
         if "torch" in sys.modules:
             sys.modules["torch"].set_num_threads(int(threads))
+
+
+def set_process_title(title: str) -> None:
+    """Set the name that `top` and `ps` show on Linux."""
+    if LINUX:
+        Path("/proc/self/comm").write_text(title)
+
+
+def _run_program_in_child(words: Sequence[str], environment: dict[str, str], launcher: int) -> None:
+    os.setsid()  # so that Ctrl-C reaches only the launcher, which notifies the ranks
+    adopt_environment(environment)
+    exit_when_parent_exits(
+        os.getppid() if LINUX else launcher
+    )  # a spawned process starts slowly, so its parent may already be gone
+    if LINUX:
+        die_with_parent()
+    if "RANK" in environment:
+        set_process_title(f"topokit rank {environment['RANK']}")
     # The process exits when the program ends.
     if words[0] == "-m":
         sys.argv[1:] = words[2:]
