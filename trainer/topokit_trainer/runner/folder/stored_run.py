@@ -10,6 +10,7 @@ folder that has one of them, but no run, is refused. In the run's subfolders, on
 
 from __future__ import annotations
 
+import glob
 import re
 import shutil
 from collections.abc import Mapping
@@ -307,7 +308,8 @@ class StoredRun:
         row, is_in_sweep = RATE_AND_SEED_SUFFIX.subn("", self.folder.name)
         if not is_in_sweep:
             return []
-        runs = [StoredRun(file.parent) for file in self.folder.parent.glob(f"*-seed*/{METHOD_FILE}")]
+        pattern = f"{glob.escape(row)}*-seed*/{METHOD_FILE}"  # a large sweep asks for each of its rows
+        runs = [StoredRun(file.parent) for file in self.folder.parent.glob(pattern)]
         return [run for run in runs if RATE_AND_SEED_SUFFIX.sub("", run.folder.name) == row and run.has_settings]
 
 
@@ -424,7 +426,7 @@ def refuse_foreign_files(folder: Path) -> None:
             )
         return
     names = [name for name in RUN_NAMES if _is_taken(folder / name)]
-    if names:
+    if names and not StoredRun(folder).holds_run:  # another shard may have begun the run just now
         raise InputError(
             f"the folder {folder} holds no run, but it has {join_with_and(names)}, which a run would write; pass "
             "another --out, such as a new subfolder"

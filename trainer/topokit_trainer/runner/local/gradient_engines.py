@@ -48,6 +48,7 @@ MAX_PASSES = 8
 # The activations of one pass. The limit is lower on a CPU, where the system may end a process without an error.
 MAX_CPU_ACTIVATION_BYTES = 1 << 27
 MAX_GPU_ACTIVATION_BYTES = 1 << 31
+CLEAR_LEAD_FACTOR = 3.0  # an engine that is this much faster needs no further timing, which short runs would feel
 OUT_OF_MEMORY_REASON = "one node at a time, because vmap ran out of memory"
 BITSANDBYTES_REASON = "one node at a time, because bitsandbytes does not support vmap"
 
@@ -462,8 +463,11 @@ def _time_engines(engines: Sequence[GradientEngine], batch: tuple[Any, Tensor]) 
     times: dict[str, list[float]] = {engine.name: [] for engine in engines}
     started = time.perf_counter()
     for turn in range(5):
-        if turn >= 2 and time.perf_counter() - started > 3.0:  # seconds
-            break
+        if turn >= 2:
+            fastest, *others = sorted(map(min, times.values()))
+            is_decided = all(seconds > CLEAR_LEAD_FACTOR * fastest for seconds in others)
+            if is_decided or time.perf_counter() - started > 3.0:  # seconds
+                break
         for engine in engines:
             engine(*batch, 0)  # warm up the caches and allocate memory
             before = synchronized_time()

@@ -514,9 +514,11 @@ def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list
         elif stored_by_row[row]:
             results[run] = seed_draws.stored_result_of_design(run.schedule, stored_by_row[row])
 
+    replaced = {run: kept for run, kept in results.items() if kept != run.schedule}
+
     def result_for_new_row(asked: Schedule) -> Schedule:
-        for other, kept in results.items():
-            if other.schedule != asked or kept == asked:
+        for other, kept in replaced.items():
+            if other.schedule != asked:
                 continue
             if is_same_design(seed_draws.with_draws_of(asked, kept), asked):  # equal rounds may answer another request
                 return kept
