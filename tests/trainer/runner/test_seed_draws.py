@@ -160,7 +160,7 @@ def test_a_sweep_refuses_finished_runs_of_a_replaced_file(checkpoints, tmp_path)
     sweep("ring", **task)
     lines = []
     sweep("ring", report=lines.append, **task)
-    assert sum(line.startswith("skipped") for line in lines) == 2
+    assert lines == ["2 runs had already finished (2 of 2 runs)"]
     file.write_text(file.read_text().replace("2:1", "2:5"))
     with pytest.raises(InputError, match=r"^ring: the problem differs[^\n]*\nnone of the 4 runs"):
         sweep(["ring", "star"], **task)

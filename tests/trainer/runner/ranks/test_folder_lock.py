@@ -118,8 +118,8 @@ def test_readers_and_other_runs_of_a_sweep_are_not_refused(tmp_path, capsys):
         assert main(["compare-runs", str(tmp_path)]) == 0
         assert main([*sweep, "2,3"]) == 0
     with in_use(tmp_path / "ring-seed4"):
-        assert main([*sweep, "4,5"]) == 1
-    assert REFUSAL in capsys.readouterr().err
+        assert main([*sweep, "4,5"]) == 0
+    assert "ring-seed4 is skipped, because another process is training it" in capsys.readouterr().err
     assert [run.folder.name[-1] for run in StoredRun(tmp_path).runs_in_subfolders()] == list("01235")
 
 

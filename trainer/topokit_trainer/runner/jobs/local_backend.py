@@ -116,6 +116,7 @@ class LocalBackend(ParallelBackendBase):
 
     def close(self) -> None:
         """Wait until all workers have ended."""
+        has_stopped = self.is_stopping
         with ThreadPoolExecutor(len(self._loads)) as threads:  # each takes a moment to unload PyTorch
             try:
                 list(threads.map(lambda executor: executor.shutdown(), list(self._executors.values())))
@@ -123,6 +124,10 @@ class LocalBackend(ParallelBackendBase):
                 self.kill()
         for pipe in (self._stop_reader, self._stop_writer, self._life_reader):
             pipe.close()
+        # Cycles keep the semaphores of a dead worker. If SIGTERM ended this process now, Python would warn of them.
+        self._executors.clear()
+        if has_stopped:
+            gc.collect()
 
 
 @contextmanager

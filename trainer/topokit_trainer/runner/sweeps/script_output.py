@@ -71,10 +71,10 @@ class ScriptObserver(SweepObserver):
         """Warn, or raise the error if the script itself seems to be wrong."""
         if self._ranks > 1:  # other ranks may still be inside this run
             raise error
-        if not isinstance(error, WorkerDiedError):
+        if self._progress.finished == 0 and not isinstance(error, WorkerDiedError):
             self._errors.append(error)
-        if self._progress.finished == 0 and len(self._errors) == self._progress.workers:
-            raise self._errors[0]
+            if len(self._errors) == self._progress.workers:
+                raise self._errors[0]
         reason = error if isinstance(error, TopokitError) else "".join(format_exception(error))
         self.note(f"{run.name} failed: {reason}")
 

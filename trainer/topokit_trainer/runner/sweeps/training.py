@@ -267,7 +267,7 @@ class _Sweep(Listener):
             self._skipped.append((position, run))
             self._observer.note(SkippedNote(f"{run.name} is skipped, because another process is training it"))
         elif self._reuse_result_of_other(position, run):
-            line = f"{run.name} was finished by another process"
+            line = f"{run.name} had already finished"
         else:
             self._has_failures = True
             self._expected.pop(position, None)
