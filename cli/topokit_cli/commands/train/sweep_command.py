@@ -62,7 +62,7 @@ def run_sweep(
         notes = printer.notes_on(table, form.everything) + notes
     if table.records or form.json:
         form.show(result)
-    for note in [*notes, *outcome.notes]:
+    for note in [*notes, *outcome.notes_below(table)]:
         out.note(note)
     if launch.shard is None:  # all shards would write the same files
         curves.draw(table)

@@ -51,6 +51,7 @@ def test_jobs_give_the_runs_and_the_folders_of_a_sweep_in_turn(tmp_path):
         together.table(["lr"])[1] == compare_runs(tmp_path / "together").table(["lr"])[1] == [["ring", 1], ["star", 1]]
     )
     assert together.notes == [*in_turn.notes, "the seconds were measured beside other runs"]
+    assert not any("--lr" in note for note in together.notes)  # as of the trial at 3, which ends worse than it began
     for file in (tmp_path / "in turn").glob("*/*"):
         other = tmp_path / "together" / file.parent.name / file.name
         assert other.exists()

@@ -139,7 +139,7 @@ def sweep(
         if timing.links is None:
             notes.append(NO_NETWORK_NOTE)
     result.states = outcome.states
-    result.notes += dict.fromkeys(map(without_prefix, [*notes, *outcome.notes]))
+    result.notes += dict.fromkeys(map(without_prefix, [*notes, *outcome.notes_below(result)]))
     for text, names in observer.remarks(outcome.states).items():
         if not any(note.endswith(f": {text}") for note in result.notes):  # the table may say it of a whole row
             result.notes.append(f"{join_with_and(names, most=3)}: {text}")

@@ -8,13 +8,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from topokit.errors import InputError, count
-from topokit_trainer.common.notes import Note
+from topokit.errors import InputError, count, join_with_and
+from topokit_trainer.common.notes import DivergenceNote, Note
 from topokit_trainer.runner.folder.once import reading_data_once
 from topokit_trainer.runner.folder.stored_run import FolderInUseError, StoredRun, why_diverged
 from topokit_trainer.runner.jobs.job import Evaluations, Job, Outcome, train_job
 from topokit_trainer.runner.jobs.workers import Jobs, Listener, Trainer, Workers
-from topokit_trainer.runner.record.runs import Record, write_method_file
+from topokit_trainer.runner.record.runs import Record, Runs, write_method_file
 from topokit_trainer.runner.sweeps.execution import (
     RunCheck,
     check_stored_run,
@@ -75,6 +75,8 @@ class SweepOutcome:
         The runs of the other shards.
     notes : list of str
         What to say below the table.
+    notes_of_trials : dict
+        What the runs of tuned rows have noted while they trained, by their names.
     """
 
     records: dict[SweepRun, Record]
@@ -82,11 +84,22 @@ class SweepOutcome:
     elsewhere: list[str]
     has_failures: bool = False
     notes: list[str] = field(default_factory=list)
+    notes_of_trials: dict[str, list[Note]] = field(default_factory=dict)
 
     @property
     def missing(self) -> list[str]:
         """The names of the runs that a table of the `records` lacks."""
         return [name for name, state in self.states.items() if state != "finished"] + self.elsewhere
+
+    def notes_below(self, table: Runs) -> list[str]:
+        """Return the `notes`, after those of the trials that were chosen. The others were meant to be worse."""
+        names_by_text: dict[str, list[str]] = {}
+        for seeds in table.methods.values():
+            for run in seeds:
+                for note in self.notes_of_trials.get(run.name, ()):
+                    names_by_text.setdefault(note.text, []).append(run.name)
+        chosen = [Note(f"{join_with_and(names, most=3)}: {text}") for text, names in names_by_text.items()]
+        return [*chosen, *self.notes]
 
 
 def train_sweep(
@@ -174,6 +187,7 @@ class _Sweep(Listener):
         self._skipped: list[tuple[_Position, SweepRun]] = []
         self._expected: dict[_Position, int] = {}  # the runs that will follow the stages of tasks with trials
         self._has_failures = False
+        self._notes_of_trials: dict[str, list[Note]] = {}  # of the runs whose set-up has ended
 
     def begin(self, tasks: Sequence[Task]) -> None:
         """Begin the first unfinished stage of each task."""
@@ -239,8 +253,15 @@ class _Sweep(Listener):
         position.awaited.remove(run.name)
 
     def on_line(self, job: Job, line: str) -> None:
-        """Pass the line on."""
-        self._observer.on_line(self._given[job][1], line)
+        """Pass the line on, unless it is a trial's note on its own training."""
+        _, run = self._given[job]
+        if isinstance(line, Note) and run.name in self._notes_of_trials:
+            if not isinstance(line, DivergenceNote):  # the table says that
+                self._notes_of_trials[run.name].append(line)
+            return
+        if run.is_tuned and not isinstance(line, Note):
+            self._notes_of_trials.setdefault(run.name, [])
+        self._observer.on_line(run, line)
 
     def on_step(self, job: Job, step: int) -> None:
         """Pass the step on."""
@@ -300,7 +321,7 @@ class _Sweep(Listener):
 
     def outcome(self, elsewhere: list[str]) -> SweepOutcome:
         """Return the finished runs, and the states of all."""
-        outcome = SweepOutcome({}, {}, elsewhere, self._has_failures)
+        outcome = SweepOutcome({}, {}, elsewhere, self._has_failures, notes_of_trials=self._notes_of_trials)
         for position in self._positions:
             for run in sorted(position.runs, key=self._sort_key):
                 if run.name in self._finished:
