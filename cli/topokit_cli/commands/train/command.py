@@ -40,6 +40,7 @@ from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Result, Table, View
 from topokit_cli.printing.runs import RunsResult
+from topokit_trainer.common.notes import Note
 from topokit_trainer.common.ranks.launchers import current_task, given_ranks
 from topokit_trainer.runner.config.file import (
     COMMAND_OPTIONS,
@@ -324,6 +325,8 @@ def _train_one(
     if run.config.search_active:
         form.show(ActiveSearchResult(rows[-1], folder))
     elif message := why_diverged(rows[-1]):
+        if "--lr" in message:
+            out.note(Note(f"to search for a learning rate, pass --lr tune{' and another --out' if folder else ''}"))
         raise TopokitError(f"{message}; {NEW_RUN_ADVICE}" if folder else message)
     else:
         name = folder.name if folder else run.source
