@@ -10,6 +10,7 @@
 0.10.0  drift corrections without their scale and gain
 0.12.0  `GossipMixer` states with only the hash and the name of their schedule
 0.16.0  `GossipMixer` states of version 2; elastic checkpoints without a version; no attributes with unsaved buffers
+0.17.0  elastic checkpoints of version 1 and logs of protocol 9, in which a topology has the rounds that it had in 0.4
 ======  ================================================================================================================
 
 Each row names the last release that wrote such files. Their runs continue with today's arithmetic and trees. A field
@@ -38,7 +39,7 @@ from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.rows import real_values, writable_view
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.compat.released_schedules import as_designed_by_old_release
+from topokit_trainer.compat.released_schedules import as_designed_by_old_release, old_schedules_of_sites
 from topokit_trainer.mixer.agreement import Description, short_hash
 from topokit_trainer.mixer.combinations import combine, way_on_sites
 from topokit_trainer.mixer.description import quantized_parameters
@@ -49,9 +50,11 @@ from topokit_trainer.mixer.settings import EVERY, Settings, check_resumed, outer
 from topokit_trainer.mixer.state_keys import unpacked
 
 GOSSIP_STATE_VERSION = 3
-ELASTIC_CHECKPOINT_VERSION = 1
+ELASTIC_CHECKPOINT_VERSION = 2
 OLDEST_REPLAYED_PROTOCOL = 8
 LAST_PROTOCOL_WITH_OTHER_AUTO = 8
+LAST_PROTOCOL_WITH_OLD_SCHEDULES = 9
+MOST_EXPECTED_SITES = 16  # an old run that grows beyond this number, and beyond its size, gets today's schedules
 LINKS_FILE_KEY = "links file"
 MAX_DIFFERING_CODE_FRACTION = 1e-3  # the fraction of a quantized tensor that another kernel may round differently
 RENAMED_VERSION_1_SETTINGS = {
@@ -209,6 +212,13 @@ def advice_on_failed_replay(protocol: int) -> str:
     return ". An earlier version wrote this log, and its outer='auto' took other steps; try topokit 0.16.0"
 
 
+def schedules_of_log(protocol: int, topology: str, settings: Settings, sites: int) -> list[str]:
+    """Return the files of the schedules that a run of this protocol and so many sites used instead of today's."""
+    if protocol > LAST_PROTOCOL_WITH_OLD_SCHEDULES or way_on_sites(topology, settings) != "round":
+        return []
+    return old_schedules_of_sites(topology, sites)
+
+
 def upgrade_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own: Description) -> dict[str, Any]:
     """Convert a checkpoint for the site that has `replica` and the description `own`.
 
@@ -219,6 +229,17 @@ def upgrade_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own
         raise InputError(f"the checkpoint has version {version}; load it with the newer topokit that saved it")
     if version == ELASTIC_CHECKPOINT_VERSION:
         return checkpoint
+    if version == 0:
+        checkpoint = _upgrade_checkpoint_without_version(checkpoint, replica, own)
+    topology = str(own.settings["topology"])
+    sites = max(len(checkpoint["shares"]["dealt"]), MOST_EXPECTED_SITES)
+    schedules = schedules_of_log(LAST_PROTOCOL_WITH_OLD_SCHEDULES, topology, replica.settings, sites)
+    return checkpoint | {"schedules": schedules}
+
+
+def _upgrade_checkpoint_without_version(
+    checkpoint: dict[str, Any], replica: Replica, own: Description
+) -> dict[str, Any]:
     checkpoint = {"plan": None, "order": None, "shard": None} | checkpoint
     if replica.settings.split_batch and checkpoint["order"] is None:
         checkpoint["order"] = RandomStates.seeded().dumps()  # each site converts its own file, and all must agree

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from topokit.building.designer import design
 from topokit.building.facts import add_failures
+from topokit.building.named import Name
+from topokit.building.source import as_schedule
+from topokit.errors import GraphError
 from topokit.graphs.adjacency import graph_of_edges
 from topokit.graphs.matchings import decompose_into_matchings
 from topokit.kinds import Matchings
@@ -20,6 +25,20 @@ def as_designed_by_old_release(schedule: Schedule) -> Schedule:
     if schedule.origin.topology == LEARNED:
         return _redesign_with_one_search(schedule)
     return _redesign_with_edge_colouring(schedule)
+
+
+def old_schedules_of_sites(topology: str, most_sites: int) -> list[str]:
+    """Return the files of the schedules on which sites gossiped up to topokit 0.17, where these differ from today's."""
+    if Name.read(topology).topology != "matcha":  # sites refuse the topologies that need a search
+        return []
+    files = []
+    for sites in range(2, most_sites + 1):
+        with suppress(GraphError):
+            own = as_schedule(topology, sites)
+            released = _redesign_with_edge_colouring(own)
+            if released.content_hash != own.content_hash:
+                files.append(released.dumps())
+    return files
 
 
 def _redesign_with_one_search(schedule: Schedule) -> Schedule:

@@ -102,7 +102,7 @@ class SiteGroup(Group):
         averagings = self._averagings(tensors, settings)
         alone = QuorumMembers(Quorum([identity]), self.site, self.ranks, mixing_device(tensors.device), None)
         self._replica = SiteReplica(tensors, master_weights, settings, averagings.of(alone, 1, settings.compressor))
-        self.state = RunState(self._replica, objects)
+        self.state = RunState(self._replica, objects, averagings.schedules)
         self._plateau = PlateauWatch(objects)
         self.queue = BatchQueue(self.state, self.site, self.ranks)
         self.share = SiteShare(self.queue) if settings.split_batch else None
@@ -137,7 +137,11 @@ class SiteGroup(Group):
 
     def _averagings(self, tensors: ModelTensors, settings: Settings) -> QuorumAveragings:
         options = self._options
-        return QuorumAveragings(options.topology, settings, options.network, tensors, gossips=options.gossips)
+        averagings = QuorumAveragings(options.topology, settings, options.network, tensors, gossips=options.gossips)
+        if self._replay is not None:
+            stored = formats.schedules_of_log(self._replay.protocol, options.topology, settings, self._replay.sites)
+            averagings.schedules.use_stored(stored)
+        return averagings
 
     @property
     def rounds(self) -> int:

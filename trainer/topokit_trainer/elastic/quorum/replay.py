@@ -48,6 +48,16 @@ class Replay:
         self._store.set_timeout(timedelta(days=1))
 
     @property
+    def protocol(self) -> int:
+        """The protocol with which the recorded run began."""
+        return self._quorums[0].leader.protocol
+
+    @property
+    def sites(self) -> int:
+        """The number of sites that ever took part in the recorded run."""
+        return len(self._sites)
+
+    @property
     def ahead(self) -> SiteReport | None:
         """The report that this site sent next in the recorded run. None if its steps before then were discarded."""
         if self._next == len(self._quorums):

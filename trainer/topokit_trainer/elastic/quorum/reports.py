@@ -12,7 +12,7 @@ from topokit_trainer.mixer.explosions import Update
 from topokit_trainer.mixer.split.status import Status
 
 FINISHED = "finished"
-PROTOCOL = 9  # sites with different protocol versions cannot exchange messages
+PROTOCOL = 10  # sites with different protocol versions cannot exchange messages
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
 DATA = "data (samples, batch size)"  # a key of `SiteReport.settings`
 

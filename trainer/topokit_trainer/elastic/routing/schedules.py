@@ -19,7 +19,6 @@ from topokit.network.names import node_names, subnetwork
 from topokit.schedule import Schedule
 from topokit.trees import Tree, gather_seconds, pack_trees, tree_seconds
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
-from topokit_trainer.compat.released_schedules import as_designed_by_old_release
 from topokit_trainer.elastic.quorum.reports import Routes
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.links import Pair, host_name, relayed_pairs, site_of_host, usable_links, with_links
@@ -63,7 +62,7 @@ def obstacle(topology: str, sites: int) -> str:
 def _if_it_exists(topology: str, sites: int) -> Schedule | None:
     try:
         # Sites exchange only the name, so its rounds are part of the protocol, and of every stored log.
-        return as_designed_by_old_release(as_schedule(topology, sites))
+        return as_schedule(topology, sites)
     except GraphError:
         return None
 
@@ -75,6 +74,11 @@ class QuorumSchedules:
     ----------
     gathers : bool
         Whether the trees forward each site's sparse message, instead of carrying sums.
+
+    Attributes
+    ----------
+    stored : list of str
+        The files of the schedules that the run uses instead of its topology's, each for another number of sites.
     """
 
     def __init__(self, topology: str, network: Network | None, message_bytes: int, gathers: bool = False) -> None:
@@ -85,11 +89,24 @@ class QuorumSchedules:
         self._network = None if network is None else _without_window(network)
         self._gathers = gathers
         self.message_bytes = message_bytes
+        self.stored: list[str] = []
+        self._stored_by_sites: dict[int, Schedule] = {}
         self._order = cache(self._placed)
         self.trees = cache(self._default_trees)
 
     def _gossip_schedule(self, sites: int) -> Schedule:
+        if sites in self._stored_by_sites:
+            return self._stored_by_sites[sites]
         return schedule_of(self._topology, sites)
+
+    def use_stored(self, files: Sequence[str]) -> None:
+        """Set `stored`."""
+        if list(files) == self.stored:
+            return
+        schedules = [Schedule.loads(text, "a schedule in the run's state") for text in files]
+        self.stored = list(files)
+        self._stored_by_sites = {schedule.nodes: schedule for schedule in schedules}
+        self._order.cache_clear()
 
     def prepare_gossip(self) -> None:
         """Design the schedules that are likely to be needed, so that a bad topology is refused before the run."""

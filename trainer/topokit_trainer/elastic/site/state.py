@@ -24,6 +24,7 @@ from topokit_trainer.common.logger import warn
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.elastic.quorum.log import Entry, first_number, run_of
 from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.routing.schedules import QuorumSchedules
 from topokit_trainer.elastic.site.shares import Shares
 from topokit_trainer.elastic.site.site_replica import SiteReplica
 from topokit_trainer.mixer.split.plan import SplitPlan
@@ -87,7 +88,7 @@ class RunState:
         With a split batch, the `RandomStates` from which the script's sampler draws.
     """
 
-    def __init__(self, replica: SiteReplica, objects: Sequence[Any]) -> None:
+    def __init__(self, replica: SiteReplica, objects: Sequence[Any], schedules: QuorumSchedules) -> None:
         self.replica = replica
         self.objects = objects
         self.position = Position()
@@ -97,6 +98,7 @@ class RunState:
         self.last_step = 0
         self.plan: SplitPlan | None = None
         self.order: str | None = None
+        self._schedules = schedules
         self._given = replica.settings
         self._stepped_batches = 0  # the number of batches in the current round's completed steps
 
@@ -183,7 +185,7 @@ class RunState:
     # Saving and loading
 
     def books(self) -> dict[str, Any]:
-        """Return the run's bookkeeping: batch assignments, progress, log, and the indices of unfrozen parameters."""
+        """Return the run's bookkeeping: batch assignments, progress, log, stored schedules and unfrozen parameters."""
         # Gradients that are only accumulated are not saved, so their batches do not count as used.
         position = replace(self.position, used_batches=min(self.position.used_batches, self._stepped_batches))
         return {
@@ -193,6 +195,7 @@ class RunState:
             "unfrozen": self.replica.unfrozen,
             "plan": None if self.plan is None else asdict(self.plan),
             "order": self.order,
+            "schedules": self._schedules.stored,
         }
 
     def load_books(self, saved: dict[str, Any]) -> None:
@@ -204,6 +207,7 @@ class RunState:
         self.shares = Shares(**deepcopy(saved["shares"]))
         self.history = list(saved["history"])
         self.order = saved["order"]
+        self._schedules.use_stored(saved["schedules"])
 
     def saved(self) -> dict[str, Any]:
         """Return the whole state except the frozen parameters. The tensors are not copied."""
