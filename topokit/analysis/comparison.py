@@ -203,8 +203,7 @@ def compare(
     inputs = _read_inputs({**reading, "link_failures": link_failures, "node_failures": node_failures}, label_counts)
     inputs = inputs.for_training(memory, rounds_per_step)
     counts = inputs.label_counts
-    if goal is None and (counts is not None or inputs.has_several_rounds_per_step):
-        goal = "training"
+    goal = goal or _implied_goal(inputs)
     sizes = read_sizes(nodes)
     rules = [choose_weighting(each) for each in as_weighting_list(weights)]
     is_sweep = len(sizes) > 1 or seeds > 1
@@ -276,6 +275,13 @@ def compare(
     )
     # The answer needs the rounds to agree, which may take much longer than the chosen columns.
     return replace(table, answer=cast(str, partial(best_schedule_sentence, table)))
+
+
+def _implied_goal(inputs: Inputs) -> Goal | None:
+    """Return "training" if an input matters only for that goal."""
+    if inputs.label_counts is not None or inputs.has_several_rounds_per_step:
+        return "training"
+    return None
 
 
 def _check_sizes(families: Sequence[ScheduleFamily], network: Network | None) -> None:

@@ -139,10 +139,7 @@ def analyze(
         for source in sources:
             require_connected_without_nodes(source)
     designed = replace(source_options, nodes=nodes).design(sources)
-    variants = []
-    for variant in designed:
-        for with_failures in variant.facts.schedules_with_failures(variant.schedule, source_options.seed):
-            variants.append(variant._replace(schedule=with_failures))
+    variants = _variants_with_failures(designed, source_options.seed)
     survivors = [
         schedule_after_node_loss(
             variant.schedule, variant.source, inputs.without, must_connect, variant.weights, variant.facts
@@ -150,9 +147,7 @@ def analyze(
         for variant in variants
     ]
     schedules = [schedule for schedule, _ in survivors]
-    max_nodes = max(schedule.nodes for schedule in schedules)
-    if max_nodes > MAX_FAST_ANALYSIS_NODES:
-        out.note(f"analysing {max_nodes} nodes, which may take minutes")
+    _note_slow_analysis(schedules)
     by_label = schedules_by_label(schedules, [variant.origin for variant in variants])
     networks = _pair_with_networks(survivors, network, loaded_network)
     reports = []
@@ -175,6 +170,21 @@ def analyze(
     _check_requirements(reports, require, min_gap, max_contraction)
     if form.on_terminal:
         _advise_next_commands(reports, variants, source_options, has_figures=bool(plot or html))
+
+
+def _variants_with_failures(designed: list[DesignedSchedule], seed: int) -> list[DesignedSchedule]:
+    """Return each schedule once for each of its rates of failures."""
+    variants = []
+    for variant in designed:
+        for with_failures in variant.facts.schedules_with_failures(variant.schedule, seed):
+            variants.append(variant._replace(schedule=with_failures))
+    return variants
+
+
+def _note_slow_analysis(schedules: list[topokit.Schedule]) -> None:
+    max_nodes = max(schedule.nodes for schedule in schedules)
+    if max_nodes > MAX_FAST_ANALYSIS_NODES:
+        out.note(f"analysing {max_nodes} nodes, which may take minutes")
 
 
 def _is_users_graph(designed: DesignedSchedule) -> bool:

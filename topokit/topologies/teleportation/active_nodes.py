@@ -381,20 +381,7 @@ def optimal_active_nodes(
     require_integer("the number of nodes", nodes)
     constants = (smoothness, initial_gap, noise, heterogeneity)
     smoothness, initial_gap, noise, heterogeneity = (1.0 if value is None else value for value in constants)
-    must_be_positive = {
-        "the number of nodes": nodes,
-        "the number of iterations": iterations,
-        "smoothness": smoothness,
-        "initial_gap": initial_gap,
-    }
-    for name, value in must_be_positive.items():
-        if not 0 < value < inf:
-            raise InputError(f"{name} must be a positive number, got {value}")
-    for name, value in (("noise", noise), ("heterogeneity", heterogeneity)):
-        if not 0 <= value < inf:
-            raise InputError(f"{name} must be a nonnegative number, got {value}")
-    if noise == heterogeneity == 0:
-        raise InputError("noise and heterogeneity are both 0: in that case one active node is as good as many")
+    _check_bound_arguments(nodes, iterations, smoothness, initial_gap, noise, heterogeneity)
     ACTIVE_NODE_CHOICE_LIMIT.check(nodes)
     topology = InnerTopology(inner, weights)
     build = _builder_that_keeps_candidates(topology, nodes, seed)
@@ -442,6 +429,25 @@ def optimal_active_nodes(
         weights=None if weights is None else find_weighting(weights).name,
         refusal=_describe_build_errors(errors),
     )
+
+
+def _check_bound_arguments(
+    nodes: int, iterations: int, smoothness: float, initial_gap: float, noise: float, heterogeneity: float
+) -> None:
+    must_be_positive = {
+        "the number of nodes": nodes,
+        "the number of iterations": iterations,
+        "smoothness": smoothness,
+        "initial_gap": initial_gap,
+    }
+    for name, value in must_be_positive.items():
+        if not 0 < value < inf:
+            raise InputError(f"{name} must be a positive number, got {value}")
+    for name, value in (("noise", noise), ("heterogeneity", heterogeneity)):
+        if not 0 <= value < inf:
+            raise InputError(f"{name} must be a nonnegative number, got {value}")
+    if noise == heterogeneity == 0:
+        raise InputError("noise and heterogeneity are both 0: in that case one active node is as good as many")
 
 
 def _builder_that_keeps_candidates(inner: InnerTopology, nodes: int, seed: int) -> Callable[[int], Schedule]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -71,12 +71,7 @@ def averaged(
     rows_of_state = [_as_row(x, world) for x in to_average.values()]
     weight_of_state = 0.0 if has_nan(to_copy.values()) else weight * _freshness(missed_steps)
     share_of_state = _share_of_mean(world, rows_of_state, weight_of_state)
-    source = world.rank_of(0) if leader is None else leader
-    if to_copy:
-        source = _choose_source_rank(world, source, is_sound=bool(own_share and share_of_state))
-    if leader is None:
-        late = [name for name in to_copy if replica.untrained.kind(name) is Kind.FOLLOWED]
-        _warn_of_late_buffers(late, world.process_of(source))
+    source = _source_of_copies(world, replica.untrained, to_copy, leader, is_sound=bool(own_share and share_of_state))
 
     to_restore = list(state.values()) if share_of_state or not weight else []
     keeps_parameters = bool(own_share) or not weight
@@ -160,6 +155,19 @@ def _state_differing_across_ranks(world: World, untrained: UntrainedState) -> di
         state = {name: state[name] for name in everyone[0] if len({theirs.get(name) for theirs in everyone}) == 1}
     names = list(state)
     return {names[index]: state[names[index]] for index in find_differing_tensors(world, list(state.values()))}
+
+
+def _source_of_copies(
+    world: World, untrained: UntrainedState, names: Collection[str], leader: int | None, *, is_sound: bool
+) -> int:
+    """Return the rank from which the averaged model takes the tensors that have no mean."""
+    source = world.rank_of(0) if leader is None else leader
+    if names:
+        source = _choose_source_rank(world, source, is_sound=is_sound)
+    if leader is None:
+        late = [name for name in names if untrained.kind(name) is Kind.FOLLOWED]
+        _warn_of_late_buffers(late, world.process_of(source))
+    return source
 
 
 def _choose_source_rank(world: World, leader: int, *, is_sound: bool) -> int:
