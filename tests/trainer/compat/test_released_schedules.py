@@ -33,7 +33,7 @@ def checkpoint_of(site):
 
 
 def schedule_on_six_sites(site):
-    return site.mixer._group.state._schedules._gossip_schedule(6).content_hash
+    return site.mixer._group._schedules._gossip_schedule(6).content_hash
 
 
 def test_new_sites_use_the_matchings_of_today():

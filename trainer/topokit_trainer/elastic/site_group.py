@@ -100,9 +100,10 @@ class SiteGroup(Group):
 
         identity = self._identity()
         averagings = self._averagings(tensors, settings)
+        self._schedules = averagings.schedules
         alone = QuorumMembers(Quorum([identity]), self.site, self.ranks, mixing_device(tensors.device), None)
         self._replica = SiteReplica(tensors, master_weights, settings, averagings.of(alone, 1, settings.compressor))
-        self.state = RunState(self._replica, objects, averagings.schedules)
+        self.state = RunState(self._replica, objects, self._schedules)
         self._plateau = PlateauWatch(objects)
         self.queue = BatchQueue(self.state, self.site, self.ranks)
         self.share = SiteShare(self.queue) if settings.split_batch else None
@@ -165,6 +166,9 @@ class SiteGroup(Group):
             logger.info(f"{self.site} trains alone: neither TOPOKIT_INVITE nor TORCHFT_LIGHTHOUSE is set")
         state = self.state
         participant = self.participant
+        is_stored_run = state.history or self._replay or self._options.join_only
+        if self._options.gossips and not is_stored_run:
+            self._schedules.refuse_diverging_gossip()
         if not state.history:  # weights may have been loaded since the mixer was created
             state.outer.reset_slow_weights(self._replica.stacks())
             self._replica.untrained.restart(0)

@@ -131,6 +131,7 @@ ratio is typically in the tens to hundreds, and a hundred times larger with mome
 `corrected_group`                        the drift correction
 `optimizer_state`                        the optimizers' buffers and learning rates
 `scaling`                                scaling unstable weights in overlapped or corrected rounds, and at hubs
+`diverging_steps`                        refusing a new run that is known to diverge
 `state_format`                           the keys of a saved state, and its schedule
 `triggered`                              compressed gossip with an event trigger (SQuARM-SGD)
 `teleportation`, `handover`, `packing`   models that move between ranks, with their optimizers' state

@@ -24,6 +24,7 @@ from topokit_trainer.common.assignment import node_name, node_of_single_rank
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.gossip.asynchronous import AsynchronousGroup
+from topokit_trainer.gossip.diverging_steps import refuse_diverging_steps
 from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.group_choice import create_group, start_script_checks
@@ -236,6 +237,8 @@ class GossipMixer(Mixer[FixedGroup]):
         self.schedule = combination.schedule
         self.is_asynchronous = combination.kind == "pairwise"
         self._combination = combination
+        self._optimizers = optimizers
+        self._is_new_run = True  # until a step is accepted, or a state is loaded
         self._largest_total = 0  # of the loops over `steps` so far
         replica = Replica(tensors, master_weights, combination.settings)
         if self.schedule is None:
@@ -358,9 +361,12 @@ class GossipMixer(Mixer[FixedGroup]):
         ------
         TopokitError
             If a peer has ended, or does not answer.
+        InputError
+            In the first call of a new run, if its rounds or its quasi-global momentum are known to diverge.
         """
         if self.under_way:
             raise InputError("a round is in progress, and needs finish(); use mix() alone, or start() with finish()")
+        self._check_new_run(overlaps=False)
         self._check_resumed_state(has_stepped=True)
         return self._step_and_measure(self._group.count_step, self._group.run_round, measure)
 
@@ -379,6 +385,7 @@ class GossipMixer(Mixer[FixedGroup]):
         self._combination.require_overlap()
         if not self._replica.training.paused:
             self._require_ready()
+            self._check_new_run(overlaps=True)
             self._state_format.require_saved_messages(self._group.steps)
             self._check_resumed_state(has_stepped=False)
             self._group.start()
@@ -394,6 +401,11 @@ class GossipMixer(Mixer[FixedGroup]):
         self._state_format.require_saved_messages(self._group.steps)
         self._check_resumed_state(has_stepped=False)
         return self._step_and_measure(self._group.count_started_step, self._group.finish_round, measure)
+
+    def _check_new_run(self, *, overlaps: bool) -> None:
+        if self._is_new_run and not self._replica.training.paused:
+            refuse_diverging_steps(self._combination, self._optimizers, overlaps=overlaps)
+            self._is_new_run = False
 
     def _check_resumed_state(self, *, has_stepped: bool) -> None:
         if self._checkpoints is None or self._checkpoints.is_published or self._replica.training.paused:
@@ -537,6 +549,8 @@ class GossipMixer(Mixer[FixedGroup]):
             raise InputError(refusal)
         super().load_state_dict(state)
         self._replica.unsaved.load_state_dict(state["unsaved buffers"])
+        momentum_mixing = self._combination.settings.momentum_mixing
+        self._is_new_run = state["settings"].get("momentum_mixing", "local") != momentum_mixing
         self.schedule = self._group.schedule  # a state may bring its own rounds
         share = self._group.share
         averages_gradients = share is not None and share.sync.is_on

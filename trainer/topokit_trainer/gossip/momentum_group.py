@@ -15,7 +15,7 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundUnderWay
 from topokit_trainer.common.logger import warn
-from topokit_trainer.common.momentum import MOMENTUM_BUFFER_KEY, update_quasi_global_
+from topokit_trainer.common.momentum import MOMENTUM_BUFFER_KEY, update_quasi_global_, uses_nesterov
 from topokit_trainer.common.parameters.rows import StateRows, real_values
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import copy_each_, zero_each_
@@ -111,8 +111,9 @@ class QuasiGlobalGroup(GossipGroup):
     ) -> None:
         super().__init__(world, schedule, replica, **options)
         beta = max(float(group["momentum"]) for _, group, _ in buffers.groups())
+        nesterov = all(map(uses_nesterov, buffers.optimizers))
         note = quasi_global_instability_warning(
-            schedule.rule, schedule.name, beta, 1.0, replica.settings.rounds_per_step
+            schedule.rule, schedule.name, beta, 1.0, replica.settings.rounds_per_step, nesterov=nesterov
         )
         if note:
             warn(note)

@@ -12,6 +12,7 @@ from scipy.sparse.csgraph import connected_components
 
 from topokit.building.designer import design
 from topokit.building.source import as_schedule
+from topokit.convergence.diverging_steps import why_steps_diverge
 from topokit.errors import GraphError, InputError, LinkError
 from topokit.learned import place
 from topokit.network import Network, without_hosts
@@ -110,10 +111,19 @@ class QuorumSchedules:
 
     def prepare_gossip(self) -> None:
         """Design the schedules that are likely to be needed, so that a bad topology is refused before the run."""
-        for sites in range(2, 1 + (self._network.nodes if self._network else PREPARED)):
+        for sites in self._likely_sizes():
             self._gossip_schedule(sites)
         if self._network is not None:
             self._order(tuple(sorted(_sites_of(self._network))))
+
+    def _likely_sizes(self) -> range:
+        return range(2, 1 + (self._network.nodes if self._network else PREPARED))
+
+    def refuse_diverging_gossip(self) -> None:
+        """Raise `InputError` if gossip is known to diverge on a number of sites that the run may reach."""
+        for schedule in map(self._gossip_schedule, self._likely_sizes()):
+            if why := why_steps_diverge(schedule.rule, schedule.name):
+                raise InputError(f"sites run one round at a time, and {why}")
 
     def all_weights(self, number: int, sizes: Mapping[str, float]) -> dict[str, dict[str, float]]:
         """Return the mixing weights that each site gives to its peers in round `number`.
