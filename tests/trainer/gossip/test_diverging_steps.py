@@ -28,7 +28,7 @@ REFUSED = {
     "outer": (DOUBLES, CHEBYSHEV, {"outer": "gossip-diloco"}),
     "unscaled overlap": (DOUBLES, CHEBYSHEV, {"rounds_per_step": 1, "scale_weights": False}, None, True),
     "momentum": (GROWS, DIRECTED_RING, QUASI_GLOBAL),
-    "momentum, overlapped": (GROWS, DIRECTED_RING, QUASI_GLOBAL, None, True),
+    "momentum, overlapped": (GROWS, DIRECTED_RING, QUASI_GLOBAL | {"scale_weights": False}, None, True),
     "momentum after resuming without it": (GROWS, DIRECTED_RING, QUASI_GLOBAL, {}),
 }
 ACCEPTED = {

@@ -1,23 +1,21 @@
 """Gossip between the fixed ranks of a process group, in a user's own training loop.
 
-**Limits of the methods**
+``docs/gossip.md`` describes the methods, with their memory and the limits that matter for choosing one.
 
-- ``message_dtype="int8"`` rounds outliers, such as masks of -10000, separately. Values below 1/8000 of the largest
-  remaining one in their group are not mixed. ``"bfloat16"``, the same cast as ``compressor="bf16"``, has no such limit.
-- With ``rounds_per_step``, single rounds may change the mean, if all rounds of a step together preserve it. Such
-  rounds, whose matrices are only row-stochastic, allow neither failures nor ``message_dtype``. With Adam,
-  ``correct_drift`` doubles the bytes of a step's 8-bit rounds.
+**Details of the methods**
+
+- ``message_dtype="bfloat16"`` is the same cast as ``compressor="bf16"``.
 - ``correct_drift`` starts anew if all ranks with data call ``load_state_dict`` on both the model and the optimizer
   after the same step, unless they load the mixer too. If the mixer has only a list of parameters, the optimizer
   suffices. Such a rank waits for the others to reach that step. Only loading the mixer cancels a round that ``start()``
   has begun.
-- ``correct_drift`` needs equal learning rates, which ``start()`` reads. Inside ``join()``, ranks without data follow
+- With ``correct_drift``, ``start()`` reads the learning rates. Inside ``join()``, ranks without data follow
   the others' rates, but their schedulers do not; with several uneven epochs, compute the rate from the epoch or from
   ``mixer.rounds``. With Adam, a GPU keeps another copy for the second moment, and AMSGrad's maximum stays local.
-- ``correct_drift`` and ``momentum_mixing`` unwrap the optimizers of Accelerate, Lightning and Opacus. They refuse
-  ``SparseAdam``. `gossip` and the callbacks know the optimizer, so they need no ``optimizer=``.
-- Asynchronous ranks may save at different steps, so their checkpoints may hold only one side of an averaging. If a rank
-  ends, the others train on, but have no averaged model.
+- ``correct_drift`` and ``momentum_mixing`` unwrap the optimizers of Accelerate, Lightning and Opacus. `gossip` and the
+  callbacks know the optimizer, so they need no ``optimizer=``.
+- TELEPORTATION stops if a rank's scheduled learning rate stands still for two idle steps or more, and then differs from
+  that of its next model. It cannot notice a scheduler that has not changed the rate on any rank yet.
 - Asynchronous averaging pauses until a rank's first step, except inside ``steps()``. It also pauses from
   ``averaged()`` or a measurement until the next step, unless the previous step had that call too.
 - If an asynchronous rank stalls during an averaging, its partner goes on without it after four seconds, and keeps
@@ -25,17 +23,13 @@
   broken connection, can move the mean of the models.
 - On given links, sums of models block, and follow a tree of those links. So do the exact outer means. The only models
   that leave the links are those of a Lightning checkpoint that ranks without the file fetch from rank 0.
-- On a CPU, the mixer keeps one copy of the parameters for each peer of a round, or three copies if ranks on the same
-  host use shared memory. Early receives add up to 64 MiB if round trips take at least 10 ms, and rounds less than six
-  of them (1.5 if the peers change).
+- On a CPU, early receives take up to 64 MiB if round trips take at least 10 ms, and rounds less than six of them (1.5
+  if the peers change).
 - On Linux, plain gossip over gloo posts those early receives four rounds ahead, and the 64 MiB count for each process
   group. This speeds up small messages between distant hosts.
-- TELEPORTATION keeps one copy for each model that a rank receives in a round, and needs one of the optimizer's state
-  temporarily. Compressed gossip keeps its own and each peer's public estimate, and works on one tensor at a time.
-- Asynchronous gossip keeps three copies, or four with ``acid``. All but the partner's values have at least float32.
-  A GPU keeps those values on the CPU, and needs 1.5 more copies temporarily. Saving and ``averaged()`` need more.
-- On a GPU, the mixer keeps one copy of the trained parameters, plus one for each peer of a round. ``start()`` and
-  ``averaged()`` each need another copy temporarily (``make bench NAME=gpu OPTIONS="--device emulated"``).
+- Compressed gossip works on one tensor at a time. In asynchronous gossip, all copies but the partner's values have at
+  least float32, and a GPU keeps those values on the CPU.
+- On a GPU, ``averaged()`` needs one more copy temporarily (``make bench NAME=gpu OPTIONS="--device emulated"``).
 - To recover from an exception, all ranks must leave their loops, and load a state or create a mixer.
 - Outer momentum stops moving a layer once all ranks freeze it.
 - Untrained state is copied, uncompressed, from rank 0 until that diverges or runs out of data; among sites, from the
@@ -43,18 +37,11 @@
 - The checks use a global optimizer hook and two threads, which end with the last mixer. Frozen layers, outer steps,
   compressors and `gossip` install a hook even with ``TOPOKIT_CHECKS=0``. Copies and pickles of the model have none.
 
-**The threshold of** ``trigger``
-
-A rank divides the norm of its unsent change by the learning rate, and skips its message if the square of this ratio is
-at most the threshold. With a rate of 0.1, a threshold of 1000 thus skips changes whose norm is below 3.16. The squared
-ratio is typically in the tens to hundreds, and a hundred times larger with momentum 0.9. Adjust the threshold until
-``mixer.skipped_fraction`` is what you want.
-
 **A function as the compressor**, in the mixer and in ``topokit train``
 
 - It gets a copy of one tensor's change, in the parameter's shape, dtype and device. With FSDP that is a shard, with
-  ``--compress-by model`` one vector, and complex numbers are pairs. It must keep no state between calls, or the run
-  cannot resume exactly. The check before the first step warns if the same tensor and seed give different results.
+  ``--compress-by model`` one vector, and complex numbers are pairs. The check before the first step warns if the same
+  tensor and seed give different results.
 - If it fails on zeros in that check, as when it divides by a norm, it gets tiny numbers in place of zeros, and its
   result is set to zero there. So does a function with state.
 - A parameter ``generator`` gets a ``torch.Generator`` on that device, with a seed for the node, round and tensor. The
@@ -65,52 +52,37 @@ ratio is typically in the tens to hundreds, and a hundred times larger with mome
   they have more than 65,536 values over all nodes. If the function raises an error for the trial's tiny values, it
   sends zeros there. topokit warns if the function's error changes with that size or with the scale of the values, if
   no step that was tried reaches exact consensus, or if only a step below 0.2 does, and a larger one would keep nodes
-  with different data closer. ``--consensus-step theory`` does not work.
+  with different data closer.
 - A mixer refuses a state that was saved with other defaults or other arguments of a ``partial``, and warns if the
   function's error in the check has changed. It keeps the saved consensus step, and warns if you pass another one.
 - The built-in ``sign`` counts 0 as positive, unlike ``x.sign()``. ``torch.where(x < 0, -1, 1)`` repeats it.
 - Results with NaN or Inf are replaced by zeros. On a GPU, finding them waits for the device.
 
-**Limits with other PyTorch features**
+**Old checkpoints**
 
-- SAM and MADGRAD can undo the rounds, and the mixer then stops. It warns of ``ZeroRedundancyOptimizer``, which
-  communicates in every step.
-- With ``SparseAdam``, rare rows learn much more slowly than with DDP. Use ``sparse=False`` with Adam, which sends no
-  more bytes.
-- Outer steps, compressors and ``correct_drift`` can move clamped weights out of their range. Clamp after ``mix()``,
-  inside ``averaged()``, and after loading the averaged model.
-- With bfloat16 weights alone, gossip rounds away more small updates than DDP. Use float32 weights with autocast;
-  ``message_dtype="int8"`` also helps.
 - If ``torch.distributed.checkpoint`` reports "Missing key" or "Size mismatch" for the mixer, the file may have an older
   format. Load the rest without the mixer, import ``read_state`` from ``topokit_trainer.compat.flattened``, and call
   ``mixer.load_state_dict(read_state(folder, key))``.
 
-**Limits of a split batch**
+**Details of a split batch**
 
 - Each machine first times up to three micro-batches, and discards their gradients. Without ``by_step``, the first step
-  is split equally, and each fixed rank needs a sample in every step. Runs of under 40 steps never choose local steps.
-- A run always takes local steps with ``every``, ``outer``, ``weight``, ``seconds`` or ``own_data=True``, with sparse
-  gradients, if messages keep getting lost, or if the loop neither calls ``backward()`` nor passes ``by_step=True``.
-- A compressed run returns to exact gradients only if it resumes or its machines change. Once a run takes local steps,
-  it keeps them.
+  is split equally, and each fixed rank needs a sample in every step.
 - Machines may use smaller batches with more accumulation; the result stays exact if each size divides the dataset.
   A step's batches may come from two epochs. Without BatchNorm layers, a micro-batch may have one sample.
 - Except in the Hugging Face Trainer, a mean over tokens is weighted by samples, and later epochs have one machine's
   order only if the DataLoader has a ``generator``, or nothing else draws random numbers, not even a validation loader.
-- Pass ``every`` with LBFGS, or if the number of backward passes depends on a machine's own loss. With ``by_step``, call
-  collectives and step optimizers outside the loop over a step's batches. A step may wrap ``torch.autograd.backward``.
+- With ``by_step``, call collectives and step optimizers outside the loop over a step's batches. A step may wrap
+  ``torch.autograd.backward``.
 - Fixed ranks send exact gradients during the last backward pass, unless the script changes them afterwards, or uses
   SyncBatchNorm on NCCL. Sites that average gradients wait for a joining site's download, including its optimizer.
   With local steps, the others make up for a lost site's samples, and a very slow site takes fewer steps.
-- In the Hugging Face Trainer, a slow fixed rank delays evaluations. A site with under a quarter of the largest local
-  batch skips those during training, unless ``metric_for_best_model`` is set, and may then stop early at a later step.
-  In Lightning, sites wait for a slow site's validation; of fixed ranks, only rank 0 delays it.
+- In the Hugging Face Trainer, a site with under a quarter of the largest local batch skips evaluations during training,
+  unless ``metric_for_best_model`` is set, and may then stop early at a later step.
 
-**Limits of both mixers on GPUs**, found on an emulated one
+**Details of both mixers on GPUs**, found on an emulated one
 
-- ``torch.set_default_device("cuda")`` is not supported. ``offload=True`` can pin twice the memory that it uses.
-- With NCCL, deep trees may be slower than predicted, and with a device mesh, ``start()`` blocks.
-- ``gossip-isoloco`` with ``qsgd`` drifts apart between CPUs and GPUs, which draw other random numbers. Use ``int:8``.
+- ``offload=True`` can pin twice the memory that it uses. With NCCL, deep trees may be slower than predicted.
 - If a Triton kernel fails its check at the first use of a dtype, or cannot be compiled later, topokit warns and uses
   PyTorch's operations, with the same results. This also applies to the hook for DDP.
 - Capture CUDA graphs before the first round, or with ``capture_error_mode="thread_local"``.

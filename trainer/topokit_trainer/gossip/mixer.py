@@ -49,8 +49,8 @@ class GossipMixer(Mixer[FixedGroup]):
     Call `mix` after ``optimizer.step()``: x+ = W (x - eta u(x)). To overlap communication with computation, call
     `start` before the forward pass, and `finish` between the backward pass and ``optimizer.step()``:
     x+ = W x - eta u(x), as in D-SGD [1]_. Under torchrun, srun or mpirun, the mixer creates the process group if
-    there is none, and destroys it at exit. Without a launcher, the mixer does nothing. `topokit_trainer.gossip` lists
-    the methods' limits.
+    there is none, and destroys it at exit. Without a launcher, the mixer does nothing. `topokit_trainer.gossip` has
+    the methods' details.
 
     Parameters
     ----------

@@ -55,15 +55,11 @@ class OuterStep:
 
     Notes
     -----
-    An outer step keeps two float32 copies of the model (one for average), and briefly needs up to one more. A
-    compressed exact mean and a GPU each add a copy, and overlap adds two or three fragments. On a GPU, isotropy briefly
-    needs three to five copies of the largest matrix.
+    ``docs/gossip.md`` lists the copies of the model that outer steps keep. Overlap adds two or three fragments. On a
+    GPU, isotropy briefly needs three to five copies of the largest matrix.
 
     In an exact mean, ``int:4`` takes 4.4 bits per value in large matrices, 5 to 6 in LoRA's matrices of rank 8, and 13
     in a bias. In gossip, it stands for ``int:4,64``. ``low-rank`` sends whole matrices, whatever the trees' shares.
-
-    Isotropic steps round differently on different hardware, so the slow weights drift apart slowly. Elastic sites
-    repair this drift, but ``GossipMixer`` does not.
 
     On a CPU, isotropy costs time that grows with the width of the model and not with the batch, so small batches need
     more local steps to amortize it.
