@@ -14,6 +14,8 @@ timed against a hand-written loop of batched products, and a slow dataset agains
 The quadratic is also timed against decent-bench's DGD, which is installed into .venv-peers/decent-bench unless
 --peers names a Python that has it.
 
+--tuning times the search for CHOCO-SGD's consensus step size against twenty of its steps.
+
 --memory prints the peak memory instead: of 128 nodes with 251,502 parameters each, and of 8 nodes with 4,006,002.
 It needs glibc 2.33 or later. The emulated GPU counts tensors, but not the scratch memory inside an operator.
 """
@@ -36,6 +38,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from topokit import design
 from topokit_trainer import TrainConfig, Trainer, train
+from topokit_trainer.common.averaging.compressed import tuned_step
 from topokit_trainer.runner.local.models import cnn
 from topokit_trainer.runner.problems.quadratic import Quadratic
 
@@ -164,7 +167,7 @@ class SlowImages(TensorDataset):
 
 def measure_loader(nodes: int, steps: int, turns: int) -> dict[str, Any]:
     """Time whole runs on a slow dataset, since workers would read ahead between turns of a few steps."""
-    config = TrainConfig(steps=steps, eval_every=steps, gradients="vmap", loader_workers=2)
+    config = TrainConfig(steps=steps, eval_every=steps, gradients="vmap", loader_workers=2).with_defaults()
     batch = nodes * config.batch_size
     x, y = torch.randn(steps * batch, 1, 8, 8), torch.randint(10, (steps * batch,))
     data = SlowImages(x, y), TensorDataset(x[:8], y[:8])
@@ -179,6 +182,21 @@ def measure_loader(nodes: int, steps: int, turns: int) -> dict[str, Any]:
 
     subjects = {"ours": lambda: train("ring", config, nodes=nodes, data=data, model=mlp), "reference": plain_loop}
     return compared(f"slow dataset, {steps} steps", nodes, "plain loop", in_turns(subjects, -(-turns // 15)))
+
+
+def measure_tuning(nodes: int, turns: int) -> dict[str, Any]:
+    """Time the search for CHOCO-SGD's consensus step size, and twenty of its steps."""
+    ring = design("ring", nodes)
+    config = TrainConfig(algorithm="choco-sgd", gradients="vmap", steps=10**9, eval_every=10**9)
+    trainer = Trainer(ring, config, report=lambda line: None)
+    codec = trainer.algorithm.replicas.codec
+
+    def twenty_steps() -> None:
+        for _ in range(20):
+            trainer._step()
+
+    subjects = {"ours": lambda: tuned_step(ring, codec, codec.make, 0), "reference": twenty_steps}
+    return compared("consensus step size", nodes, "20 steps", in_turns(subjects, turns, steps=1))
 
 
 def measure_peaks(device: str, nodes: int, cases: list[str], dtypes: list[str]) -> list[dict[str, Any]]:
@@ -203,6 +221,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--many", type=int, nargs="*", default=[300, 1000], help="nodes of the small problems")
     parser.add_argument("--mlp", type=int, nargs="*", default=[32, 300], help="nodes of the small MLP")
     parser.add_argument("--loader", type=int, nargs="*", default=[8], help="nodes that read the slow dataset")
+    parser.add_argument("--tuning", type=int, nargs="*", default=[], help="nodes of CHOCO-SGD, such as 160")
     parser.add_argument("--steps", type=int, default=2000, help="length of the run with a curve")
     parser.add_argument("--peers", metavar="PYTHON", help="a Python that has decent-bench, or 'none' to skip it")
     parser.add_argument("--memory", nargs="*", choices=list(NODE_CASES), help="measure memory, by default in all cases")
@@ -226,6 +245,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if given.device == "cpu":
         rows += [measure_layers(nodes, (196, 32, 10), 400, 16, given.turns) for nodes in given.mlp]
         rows += [measure_loader(nodes, 100, given.turns) for nodes in given.loader]
+        rows += [measure_tuning(nodes, given.turns) for nodes in given.tuning]
     show(rows, given.json)
 
 

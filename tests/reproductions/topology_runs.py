@@ -94,7 +94,7 @@ def small_model(kind: str, data: Data, width: int) -> nn.Module:
 
 
 def counts_of(run: Run):
-    config = TrainConfig(partition=run.partition, seed=run.seed)
+    config = TrainConfig(partition=run.partition, seed=run.seed).with_defaults()
     return label_counts(small_images(run.data).train, run.nodes, config)
 
 

@@ -60,6 +60,7 @@ class Replicas:
         self.engine = engine
         self.triggered = triggered
         self.counts_messages = True
+        self._node_and_channel = [plans.node_and_channel_of(row) for row in range(plans.rows)]
         self.own = [row.repeat(plans.rows, 1) for row in start]
         self.remote = [row.repeat(len(plans.arriving), 1) for row in start]
 
@@ -117,9 +118,7 @@ class Replicas:
             is_sent = (~(measure(_differences(senders, estimates)) <= limit)).cpu().numpy()
             senders = [_take_rows(x, np.flatnonzero(is_sent)) for x in senders]
             estimates = [_take_rows(own, np.flatnonzero(is_sent)) for own in estimates]
-        keys: list[SeedKey] = [
-            (*self.plans.node_and_channel_of(row), round_number) for row in plan.rows[is_sent].tolist()
-        ]
+        keys: list[SeedKey] = [(*self._node_and_channel[row], round_number) for row in plan.rows[is_sent].tolist()]
         packed = self.codec.encode(senders, keys, minus=estimates)
         del senders, estimates  # they may be copies
         route, remote_rows = self._route_of_sent_rows(plan, is_sent, packed.device)

@@ -56,6 +56,9 @@ class Sparsifier(Compressor):
             for number, row in enumerate(target_rows):
                 target[row].index_add_(0, places[number], values[number])
             return
+        if rows is None and on_cpu(target):  # this is faster than indexing
+            target.scatter_add_(1, places, values.to(target.dtype))
+            return
         if rows is None:
             rows = torch.arange(len(target), device=target.device)
         target[rows.unsqueeze(1), places] += values
