@@ -71,7 +71,7 @@ def test_the_neighbouring_cases_train(schedule, options):
 
 
 def test_the_advice_reaches_the_mean_and_a_named_algorithm_the_weighted_one():
-    advised = train(nx.star_graph(3), weights="metropolis-hastings", steps=400, **MEAN)
+    advised = train(nx.star_graph(3), steps=400, **MEAN)
     named = train(BY_ROWS, algorithm="dsgd", steps=400, **MEAN)
     assert advised.model.x.item() == pytest.approx(1, abs=0.01)
     assert named.model.x.item() == pytest.approx(4 * 4 / 10, abs=0.1)  # the hub has 4 of the 10 entries

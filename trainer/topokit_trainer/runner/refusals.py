@@ -28,8 +28,7 @@ def refuse_weighted_optimum(schedule: Schedule, config: TrainConfig) -> None:
         raise InputError(f"these steps would lead to another optimum. {schedule.name} {why}. {override}")
     raise InputError(
         f"the columns of the weights of {schedule.name} do not sum to 1, so training would favour some nodes' data, "
-        "and lead to another optimum; use --weights metropolis-hastings, or push-sum on one-way links. "
-        f"{override}"
+        f"and lead to another optimum; pass only the graph, so that topokit chooses the weights. {override}"
     )
 
 

@@ -11,9 +11,8 @@ from topokit import design, design_matrix
 from topokit_trainer import Trainer
 from topokit_trainer.common.averaging.compressed import (
     CANDIDATE_STEP_SIZES,
-    _search_coarsely,
-    _search_finely,
     _shrink_shapes,
+    _walk_to_best_candidate,
     theoretical_consensus_step,
 )
 from topokit_trainer.runner.algorithms import compressed
@@ -147,5 +146,5 @@ def test_the_search_finds_the_best_step_without_trying_much_smaller_ones(best, m
         tried.add(step)
         return inf if step > margin * best else 0.1 + 0.1 * abs(log(step / best))
 
-    assert _search_finely(distance, _search_coarsely(distance)) == best
+    assert _walk_to_best_candidate(distance) == best
     assert min(tried) > best / 10

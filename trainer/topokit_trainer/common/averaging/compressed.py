@@ -54,7 +54,7 @@ TRIAL_TENSOR_COUNT = 3  # the number of the model's tensors that a trial uses
 TRIAL_VALUE_COUNT = 1 << 16  # the approximate number of values in a trial, over all nodes
 MAX_UNSHRUNK_VALUES = 1 << 21  # the most values in the trial of a function that accepts only the model's own shapes
 # All trials of a function together have at most this many times the rounds of a built-in compressor's trial. A built-in
-# compressor gets up to eleven trials.
+# compressor usually gets two to six trials.
 MAX_TRIAL_LENGTHS = 45
 # The standard deviations at which a function must contract as it does at 1. Powers of two change no rounding.
 SMALL_DEVIATIONS = (2.0**-10, 2.0**-17)
@@ -244,9 +244,7 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
         if isinstance(make, CompressorFunction):
             return _tuned_step_of_function(schedule, shapes, make, seed)
         trial = _create_trial(schedule, shapes[-TRIAL_TENSOR_COUNT:], make, seed)
-        remaining_distance = cache(trial.remaining_distance)
-        coarse_best = _search_coarsely(remaining_distance)
-        return _search_finely(remaining_distance, coarse_best) * trial.scale
+        return _walk_to_best_candidate(cache(trial.remaining_distance)) * trial.scale
     finally:
         torch.set_num_threads(threads)
 
@@ -272,31 +270,30 @@ def _tuned_step_of_function(
     return step * trial.scale
 
 
-def _search_coarsely(distance: Callable[[float], float]) -> float:
-    """Return the step size of the coarse search that leaves the least distance. If all diverge, return the smallest."""
-    best = CANDIDATE_STEP_SIZES[-1]
-    for step in reversed(CANDIDATE_STEP_SIZES[::COARSE_SEARCH_STRIDE]):
-        if distance(step) <= distance(best):
-            best = step
-        elif distance(best) < 1:
-            break  # the best step size does not diverge, so smaller ones only mix more slowly
-    return best
+def _walk_to_best_candidate(distance: Callable[[float], float]) -> float:
+    """Find a large step size that converges, and move to neighbouring ones while they leave less distance.
 
-
-def _search_finely(distance: Callable[[float], float], coarse_best: float) -> float:
-    """Move to larger candidates while they leave less distance, or else to smaller ones."""
-    nearby = _candidates_around(coarse_best)
-    index = nearby.index(coarse_best)
-    while index + 1 < len(nearby) and distance(nearby[index + 1]) < distance(nearby[index]):
+    The best step size is usually just below those that diverge. If all diverge, return the smallest.
+    """
+    steps = CANDIDATE_STEP_SIZES
+    index = len(steps) - 1
+    while index > 0 and not distance(steps[index]) < 1:
+        index = max(index - COARSE_SEARCH_STRIDE, 0)
+    while index + 1 < len(steps) and distance(steps[index + 1]) < distance(steps[index]):
         index += 1
-    while index > 0 and distance(nearby[index - 1]) <= distance(nearby[index]):
+    while index > 0 and distance(steps[index - 1]) < distance(steps[index]):
         index -= 1
-    return nearby[index]
+    return steps[index]
 
 
 def _step_for_closest_nodes(distance_with_drift: Callable[[float], float]) -> float:
     """Return the step size that keeps drifting nodes closest, in a coarse search and then two finer ones."""
-    coarse_best = _search_coarsely(distance_with_drift)
+    tried = []
+    for step in reversed(CANDIDATE_STEP_SIZES[::COARSE_SEARCH_STRIDE]):
+        tried.append(step)
+        coarse_best = min(tried, key=distance_with_drift)
+        if coarse_best != step and distance_with_drift(coarse_best) < 1:
+            break  # the best step size does not diverge, so smaller ones only mix more slowly
     candidate = min(_candidates_around(coarse_best), key=distance_with_drift)
     # The best step size is close to the one at which the nodes diverge, so the next candidate is often too large.
     between = [float(f"{candidate * factor:.3g}") for factor in (1 / HALFWAY_FACTOR, HALFWAY_FACTOR)]
