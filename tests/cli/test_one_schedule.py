@@ -237,3 +237,10 @@ def test_latex_typesets_only_labels(run):
         assert "\n" + r"\$f\$" in table
         assert "degree 2" in table
     assert "\n$G$ " in run("compare", *words, "--label", "$G$", "--label", "ring").stdout
+
+
+def test_pairs_on_links_with_loss_rates_get_advice_that_works(run):
+    Path("lossy.csv").write_text("source,target,loss\na,b,0.1\nb,c,0.2\n")
+    words = ["analyze", "--graph", "lossy.csv", "-t", "pairwise"]
+    assert "--link-failures 0" in run(*words).stderr
+    assert run(*words, "--link-failures", 0).status == 0

@@ -249,7 +249,7 @@ def _describe_rows(rows: Sequence[_PlannedRow], family: ScheduleFamily) -> str:
     if len(rows) == len(family.points):
         return ""
     all_sizes, all_rules, all_seeds = zip(*family.points, strict=True)
-    settings = {
+    settings: dict[str, tuple[Sequence[object], Sequence[object]]] = {
         "nodes": ([row.nodes for row in rows], all_sizes),
         "weights": ([row.rule for row in rows], all_rules),
         "seed": ([row.seed for row in rows], all_seeds),

@@ -62,6 +62,8 @@ class Facts:
 
     def schedules_with_failures(self, schedule: Schedule, seed: int = 0) -> list[Schedule]:
         """Return a schedule of these nodes with each combination of their failures."""
+        if schedule.kind == "pairwise":
+            self.refuse_loss_rates("asynchronous pairs")
         combinations = product(self.link_failures, self.node_failures)
         return [add_failures(schedule, link_rates, node_rate, seed) for link_rates, node_rate in combinations]
 

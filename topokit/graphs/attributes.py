@@ -97,7 +97,7 @@ def is_weighted(graph: object) -> bool:
 def edge_values(graph: object) -> Iterable[Any]:
     """Return the weights on the edges of a networkx graph or a sparse adjacency matrix."""
     if isinstance(graph, nx.Graph):
-        return (weight for *_, weight in graph.edges(data="weight"))
+        return (data.get("weight") for *_, data in graph.edges(data=True))
     entries: Any = graph
     return list(sparse.csr_array(entries).data.tolist())
 
@@ -110,7 +110,7 @@ def may_be_mixing_weights(values: Iterable[Any]) -> bool:
     >>> may_be_mixing_weights([0.5, None, -0.1]), may_be_mixing_weights(edge_values(nx.karate_club_graph()))
     (True, False)
     """
-    return not any(isinstance(value, Real) and abs(value) > 1 for value in values)
+    return not any(isinstance(value, Real) and abs(float(value)) > 1 for value in values)
 
 
 def has_mixing_weights(graph: object) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from math import prod
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from scipy import sparse
@@ -22,7 +22,7 @@ def mix_first_axis(W: sparse.csr_array, values: Any) -> Any:
     ((2, 3, 4), 'float32')
     """
     if sparse.issparse(values):
-        return W @ values
+        return W @ cast(sparse.csr_array, values)
     torch = sys.modules.get("torch")  # whoever has a tensor has imported it
     if torch is not None and isinstance(values, torch.Tensor):
         return _mix_tensor(W, values, torch)
