@@ -13,7 +13,7 @@ from scipy import sparse
 
 from topokit import readers
 from topokit.errors import InputError
-from topokit.graphs.links import is_zero_weight
+from topokit.graphs.links import WeightedEdges, is_zero_weight
 from topokit.graphs.message_lists import Messages
 from topokit.kinds.kind import found_value, is_matrix
 from topokit.matrix import Graph, MixingMatrix
@@ -61,6 +61,7 @@ class RoundFunction:
 
     def _as_matrix(self, t: int, result: Any) -> MixingMatrix:
         is_square_array = getattr(result, "shape", None) == (self.nodes, self.nodes)
+        has_doubles = getattr(result, "dtype", None) == np.float64
         if not is_square_array and readers.objects.is_table_or_edge_data(result):
             raise InputError(
                 f"{self.name} returned edges for round {t}; return networkx.Graph(edges) or networkx.DiGraph(edges)"
@@ -69,7 +70,7 @@ class RoundFunction:
         if result is None or not is_matrix(result):
             raise InputError(f"{self.name} returned {found_value(result)} for round {t}; {expected}")
         try:
-            if is_square_array and sparse.issparse(result) and result.dtype == np.float64:
+            if is_square_array and has_doubles and sparse.issparse(result):
                 return _read_sparse_matrix(result)
             matrix = MixingMatrix.from_matrix(result)
         except InputError as error:
@@ -100,8 +101,9 @@ def messages_of_round(graph: Graph, nodes: int) -> Messages:
     neighbours = dict(graph.adjacency())
     has_attributes = any(chain.from_iterable(each.values() for each in neighbours.values()))
     if has_attributes:  # otherwise, no edge has to be looked at in Python
-        links = nx.DiGraph() if graph.is_directed() else nx.Graph()
-        links.add_edges_from((u, v) for u, v, weight in graph.edges(data="weight") if not is_zero_weight(weight))
+        edges: WeightedEdges = list(graph.edges(data="weight"))
+        links: Graph = nx.DiGraph() if graph.is_directed() else nx.Graph()
+        links.add_edges_from((u, v) for u, v, weight in edges if not is_zero_weight(weight))
         neighbours = dict(links.adjacency())
     degrees = np.fromiter(map(len, neighbours.values()), np.int64)
     source = np.fromiter(neighbours, np.int64).repeat(degrees)

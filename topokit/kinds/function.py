@@ -170,7 +170,7 @@ class FromFunction(Kind):
     def _require_connected(self) -> None:
         """Draw rounds until they connect all nodes. Raise `GraphError` if they do not."""
         max_rounds = max(MIN_ROUNDS_TO_CONNECT, ROUNDS_TO_CONNECT_PER_NODE * self.nodes)
-        union = sparse.csr_array((self.nodes, self.nodes))
+        union: Any = sparse.csr_array((self.nodes, self.nodes))
         rounds = 0
         messages = 0
         while True:

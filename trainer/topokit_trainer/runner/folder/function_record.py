@@ -31,8 +31,8 @@ class _MissingFunction:
 
     def round(self, t: int) -> NoReturn:
         raise InputError(
-            f"the function {self._title} drew the rounds of this run, and a run's folder holds no code; repeat the "
-            "command or the call that trained it, which reuses the finished runs"
+            f"the function {self._title} drew the rounds of this run, and a run's folder holds no code; pass these "
+            "options to the command or the call that trained it, which reuses the finished runs"
         )
 
     def blocks(self, rounds: Sequence[int]) -> NoReturn:
