@@ -31,6 +31,7 @@ TYPES_ADVICE = (
     "keep only tensors, NumPy arrays, numbers, strings, lists and dictionaries in it, or allow other types with "
     "torch.serialization.add_safe_globals"
 )
+DOS_FOLDER_FLAG = 0x10
 CRC_CHUNK_BYTES = 2**20
 REFUSED_TYPE_PATTERN = re.compile(r"(?:GLOBAL |but got <class ')([\w.]+)")  # in the errors of torch.load
 
@@ -63,6 +64,8 @@ def check_crc(path: str | Path) -> None:
     try:
         with zipfile.ZipFile(path) as archive:
             for entry in archive.infolist():
+                if entry.external_attr & DOS_FOLDER_FLAG:  # PyTorch would skip the entry, and leave its tensor unset
+                    raise zipfile.BadZipFile(f"{entry.filename} is marked as a folder")
                 if not entry.CRC:  # the script has called torch.serialization.set_crc32_options(False)
                     continue
                 with archive.open(entry) as content:

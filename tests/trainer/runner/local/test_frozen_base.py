@@ -8,6 +8,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from topokit_trainer import train
+from topokit_trainer.common.torch_private import clone_on_write
 from topokit_trainer.runner.local.copies import ModelCopier
 
 from support.cases.problems import CLASSES, FEATURES, blobs
@@ -89,3 +90,9 @@ def test_a_numpy_view_of_the_base_stays_valid():
     copy = ModelCopier(template).independent_copy()
     template[0].weight.fill_(1)
     assert view.min() == 1 != copy[0].weight.min()
+
+
+@pytest.mark.gpu
+def test_a_gpus_tensor_is_cloned_at_once(monkeypatch):
+    monkeypatch.setattr(torch, "_lazy_clone", lambda _: pytest.fail("older versions of it have no device guard"))
+    assert clone_on_write(torch.ones(2, device="cuda")).tolist() == [1, 1]

@@ -18,6 +18,7 @@ from topokit.errors import InputError
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.config.train_config import config_from_arguments
 from topokit_trainer.runner.folder.stored_run import read_metrics
+from topokit_trainer.runner.record.checkpoint import read_node_states_file
 
 from support.cases.problems import CLASSES, FEATURES, batch_norm, blobs, dropout, linear, settings
 from support.processes.ranks import run_ranks
@@ -351,14 +352,14 @@ NOWHERE = b'{"version": 3, "trajectory": {}, "progress": {}}'
         ("rank-00000.pt", lambda whole: whole[:-500], "cannot be read"),
         ("rank-00000.pt", lambda whole: b"", "cannot be read"),
         *(("run.json", lambda whole, content=content: content, "is damaged") for content in (b"[]", b"\xff", NOWHERE)),
-        ("run.json", lambda whole: whole.replace(b'"version": 4', b'"version": 5'), None),
+        ("run.json", lambda whole: whole.replace(b'"version": 5', b'"version": 6'), None),
     ],
 )
 def test_damaged_checkpoints_are_named(finished, name, damage, message):
     file = finished / "checkpoints" / "step-00000010" / name
     file.write_bytes(damage(file.read_bytes()))
     way_on = rf"{name} {message}.*; remove .*step-00000010 to resume from an older one"
-    with pytest.raises(InputError, match=way_on if message else "has version 5, this topokit reads version 4"):
+    with pytest.raises(InputError, match=way_on if message else "has version 6, this topokit reads version 5"):
         trainer_for(finished)
     shutil.rmtree(file.parent)
     assert trainer_for(finished).progress.step == 8
@@ -373,6 +374,27 @@ def test_damaged_values_are_found_by_their_checksum(finished):
     shutil.rmtree(finished / "checkpoints" / "step-00000008")
     with pytest.raises(InputError, match="there is no older checkpoint"):
         trainer_for(finished)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("mmap", [False, True])
+def test_no_flipped_bit_of_a_tensors_entry_in_the_zip_directory_gives_other_values(tmp_path, mmap):
+    file = tmp_path / "state.pt"
+    values = torch.arange(1.0, 65.0)
+    torch.save({"values": values}, file)
+    whole = file.read_bytes()
+    name = whole.rindex(b"state/data/0")
+    refusals = 0
+    for bit in range(8 * whole.rindex(b"PK\x01\x02", 0, name), 8 * name):
+        damaged = bytearray(whole)
+        damaged[bit // 8] ^= 1 << bit % 8
+        file.unlink()  # an earlier result may still map it
+        file.write_bytes(damaged)
+        try:
+            assert torch.equal(read_node_states_file(file, "advice", mmap=mmap)["values"], values), bit
+        except InputError:
+            refusals += 1
+    assert refusals > 100
 
 
 def test_a_script_may_turn_the_checksums_off(tmp_path):

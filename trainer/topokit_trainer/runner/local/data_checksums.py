@@ -39,7 +39,7 @@ from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.compat.run_identities import spot_checksums
 from topokit_trainer.runner.folder.identity import DataRecord, StoredReading
 from topokit_trainer.runner.folder.once import shared_readings
-from topokit_trainer.runner.local.calls import Batch, tensors_in
+from topokit_trainer.runner.local.calls import Batch, map_leaves, tensors_in
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.forms import Signature
 from topokit_trainer.runner.local.samples import Samples, collate, is_unmodified_dataset, read_and_collate
@@ -62,16 +62,18 @@ class _Fingerprints:
         self.hashes = np.zeros(size, np.uint64)
         self.sums = np.zeros((size, SUMS_PER_SAMPLE))
         self.tolerance = FLOAT32_TOLERANCE
+        self.values = 0  # how many the samples have
 
     def fill(self, rows: slice, value: Any) -> None:
         """Compute some rows from the inputs or the targets of a batch."""
         hashes = self.hashes[rows]
         for number, leaf in enumerate(_arrays_in(value)):
-            if isinstance(leaf, Tensor):  # only those that NumPy cannot hold, or that have few bits
+            if isinstance(leaf, Tensor):  # see `_arrays_in`
                 self.tolerance = max(self.tolerance, torch.finfo(leaf.dtype).eps / 2)
                 leaf = leaf.float().numpy()
             hashes *= HASH_FACTOR
             hashes += zlib.crc32(repr(leaf.shape[1:]).encode())
+            self.values += leaf.size
             values = leaf.reshape(len(hashes), -1)
             for place, start in enumerate(range(0, values.shape[1], MAX_PIECE_SIZE)):
                 piece = values[:, start : start + MAX_PIECE_SIZE]
@@ -226,10 +228,19 @@ def _blocks_of_columns(columns: _Columns, signature: Signature, size: int, count
 
 def _blocks_of_samples(source: Samples, signature: Signature, count: int) -> Iterator[tuple[int, _Block]]:
     """Yield the fingerprints of a few samples at a time. A block lacks a part that differs between two readings."""
+    are_small = False
     for start in range(0, count, SAMPLES_PER_SEED):
         indices = spread_indices(len(source), start, min(start + SAMPLES_PER_SEED, count)).tolist()
-        read = partial(_read_under_seed, source, signature, indices, seed=start)
+        read = partial(
+            _read_under_seed,
+            source,
+            signature,
+            indices,
+            seed=start,
+            together=are_small and source.collate_fn is collate,
+        )
         block, draws = read()
+        are_small = sum(part.values for part in block.values()) <= len(indices) * VALUES_PER_BLOCK
         if start < REPEATED_SAMPLES or draws is not None:
             # Another thread may have drawn from `random` too. Two readings that end in the same state were alone.
             for _ in range(MAX_READINGS - 1):
@@ -241,21 +252,39 @@ def _blocks_of_samples(source: Samples, signature: Signature, count: int) -> Ite
         yield len(indices), block
 
 
-def _read_under_seed(source: Samples, signature: Signature, indices: list[int], seed: int) -> tuple[_Block, object]:
-    """Read each sample alone, since shapes may differ. Also return the state of `random`, if a number was drawn."""
+def _read_under_seed(
+    source: Samples, signature: Signature, indices: list[int], seed: int, together: bool
+) -> tuple[_Block, object]:
+    """Return the fingerprints of some samples, and the state of `random` if a number was drawn from it.
+
+    With `together`, they are read as one batch if they can be stacked, which is several times faster.
+    """
     block = {part: _Fingerprints(len(indices)) for part in PARTS}
     with seeded_global_rngs(seed, source.device):
         # The seed gives the state, because another thread may draw before `getstate` would see it.
         unused = random.Random(seed + 1).getstate()
-        for row, index in enumerate(indices):
-            batch = None
-            # A damaged sample keeps its row of zeros. If the run ever needs it, the run reports the error.
-            with suppress(Exception):
-                batch = signature.split(*read_and_collate(source, [index]))
-            if batch is not None:
-                _fill(block, slice(row, row + 1), batch)
+        batch = _read_or_none(source, signature, indices) if together else None
+        if batch is not None and _has_only_stacked_tensors(batch):
+            _fill(block, slice(None), batch)
+        else:
+            for row, index in enumerate(indices):
+                # A damaged sample keeps its row of zeros. If the run ever needs it, the run reports the error.
+                if batch := _read_or_none(source, signature, [index]):
+                    _fill(block, slice(row, row + 1), batch)
         state = random.getstate()
     return block, None if state == unused else state
+
+
+def _read_or_none(source: Samples, signature: Signature, indices: list[int]) -> Batch | None:
+    with suppress(Exception):  # the user's code can raise anything
+        return signature.split(*read_and_collate(source, indices))
+    return None
+
+
+def _has_only_stacked_tensors(batch: Batch) -> bool:
+    leaves: list[Any] = []
+    map_leaves(leaves.append, batch)
+    return all(isinstance(leaf, Tensor) and _is_dense_array(leaf) for leaf in leaves)
 
 
 def _fill(block: _Block, rows: slice, batch: Batch) -> None:
