@@ -237,7 +237,7 @@ def assemble(
     checksums = DataAndModel(unused_buffers=partial(unused_buffers, copier, inputs[0], world.device, config.autocast))
     checksums.batch_size = config.batch_size
     checksums.split = split.from_file
-    if algorithm.activity(schedule) == 1:
+    if getattr(algorithm.activity, "__func__", None) is Algorithm.activity:  # a wrapper forwards the method
         checksums.batches_per_epoch = batches.batches_per_epoch
     if continues_run and (config.out or world.size > 1):
         checksums.data = data_records(readable, _source_of_data(config, given), reading, for_ranks=world.size > 1)
