@@ -30,6 +30,7 @@ from topokit.text.columns import (
     apply_header_roles,
     assign_roles,
     assign_roles_by_heading,
+    fill_columns,
     find_header,
     format_header_option,
     has_sender_heading,
@@ -63,12 +64,14 @@ COUNTS_OR_EDGE_ADVICE = (
 
 def find_edge_headings(table: Table) -> list[InputColumn]:
     """Return the columns of a header that has the two nodes and at least one known heading, or else nothing."""
-    _, header, _ = find_header(table, is_edge_header)
+    _, header, rows = find_header(table, is_edge_header)
     if header is None:
         return []
     columns = assign_roles_by_heading(header[1], EDGE_ROLES)
-    if find_named_endpoints(columns) or any(column.role != IGNORED_ROLE for column in columns):
+    if find_named_endpoints(columns):
         return with_endpoint_roles(columns)
+    if any(column.role != IGNORED_ROLE for column in columns):  # the cells show whether other columns may hold nodes
+        return with_endpoint_roles(fill_columns(columns, rows)[: len(columns)])
     return []
 
 

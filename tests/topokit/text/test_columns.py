@@ -344,6 +344,10 @@ def test_a_heading_that_only_mentions_rounds_is_unclear(file, heading):
     assert len(read_input(path, header=suggested(read_input, path)).rounds) == 2
 
 
+def test_remarks_beside_unknown_headings_of_the_nodes_are_ignored(file):
+    assert len(read_input(file("comm_round,node_a,node_b,remark", "0,a,b,new", "1,b,c,old")).rounds) == 2
+
+
 def test_one_error_names_all_unclear_columns(file):
     with pytest.raises(InputError, match=r"'alive' may say which links exist.*also, 'quality' may hold delivery"):
         read_input(file("source,target,alive,quality", "a,b,1,0.5", "b,c,1,0.3", "c,a,0,0.2"))
