@@ -8,6 +8,7 @@ versions matched the rows of the file with the nodes by other rules, and tested 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -20,10 +21,10 @@ from topokit.errors import InputError
 from topokit.node_names import NodeNames, canonical_name
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
-from topokit.skew.counts import counts_of_csv
+from topokit.skew.counts import counts_of_csv, read_label_counts
 from topokit.skew.partitions import SampleLists, partition_of_json, read_partition
 from topokit.text.columns import is_index_sequence
-from topokit.text.files import read_bytes
+from topokit.text.files import decode_text, read_bytes, read_json
 
 # They selected the arithmetic and the trees of a release, and identified the data.
 FORMER_PROGRESS_KEYS = ("arithmetic", "unscaled", "link_groups", "data")
@@ -31,6 +32,14 @@ FORMER_PROGRESS_KEYS = ("arithmetic", "unscaled", "link_groups", "data")
 # Topokit 0.11 to 0.16 named the release whose rules a run followed, in this file and in this entry of config.json.
 RULES_FILE = ".partition-rule"
 RULES_KEY = "topokit_rules"
+
+# Up to topokit 0.17, these keys of ``{node: {label: count}}`` were left out.
+FORMER_TOTAL_PATTERN = re.compile(
+    r"(?i)(grand |row |col(umn)? )?(totals?|sums?)([ _]samples)?\W*"
+    r"|((total|local|train|test|val|data(set)?|sample|client|node|n|num|number|of)[\W_]?){0,4}"
+    r"(total|size|amount|samples|examples|images|instances|len)"
+    r"|(n|num|number)[\W_]?(of[\W_])?(train|test|val|data|classes|labels)"
+)
 
 
 def averaged_local_layers(first_metrics: Mapping[str, Any], shared_bytes: int, algorithm: str) -> bool:
@@ -107,6 +116,22 @@ def split_of_old_run(folder: Path, config: Mapping[str, Any], schedule: Schedule
         with suppress(InputError):  # the run itself reports a file that it cannot use
             rows = _rows_of_nodes(_read_split(folder, config["partition"]), schedule.names, release)
     return {"partition_rows": rows, "tests_all_classes": True}
+
+
+def counts_without_totals(content: bytes) -> LabelCounts | None:
+    """Read JSON of the form ``{node: {label: count}}`` as topokit 0.17 did. Return None for any other split."""
+    try:
+        nodes = read_json(decode_text(content))
+    except InputError:
+        return None
+    if not isinstance(nodes, dict) or not all(isinstance(row, dict) for row in nodes.values()):
+        return None
+    return read_label_counts(
+        {
+            node: {label: number for label, number in row.items() if not FORMER_TOTAL_PATTERN.fullmatch(label)}
+            for node, row in nodes.items()
+        }
+    )
 
 
 def _release_of(folder: Path, config: Mapping[str, Any]) -> str:

@@ -22,11 +22,12 @@ from topokit.skew.counts import counts_of_csv
 from topokit.skew.partitions import SampleLists, partition_of_json, read_partition
 from topokit.text.files import read_bytes
 from topokit_trainer.common.seeding import keyed_generator
+from topokit_trainer.compat.stored_runs import counts_without_totals
 from topokit_trainer.runner.config.given_objects import GivenPartition, is_given_partition
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.split import Split, partition_hash, stored_split
-from topokit_trainer.runner.folder.stored_run import StoredRun, kept_choices
+from topokit_trainer.runner.folder.stored_run import SPLIT_FILE, StoredRun, kept_choices
 from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_indices
 from topokit_trainer.runner.local.samples import Samples
 
@@ -157,20 +158,23 @@ def restrict_to_trained_classes(
 
 def _read_partition_file(config: TrainConfig, classes: Callable[[], int]) -> LabelCounts | SampleLists:
     name = config.partition
-    if not is_given_partition(name):
-        return read_partition(name, classes)
     path: str | Path = name
-    if config.out and not Path(name).exists():
+    if is_given_partition(name) and config.out and not Path(name).exists():
         path = config.out / name
     if isinstance(name, GivenPartition):
         content = name.content
     else:
         content = read_bytes(path)
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    is_from_old_release = stored is not None and stored.has_progress and not (stored.folder / SPLIT_FILE).exists()
+    if is_from_old_release and (counts := counts_without_totals(content)):
+        return counts
+    if not is_given_partition(name):
+        return read_partition(name, classes)
     with prefixing_errors("partition"):
         if name.endswith(".csv"):
             return counts_of_csv(content)
         split, is_ambiguous = partition_of_json(content, classes)
-    stored = StoredRun.to_resume(config.out, config.overwrite)
     if is_ambiguous and not (stored and stored.has_metrics):  # a stored run goes on with counts
         raise InputError(
             "partition could be label counts or sample indices; pass counts as {node: {label: count}}, or save indices "
