@@ -90,8 +90,7 @@ class LockstepRecorder:
         teams = dict(evaluator(averages, sizes))
         explosions = self._find_explosions(teams) if is_last and not has_diverged else {}
         broken = set(teams) if has_diverged else self._finite.broken | explosions.keys()
-        for name in broken:  # a model of NaN still has an accuracy
-            teams[name] = teams[name] | dict.fromkeys(teams[name].keys() - {STEPS_TO_TARGET}, nan)
+        teams |= _without_scores(teams, broken)
         best = min(teams, key=lambda name: evaluation_sort_key(teams[name]))
         row = self._metrics_row(teams[best], sizes)
         if len(teams) > 1:
@@ -228,3 +227,8 @@ class LockstepRecorder:
         notes = notes_on_missing_traffic(final_metrics, self._schedule, self._config)
         notes += notes_on_averaging_rate(final_metrics, self._schedule, self._config)
         return notes + notes_on_message_rounding(final_metrics, self._nodes, self._config)
+
+
+def _without_scores(teams: dict[str, Metrics], broken: set[str]) -> dict[str, Metrics]:
+    """Return NaN for the metrics of the `broken` teams. A model of NaN still has an accuracy."""
+    return {name: teams[name] | dict.fromkeys(teams[name].keys() - {STEPS_TO_TARGET}, nan) for name in broken}

@@ -138,17 +138,22 @@ def _mean_with_spread(values: Sequence[Any]) -> Mean | None:
     return Mean(fmean(values), ())
 
 
-def run_trials(
-    nodes: int, inner: Sequence[InnerTopology], options: Mapping[str, Any], seeds: Sequence[int], jobs: Jobs = 1
-) -> list[Trial]:
-    """Search with each inner topology, learning rate and seed. Return the trials, best first."""
+def _tasks_of(options: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the settings for each learning rate. Refuse lists of other values."""
     [method] = merge_method_settings({}, options)
     if method.tunes_rate:
         refuse("--lr", "list the rates, or tune them with `topokit train --search-active --lr tune`")
     for name in method.values:
         if method.varies(name) and name != "lr":
             refuse(option_flag(name), "a search is for one task; only --lr and --seed accept several values")
-    tasks = list(method.combinations())
+    return list(method.combinations())
+
+
+def run_trials(
+    nodes: int, inner: Sequence[InnerTopology], options: Mapping[str, Any], seeds: Sequence[int], jobs: Jobs = 1
+) -> list[Trial]:
+    """Search with each inner topology, learning rate and seed. Return the trials, best first."""
+    tasks = _tasks_of(options)
     configs = [config_from_arguments(task).with_defaults("partition", "alpha") for task in tasks]
     out.status("loading the data")
     batch: dict[str, int] = {}

@@ -435,6 +435,10 @@ def _split_fused_instruction(instruction: dis.Instruction, code: CodeType) -> li
     return [BytecodeOp(offset, operation, instruction.argval, instruction.opcode in dis.hasjrel)]
 
 
+def _is_named_entry(value: Any, key: Any) -> bool:
+    return type(value) is dict and type(key) is str and key in value
+
+
 def _follow_attribute_access(name: str, value: Any, following: list[tuple[str, Any]]) -> tuple[str, Any]:
     """Follow ``args.lr`` or ``args["lr"]`` to the one value that is read, so that ``args.steps`` may change."""
     for (operation, key), (next_operation, _) in pairwise(following):
@@ -456,7 +460,7 @@ def _follow_attribute_access(name: str, value: Any, following: list[tuple[str, A
         elif is_attribute and key in attributes and not _is_cached_property(value, key):
             name = f"{name}.{key}"
             value = attributes[key]
-        elif is_subscript and type(value) is dict and type(key) is str and key in value:
+        elif is_subscript and _is_named_entry(value, key):
             return f"{name}[{key!r}]", value[key]
         else:
             break

@@ -374,13 +374,17 @@ class Runs:
         folder = RATE_AND_SEED_SUFFIX.sub("", first.name)
         name = (first.method or folder) + suffix
         self.notes.append(f"{name}: {reason}")
-        if first.active is not None and first.schedule is not None and len(team_sizes(first.schedule)) > 1:
-            inner = (first.schedule.origin.parameters or {})["inner"]
+        self._note_shared_costs(name, first)
+        return _TableRow(folder, choices[best], suffix)
+
+    def _note_shared_costs(self, name: str, run: Record) -> None:
+        """Add a note if a run has trained several numbers of active nodes together."""
+        if run.active is not None and run.schedule is not None and len(team_sizes(run.schedule)) > 1:
+            inner = (run.schedule.origin.parameters or {})["inner"]
             self.notes.append(
                 f"{name}: the bytes and seconds include the candidates that trained at the same time; for those of "
-                f"the best one, train with teleportation:active={first.active},inner={inner}"
+                f"the best one, train with teleportation:active={run.active},inner={inner}"
             )
-        return _TableRow(folder, choices[best], suffix)
 
     def table(
         self, columns: Sequence[str] | None = None, *, labelled: bool = False
@@ -398,9 +402,7 @@ class Runs:
     def tried_rates(self, *, labelled: bool = False) -> tuple[list[str], list[list[Any]]]:
         """Return the headings and the rows of a table with each run that ``--lr tune`` has trained."""
         records = [run for run in self.records if run.is_tuned]
-        finals = [run.rows[-1] for run in records]
-        criteria = dict.fromkeys(criterion.metric for run in records for criterion in run.criteria[:2])
-        metrics = [metric for metric in criteria if any(row.get(metric) is not None for row in finals)]
+        metrics = _deciding_metrics(records)
         chosen = {(run.name, run.active) for seeds in self.methods.values() for run in seeds}
         has_search = any(run.search for run in records)
         order = {method: k for k, method in enumerate(dict.fromkeys(run.method for run in records))}
@@ -547,12 +549,7 @@ class Runs:
     ) -> tuple[list[str], list[list[Any]]]:
         """Return the headings and the rows of the table, with a `Mean` where the seeds differ."""
         usual = self._column_getters()
-        readers: dict[str, Callable[[Record], Any]] = {}
-        for run in self.records:
-            for metric, value in run.rows[-1].items():
-                if value is None or is_number(value):
-                    readers[metric] = partial(_final_metric, metric)
-        readers |= usual
+        readers = _metric_readers(self.records) | usual
         keys = []
         for name in columns or ():
             key = name
@@ -583,14 +580,36 @@ class Runs:
         return to_html(*self.table(labelled=True))
 
 
+def _deciding_metrics(records: Sequence[Record]) -> list[str]:
+    """Return the first two criteria by which the runs were chosen, unless no run has a value for them."""
+    finals = [run.rows[-1] for run in records]
+    criteria = dict.fromkeys(criterion.metric for run in records for criterion in run.criteria[:2])
+    return [metric for metric in criteria if any(row.get(metric) is not None for row in finals)]
+
+
+def _metric_readers(records: Sequence[Record]) -> dict[str, Callable[[Record], Any]]:
+    """Return a function for each numeric metric, which reads its final value from a run."""
+    readers: dict[str, Callable[[Record], Any]] = {}
+    for run in records:
+        for metric, value in run.rows[-1].items():
+            if value is None or is_number(value):
+                readers[metric] = partial(_final_metric, metric)
+    return readers
+
+
+def _options_by_row(rows: Sequence[_TableRow]) -> dict[int, dict[str, Any]]:
+    """Return the options of each row's first run, if its schedule is known."""
+    firsts = [row.runs[0] for row in rows]
+    return {k: options_of_run(run.schedule, run.config, run.given) for k, run in enumerate(firsts) if run.schedule}
+
+
 def _default_names_and_labels(rows: Sequence[_TableRow]) -> tuple[list[str], list[str]]:
     """Return the name and the label of each row.
 
     A sweep has named its rows. Any other row is labelled by the settings in which it differs from the rest. Its name,
     by which scripts find it, is its folder's, unless the folders are only numbered, as those of a job array are.
     """
-    firsts = [row.runs[0] for row in rows]
-    options = {k: options_of_run(run.schedule, run.config, run.given) for k, run in enumerate(firsts) if run.schedule}
+    options = _options_by_row(rows)
     differences = dict(zip(options, distinguishing_options(list(options.values())), strict=True))
     folders = [row.folder for row in rows]
     methods = Counter(row.runs[0].method + row.suffix for row in rows)
