@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cache
@@ -172,7 +172,7 @@ def analyze(
         _advise_next_commands(reports, variants, source_options, has_figures=bool(plot or html))
 
 
-def _variants_with_failures(designed: list[DesignedSchedule], seed: int) -> list[DesignedSchedule]:
+def _variants_with_failures(designed: Iterable[DesignedSchedule], seed: int) -> list[DesignedSchedule]:
     """Return each schedule once for each of its rates of failures."""
     variants = []
     for variant in designed:
