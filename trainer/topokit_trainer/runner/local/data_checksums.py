@@ -326,10 +326,10 @@ def _arrays_of_tensor(tensor: Tensor) -> Iterator[Any]:
 def _entries_of(value: Any) -> list[Any]:
     if isinstance(value, list | tuple):
         return list(value)
-    # A `collate_fn` may return any object, such as a batch of graphs.
-    entries = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
     if isinstance(value, type):
         return []
+    # A `collate_fn` may return any object, such as a batch of graphs.
+    entries = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
     return [entries[key] for key in sorted(entries, key=str)]
 
 
@@ -347,4 +347,5 @@ def _weighted_sums(rows: Any) -> Any:
 def _odd_weights() -> NDArray[np.uint64]:
     """Return irregular odd numbers. Their product with the change of one value is never 0 modulo 2 ** 64."""
     numbers = np.arange(1, MAX_PIECE_SIZE + 1, dtype=np.uint64) * HASH_FACTOR
-    return (numbers ^ numbers >> np.uint64(29)) * HASH_FACTOR | np.uint64(1)
+    mixed = (numbers ^ (numbers >> np.uint64(29))) * HASH_FACTOR
+    return np.asarray(mixed | np.uint64(1), np.uint64)
