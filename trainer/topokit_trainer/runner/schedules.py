@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -12,6 +12,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.config.file import FAILURE_OPTIONS, GRAPH_READING_OPTIONS, SCHEDULE_OPTIONS
 from topokit_trainer.runner.config.given_objects import as_partition, partition_of_counts
+from topokit_trainer.runner.config.labelled import Labelled
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 
@@ -23,18 +24,6 @@ if TYPE_CHECKING:
     from topokit.matrix import Graph
     from topokit.registry import WeightsLike
     from topokit.schedule import Schedule
-
-
-@dataclass(frozen=True, eq=False)
-class Labelled:
-    """Anything that `topokit.as_schedule` accepts, or a matrix of loss rates, with its name in the table."""
-
-    label: str
-    what: Any
-    is_own_label: bool = False  # whether the user chose it
-
-    def __str__(self) -> str:
-        return self.label
 
 
 class ScheduleCache:

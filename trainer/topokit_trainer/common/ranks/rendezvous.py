@@ -56,6 +56,7 @@ def join_tasks(timeout: float, report: Callable[[str], None], settings: Mapping[
     if outcome.error:
         raise TopokitError(outcome.error)
     tasks = f"the {task.size} tasks of {task.launcher}"
+    line: str
     if outcome.differences:
         line = Note(f"{tasks} are separate runs, because they differ in {join_with_and(outcome.differences)}")
     else:

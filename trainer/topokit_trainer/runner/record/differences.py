@@ -9,8 +9,8 @@ from typing import Any
 
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
+from topokit_trainer.runner.config.labelled import Labelled
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.schedules import Labelled
 
 Options = dict[str, Any]
 

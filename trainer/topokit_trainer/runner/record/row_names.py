@@ -12,7 +12,7 @@ from typing import Any
 from topokit.errors import count, join_with_and
 from topokit.text.tables import as_plain_label
 from topokit_trainer.common.specs import COMPRESSORS
-from topokit_trainer.runner.schedules import Labelled
+from topokit_trainer.runner.config.labelled import Labelled
 
 # The spellings of the papers. Other algorithms, optimizers, models, datasets and weightings keep their names.
 DISPLAY_NAMES = {

@@ -21,6 +21,7 @@ from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES
 from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, UNSWEPT_OPTIONS, require_known_option, without_omitted
 from topokit_trainer.runner.config.given_objects import as_given_algorithm, as_partition, load_network
+from topokit_trainer.runner.config.labelled import Labelled
 from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig, changed_settings
 from topokit_trainer.runner.jobs.workers import Jobs, parse_jobs
 from topokit_trainer.runner.launch.dry_run import check_run
@@ -28,7 +29,7 @@ from topokit_trainer.runner.record.comparison import SweepResult
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.record.predicted import NO_NETWORK_NOTE, require_predictable_seconds, with_predicted_seconds
 from topokit_trainer.runner.record.telemetry import Reporter
-from topokit_trainer.runner.schedules import Labelled, ScheduleCache
+from topokit_trainer.runner.schedules import ScheduleCache
 from topokit_trainer.runner.sweeps.planning import (
     MAX_RUNS,
     SweepRun,
