@@ -70,9 +70,9 @@ SHORT_HELPS = {
     "train": ShortHelp(
         (
             *("nodes", "weights", "steps", "out", "data", "partition", "model", "lr", "momentum"),
-            *("algorithm", "momentum_mixing", "correct_drift", "acid", "processes", "jobs"),
+            *("algorithm", "momentum_mixing", "correct_drift", "acid", "processes"),
         ),
-        "sweeps, shards, plots, optimizers, convex problems, local steps, your own compressor, slow nodes and devices",
+        "sweeps, jobs, plots, optimizers, convex problems, local steps, your own compressor, slow nodes and devices",
     ),
     "compare-runs": ShortHelp(
         (

@@ -142,7 +142,6 @@ def train(
     \b
     Examples:
       topokit train ring --nodes 8 --steps 200 --out run
-      topokit train schedule.json --processes 4 --out run
       topokit train exponential -n 8 --momentum 0.9 --momentum-mixing mixed
       topokit train ring -n 8 --algorithm squarm-sgd --momentum 0.9 \\
           --local-steps 5 --trigger constant:1000
@@ -167,6 +166,7 @@ def train(
       topokit train ring -n 8 --algorithm dsgd,choco-sgd \\
           --compressor mine:signs --plot bits.png --against bits
       topokit train ring base-2 -n 8 --lr 0.03,0.1 --seed 0,1,2 --plot a.pdf
+      topokit train schedule.json --processes 4 --out run
       topokit train run.toml --lr 0.05 --link-failures 0,0.3
       torchrun --nproc-per-node 4 -m topokit_trainer schedule.json --out run
     """
