@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from importlib import import_module
-from multiprocessing import Pipe, get_context
+from multiprocessing import Pipe, active_children, get_context
 from multiprocessing.connection import Connection, wait
 from threading import RLock, Thread
 from typing import Any
@@ -127,6 +127,7 @@ class LocalBackend(ParallelBackendBase):
         # Cycles keep the semaphores of a dead worker. If SIGTERM ended this process now, Python would warn of them.
         self._executors.clear()
         if has_stopped:
+            active_children()  # makes multiprocessing forget the dead
             gc.collect()
 
 
