@@ -29,7 +29,7 @@ def test_runs_in_a_sweep_equal_the_same_runs_alone(run, tmp_path):
     words = ("train", "ring.json", "star.json", "--seed", "0,3", *OPTIONS, "--out", "runs")
     outcome = run(*words)
     assert outcome.status == 0, outcome.stderr
-    found = {path.name: read_metrics(path) for path in (tmp_path / "runs").iterdir()}
+    found = {path.name: read_metrics(path) for path in (tmp_path / "runs").glob("*/")}
     assert set(found) == {"ring-seed0", "ring-seed3", "star-seed0", "star-seed3"}
     run("train", "star.json", "--seed", "3", *OPTIONS, "--out", "alone")
     assert without_time(found["star-seed3"]) == without_time(read_metrics(tmp_path / "alone"))
@@ -109,7 +109,7 @@ def test_a_sweep_chooses_the_active_nodes_and_the_rate_by_the_mean_validation_lo
     assert all("validation_loss" in row for row in chosen), "all methods train on the same data"
     assert f"search: lr {lr} with {k} active chosen by validation loss" in outcome.stderr
     again = run(*words)
-    assert again.stderr.count("skipped") == 10
+    assert "10 runs had already finished" in again.stderr
     assert again.stdout.splitlines()[2].split()[:3] == ["search", str(lr), str(k)]
     assert run("compare-runs", "runs").stdout == again.stdout
 

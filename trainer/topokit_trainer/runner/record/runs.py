@@ -792,7 +792,7 @@ def _read_records(folder: Path, *, short_names: bool) -> list[Record]:
             records.append(read_record(run.folder, name))
     if not records:
         return [read_record(folder)]  # if this is no run either, its error says why
-    return sorted(records, key=lambda run: run.position)
+    return sorted(records, key=lambda run: (run.position, run.config.with_defaults().lr))
 
 
 def read_records(folders: str | Path | Iterable[str | Path]) -> list[Record]:
