@@ -16,7 +16,7 @@ NAMELESS = Schedule.cyclic([W.to_dense() for W in design("chebyshev", 6, graph="
 def test_train_refuses_them_if_the_algorithm_gossips(tmp_path, capsys, algorithm, is_refused):
     NAMELESS.save(tmp_path / "own.json")
     options = ["--algorithm", algorithm, "--problem", "quadratic", "--steps", "2", "--out", str(tmp_path / "run")]
-    assert main(["train", str(tmp_path / "own.json"), *options]) == (2 if is_refused else 0)
+    assert main(["train", str(tmp_path / "own.json"), *options]) == (1 if is_refused else 0)
     assert ("more than double the differences" in "".join(capsys.readouterr())) == is_refused
 
 
