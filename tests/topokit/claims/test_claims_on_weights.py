@@ -160,7 +160,7 @@ def test_asymmetric_weights_converge_without_self_loops_where_symmetric_ones_do_
     ],
 )
 def test_no_single_round_can_be_improved(graphs, nonnegative, condition):
-    found = period_weights(graphs, nonnegative=nonnegative)
+    found = period_weights(graphs, nonnegative=nonnegative, tolerance=1e-6)
     first, second = (W.to_dense() for W in found.rounds)
 
     def best_change(sentence):
@@ -169,8 +169,9 @@ def test_no_single_round_can_be_improved(graphs, nonnegative, condition):
             smallest_norm(sentence, links_of(graphs[1]), period_of=lambda W: W @ first),
         )
 
-    assert "no single round can be improved" in found.sentence()
+    assert found.feasible_weights in found.sentence()
     assert best_change(found.sentence()) > found.norm - SOLVER_ERROR
+    assert best_change(found.sentence()) > min(found.bounds) - SOLVER_ERROR
     if condition:
         assert best_change(found.sentence().replace(condition, "")) < found.norm - 1e-3
 

@@ -1,18 +1,24 @@
 """Weights of a whole period, against closed forms, published optima of one round, and other weights."""
 
+import pickle
 from functools import reduce
+from itertools import count
 
 import networkx as nx
 import numpy as np
 import pytest
 
 from topokit import design
+from topokit.compat.pickles import load_pickle
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.errors import GraphError, InputError
 from topokit.graphs.matchings import decompose_into_matchings
 from topokit.matrix import MixingMatrix
 from topokit.topologies import one_peer_exponential, one_peer_hypercube
+from topokit.weights.optimal import optimal_weights
 from topokit.weights.optimal.period import period_norm, period_weights
+from topokit.weights.optimal.period_descent import soft_log_norm
+from topokit.weights.optimal.period_problem import PeriodProblem
 
 EIGHT = np.array(
     [(0, 1), (1, 2), (2, 3), (0, 4), (1, 7), (1, 3), (4, 5), (4, 6), (2, 6), (3, 7), (5, 6), (6, 7), (1, 6)]
@@ -54,6 +60,110 @@ def test_exact_averaging_is_found(rounds, nonnegative):
 def test_a_period_of_one_round_is_the_plain_problem(nonnegative, slem):
     found = period_weights([EIGHT], nonnegative=nonnegative, tolerance=1e-8)
     assert (found.norm, found.bounds[0]) == pytest.approx((slem, slem), abs=1e-7)
+
+
+def random_matchings(nodes, rounds, seed=0):
+    rng = np.random.default_rng(seed)
+    return [rng.permutation(nodes).reshape(-1, 2) for _ in range(rounds)]
+
+
+def connected_graph(nodes, probability, seed):
+    draws = (nx.gnp_random_graph(nodes, probability, seed=seed + k) for k in range(99))
+    return next(filter(nx.is_connected, draws))
+
+
+@pytest.mark.parametrize(
+    ("rounds", "nonnegative"),
+    [
+        ([nx.path_graph(4)] * 3, False),  # equal weights are a saddle point
+        ([nx.diamond_graph()] * 2, True),  # at the limits of the self weights
+        ([nx.convert_node_labels_to_integers(nx.hypercube_graph(3))] * 3, True),
+        (decompose_into_matchings(nx.path_graph(6)) * 3, True),
+        ([nx.DiGraph([(0, 1), (1, 0), (2, 3), (3, 2)]), nx.cycle_graph(4, nx.DiGraph)] * 2, True),
+    ],
+)
+def test_exact_weights_are_found_where_the_gradient_alone_misses_them(rounds, nonnegative):
+    found = period_weights(rounds, nonnegative=nonnegative)
+    assert found.exact
+    assert norm_of([W.to_dense() for W in found.rounds]) < 1e-10
+    assert not nonnegative or min(W.weight.min() for W in found.rounds) >= 0
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("max_fit_edges", [3000, 0], ids=["fit", "descent alone"])
+def test_a_large_period_becomes_exact(monkeypatch, max_fit_edges):
+    monkeypatch.setattr("topokit.weights.optimal.period_descent.MAX_FIT_EDGES", max_fit_edges)
+    lazy = [MixingMatrix.from_matrix(0.6 * W.to_dense() + 0.4 * np.eye(128)) for W in one_peer_hypercube(128)]
+    assert period_weights(lazy).exact
+
+
+@pytest.mark.parametrize("nodes", [12, 70], ids=["dense", "sparse"])
+def test_the_soft_maximum_and_its_gradient_agree_with_singular_values(nodes):
+    graphs = [connected_graph(nodes, 4 / nodes, 0), nx.cycle_graph(nodes, nx.DiGraph), nx.star_graph(nodes - 1)]
+    problem = PeriodProblem(period_weights(graphs, time_limit=1e-9).rounds, nonnegative=False)
+    rng = np.random.default_rng(0)
+    weights = problem.initial_weights * rng.uniform(0.5, 1, problem.initial_weights.size)
+    direction = rng.normal(size=weights.size)
+
+    def by_singular_values(step):
+        product = np.linalg.multi_dot([W.to_dense() for W in problem.matrices(weights + step * direction)][::-1])
+        return np.log(np.sum(np.linalg.svd(product - 1 / nodes, compute_uv=False) ** 18)) / 18
+
+    value, by_error = soft_log_norm(problem.error(weights), 3)
+    assert value == pytest.approx(by_singular_values(0), abs=1e-5)
+    slope = (by_singular_values(1e-6) - by_singular_values(-1e-6)) / 2e-6
+    assert problem.gradient(by_error) @ direction == pytest.approx(slope, rel=1e-3)
+
+
+@pytest.mark.parametrize("objective", ["fdla", "fmmc"])
+@pytest.mark.parametrize("graph", [nx.barabasi_albert_graph(30, 2, seed=0), nx.lollipop_graph(6, 10)])
+def test_the_gap_of_one_round_is_within_a_thousandth_of_the_proved_optimum(graph, objective):
+    found = period_weights([graph], nonnegative=objective == "fmmc")
+    assert 1 - found.norm == pytest.approx(1 - optimal_weights(graph, objective).lower, rel=1e-3)
+
+
+@pytest.mark.integration
+def test_a_period_that_agrees_at_once_is_not_refined():
+    found = period_weights(random_matchings(60, 18), nonnegative=False, tolerance=1e-8)
+    assert found.norm < 1e-3 < found.norm_before
+    assert found.steps < 250  # one stage and one fit
+
+
+def test_bounds_are_computed_when_they_are_read(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.delattr("topokit.weights.optimal.period.follow_central_path")
+        found = period_weights(random_matchings(10, 3))
+        assert "bounds" not in repr(found) + str(found.provenance())
+        stored = pickle.dumps(found)
+    assert pickle.loads(stored).bounds == pytest.approx(found.bounds)
+    assert found.bounds == pytest.approx([found.norm] * 3, rel=1e-3)
+
+
+def test_a_pickle_with_computed_bounds_opens(tmp_path):
+    """Up to 0.17, the state was a plain tuple of bounds, and `stopped` had another word."""
+    stored = period_weights(random_matchings(10, 3))
+    vars(stored).update(bounds=(0.1, 0.2, 0.3), stopped="optimum of every round")
+    (tmp_path / "old.pickle").write_bytes(pickle.dumps(stored))
+    loaded = load_pickle(tmp_path / "old.pickle")
+    assert (loaded.bounds, loaded.stopped, loaded.norm) == ((0.1, 0.2, 0.3), "optimum of every round", stored.norm)
+
+
+def test_ctrl_c_within_a_stage_keeps_its_steps(monkeypatch):
+    calls = count()
+
+    def interrupt_the_sixth(*arguments):
+        if next(calls) == 5:
+            raise KeyboardInterrupt
+        return soft_log_norm(*arguments)
+
+    monkeypatch.setattr("topokit.weights.optimal.period_descent.soft_log_norm", interrupt_the_sixth)
+    found = period_weights([nx.barabasi_albert_graph(30, 2, seed=0)])
+    assert found.stopped == "interrupt"
+    assert found.norm < found.norm_before
+
+
+def test_one_node_averages_exactly():
+    assert period_weights([nx.empty_graph(1)]).exact
 
 
 def test_the_summary_mentions_the_time_limit():

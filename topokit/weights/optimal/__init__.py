@@ -4,7 +4,8 @@
 `first_order` for larger graphs, `admm` for dense ones, and cvxpy's `sdp` (on `cliques`). Symmetry reduces a problem to
 a linear program (`characters`) or to `one_weight`. Each solver returns a `certificate`, which `recheck` verifies from a
 schedule file.
-`connectivity`, `period` and `time_to_consensus` solve other problems by the same interior-point method.
+`connectivity` and `time_to_consensus` solve other problems by the same interior-point method. `period` finds the
+weights of a sequence of rounds by L-BFGS.
 """
 
 from topokit.system.lazy import attach_exports

@@ -81,17 +81,30 @@ def feasible_start_seconds(problem: WeightProblem) -> float:
     return 0.02 * (len(problem.edges) / 1000) ** 2
 
 
-def norm_program_seconds(nodes: int, edges: int, weights: int) -> SolverSeconds:
+def norm_program_seconds(nodes: int, edges: int) -> SolverSeconds:
     """Predict the times of the interior-point method for the norm of a matrix that is not symmetric."""
     n = nodes / 1000
-    step = 0.5 * n**2 + 5 * n**3 + 0.2 * (edges / 1000) ** 2 + 0.05 * (weights / 1000) ** 3
+    step = 0.5 * n**2 + 5 * n**3 + 0.2 * (edges / 1000) ** 2 + 0.05 * (edges / 1000) ** 3
     return SolverSeconds(setup=0.6 * step, step=step, finish=8 * eigendecomposition_seconds(nodes))
+
+
+def period_descent_seconds(nodes: int, rounds: int, edges: int) -> SolverSeconds:
+    """Predict the times of the descent on the weights of a period."""
+    products = 1e-8 * nodes * (rounds * nodes + 2 * edges)
+    norm = eigendecomposition_seconds(nodes) + products
+    return SolverSeconds(setup=norm, step=norm, finish=8 * norm)
+
+
+def normal_equations_seconds(weights: int) -> float:
+    """Predict the time for forming and solving dense linear equations."""
+    m = weights / 1000
+    return 0.05 * m**2 + 0.03 * m**3
 
 
 def interior_point_seconds(problem: WeightProblem) -> SolverSeconds:
     """Predict the times of the interior-point method."""
     if problem.directed:
-        return norm_program_seconds(problem.nodes, len(problem.edges), weights=len(problem.edges))
+        return norm_program_seconds(problem.nodes, len(problem.edges))
     setup = eigendecomposition_seconds(problem.nodes)
     step = newton_step_seconds(problem)
     if problem.self_weights == "zero":  # the equations are transformed to a dense basis of the feasible changes
