@@ -11,6 +11,7 @@ BAD_INPUT = 1
 BAD_USAGE = 2
 CHECK_FAILED = 3
 INTERRUPTED = 130
+TERMINATED = 143
 
 EXTRA_BY_PACKAGE = {"cvxpy": "sdp", "matplotlib": "plot", "numba": "train", "sklearn": "train", "torch": "train"}
 COMMAND_SUGGESTIONS = {  # tasks that sound like commands

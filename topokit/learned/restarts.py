@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import math
 import multiprocessing
+import os
 import queue
 import signal
+import threading
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeAlias
@@ -132,8 +134,17 @@ def _run_in_processes(restart: RestartFunction, restarts: Restarts, workers: int
             process.join()
 
 
+def _exit_with_parent() -> None:
+    """End this worker when its parent has ended, which cannot stop its workers if a signal kills it."""
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+    parent.join()
+    os._exit(1)
+
+
 def _run_worker(restart: RestartFunction, numbers: range, answers: Any, seconds_left: float, order: int) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
     deadline = time.monotonic() + seconds_left
     try:
         with limit_blas_threads(order):

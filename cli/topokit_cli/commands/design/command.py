@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
@@ -11,6 +12,7 @@ from topokit.text.commands import command_line
 from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.commands.design.request import is_two_way_only_by_option, read_request
 from topokit_cli.commands.design.results import AddedLinksResult, ExactMeanResult, RankingResult, ScheduleResult
+from topokit_cli.commands.design.termination import interrupting_on_sigterm
 from topokit_cli.commands.design.training import NetworkTrainingResult, TrainingResult, default_dataset_shortage
 from topokit_cli.commands.race_files import NON_IID_SETTINGS, RACE_FILE, race_folder, replaceable_race_files, save_race
 from topokit_cli.exit_status import InterruptedWithResultError
@@ -73,7 +75,8 @@ def design(options: DesignOptions) -> None:
 
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
     weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or
-    --time-limit, the best result so far is kept. With --label-counts, --learn and --place design for the nodes' data.
+    --time-limit, the best result so far is kept. With --learn and --add-edges, SIGTERM keeps it too. With
+    --label-counts, --learn and --place design for the nodes' data.
 
     With --add-edges, it keeps all links of an undirected graph, and adds those that raise its spectral gap the most.
     --links may list the allowed pairs. As with --learn, the default weights are Laplacian.
@@ -86,8 +89,10 @@ def design(options: DesignOptions) -> None:
       topokit design -n 8 --model-size 100MB --bandwidth 1Gbit/s
     """
     options = options.normalized()
+    is_search = options.learn or options.add_edges is not None
     try:
-        _run_design(options)
+        with interrupting_on_sigterm() if is_search else nullcontext():
+            _run_design(options)
     except RefusedError as error:
         refuse(error.option, error.why)
 
