@@ -211,6 +211,8 @@ class Topology:
         The minimum values of integer parameters.
     searches : bool
         Whether the graph comes from a search, which takes seconds. Its seed then does not draw a random graph.
+    build_for_fmmc : callable or None
+        Replaces `build` if the weights are ``fmmc``, for a search that judges its graphs by their weights.
     nested : str or None
         The parameter that holds another topology, such as TELEPORTATION's ``inner``; ``graph`` if it `takes_graph`.
     passes_weights : bool
@@ -242,6 +244,7 @@ class Topology:
     ranked: bool = True
     least: Mapping[str, int] = field(default_factory=dict)
     searches: bool = False
+    build_for_fmmc: Callable[..., Graph] | None = None
     nested: str | None = None
     passes_weights: bool = False
     fixes_weights: bool = False

@@ -169,6 +169,17 @@ def test_json_progress_and_pipes(run, monkeypatch):
     assert json.loads(run("analyze", "-", "--json", stdin=piped.stdout).stdout)["slem"] == pytest.approx(5**-0.5)
 
 
+@pytest.mark.integration
+def test_links_of_hubs_are_chosen_for_the_weights_that_are_saved(run):
+    nx.write_edgelist(nx.dual_barabasi_albert_graph(20, 1, 2, 0.5, seed=3), "hubs.txt", data=False)
+    limits = ("--graph", "hubs.txt", "--edges", 23)
+    saved, _ = learn(run, *limits)
+    for_laplacian, _ = learn(run, *limits, "--objective", "laplacian")
+    assert saved.origin.weights == for_laplacian.origin.weights == saved.provenance["search"]["objective"] == "fmmc"
+    assert saved.provenance["search"]["gap"] == pytest.approx(1 - saved.claims.period_contraction, rel=1e-3)
+    assert saved.claims.period_contraction < for_laplacian.claims.period_contraction - 1e-4
+
+
 # Every better graph is told of at once, not only after a second.
 TALKATIVE = """
 import sys
@@ -194,6 +205,39 @@ def test_ctrl_c_keeps_the_best_so_far(start, tmp_path, workers):
     schedule = Schedule.load(tmp_path / "s.json")
     assert schedule.provenance["search"]["stopped"] == "interrupt"
     assert len(edges_of(schedule)) <= 150
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("workers", "kill"), [("1", os.kill), pytest.param("2", os.killpg, marks=pytest.mark.slow)])
+def test_sigterm_keeps_the_best_so_far(start, tmp_path, workers, kill):
+    words = ["design", "--learn", "-n", "100", "--edges", "150", "--workers", workers, "--time-limit", "600"]
+    process = start(*words, "-o", "s.json", code=TALKATIVE, start_new_session=True)
+    assert process.stderr.readline().startswith("search ")
+    kill(process.pid, signal.SIGTERM)
+    kill(process.pid, signal.SIGTERM)  # as `timeout` does
+    _, stderr = process.communicate(timeout=60)
+    assert process.returncode == 143, stderr
+    assert stderr.endswith("wrote s.json\nterminated; the result is the best so far\n")
+    assert Schedule.load(tmp_path / "s.json").provenance["search"]["stopped"] == "interrupt"
+
+
+@pytest.mark.integration
+def test_the_workers_end_with_a_killed_command(start):
+    words = ["design", "--learn", "-n", "100", "--edges", "150", "--workers", "2", "--time-limit", "120"]
+    process = start(*words, code=TALKATIVE)
+    assert process.stderr.readline().startswith("search ")
+    process.kill()
+    process.communicate(timeout=60)  # the workers hold the pipes open for as long as they run
+    assert process.returncode == -signal.SIGKILL
+
+
+def test_sigterm_before_there_is_a_graph_writes_nothing(run, tmp_path, monkeypatch):
+    before = signal.getsignal(signal.SIGTERM)
+    monkeypatch.setattr("topokit.learned.graphs.random_connected_graph", lambda *_: signal.raise_signal(signal.SIGTERM))
+    outcome = run("design", "--learn", "-n", 8, "--edges", 9, "-o", "s.json")
+    assert (outcome.status, outcome.stderr) == (143, "error: terminated\n")
+    assert not (tmp_path / "s.json").exists()
+    assert signal.getsignal(signal.SIGTERM) is before
 
 
 def test_ctrl_c_before_there_is_a_graph_writes_nothing(run, tmp_path, monkeypatch):

@@ -54,7 +54,7 @@ def dataset():
 
 @cache
 def chosen_links(name: str) -> list[tuple[int, int]]:
-    return add_edges(GRAPHS[name], ADDED_LINKS).added
+    return add_edges(GRAPHS[name], ADDED_LINKS, weights="laplacian").added
 
 
 def new_links(name: str, kind: str, seed: int) -> list[tuple[int, int]]:

@@ -210,7 +210,7 @@ def design_named_topology(
             links = Links(built)
     else:
         built = _build(entry, size, arguments)
-    schedule = _schedule_from_builder_result(built, entry, arguments, weighting, weight_options, provenance)
+    schedule = _schedule_from_builder_result(built, entry, size, arguments, weighting, weight_options, provenance)
     schedule = with_recipe_of_topology(schedule, entry, arguments, weight_options)
     return BuiltTopology(schedule, measured_losses(built), links)
 
@@ -270,6 +270,7 @@ def require_nodes(name: Name, nodes: int | None) -> int:
 def _schedule_from_builder_result(
     built: Any,
     entry: Topology,
+    size: int,
     arguments: Mapping[str, Any],
     weighting: Weighting | None,
     weight_options: Mapping[str, Any] | None,
@@ -292,10 +293,15 @@ def _schedule_from_builder_result(
         if isinstance(built, nx.Graph) and entry not in TOPOLOGIES.values():  # the user's own function
             provenance |= position_provenance(built)
         provenance |= _node_label_provenance(built)
-        schedule = apply_weights(built, rule, weight_options, dict(provenance))
-        if weighting is None and entry.searches and unstable_self_weight(schedule.rule):
-            return apply_weights(built, WEIGHTS[STABLE_WEIGHTS], weight_options, provenance)
-        return schedule
+        if weighting is None and entry.searches:
+            schedule = apply_weights(built, rule, weight_options, dict(provenance))
+            if not unstable_self_weight(schedule.rule):
+                return schedule
+            rule = WEIGHTS[STABLE_WEIGHTS]
+        if entry.build_for_fmmc is not None and rule.name == STABLE_WEIGHTS:
+            built = entry.build_for_fmmc(size, **arguments)
+            provenance |= built.graph["provenance"]
+        return apply_weights(built, rule, weight_options, provenance)
     if entry.takes_graph:
         provenance |= notes_on_edge_weights(arguments["graph"], entry.name, is_chosen=False)
     if isinstance(built, MixingMatrix | np.ndarray):

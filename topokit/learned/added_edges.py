@@ -3,6 +3,8 @@
 That search rates its moves by a barrier, which only approximates the objective. With few movable edges, it is
 affordable to compute the objective itself after the best-rated moves, so the best graph is then improved in that way.
 So are the edges of the greedy rule in `fiedler`, if they are better.
+
+For fmmc weights, `fmmc_edges` improves the greedy edges instead.
 """
 
 from __future__ import annotations
@@ -20,8 +22,10 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 
 from topokit.errors import ConvergenceError
+from topokit.graphs.adjacency import sorted_edges
 from topokit.learned.barrier import START_SLACK, SpectralBarrier
 from topokit.learned.fiedler import greedy_pairs
+from topokit.learned.fmmc_edges import improve_for_fmmc, laplacian_weights_diverge
 from topokit.learned.graphs import learn
 from topokit.learned.limits import Limits
 from topokit.learned.moves import EdgeListGraph, GraphBatch, candidate_moves
@@ -65,43 +69,64 @@ class LimitsWithFixedEdges(Limits):
         return None
 
 
+class NewEdges(NamedTuple):
+    """The edges to add, shape (k, 2), the weights by which they were judged, and why the search ended."""
+
+    edges: IntArray
+    objective: str
+    stopped: Stopped
+
+
 def learn_added_edges(
     limits: LimitsWithFixedEdges,
-    objective: str,
+    objective: str | None,
     *,
     seed: int = 0,
     time_limit: float | None = None,
     workers: int = 1,
     progress: Tell | None = None,
-) -> tuple[IntArray, Stopped]:
-    """Return the edges whose addition gives the smallest SLEM, shape (k, 2), and why the search ended.
+) -> NewEdges:
+    """Search for the edges whose addition gives the smallest SLEM. An edge that does not lower it is left out.
 
-    The arguments are those of `topokit.learned.learn`. An edge that does not lower the SLEM is left out.
+    The arguments are those of `topokit.learned.learn`. Without an `objective`, it is "laplacian". It becomes "fmmc" as
+    soon as Laplacian weights diverge on the best graph so far: that of the greedy rule, the restarts or the refinement.
 
     Examples
     --------
     >>> path = np.array([[0, 1], [1, 2], [2, 3]])
-    >>> learn_added_edges(LimitsWithFixedEdges(4, edges=4, fixed_edges=path), "laplacian")
-    (array([[0, 3]]), 'end')
+    >>> learn_added_edges(LimitsWithFixedEdges(4, edges=4, fixed_edges=path), None)
+    NewEdges(edges=array([[0, 3]]), objective='laplacian', stopped='end')
     """
     search: Search[Choice] = Search(deadline_of(time_limit))
-    cost_function = objective_by_name(objective)
-    restarts = None  # as many as `learn` chooses
-    if _adds_one_of_few_pairs(limits, cost_function) or (time_limit is None and limits.nodes > MAX_NODES_WITH_RESTARTS):
-        restarts = 1
+    name = objective or "laplacian"
+    if objective == "fmmc":  # the restarts are then needed only if the greedy edges leave the graph disconnected
+        name = "laplacian"
+    cost_function = objective_by_name(name)
     greedy = _greedy_start(limits, cost_function, search)  # first, because the restarts may use up the time
+    connected = [greedy.choice] if math.isfinite(greedy.cost) else []
+
+    def needs_fmmc(choice: Choice) -> bool:
+        if objective is None:
+            return laplacian_weights_diverge(limits.nodes, _all_edges(limits, choice))
+        return objective == "fmmc"
+
+    def continue_with_fmmc(*choices: Choice) -> NewEdges:
+        if search.stopped == "interrupt":
+            return NewEdges(_edge_array(choices[-1]), "fmmc", search.stopped)
+        graphs = [_all_edges(limits, choice) for choice in choices]
+        best = improve_for_fmmc(limits, graphs, seed=seed, deadline=search.deadline, progress=progress)
+        return NewEdges(best.edges[~limits.fixed_pairs[*best.edges.T]], "fmmc", best.stopped)
+
+    if connected and needs_fmmc(greedy.choice):
+        return continue_with_fmmc(greedy.choice)
     starts = [greedy]
-    if search.timed_out and math.isfinite(greedy.cost):
+    if search.timed_out and connected:
         search.stopped = "time"
     else:
-        time_left = None if search.time_left is None else RESTARTS_TIME_SHARE * search.time_left
-        found = learn(
-            limits, objective, seed=seed, time_limit=time_left, searches=restarts, workers=workers, progress=progress
-        )
-        choice = frozenset((u, v) for u, v in found.edges.tolist() if not limits.fixed_pairs[u, v])
-        starts.insert(0, _Start(choice, found.value))
-        if found.stopped in ("time", "interrupt"):
-            search.stopped = found.stopped
+        restarted = _best_of_restarts(limits, cost_function, search, seed, workers, progress)
+        if needs_fmmc(restarted.choice):
+            return continue_with_fmmc(*connected, restarted.choice)
+        starts.insert(0, restarted)
     if time_limit is not None:  # there may be time to improve only one of them
         starts = [min(starts, key=lambda start: start.cost)]
     for start in starts:
@@ -109,7 +134,17 @@ def learn_added_edges(
         if is_better and search.offer(*start) and search.stopped != "interrupt":
             with search.running(limits.nodes):
                 _Refinement(limits, cost_function, search, np.random.default_rng(seed)).run()
-    return np.array(sorted(search.best), dtype=np.int64).reshape(-1, 2), search.stopped
+    if needs_fmmc(search.best):
+        return continue_with_fmmc(*connected, search.best)
+    return NewEdges(_edge_array(search.best), name, search.stopped)
+
+
+def _edge_array(choice: Choice) -> IntArray:
+    return np.array(sorted(choice), dtype=np.int64).reshape(-1, 2)
+
+
+def _all_edges(limits: LimitsWithFixedEdges, choice: Choice) -> IntArray:
+    return sorted_edges(limits.nodes, *np.concatenate((limits.fixed_edges, _edge_array(choice))).T)
 
 
 class _Start(NamedTuple):
@@ -127,8 +162,29 @@ def _greedy_start(limits: LimitsWithFixedEdges, objective: GraphObjective, searc
                 added.append(pair)
                 if time.monotonic() >= search.final_deadline:
                     break
-        edges = np.array([*limits.fixed_edges.tolist(), *added], dtype=np.int64).reshape(-1, 2)
-        return _Start(frozenset(added), objective.cost(EdgeListGraph(limits.nodes, edges)))
+        choice = frozenset(added)
+        return _Start(choice, objective.cost(EdgeListGraph(limits.nodes, _all_edges(limits, choice))))
+
+
+def _best_of_restarts(
+    limits: LimitsWithFixedEdges,
+    objective: GraphObjective,
+    search: Search[Choice],
+    seed: int,
+    workers: int,
+    progress: Tell | None,
+) -> _Start:
+    """Run the search of `learn`, and record in `search` if it was cut short."""
+    time_limit = None if search.time_left is None else RESTARTS_TIME_SHARE * search.time_left
+    restarts = None  # as many as `learn` chooses
+    if _adds_one_of_few_pairs(limits, objective) or (time_limit is None and limits.nodes > MAX_NODES_WITH_RESTARTS):
+        restarts = 1
+    found = learn(
+        limits, objective.name, seed=seed, time_limit=time_limit, searches=restarts, workers=workers, progress=progress
+    )
+    if found.stopped in ("time", "interrupt"):
+        search.stopped = found.stopped
+    return _Start(frozenset((u, v) for u, v in found.edges.tolist() if not limits.fixed_pairs[u, v]), found.value)
 
 
 def _min_gain(objective: GraphObjective) -> float:

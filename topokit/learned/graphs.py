@@ -17,6 +17,7 @@ from topokit.errors import GraphError, InputError, count
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.learned.barrier import END_SLACK, START_SLACK, LocalSearch, barrier_search
 from topokit.learned.cost_bounds import lower_bound
+from topokit.learned.fmmc_edges import improve_for_fmmc, laplacian_weights_diverge
 from topokit.learned.limits import Limits, require_limits
 from topokit.learned.moves import EdgeListGraph
 from topokit.learned.objectives import SLEM_OBJECTIVES, SPECTRAL_OBJECTIVES, GraphObjective, objective_by_name
@@ -293,6 +294,38 @@ def learn(
         stopped=restarts.stopped,
         elapsed=time.monotonic() - start_time,
         structure=structure,
+    )
+
+
+def adapt_to_fmmc(found: LearnedGraph, time_limit: float | None = None, progress: Tell | None = None) -> LearnedGraph:
+    """Continue a search for Laplacian weights with fmmc weights, if training could diverge with the former.
+
+    Examples
+    --------
+    >>> tree = learn(Limits(8, edges=7), searches=1)
+    >>> tree.weights, adapt_to_fmmc(tree).weights
+    ('laplacian', 'fmmc')
+    """
+    limits = found.limits
+    if found.stopped == "interrupt" or limits.nodes > MAX_LOCAL_SEARCH_NODES:
+        return found
+    if not laplacian_weights_diverge(limits.nodes, found.edges):
+        return found
+    start_time = time.monotonic()
+    best = improve_for_fmmc(limits, [found.edges], seed=found.seed, deadline=deadline_of(time_limit), progress=progress)
+    bound = lower_bound(objective_by_name("fmmc"), limits)
+    return replace(
+        found,
+        edges=best.edges,
+        objective="fmmc",
+        weights="fmmc",
+        value=best.slem,
+        bound=bound.cost,
+        bound_name=bound.name,
+        method="local search",
+        stopped=best.stopped,
+        elapsed=found.elapsed + time.monotonic() - start_time,
+        structure=None,
     )
 
 

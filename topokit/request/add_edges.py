@@ -59,8 +59,8 @@ def add_edges(
     weights : str or function, optional
         The rule for the weights, as in `topokit.design`. The search maximizes the gap with ``"laplacian"``,
         ``"metropolis-hastings"`` or optimal weights. For other rules, it uses Laplacian weights. Your own function
-        gets the new links without attributes. Default: ``"laplacian"``, or ``"fmmc"`` if these would give a node a
-        self weight with which training can diverge.
+        gets the new links without attributes. Default: ``"laplacian"``. As soon as these give a node of the best graph
+        so far a self weight with which training can diverge, the search and the result use ``"fmmc"``.
     max_degree : int, optional
         Maximum number of links of each node, including the given ones.
     allowed : list of pairs, networkx.Graph, Network, str or Path, optional
@@ -99,10 +99,11 @@ def add_edges(
 
     Notes
     -----
-    This is the local search of `topokit.learned.learn`, with the given edges fixed. Its time grows with the cube of
-    the nodes. It also starts from a fast greedy rule, which links the two ends of the Fiedler vector. With Laplacian or
-    Metropolis-Hastings weights and up to 100 nodes, one link is the best of all pairs. Otherwise, better links may
-    exist.
+    This is the local search of `topokit.learned.learn`, with the given edges fixed. Its time grows with the cube of the
+    nodes. It also starts from a fast greedy rule, which links the two ends of the Fiedler vector. For ``"fmmc"``, it
+    replaces one or two of these links at a time, while the weights adapt. Without a time limit, the gap that it
+    maximizes is never below the greedy rule's. With Laplacian or Metropolis-Hastings weights and up to 100 nodes, one
+    link is the best of all pairs. Otherwise, better links may exist.
 
     Examples
     --------

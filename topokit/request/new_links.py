@@ -13,12 +13,12 @@ from topokit.analysis.analyzer import lazy_report
 from topokit.analysis.report import stated_rounds_to_agree
 from topokit.building.apply_weights import design_links
 from topokit.building.given_graphs import links_in_schedule
-from topokit.convergence.self_weights import STABLE_WEIGHTS, unstable_self_weight
+from topokit.convergence.self_weights import STABLE_WEIGHTS
 from topokit.errors import GraphError, count, join_with_and
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import added_link_provenance, graph_provenance, node_names_of
 from topokit.graphs.strays import node_labels_or_numbers
-from topokit.learned.added_edges import LimitsWithFixedEdges, learn_added_edges
+from topokit.learned.added_edges import LimitsWithFixedEdges, NewEdges, learn_added_edges
 from topokit.learned.moves import EdgeListGraph
 from topokit.matrix import Graph, IntArray
 from topokit.node_names import NamePair, describe_links
@@ -120,15 +120,12 @@ def design_added_edges(request: Request) -> AddedEdges:
     is_connected = nx.is_connected(_undirected(links))
     before = _design_with(links, limits.fixed_edges[:0], request) if is_connected else None
 
-    rule = DEFAULT_WEIGHTS if request.weighting is None else request.weighting.name
-    objective = OBJECTIVE_BY_WEIGHTS.get(rule, DEFAULT_WEIGHTS)
-    added, stopped = _search(limits, objective, request)
-    why_fewer = _why_fewer_links(limits, added, request, stopped)
-    after = before if before is not None and not len(added) else _design_with(links, added, request)
-    if request.weights is None and unstable_self_weight(after.rule):
+    added, objective, stopped = _search(limits, request)
+    if request.weights is None and objective == STABLE_WEIGHTS:
         request = replace(request, weights=STABLE_WEIGHTS)
         before = _design_with(links, added[:0], request) if is_connected else None
-        after = before if before is not None and not len(added) else _design_with(links, added, request)
+    why_fewer = _why_fewer_links(limits, added, request, stopped)
+    after = before if before is not None and not len(added) else _design_with(links, added, request)
 
     gap_before, rounds_before = _gap_and_rounds(before)
     gap_after, rounds_after = _gap_and_rounds(after)
@@ -218,7 +215,10 @@ def _build_limits(links: Links, request: Request) -> LimitsWithFixedEdges:
     )
 
 
-def _search(limits: LimitsWithFixedEdges, objective: str, request: Request) -> tuple[IntArray, Stopped]:
+def _search(limits: LimitsWithFixedEdges, request: Request) -> NewEdges:
+    objective = None
+    if request.weighting is not None:
+        objective = OBJECTIVE_BY_WEIGHTS.get(request.weighting.name, DEFAULT_WEIGHTS)
     time_limit = request.time_limit
     if time_limit is not None and request.optimises:
         time_limit *= SEARCH_TIME_SHARE

@@ -14,6 +14,7 @@ import numpy as np
 
 from topokit.building.find_weighting import warn_of_changes, warn_of_self_loops, with_attributes_of_links
 from topokit.building.given_graphs import removed_and_listing_provenance
+from topokit.convergence.self_weights import STABLE_WEIGHTS
 from topokit.errors import GraphError, InputError, describe_choices
 from topokit.graphs.attributes import is_weighted
 from topokit.graphs.provenance import graph_provenance
@@ -27,6 +28,7 @@ from topokit.learned import (
     learn_on_network,
     learn_sequence,
 )
+from topokit.learned.graphs import adapt_to_fmmc
 from topokit.learned.schedules import graph_schedule, sequence_schedule
 from topokit.matrix import Graph, MixingMatrix
 from topokit.network import Network, allreduce_seconds, consensus_seconds
@@ -42,6 +44,7 @@ from topokit.topologies.learned import default_restart_count, short_search_notes
 MAX_NODES_WITHOUT_WORKERS = 24  # up to this many nodes, a search ends before worker processes would have started
 MIN_SECONDS_FOR_WORKERS = 10.0  # seconds; with a shorter time limit, starting worker processes does not pay off
 SEQUENCE_TIME_SHARE = 0.5  # share of the time limit for the sequence, if both a graph and a sequence are tried
+FMMC_TIME_SHARE = 0.25  # of the time limit; a graph that turns out to need fmmc weights gets this much more
 # On regular graphs, uniform weights equal Metropolis-Hastings weights.
 OBJECTIVE_BY_WEIGHTS = {name: name for name in OBJECTIVES}
 OBJECTIVE_BY_WEIGHTS |= {"auto": "fmmc", "sdp": "fdla", "uniform": "metropolis-hastings"}
@@ -151,6 +154,10 @@ def _learn_one_graph(limits: Limits, request: Request) -> tuple[Schedule, Learne
         workers=worker_count(limits.nodes, request),
         progress=request.caller.progress,
     )
+    weights = None if request.weighting is None else request.weighting.name
+    if request.objective is None and learned_graph.objective == "laplacian" and weights in (None, STABLE_WEIGHTS):
+        extra_time = None if limit is None else FMMC_TIME_SHARE * limit
+        learned_graph = adapt_to_fmmc(learned_graph, extra_time, request.caller.progress)
     constraints = (request.max_degree, request.edges, request.host_edges, request.links, request.network)
     if all(constraint is None for constraint in constraints):
         advice = "without a limit, the complete graph mixes fastest; for a sparse one, pass {max_degree} or {edges}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -71,6 +71,25 @@ def _learned_promise(nodes: int, degree: int | None = None, edges: int | None = 
     return Promise(min(edges, nodes - 1), mean_degree=min(2 * edges / nodes, nodes - 1))
 
 
+def _search_graph(
+    nodes: int, degree: int | None, edges: int | None, searches: int | None, seed: int, *, for_fmmc: bool
+) -> Graph:
+    if isinstance(seed, np.random.Generator):
+        raise InputError("a learned graph needs an integer seed, not a generator")
+    result = _cached_graph_search(
+        nodes, degree_limit(degree, edges), edges, searches or default_restart_count(nodes), seed, for_fmmc
+    )
+    if result.stopped == "interrupt":  # the next call must search again
+        _cached_graph_search.cache_clear()
+    graph = graph_of_edges(nodes, result.edges)
+    graph.graph["provenance"] = {"search": result.provenance()}
+    if searches is None:
+        notes = short_search_notes(result)
+        if notes:
+            graph.graph["provenance"]["notes"] = notes
+    return graph
+
+
 @topology(
     LEARNED,
     "static",
@@ -83,6 +102,7 @@ def _learned_promise(nodes: int, degree: int | None = None, edges: int | None = 
     instead=(),
     ranked=False,
     searches=True,
+    build_for_fmmc=partial(_search_graph, for_fmmc=True),
     least={"degree": 1, "edges": 1, "searches": 1},
 )
 def learned_graph(
@@ -92,7 +112,7 @@ def learned_graph(
 
     Up to 32 nodes, the result is that of `topokit.learned.learn` and ``topokit design --learn``. On more nodes, only
     their first search runs. Ctrl-C ends the search with the best graph so far. If training could diverge with
-    Laplacian weights, the default weights are ``fmmc``.
+    Laplacian weights, the default weights are ``fmmc``, and for these the search continues.
 
     Parameters
     ----------
@@ -111,24 +131,17 @@ def learned_graph(
     >>> nx.is_isomorphic(learned_graph(10, degree=3), nx.petersen_graph())
     True
     """
-    if isinstance(seed, np.random.Generator):
-        raise InputError("a learned graph needs an integer seed, not a generator")
-    result = _cached_graph_search(
-        nodes, degree_limit(degree, edges), edges, searches or default_restart_count(nodes), seed
-    )
-    if result.stopped == "interrupt":  # the next call must search again
-        _cached_graph_search.cache_clear()
-    graph = graph_of_edges(nodes, result.edges)
-    graph.graph["provenance"] = {"search": result.provenance()}
-    if searches is None:
-        notes = short_search_notes(result)
-        if notes:
-            graph.graph["provenance"]["notes"] = notes
-    return graph
+    return _search_graph(nodes, degree, edges, searches, seed, for_fmmc=False)
 
 
 @lru_cache(maxsize=32)  # all weightings of a graph share one search, as do TELEPORTATION's bound and its schedule
-def _cached_graph_search(nodes: int, degree: int | None, edges: int | None, searches: int, seed: int) -> LearnedGraph:
-    from topokit.learned import Limits, learn  # other topologies do not need to load the search
+def _cached_graph_search(
+    nodes: int, degree: int | None, edges: int | None, searches: int, seed: int, for_fmmc: bool
+) -> LearnedGraph:
+    # Other topologies do not need to load the search.
+    from topokit.learned.graphs import adapt_to_fmmc, learn
+    from topokit.learned.limits import Limits
 
+    if for_fmmc:
+        return adapt_to_fmmc(_cached_graph_search(nodes, degree, edges, searches, seed, False))
     return learn(Limits(nodes, max_degree=degree, edges=edges), seed=seed, searches=searches)
