@@ -24,7 +24,7 @@ from topokit.pictures.figures import PLAIN_LINE_STYLE, add_legend, given_or_new_
 from topokit.pictures.style import figure_style, save_figure
 from topokit_trainer.runner.record.plots import plot_runs
 from topokit_trainer.runner.record.runs import Record, Runs
-from topokit_trainer.runner.sweeps.execution import resolved_config
+from topokit_trainer.runner.sweeps.checks import resolved_config
 from topokit_trainer.runner.sweeps.planning import MethodSweep
 
 PAGE = DOCS / "papers.md"

@@ -52,7 +52,7 @@ from topokit_trainer.runner.config.file import (
 from topokit_trainer.runner.config.given_objects import as_links
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig
-from topokit_trainer.runner.sweeps.execution import record_of_run
+from topokit_trainer.runner.sweeps.checks import record_of_run
 from topokit_trainer.runner.sweeps.planning import SweepRun, runs_of_single_search
 from topokit_trainer.runner.sweeps.shards import parse_shard
 

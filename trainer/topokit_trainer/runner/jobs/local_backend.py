@@ -21,7 +21,7 @@ from importlib import import_module
 from multiprocessing import Pipe, active_children, get_context
 from multiprocessing.connection import Connection, wait
 from threading import RLock, Thread
-from typing import Any
+from typing import Any, cast
 
 from joblib import ParallelBackendBase
 from joblib.externals.loky import BrokenProcessPool, ProcessPoolExecutor
@@ -32,7 +32,7 @@ from topokit_trainer.runner.config.option_values import WORKER_VARIABLE
 from topokit_trainer.runner.launch.forked import adopt_environment, has_server, hiding_main_script, set_process_title
 
 
-class LocalBackend(ParallelBackendBase):
+class LocalBackend(ParallelBackendBase):  # type: ignore[misc]
     """Has `size` workers. Batches must have one call.
 
     `result_of_death` gets the arguments of a call whose worker has died, and returns what stands for its result.
@@ -83,14 +83,13 @@ class LocalBackend(ParallelBackendBase):
         return future
 
     def _call(self, number: int, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Future[Any]:
-        future: Future[Any] = Future()
         if self.is_stopping:
+            future: Future[Any] = Future()
             future.set_exception(BrokenProcessPool("the workers are stopping"))
             return future
         if number in self._executors:
             with suppress(BrokenProcessPool):
-                future = self._executors[number].submit(function, *arguments)
-                return future
+                return cast("Future[Any]", self._executors[number].submit(function, *arguments))
         return self._start_worker(number, function, *arguments)
 
     def retrieve_result_callback(self, out: Future[Any]) -> list[Any]:

@@ -15,7 +15,7 @@ from topokit_trainer.runner.folder.stored_run import FolderInUseError, StoredRun
 from topokit_trainer.runner.jobs.job import Evaluations, Job, Outcome, train_job
 from topokit_trainer.runner.jobs.workers import Jobs, Listener, Trainer, Workers
 from topokit_trainer.runner.record.runs import Record, Runs, write_method_file
-from topokit_trainer.runner.sweeps.execution import (
+from topokit_trainer.runner.sweeps.checks import (
     RunCheck,
     check_stored_run,
     check_sweep_runs,
