@@ -7,7 +7,7 @@ Each subject is a new process, so its time includes its imports. At full size, o
 jobs    the command with --jobs 2 --out, over the script, which writes no files
 tune    the same with --lr tune, over the script on a grid of six rates; "loss" is the worst ratio of their test losses
 turn    the command with --out, in turn, over `sweep` in turn without files
-growth  ten times as many short runs, over --runs of them; "memory" is the peak's growth in kB for each further run
+growth  ten times as many short runs in turn, over --runs of them; "memory" is the peak's growth in kB per further run
 """
 
 import argparse
@@ -32,8 +32,7 @@ TARGETS = {"jobs": 1.05, "tune": 0.5, "turn": 1.1, "growth": 10}
 
 class Measurement(NamedTuple):
     seconds: float
-    cpu_seconds: float  # with those of the workers
-    peak_kb: int  # of the largest process
+    peak_kb: int  # without that of the workers
     output: str
 
 
@@ -48,7 +47,7 @@ def measure(words):
         if process.returncode:
             sys.exit(f"python {' '.join(words)[:200]} has failed")
         output.seek(0)
-        return Measurement(seconds, usage.ru_utime + usage.ru_stime, usage.ru_maxrss, output.read())
+        return Measurement(seconds, usage.ru_maxrss, output.read())
 
 
 def command(topologies, **options):
@@ -111,7 +110,7 @@ def compare(name, steps, runs):
         grid = script("by_hand", GRID, steps)
         rows = json.loads(tuned.output)
         return tuned, grid, {"runs": len(rows), "loss": worst_loss_ratio(rows, json.loads(grid.output))}
-    many, few = (command(["ring"], seed=list(range(size)), jobs=2, **SHORT_TASK) for size in (10 * runs, runs))
+    many, few = (command(["ring"], seed=list(range(size)), **SHORT_TASK) for size in (10 * runs, runs))
     return many, few, {"memory": (many.peak_kb - few.peak_kb) / (9 * runs)}
 
 
@@ -133,7 +132,6 @@ def main(arguments=None):
         subject, reference, further = turns[-1]
         words = [f"{name:6}  ratio {ratio:.2f}", f"target {TARGETS[name]}"]
         words.append(f"seconds {subject.seconds:.1f} and {reference.seconds:.1f}")
-        words.append(f"CPU seconds {subject.cpu_seconds:.1f} and {reference.cpu_seconds:.1f}")
         print(*words, *(f"{key} {value:.3g}" for key, value in further.items()), sep=", ", flush=True)
 
 
