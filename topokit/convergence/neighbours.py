@@ -53,6 +53,7 @@ NUM_SAMPLED_ROUNDS = 200  # number of rounds that are sampled if there is no for
 WALK_ROUNDS = 2048
 WALK_BATCHES = 8
 WALK_ENTRIES = 4096  # nodes times independent walks
+BURST_WIDENING = 2  # of the interval's lower half, if there are negative weights
 WALK_BURN_IN_TOLERANCE = 0.003  # the share of the variance that may be missing when the measurement begins
 
 Method = Literal["closed form", "Fourier", "eigenvalues", "Lyapunov", "stochastic trace", "simulation"]
@@ -344,6 +345,8 @@ def _estimate_by_random_walks(kind: FromFunction, decay: float, confidence: floa
         _require_stationary(squares[-1] < 1e100, decay)
     batches = np.reshape(squares[burn_in:], (WALK_BATCHES, -1)).mean(axis=1)
     value, low, high = _neighbours_with_interval(batches, kind.nodes, decay, confidence)
+    if "nonnegative" in kind.lacks:  # a walk that misses their rare bursts of variance also has too small a spread
+        low = value * (low / value) ** BURST_WIDENING
     if not Estimated.between(value, low, high).is_usable:
         raise ConvergenceError(f"{len(squares):,} rounds show only that it is between {low:.3g} and {high:.3g}")
     return EffectiveNeighbours(value, float(decay), "simulation", (low, high), confidence, walks)

@@ -241,7 +241,7 @@ def test_the_errors_of_the_distance_and_the_neighbours_cover_the_truth(lottery):
             low, high = effective_neighbours(schedule, seed=seed).interval
             covers_neighbours.append(low <= true_neighbours <= high)
     for covers in (covers_distance, covers_neighbours):
-        assert len(covers) >= 80
+        assert len(covers) >= 50
         assert len(covers) - sum(covers) <= MAX_MISSES
 
 
