@@ -227,13 +227,16 @@ def _radius_by_arnoldi(W: sparse.csr_array, power: int, scale: float, start: Flo
         if is_exhausted or size in (next_check, max_vectors):
             values, vectors = np.linalg.eig(hessenberg[:size, :size])
             largest = np.abs(values).argmax()
-            residual = remainder * abs(vectors[-1, largest])
+            # An isolated eigenvalue converges long before a cluster of slightly larger ones does. So no value may
+            # exceed the largest one if its residual is added.
+            residuals = remainder * np.abs(vectors[-1])
+            excess = (np.abs(values) + residuals).max() - abs(values[largest])
             tolerance = ARNOLDI_TOLERANCE * power * abs(values[largest])
-            if is_exhausted or residual <= tolerance:
+            if is_exhausted or excess <= tolerance:
                 left_vector = np.empty(nodes)
                 left_vector[order] = _left_eigenvector(hessenberg[:size, :size], values[largest]) @ basis[:size]
                 return float(scale * abs(values[largest]) ** (1 / power)), left_vector
-            is_far = residual > FAR_FROM_CONVERGENCE * tolerance
+            is_far = excess > FAR_FROM_CONVERGENCE * tolerance
             next_check += ARNOLDI_CHECK_INTERVAL * (1 + size // 100 if is_far else 1)  # a check costs size**3
         hessenberg[size, size - 1] = remainder
         basis[size] = x / remainder
