@@ -269,7 +269,8 @@ def _assign_roles_by_position(data: ColumnTable, options: ReadOptions, is_file: 
 def _may_number_the_rows(columns: Sequence[InputColumn]) -> bool:
     """Return whether the first column counts the rows, and the next two could be the nodes.
 
-    The first column of a weighted ring also counts. Its other columns, taken as edges, have loops or fall apart.
+    The first column of a weighted ring also counts. Its other columns, taken as edges, have loops, fall apart, or
+    leave gaps in the nodes' numbers.
     """
     if len(columns) not in (3, 4) or len(columns[0].cells) < 3 or not is_index_sequence(columns[0].cells):
         return False
@@ -281,6 +282,13 @@ def _may_number_the_rows(columns: Sequence[InputColumn]) -> bool:
         return False
     if len(columns) == 4 or any(number == source for number, source in zip(numbers, sources, strict=True)):
         return True  # as a source, the first column would not give a graph without loops either
+    if not _form_one_graph(sources, targets):
+        return False
+    return is_index_sequence(sorted(names, key=int)) or not _form_one_graph(numbers, sources)
+
+
+def _form_one_graph(sources: Sequence[str], targets: Sequence[str]) -> bool:
+    """Return whether two columns are the edges of a connected graph without loops."""
     graph: Graph = nx.Graph(list(zip(sources, targets, strict=True)))
     return nx.is_connected(graph) and not nx.number_of_selfloops(graph)
 

@@ -420,3 +420,11 @@ def test_all_readers_find_the_nodes_by_one_rule(file, header):
     links = read_input(path, directed=True)
     assert (link.source, link.target) == read_losses(path).rows[0][:2] == first
     assert links.graph.has_edge(*(node_labels_or_numbers(links).index(name) for name in first))
+
+
+@pytest.mark.parametrize("graph", [nx.path_graph(6), nx.cycle_graph(6, nx.DiGraph)])
+@pytest.mark.parametrize("weight", [1, 10, 100])
+def test_a_path_or_a_ring_with_equal_whole_weights_is_no_numbered_star(tmp_path, graph, weight):
+    nx.set_edge_attributes(graph, weight, "weight")
+    nx.write_weighted_edgelist(graph, tmp_path / "edges.txt")
+    assert nx.is_isomorphic(topokit.read_graph(tmp_path / "edges.txt"), nx.Graph(graph))
