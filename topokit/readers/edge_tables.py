@@ -259,11 +259,25 @@ def _assign_roles_by_position(data: ColumnTable, options: ReadOptions, is_file: 
         raise _unknown_roles_error(data, "there is no header, and a column may hold times")
     columns = assign_roles_by_position(data, (*ENDPOINT_ROLES, "weight"))
     used = [column for column in columns if column.role != IGNORED_ROLE]
+    if width == 3 and link_signs(columns) and _may_list_neighbours(used):
+        roles = [column.role for column in columns]
+        option = format_header_option(roles, one_way=not link_signs(columns) <= TWO_WAY_SIGNS)
+        raise GraphError(
+            f"{used[2].heading} may hold a second neighbour; if so, write one line for each link, and if it holds "
+            f"weights, pass {option}"
+        )
     if width == 3 and is_file and not link_signs(columns) and not _begin_with_nodes(used):
         raise _unknown_roles_error(
             data, "there is no header, and a column may hold times, or the part of a name with a comma but no quotes"
         )
     return columns
+
+
+def _may_list_neighbours(columns: Sequence[InputColumn]) -> bool:
+    """Return whether each line of three cells may have a different node and two others, as in "0 -> 1, 3"."""
+    first, second, third = (column.cells for column in columns)
+    are_distinct = all(len(set(cells)) == 3 for cells in zip(first, second, third, strict=True))
+    return are_distinct and len(set(first)) == len(first) and set(third) <= {*first, *second}
 
 
 def _may_number_the_rows(columns: Sequence[InputColumn]) -> bool:

@@ -428,3 +428,10 @@ def test_a_path_or_a_ring_with_equal_whole_weights_is_no_numbered_star(tmp_path,
     nx.set_edge_attributes(graph, weight, "weight")
     nx.write_weighted_edgelist(graph, tmp_path / "edges.txt")
     assert nx.is_isomorphic(topokit.read_graph(tmp_path / "edges.txt"), nx.Graph(graph))
+
+
+@pytest.mark.parametrize(("line", "one_way"), [("{} -> {}, {}", True), ("{} <- {} {}", True), ("{} - {}, {}", False)])
+def test_a_second_neighbour_after_a_sign_is_not_taken_for_a_weight(file, line, one_way):
+    path = file(*(line.format(k + 1, (k + 1) % 5 + 1, (k + 2) % 5 + 1) for k in range(5)))
+    graph = topokit.read_graph(path, header=suggested(read_input, path))
+    assert (len(graph), graph.size(), graph.is_directed()) == (5, 5, one_way)
