@@ -125,7 +125,8 @@ def _is_cross_table(corner: str, numbers: Sequence[str], below: Sequence[list[st
         return are_class_numbers or (are_labels and is_word and len(set(names)) == len(names))
     # Among shares, 0 and 1 may be those of a node.
     are_counts = any((read_number(cell) or 0) > 1 for cells in below for cell in cells[1:])
-    return are_class_numbers and read_number(numbers[0]) == 0 and are_counts
+    is_node = len(corner) == 1 or corner[-1].isdigit()  # such as "a" or "client_0"
+    return are_class_numbers and read_number(numbers[0]) == 0 and are_counts and not is_node
 
 
 def long_format_roles(header: Sequence[str]) -> str | None:

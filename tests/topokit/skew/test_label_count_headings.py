@@ -156,6 +156,11 @@ def test_a_cross_table_keeps_its_numbered_classes(read):
         read("clinic,1,2\na,5,3\nb,2,9")
 
 
+@pytest.mark.parametrize("names", [("a", "b", "c"), ("client_0", "client_1", "client_2")])
+def test_a_first_node_with_the_counts_0_and_1_is_no_header(read, names):
+    assert read("{},0,1\n{},5,3\n{},2,9".format(*names)).names == names
+
+
 PERCENT = [[round(100 * count / sum(row), 1) for count in row] for row in FIVE]
 
 
