@@ -435,3 +435,8 @@ def test_a_second_neighbour_after_a_sign_is_not_taken_for_a_weight(file, line, o
     path = file(*(line.format(k + 1, (k + 1) % 5 + 1, (k + 2) % 5 + 1) for k in range(5)))
     graph = topokit.read_graph(path, header=suggested(read_input, path))
     assert (len(graph), graph.size(), graph.is_directed()) == (5, 5, one_way)
+
+
+def test_the_line_0_1_is_an_edge_above_numbered_nodes_and_a_header_above_named_ones(file):
+    assert read_input(file("0,1", "0,2", "1,2")).graph.size() == 3
+    assert read_input(file("0,1", "a,c", "b,c")).graph.size() == 2
