@@ -7,6 +7,7 @@ from decimal import Decimal, localcontext
 import networkx as nx
 import numpy as np
 import pytest
+from scipy import sparse
 
 import topokit
 from topokit import InputError, Report, design
@@ -204,3 +205,18 @@ def test_the_iterative_solver_declines_a_jordan_block(length, monkeypatch):
     estimate = not_normal.estimate_slem(with_jordan_block(length, nodes=200))
     assert not estimate.is_dense
     assert not estimate.is_accurate
+
+
+@pytest.mark.parametrize(("cycle", "power"), [(2, 25), (3, 25), (5, 26)])
+def test_an_isolated_eigenvalue_does_not_hide_a_cluster_of_larger_ones(cycle, power):
+    # A slow ring has the cluster. A few more nodes pass their values around, and leak a little to the ring.
+    size, leak = 400, 3e-4
+    eye = np.eye(size)
+    ring = 0.5 * eye + 0.251 * np.roll(eye, 1, 1) + 0.249 * np.roll(eye, -1, 1)
+    W = sparse.block_diag([ring, (1 - leak) * np.roll(np.eye(cycle), 1, 1)]).toarray()
+    inner, outer = 7 * np.arange(cycle), size + np.arange(cycle)
+    W[inner, outer] = W[outer, inner] = leak
+    W[inner, inner] -= leak
+    estimate = not_normal._estimate_iteratively(sparse.csr_array(W), power, rough_slem=0.99)
+    assert estimate.is_accurate
+    assert estimate.value == pytest.approx(np.abs(np.linalg.eigvals(W - 1 / len(W))).max(), abs=1e-9)
