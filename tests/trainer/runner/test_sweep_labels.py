@@ -2,7 +2,7 @@
 
 import pytest
 
-from topokit import InputError, design
+from topokit import InputError, Schedule, design
 from topokit_trainer import compare_runs, sweep, train
 from topokit_trainer.runner.schedules import ScheduleCache
 from topokit_trainer.runner.sweeps.planning import expand_to_runs, merge_methods
@@ -72,3 +72,19 @@ def test_runs_and_sweeps_say_if_the_test_set_chooses_the_active_nodes(active, ch
     train(*arguments, report=lines.append, **TASK)
     for notes in (lines, sweep(*arguments, **TASK).notes):
         assert [note.partition("validation data, ")[2] for note in notes if "on the test set" in note] == advice
+
+
+@pytest.mark.integration
+def test_a_sequence_that_is_stored_with_its_own_weights_continues_with_them(tmp_path):
+    names = ["path", "u-equistatic"]
+    options = {"nodes": 6, "out": tmp_path, "seed": [1, 2], "checkpoint_every": 1, **TASK}
+    # Together, these are what topokit 0.17 stored for both names with weights="fdla".
+    sweep(names[:1], settings(steps=1), weights="fdla", **options)
+    sweep(names[1:], settings(steps=1), **options)
+    stored = (tmp_path / "u-equistatic-seed1" / "schedule.json").read_text()
+    runs = sweep(names, settings(steps=2), weights="fdla", **options)
+    assert runs.labels["u-equistatic"] == "u-equistatic"
+    assert any("u-equistatic continues with its stored weights" in note for note in runs.notes)
+    assert (tmp_path / "u-equistatic-seed1" / "schedule.json").read_text() == stored
+    sweep(names, settings(steps=1), weights="fdla", overwrite=True, **options)
+    assert Schedule.load(tmp_path / "u-equistatic-seed1" / "schedule.json").origin.weights == "fdla"

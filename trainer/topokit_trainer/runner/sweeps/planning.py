@@ -186,6 +186,7 @@ def expand_to_runs(
     uneven_options: set[str] = set()
     if len(combinations) > 1:
         combinations, uneven_options = _drop_ignored_options(combinations, schedules, note)
+        combinations = _keep_weights_of_stored_sequences(combinations, schedules, note)
     validate = _needs_validation(combinations, criterion)
     runs: dict[str, SweepRun] = {}
     share_loss_rates = len({schedules.measured_loss_rates(options) for _, options in combinations}) == 1
@@ -290,7 +291,7 @@ def _make_named_run(
     if method.has_several_rates:
         words.append(f"lr{config.with_defaults().lr:g}")
     words.append(f"seed{config.seed}")
-    name = re.sub(r"[^\w.=+-]+", "-", "-".join(words))
+    name = _folder_name(words)
     draw = partial(schedules.of, options)
     shown = method.distinguishing_options(options)
     is_labelled = method.label or has_own_label(options["schedule"])
@@ -306,6 +307,10 @@ def _make_named_run(
         shown["acid"] = True  # only in the label, because stored runs are found by their names
     label = row_label(method.label, shown)
     return SweepRun(name, row, str(options["schedule"]), draw(0), config, draw, label=label)
+
+
+def _folder_name(words: Sequence[str]) -> str:
+    return re.sub(r"[^\w.=+-]+", "-", "-".join(words))
 
 
 def _refuse_name_clash(earlier: SweepRun, run: SweepRun) -> None:
@@ -413,6 +418,39 @@ def _drop_ignored_options(
         if name in UNLABELLED_OPTIONS:  # otherwise the labels show which rows use the option
             note(Note(f"{option_flag(name)} does not apply to {join_with_and(list(rows))}"))
     return result, set(left_out)
+
+
+def _keep_weights_of_stored_sequences(
+    combinations: Sequence[Combination], schedules: ScheduleCache, note: NoteCallback
+) -> list[Combination]:
+    """Remove ``weights`` from a built-in sequence whose row is stored with its own weights.
+
+    Up to topokit 0.17, a sweep that had graphs applied optimal weights only to these.
+    """
+    if not any("weights" in options and schedules.source(options).takes_weights for _, options in combinations):
+        return list(combinations)
+    result = []
+    kept_rows: dict[str, bool] = {}
+    for method, options in combinations:
+        row = row_name(method.label, method.distinguishing_options(options))
+        if row not in kept_rows:
+            is_optimised = options.get("weights") is not None and not schedules.source(options).takes_weights
+            kept_rows[row] = is_optimised and _is_stored_with_own_weights(row, options)
+            if kept_rows[row]:
+                note(Note(f"{row} continues with its stored weights; to optimize them, pass a different --out"))
+        remaining = {name: value for name, value in options.items() if name != "weights"}
+        result.append((method, remaining if kept_rows[row] else options))
+    return result
+
+
+def _is_stored_with_own_weights(row: str, options: Mapping[str, Any]) -> bool:
+    from topokit_trainer.runner.folder.stored_run import StoredRun
+    from topokit_trainer.runner.record.seed_draws import stored_schedules_of_row
+
+    if options.get("out") is None or options.get("overwrite"):
+        return False
+    stored = stored_schedules_of_row(StoredRun(Path(options["out"]) / _folder_name([row, "seed0"])))
+    return bool(stored) and all(schedule.origin.weights is None for schedule in stored)
 
 
 def _ignored_options(options: Mapping[str, Any], schedules: ScheduleCache) -> set[str]:
