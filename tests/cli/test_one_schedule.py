@@ -244,3 +244,15 @@ def test_pairs_on_links_with_loss_rates_get_advice_that_works(run):
     words = ["analyze", "--graph", "lossy.csv", "-t", "pairwise"]
     assert "--link-failures 0" in run(*words).stderr
     assert run(*words, "--link-failures", 0).status == 0
+
+
+def test_a_settings_file_is_no_graph(run, tmp_path):
+    (tmp_path / "run.toml").write_text("steps = 2\n")
+    assert "--config" in run("train", "run.toml", "-t", "matcha").stderr
+
+
+def test_a_sequence_that_cannot_be_optimised_is_named_with_a_way_to_keep_it(run):
+    refusal = " ".join(run("analyze", "ring", "null-cascade", "-n", 6, "--weights", "fdla").stderr.split())
+    assert re.search("fdla cannot optimize null-cascade on 6 nodes: .* pass that file", refusal)
+    assert run("design", "-t", "null-cascade", "-n", 6, "-o", "own.json").status == 0
+    assert run("analyze", "ring", "own.json", "-n", 6, "--weights", "fdla").status == 0

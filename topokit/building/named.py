@@ -308,7 +308,13 @@ def _schedule_from_builder_result(
         built = [built]
     kind = built if isinstance(built, Kind) else Cyclic(built)
     if weighting is not None:
-        kind = reweight_period(kind, provenance["topology"], weighting, weight_options, provenance)
+        try:
+            kind = reweight_period(kind, provenance["topology"], weighting, weight_options, provenance)
+        except GraphError as error:
+            raise GraphError(
+                f"{weighting.name} cannot optimize {provenance['topology']} on {size} nodes: {error}; to keep its own "
+                "weights, save it with `topokit design` without --weights, and pass that file"
+            ) from error
     else:
         warn_of_unused_options(weight_options)
     schedule = Schedule.of(kind, provenance=with_topokit_version({**provenance, **kind.remarks}))

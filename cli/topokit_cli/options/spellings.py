@@ -105,9 +105,11 @@ def _graph_among(sources: list[list[str]]) -> list[str] | None:
     if graphs:
         return graphs[-1]
     arguments = [group for group in sources if group[0] not in TOPOLOGY_FLAGS]
-    if len(arguments) == 1 and os.path.isfile(arguments[0][0]):
-        return arguments[0]
-    return None
+    if len(arguments) != 1:
+        return None
+    file = arguments[0][0]
+    is_settings_file = file.lower().endswith(".toml")
+    return arguments[0] if os.path.isfile(file) and not is_settings_file else None
 
 
 def merge_repeated_options(
