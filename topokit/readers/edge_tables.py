@@ -283,8 +283,8 @@ def _may_list_neighbours(columns: Sequence[InputColumn]) -> bool:
 def _may_number_the_rows(columns: Sequence[InputColumn]) -> bool:
     """Return whether the first column counts the rows, and the next two could be the nodes.
 
-    The first column of a weighted ring also counts. Its other columns, taken as edges, have loops, fall apart, or
-    leave gaps in the nodes' numbers.
+    The first column of a weighted ring also counts. Its other columns, taken as edges, have loops or fall apart.
+    With equal weights they form a star, but its centre leaves a gap in the nodes' numbers.
     """
     if len(columns) not in (3, 4) or len(columns[0].cells) < 3 or not is_index_sequence(columns[0].cells):
         return False
@@ -296,9 +296,10 @@ def _may_number_the_rows(columns: Sequence[InputColumn]) -> bool:
         return False
     if len(columns) == 4 or any(number == source for number, source in zip(numbers, sources, strict=True)):
         return True  # as a source, the first column would not give a graph without loops either
-    if not _form_one_graph(sources, targets):
+    are_equal_weights = len(set(targets)) == 1 and not is_index_sequence(sorted(names, key=int))
+    if are_equal_weights and _form_one_graph(numbers, sources):
         return False
-    return is_index_sequence(sorted(names, key=int)) or not _form_one_graph(numbers, sources)
+    return _form_one_graph(sources, targets)
 
 
 def _form_one_graph(sources: Sequence[str], targets: Sequence[str]) -> bool:

@@ -440,3 +440,9 @@ def test_a_second_neighbour_after_a_sign_is_not_taken_for_a_weight(file, line, o
 def test_the_line_0_1_is_an_edge_above_numbered_nodes_and_a_header_above_named_ones(file):
     assert read_input(file("0,1", "0,2", "1,2")).graph.size() == 3
     assert read_input(file("0,1", "a,c", "b,c")).graph.size() == 2
+
+
+@pytest.mark.parametrize("text", ["0,10,20 1,10,30 2,10,40", "0,10,5 1,20,5 2,30,5", "0,1,0 1,2,0 2,3,0"])
+def test_a_numbered_star_is_refused_even_if_its_numbers_have_gaps(file, text):
+    with pytest.raises(InputError, match="may only number the rows"):
+        read_input(file(*text.split()))
