@@ -365,7 +365,7 @@ def trained(overlaps, options):
 
 
 def run_of(name, nodes, options):
-    final = train(name, nodes=nodes, problem="quadratic", steps=12, lr=0.05, **options).final
+    final = train(name, nodes=nodes, problem="quadratic", steps=12, lr=0.02, **options).final
     return {key: value for key, value in final.items() if key != "seconds"}
 
 

@@ -121,10 +121,15 @@ class TestRunner:
         ],
     )
     def test_other_steps_get_a_note_and_no_correction(self, options, reason):
-        _, (note,) = run_of(**options)
+        _, (note,) = run_of(algorithm="dsgd", **options)
         assert reason in note
         with pytest.raises(InputError, match=reason):
-            run_of(correct_drift=True, **options)
+            run_of(algorithm="dsgd", correct_drift=True, **options)
+
+    @pytest.mark.parametrize("options", [{}, {"order": "awc"}, {"rounds_per_step": 4}])
+    def test_steps_that_lead_to_another_optimum_need_a_named_algorithm(self, options):
+        with pytest.raises(InputError, match=r"another optimum.*pass --rounds-per-step 6.*pass --algorithm dsgd"):
+            run_of(**options)
 
     def test_other_algorithms_name_the_one_that_works(self):
         with pytest.raises(InputError, match="pass --algorithm dsgd --rounds-per-step 6"):
