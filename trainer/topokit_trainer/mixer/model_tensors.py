@@ -15,6 +15,7 @@ from topokit.errors import InputError
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.parameters.buffers import UnsavedBuffers, modules_with_unsaved_buffers
 from topokit_trainer.common.parameters.rows import NEW_MIXER_ADVICE, local_part
+from topokit_trainer.mixer.living_objects import living_objects
 
 # What DDP, torch.compile and activation checkpointing insert into the names of a model's tensors.
 WRAPPERS = frozenset({"module", "_orig_mod", "_checkpoint_wrapped_module"})
@@ -169,17 +170,36 @@ def _model_of(given: Any) -> nn.Module | None:
     return None
 
 
-def living_modules() -> list[nn.Module]:
-    """Return all modules of this process. A tensor does not know its module."""
-    # isinstance would evaluate lazy proxies. A module without `training` has not been initialized.
-    return [x for x in gc.get_objects() if issubclass(type(x), nn.Module) and "training" in vars(x)]
+def living_modules(beside: Iterable[Tensor]) -> list[nn.Module]:
+    """Return the modules of this process, with all that hold some of these tensors. A tensor does not know its own."""
+    return [x for x in living_objects(nn.Module, beside) if "training" in vars(x)]  # the others are not initialized
 
 
 def _normalization_layers(parameters: Sequence[nn.Parameter]) -> nn.ModuleList:
     """Return the layers with running statistics that own some of `parameters`, in their order."""
-    layers = [module for module in living_modules() if vars(module).get("track_running_stats")]
-    owners = {parameter: layer for layer in layers for parameter in layer.parameters(recurse=False)}
-    return nn.ModuleList(dict.fromkeys(owners[parameter] for parameter in parameters if parameter in owners))
+    owners = _normalization_layers_of_each(parameters)
+    if any(len(layers) > 1 for layers in owners):
+        del owners
+        gc.collect()  # a layer may have been replaced by one with the same parameters
+        owners = _normalization_layers_of_each(parameters)
+    for number, layers in enumerate(owners):
+        if len(layers) > 1:
+            raise InputError(
+                f"parameter number {number} belongs to {len(layers)} normalization layers with different running "
+                "statistics, which a list of parameters cannot tell apart; pass the model instead"
+            )
+    return nn.ModuleList(dict.fromkeys(layer for layers in owners for layer in layers))
+
+
+def _normalization_layers_of_each(parameters: Sequence[nn.Parameter]) -> list[list[nn.Module]]:
+    """Return the layers with running statistics that own each parameter. Those with the same buffers count as one."""
+    owners: dict[Tensor, dict[frozenset[Tensor], nn.Module]] = {parameter: {} for parameter in parameters}
+    for layer in living_modules(parameters):
+        if vars(layer).get("track_running_stats"):
+            for parameter in layer.parameters(recurse=False):
+                if parameter in owners:
+                    owners[parameter][frozenset(layer.buffers())] = layer
+    return [list(layers.values()) for layers in owners.values()]
 
 
 def _parameters_of(given: Any) -> list[nn.Parameter]:

@@ -336,4 +336,4 @@ def judge_unmixed(unmixed: Sequence[Tensor], mixed: Sequence[Tensor], *, shares_
 
 def _are_in_one_module(tensors: set[Tensor]) -> bool:
     """Return whether the mixer was given a part of a model, which is no mistake."""
-    return any(tensors.issubset(p for _, p in nn.Module.named_parameters(x)) for x in living_modules())
+    return any(tensors.issubset(p for _, p in nn.Module.named_parameters(x)) for x in living_modules(tensors))
