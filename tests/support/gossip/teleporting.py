@@ -455,6 +455,7 @@ SCHEDULERS = {
     "cosine": lambda optimizer: torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 40),
     "warm-up": lambda optimizer: LambdaLR(optimizer, lambda step: (step + 1) / 40),
     "stairs": lambda optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.9),
+    "exponential": lambda optimizer: torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9),
 }
 
 
@@ -472,6 +473,26 @@ def with_a_scheduler(name, place, schedule):
         if (place == "after" and is_active) or place == "all":
             scheduler.step()
     mixer.average_state_dict()
+
+
+def with_rates_of_active_ranks(by_hand):
+    """Only active ranks change the rate, to 0.1 * 0.9 ** step. Return each of their rates over that one."""
+    model = network()
+    optimizer = torch.optim.SGD([{"params": model.parameters(), "initial_lr": 0.1}], 0.1)
+    group = optimizer.param_groups[0]
+    mixer = GossipMixer(model, WALK, optimizer=optimizer)
+    scheduler = None if by_hand else SCHEDULERS["exponential"](optimizer)
+    ratios = []
+    for step in range(30):
+        if mixer.active:
+            ratios.append(group["lr"] / (0.1 * 0.9**step))
+            if by_hand:
+                group["lr"] = group["initial_lr"] * 0.9 ** (step + 1)
+            else:
+                scheduler.step()
+        mixer.mix()
+    mixer.average_state_dict()
+    return ratios
 
 
 def with_a_scheduler_in_join():

@@ -53,7 +53,12 @@ WARNED = {  # a loop, and a part of its warning
     "NaN in the only model": (Loop(WALK, poisoned=(4, holders(WALK, 4)[0])), "no other model to replace them"),
     "NaN in buffers": (replace(STATEFUL, poisoned=(4, holders(THREE, 4)[1])), "this state has NaN values"),
 }
-FALLING_BEHIND = [("cosine", "before", WALK), ("warm-up", "after", PAIR), ("stairs", "before", PAIR)]
+FALLING_BEHIND = [
+    ("cosine", "before", WALK),
+    ("warm-up", "after", PAIR),
+    ("stairs", "before", PAIR),
+    ("exponential", "after", WALK),
+]
 KEEPING_UP = [("stairs", "all", WALK), ("cosine", "all", THREE), ("cosine", "skips", PAIR), ("warm-up", "skips", WALK)]
 SCRIPTS = (
     loops.running_ahead,
@@ -79,6 +84,7 @@ def like_the_runner(name):
 def four():
     calls = {name: like_the_runner(name) for name in loops.RUNNER_CASES}
     calls["scheduler in join"] = (caught, loops.with_a_scheduler_in_join)
+    calls |= {("rates", by_hand): (caught, loops.with_rates_of_active_ranks, by_hand) for by_hand in (False, True)}
     calls |= {case: (error_of, loops.with_a_scheduler, *case) for case in FALLING_BEHIND + KEEPING_UP}
     return run_all(RANKS, calls | {name: (loops.on_rank, LOOPS[name]) for name in FAST})
 
@@ -142,6 +148,14 @@ def test_a_mistake_gets_a_warning(mistakes, name):
 @pytest.mark.parametrize("case", FALLING_BEHIND)
 def test_a_scheduler_that_steps_only_on_active_ranks_stops_all_ranks(four, case):
     assert all("call scheduler.step() on all ranks" in error for error in four[case])
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("by_hand", [False, True])
+def test_active_ranks_alone_may_set_rates_that_count_no_steps(four, by_hand):
+    ratios, warned = zip(*four["rates", by_hand], strict=True)
+    assert [ratio for own in ratios for ratio in own] == pytest.approx([1] * 30)
+    assert max(map(len, warned)) == int(by_hand)
 
 
 @pytest.mark.dist

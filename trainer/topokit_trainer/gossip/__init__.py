@@ -15,7 +15,8 @@
 - ``correct_drift`` and ``momentum_mixing`` unwrap the optimizers of Accelerate, Lightning and Opacus. `gossip` and the
   callbacks know the optimizer, so they need no ``optimizer=``.
 - TELEPORTATION stops if a rank's scheduled learning rate stands still for two idle steps or more, and then differs from
-  that of its next model. It cannot notice a scheduler that has not changed the rate on any rank yet.
+  that of its next model. It cannot notice a scheduler that has not changed the rate on any rank yet. Active ranks may
+  step ``ExponentialLR`` alone, before ``mix()``. Rates that no ``LRScheduler`` sets there get only a warning.
 - Asynchronous averaging pauses until a rank's first step, except inside ``steps()``. It also pauses from
   ``averaged()`` or a measurement until the next step, unless the previous step had that call too.
 - If an asynchronous rank stalls during an averaging, its partner goes on without it after four seconds, and keeps

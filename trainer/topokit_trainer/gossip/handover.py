@@ -8,12 +8,14 @@ from __future__ import annotations
 import pickle
 from collections.abc import Callable, Sequence
 from copy import deepcopy
+from functools import cached_property
 from math import isclose
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ExponentialLR, LRScheduler
 
 from topokit.errors import InputError, join_with_and
 from topokit_trainer.common.logger import warn
@@ -22,6 +24,7 @@ from topokit_trainer.common.torch_private import mark_as_stepped
 from topokit_trainer.gossip.packing import Header, PackedValue, unpack
 from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.checks.training import held_by
+from topokit_trainer.mixer.living_objects import living_objects
 from topokit_trainer.mixer.master_weights import refuse_schedule_free
 from topokit_trainer.mixer.model_tensors import innermost_optimizer
 from topokit_trainer.mixer.replica import Replica
@@ -77,6 +80,7 @@ class Handover:
 
     Parameters that the mixer does not synchronize keep their optimizer state on this rank. Schedulers do not move, so
     `fail` stops the run if one has stood still on an idle rank, while the model's learning rate has changed.
+    `ExponentialLR` counts no steps, so it may run wherever the model is. Rates that the script sets get a warning.
     """
 
     def __init__(self, replica: Replica, optimizers: Sequence[Optimizer], fail: Callable[[str], None]) -> None:
@@ -84,6 +88,8 @@ class Handover:
         self._optimizers = optimizers
         self._fail = fail
         self._idle: IdleRates | None = None
+        self._active_rates: list[float] | None = None  # in this rank's last step with a model
+        self._has_warned_of_rates = False
         self._may_hide_masters = True
         refuse_schedule_free(optimizers)
         self._require_parameters()
@@ -142,6 +148,7 @@ class Handover:
         """Keep track of the learning rates with which this rank became idle."""
         if is_active:
             self._idle = None
+            self._active_rates = self._scheduled_rates(self._optimized_parameters())
         elif self._idle is None:
             self._idle = IdleRates(self._scheduled_rates(self._optimized_parameters()))
         else:
@@ -242,12 +249,33 @@ class Handover:
         # Unequal rates alone are no mistake: a scheduler lags a little where a gradient scaler has skipped a step.
         has_stood_still = self._idle == IdleRates(own, has_stepped_since=True)
         agree = len(theirs) == len(own) and all(isclose(*pair, rel_tol=1e-6) for pair in zip(theirs, own, strict=True))
-        if has_stood_still and not agree and checks_are_on():
+        if agree or not has_stood_still or not checks_are_on():
+            return
+        finding = (
+            f"the scheduled learning rates are {theirs} on rank {sender}, but have stayed at {own} on the idle rank "
+            "that takes over its model"
+        )
+        has_missed_model = self._active_rates not in (None, own)  # the rates changed after the model had left
+        if has_missed_model or self._scheduler_classes - {ExponentialLR}:
             self._fail(
-                f"the scheduled learning rates are {theirs} on rank {sender}, but have stayed at {own} on the idle "
-                "rank that takes over its model, so they would end far from their schedule; call scheduler.step() on "
-                "all ranks after the same steps, outside of `if mixer.active:`"
+                f"{finding}, so they would end far from their schedule; call scheduler.step() on all ranks after the "
+                "same steps, outside of `if mixer.active:`"
             )
+        elif not self._scheduler_classes and not self._has_warned_of_rates:
+            self._has_warned_of_rates = True
+            warn(
+                f"{finding}. If they depend on the number of a rank's own steps, they will end far from their "
+                "schedule; set them on all ranks, outside of `if mixer.active:`"
+            )
+
+    @cached_property
+    def _scheduler_classes(self) -> set[type]:
+        """The classes of the optimizers' schedulers."""
+        return {
+            type(scheduler)
+            for scheduler in living_objects(LRScheduler, self._optimizers)
+            if innermost_optimizer(vars(scheduler).get("optimizer")) in self._optimizers
+        }
 
     def _install_untrained(self, values: dict[str, Tensor], sender: int, round_number: int) -> None:
         untrained = self._replica.untrained
