@@ -289,6 +289,8 @@ def with_a_budget():
 def alone_after_resuming():
     """Only rank 3 has steps left. The others go straight to the end of join()."""
     mixer = GossipMixer(zeros(), ring(), acid=True)
+    if mixer.rank != 3:
+        mixer._group.steps = 1000
     mixer.load_state_dict(mixer.state_dict())
     with mixer.join():
         if mixer.rank == 3:
@@ -317,6 +319,17 @@ def with_late_ranks(late, meeting):
                 pass
         else:
             getattr(mixer, meeting)()
+    return mean_model(mixer)
+
+
+def with_more_batches(others):
+    """In each of two epochs, rank 3 takes 30 steps after the other ranks have taken theirs, and have left join()."""
+    mixer = GossipMixer(zeros(), ring(), acid=True)
+    for _ in range(2):
+        with mixer.join():
+            if mixer.rank == 3:
+                wait_for_others(mixer, 3)
+            take(mixer, range(30 if mixer.rank == 3 else others))
     return mean_model(mixer)
 
 
@@ -378,9 +391,9 @@ def waiting_while_others_measure():
     wait_for_all = group._meetings.wait_for_all
     found = []
 
-    def look_and_wait():
+    def look_and_wait(recent_steps):
         found.append(group._gossip.is_paused)
-        return wait_for_all()
+        return wait_for_all(recent_steps)
 
     with mock.patch.object(group._meetings, "wait_for_all", look_and_wait), mixer.join():
         for _ in range(0 if mixer.rank == 3 else 3):

@@ -85,6 +85,7 @@ def found(simulated):
     calls = {name: (ranks.keeping_all_steps, *call) for name, call in calls.items()}
     calls |= {("late", meeting): (caught, ranks.with_late_ranks, [3], meeting) for meeting in MEETINGS}
     calls["two late"] = (ranks.with_late_ranks, [1, 3], "join")
+    calls |= {("more batches", others): (caught, ranks.with_more_batches, others) for others in (0, 4)}
     calls["always late"] = (caught, ranks.late_in_every_step)
     calls["repeating"] = (caught, ranks.repeating_a_discarded_step)
     calls["alone"] = (caught, ranks.alone_after_resuming)
@@ -212,6 +213,16 @@ def test_a_rank_completes_one_step_while_the_others_wait_and_its_steps_count_aga
 @pytest.mark.dist
 def test_half_of_the_ranks_do_not_train_on_alone(found):
     np.testing.assert_allclose(found["two late"], [mean_without_late_steps([1, 3])] * 4, atol=1e-12)
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("others", [0, 4])
+def test_steps_beyond_those_of_the_other_ranks_count_inside_join(found, others):
+    discarded = sum(change(3, step) for step in range(1, others))
+    epoch = mean_of_changes([others] * 3 + [30]) - discarded / 4
+    for mean, warned in found["more batches", others]:
+        np.testing.assert_allclose(mean, 2 * epoch, atol=1e-12)
+        assert warned == []
 
 
 @pytest.mark.dist

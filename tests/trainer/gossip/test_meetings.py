@@ -26,7 +26,7 @@ def test_only_steps_since_the_last_meeting_count_as_progress():
             yield ["3", str(arrives_at)]
 
         coordinator.collect_or_raise.side_effect = answers()
-        return len(list(meetings.wait_for_all()))
+        return len(list(meetings.wait_for_all(recent_steps=3)))
 
     assert meet([7], arrives_at=12) == 1
     assert meet([12], arrives_at=12) == 0
@@ -39,4 +39,4 @@ def test_living_ranks_stop_waiting_when_the_launcher_has_exited():
     coordinator = mock.Mock()
     coordinator.collect_or_raise.side_effect = DistNetworkError("Broken pipe")
     with pytest.raises(PeerLostError, match="a meeting of all ranks"):
-        list(Meetings(coordinator, peers).wait_for_all())
+        list(Meetings(coordinator, peers).wait_for_all(recent_steps=3))

@@ -14,6 +14,7 @@ A rank that has loaded weights averages only with ranks that have got past the s
 
 All models follow a rank that trains alone, and a few such steps make them forget the other ranks' data. So once most
 other ranks wait for a meeting, a rank completes the step that it has begun, and its further steps are discarded.
+Inside `GossipMixer.join`, the steps beyond the others' number count, as they do on a schedule of rounds.
 """
 
 from __future__ import annotations
@@ -111,6 +112,7 @@ class AsynchronousGroup(FixedGroup):
         self._meetings_after_step = 0  # since the last step
         self._meetings_after_previous_step = 0
         self._steps_alone = 0  # since the last meeting, the steps at whose end most other ranks were waiting
+        self._run_steps_when_met = 0  # the value of `steps` at the last meeting; it includes those of a loaded state
         self._holds_mean = False
         self._reported: set[object] = set()
 
@@ -189,7 +191,7 @@ class AsynchronousGroup(FixedGroup):
 
     def _count_step_alone(self) -> None:
         """Decide whether the last step is discarded."""
-        waiting = self._meetings.waiting_ranks()
+        waiting = self._meetings.ranks_ahead(self.steps - self._run_steps_when_met)
         if 2 * len(waiting) > self.world.size - 1:
             self._steps_alone += 1
         else:
@@ -328,6 +330,7 @@ class AsynchronousGroup(FixedGroup):
             self._gossip.pause()
             self._copy_state_to_model()
             self._steps_when_met = self._own_steps
+            self._run_steps_when_met = self.steps
             if self._is_first_report("incomplete"):
                 logger.info(f"rank {self.world.process} leaves join() without the ranks that have ended or are silent")
 
@@ -344,7 +347,7 @@ class AsynchronousGroup(FixedGroup):
         self._steps_alone = 0
         while True:
             with self.coordinator.naming_lost_rank():
-                for _ in self._meetings.wait_for_all():
+                for _ in self._meetings.wait_for_all(self.steps - self._run_steps_when_met):
                     if joins:
                         note_progress()
                     if may_average:
@@ -355,6 +358,7 @@ class AsynchronousGroup(FixedGroup):
             self._gossip.finish_pending()
             self._copy_state_to_model()
             self._steps_when_met = self._own_steps
+            self._run_steps_when_met = self.steps
             if first.purpose == request.purpose:
                 return
             if first.purpose == Purpose.MEASURE:

@@ -56,12 +56,12 @@ class Meetings:
         """Tell the ranks that wait how many steps this rank has taken."""
         self._peers.publish(steps=steps)
 
-    def wait_for_all(self) -> Iterator[None]:
-        """Wait until all ranks have come. Yield whenever others have trained on."""
+    def wait_for_all(self, recent_steps: int) -> Iterator[None]:
+        """Wait until all ranks have come, after so many steps since the last meeting. Yield whenever others train."""
         self.count += 1
         name = f"meeting {self.count}"
         self._coordinator.publish(name, str(self._reported_count(self._peers.rank, "steps")))
-        self._peers.publish(meetings=self.count)
+        self._peers.publish(meetings=self.count, recent_steps=recent_steps)
         self._peers.send_heartbeat_now()  # each step that the others take alone until they know biases the models
         self._all_heard_at = time.monotonic()
         try:
@@ -106,6 +106,16 @@ class Meetings:
         """Return the ranks that have already come to the next meeting, and have not ended."""
         present = self._others - self._peers.ended()
         return sorted(rank for rank in present if self._reported_count(rank, "meetings") > self.count)
+
+    def ranks_ahead(self, recent_steps: int) -> list[int]:
+        """Return `waiting_ranks`, except those that have left ``join()`` after fewer steps since the last meeting."""
+        own_joins = self._reported_count(self._peers.rank, "join")
+
+        def has_run_out_of_data(rank: int) -> bool:
+            has_left = self._reported_count(rank, "join") > own_joins
+            return has_left and self._reported_count(rank, "recent_steps") < recent_steps
+
+        return [rank for rank in self.waiting_ranks() if not has_run_out_of_data(rank)]
 
     def track_progress(self) -> Callable[[int], bool]:
         """Return a function that tells whether a rank has got past the place at which this rank now is.

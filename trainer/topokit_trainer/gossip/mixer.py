@@ -466,7 +466,8 @@ class GossipMixer(Mixer[FixedGroup]):
         A rank without batches gets new parameters, but its BatchNorm statistics go stale. Each step that it misses
         therefore reduces their weight in the averaged model by a tenth. After the block, all ranks have that mean.
 
-        In asynchronous gossip, a rank's steps are discarded once most other ranks have finished; use `steps` instead.
+        In asynchronous gossip, a slow rank's steps are discarded once most other ranks have finished, until it has
+        taken as many as they have. `steps` wastes none.
 
         Examples
         --------
