@@ -34,6 +34,19 @@ def around(layer):
     return {"model": lambda: nn.Sequential(nn.Linear(FEATURES, 16), layer(), nn.Linear(16, CLASSES))}
 
 
+class Adapter(nn.Module):
+    """A branch that begins at 0, and has only a small share of the gradient."""
+
+    def __init__(self, scale=0.1, dropout=0.05):
+        super().__init__()
+        self.scale = scale
+        self.branch = nn.Sequential(nn.Dropout(dropout), nn.Linear(16, 2), nn.Linear(2, 16, bias=False))
+        nn.init.zeros_(self.branch[-1].weight)
+
+    def forward(self, x):
+        return x + self.scale * self.branch(x)
+
+
 def scaled_gradient(factor):
     return around(lambda: Applies(lambda x: factor * x + ((1 - factor) * x).detach()))
 
@@ -51,6 +64,8 @@ CHANGES = {
     "activation": (around, nn.ReLU, nn.GELU),
     "slope": (lambda slope: around(partial(nn.LeakyReLU, slope)), 0.01, 0.02),
     "momentum of statistics": (lambda momentum: around(partial(nn.BatchNorm1d, 16, momentum=momentum)), 0.1, 0.05),
+    "scale of an adapter": (lambda scale: around(partial(Adapter, scale=scale)), 0.1, 0.05),
+    "dropout of an adapter": (lambda p: around(partial(Adapter, dropout=p)), 0.05, 0.2),
     "gradient alone": (scaled_gradient, 1, 0.5),
     "smoothing": (lambda share: {"loss": partial(cross_entropy, label_smoothing=share)}, 0, 0.1),
     "constant in the loss": (lambda shift: {"loss": lambda x, y: cross_entropy(x, y) + shift}, 0, 0.01),

@@ -7,6 +7,8 @@ Each runs three times:
 2. The second must be equal. Otherwise the model or its loss has a generator of its own, and the pass is left out.
 3. The third has slightly moved weights. It shows how much this model amplifies rounding errors.
 
+Trained parameters that begin at 0, as in LoRA, get small values first, because they would hide their layers.
+
 The name of a result ends in the size of its batch, so that results for different sizes are not compared.
 """
 
@@ -24,7 +26,7 @@ import torch
 from torch import Tensor, nn
 
 from topokit.matrix import FloatArray
-from topokit_trainer.common.checksums import Checksum, Checksums, Sketch, checksum_of, project
+from topokit_trainer.common.checksums import Checksum, Checksums, Sketch, checksum_of, irregular_weights, project
 from topokit_trainer.common.parameters.buffers import restoring_buffers
 from topokit_trainer.common.precision import full_precision, tf32
 from topokit_trainer.common.seeding import seeded_global_rngs
@@ -40,6 +42,7 @@ from topokit_trainer.runner.local.samples import BatchRequest, Samples
 QUANTIZED_TOLERANCE = 0.02  # another processor rounds a few weights to the next code
 GRADIENT = "the gradient"
 AMPLIFICATION_MARGIN = 3
+ZERO_SUBSTITUTE = 0.05  # the largest of the values that replace zeros; usual initial weights are about as large
 REPETITION_SHARE = 0.1  # of the tolerance; atomic additions on a GPU differ between two passes
 
 
@@ -81,6 +84,7 @@ class ModelProbe:
         is_half = self.config.autocast or self.config.dtype == "bfloat16"
         rounding = HALF_PRECISION if is_half else FULL_PRECISION
         model = self.copier.independent_copy()
+        _replace_zero_parameters(model)
         passes = {}
         if not records["test data"].random_parts:
             test = Samples.of(data.test)
@@ -158,6 +162,14 @@ def _floats_in(value: Any) -> Iterator[Tensor]:
     for tensor in tensors_in(value):
         if tensor.is_floating_point() or tensor.is_complex():
             yield tensor if tensor.layout == torch.strided else tensor.to_sparse_coo().coalesce().values()
+
+
+@torch.no_grad()
+def _replace_zero_parameters(model: nn.Module) -> None:
+    for parameter in model.parameters():
+        if parameter.requires_grad and not parameter.any():
+            values = np.resize(ZERO_SUBSTITUTE * irregular_weights().astype(np.float32), parameter.shape)
+            parameter.copy_(torch.as_tensor(values, device="cpu"))
 
 
 @torch.no_grad()
