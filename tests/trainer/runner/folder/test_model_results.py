@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
+from torch.utils.data import Dataset
 
 from topokit import design
 from topokit.errors import InputError
@@ -140,6 +141,28 @@ def test_a_model_with_a_generator_of_its_own_resumes_with_a_warning(tmp_path):
     trainer(tmp_path, parts).run()
     with pytest.warns(RuntimeWarning, match="cannot check whether the model's results changed"):
         assert trainer(tmp_path, parts, steps=4).progress.step == 2
+
+
+def test_an_augmentation_with_its_own_generator_hides_no_change_of_the_model(tmp_path):
+    generator = random.Random(0)
+    data = blobs()
+
+    class Augmented(Dataset):
+        def __len__(self):
+            return len(data.train)
+
+        def __getitem__(self, index):
+            inputs, target = data.train[index]
+            return inputs + generator.random(), target
+
+    def parts(p):
+        return around(partial(nn.Dropout, p)) | {"data": (Augmented(), data.test)}
+
+    trainer(tmp_path, parts(0.1)).run()
+    with pytest.raises(InputError, match=DIFFERS):
+        trainer(tmp_path, parts(0.2))
+    with pytest.warns(RuntimeWarning, match="cannot check whether the inputs of the training data changed"):
+        assert trainer(tmp_path, parts(0.1), steps=4).progress.step == 2
 
 
 def test_the_comparison_changes_neither_the_run_nor_the_generators(tmp_path):

@@ -80,7 +80,7 @@ class ModelProbe:
     device: torch.device
 
     def results(self, data: Data, records: Mapping[str, DataRecord]) -> dict[str, Sketch]:
-        """Return what the model and the loss compute, for those datasets whose `records` have no random part."""
+        """Return what the model and the loss compute, on those datasets whose `records` have no random part."""
         is_half = self.config.autocast or self.config.dtype == "bfloat16"
         rounding = HALF_PRECISION if is_half else FULL_PRECISION
         model = self.copier.independent_copy()
@@ -90,10 +90,12 @@ class ModelProbe:
             test = Samples.of(data.test)
             size = min(self.config.batch_size, test.batch_size or len(test), len(test))
             passes[f"in evaluation; {size} samples"] = partial(self._run, model, test, size, self._evaluate)
+        size = self.config.batch_size
         if not records["training data"].random_parts:
             train = Samples.of(data.train)
-            size = self.config.batch_size
             passes[f"in training; {size} samples"] = partial(self._run, model, train, size, self._train)
+        elif not records["test data"].random_parts:  # usually only the training data is augmented
+            passes[f"in training; {size} test samples"] = partial(self._run, model, test, size, self._train)
         with _without_tf32(self.device):
             repeated = {mode: (run(), run()) for mode, run in passes.items()}
             _move_weights(model, rounding.weights)
