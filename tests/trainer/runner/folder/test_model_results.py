@@ -143,20 +143,34 @@ def test_a_model_with_a_generator_of_its_own_resumes_with_a_warning(tmp_path):
         assert trainer(tmp_path, parts, steps=4).progress.step == 2
 
 
-def test_an_augmentation_with_its_own_generator_hides_no_change_of_the_model(tmp_path):
-    generator = random.Random(0)
+class Augmented(Dataset):
+    def __init__(self, dataset):
+        self.dataset = dataset
+        self.generator = random.Random(0)
+
+    def __len__(self):
+        return len(self.dataset)
+
+    def __getitem__(self, index):
+        inputs, target = self.dataset[index]
+        return inputs + self.generator.random(), target
+
+
+def augmented():
     data = blobs()
+    return {"data": (Augmented(data.train), data.test)}
 
-    class Augmented(Dataset):
-        def __len__(self):
-            return len(data.train)
 
-        def __getitem__(self, index):
-            inputs, target = data.train[index]
-            return inputs + generator.random(), target
+@pytest.mark.parametrize(("old", "new"), [(dict, augmented), (augmented, dict)])
+def test_adding_or_removing_an_augmentation_with_its_own_generator_is_refused(tmp_path, old, new):
+    trainer(tmp_path, old()).run()
+    with pytest.raises(InputError, match="in only one of them, its inputs change at each reading"):
+        trainer(tmp_path, new())
 
+
+def test_an_augmentation_with_its_own_generator_hides_no_change_of_the_model(tmp_path):
     def parts(p):
-        return around(partial(nn.Dropout, p)) | {"data": (Augmented(), data.test)}
+        return around(partial(nn.Dropout, p)) | augmented()
 
     trainer(tmp_path, parts(0.1)).run()
     with pytest.raises(InputError, match=DIFFERS):

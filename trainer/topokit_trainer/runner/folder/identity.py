@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -247,7 +247,10 @@ class IdentityCheck:
         if self._awaits_batch_size and self._stored.settings.get("batch_size") != built.batch_size:
             raise self._other_setting_error("batch_size", self._stored.settings)
         whose = f"the run in {self._folder}"
-        if difference := _describe_other_data(built.data, self._stored.data, whose):
+        difference = _describe_other_data(built.data, self._stored.data, whose)
+        if not difference and not self._stored.is_of_old_run:
+            difference = _describe_other_randomness(built.data, self._stored.data, whose)
+        if difference:
             self._refuse(difference, f"{OTHER_RUN_ADVICE}. If you have not changed the data, {SAME_DATA_ADVICE}")
         self._require_same_split()
         self._require_same_model(self._stored)
@@ -293,9 +296,7 @@ class IdentityCheck:
     def _keep_uncompared_records(self, stored: RunIdentity) -> None:
         """Keep what this start could not compute, such as the results on another device, for a later one."""
         unknown = [
-            f"the {name} of the {part}"
-            for part, record in self.identity.data.items()
-            for name in sorted({*record.random_parts, *stored.data.get(part, record).random_parts})
+            f"the {name} of the {part}" for part, record in self.identity.data.items() for name in record.random_parts
         ]
         results = self.identity.results
         if results is not None and stored.results is not None:
@@ -307,10 +308,6 @@ class IdentityCheck:
                 f"cannot check whether {join_with_and(unknown)} changed since the run in {self._folder}, because they "
                 "are random in a way that the run's seed does not fix"
             )
-        self.identity.data = {
-            part: replace(record, checksums=stored.data.get(part, record).checksums | record.checksums)
-            for part, record in self.identity.data.items()
-        }
 
     def _refuse(self, difference: str, advice: str) -> None:
         self._has_changed = True
@@ -437,6 +434,19 @@ def _describe_other_data(own: Mapping[str, DataRecord], other: Mapping[str, Data
     for part, record in own.items():
         if part in other and (differing := differing_names(record.checksums, other[part].checksums)):
             return f"the {part} differs from that of {whose}, in {_join_without_conditions(differing)}"
+    return None
+
+
+def _describe_other_randomness(
+    own: Mapping[str, DataRecord], other: Mapping[str, DataRecord], whose: str
+) -> str | None:
+    """Say where only one side has a random part. It has no checksum, so `_describe_other_data` misses that."""
+    for part, record in own.items():
+        if part in other and (names := sorted({*record.random_parts} ^ {*other[part].random_parts})):
+            return (
+                f"the {part} differs from that of {whose}: in only one of them, its {join_with_and(names)} change at "
+                "each reading"
+            )
     return None
 
 
