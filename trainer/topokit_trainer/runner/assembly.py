@@ -52,7 +52,12 @@ from topokit_trainer.runner.local.forms import Signature, lacks_targets
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.gradient_engines import GradientEngine, choose_engine
 from topokit_trainer.runner.local.losses import Loss, choose_loss, cross_entropy
-from topokit_trainer.runner.local.model_checksums import ModelProbe, model_checksums, unused_buffers
+from topokit_trainer.runner.local.model_checksums import (
+    ModelProbe,
+    checksum_of_freezing,
+    model_checksums,
+    unused_buffers,
+)
 from topokit_trainer.runner.local.model_trial import check_model_on_batch, frozen_layers, norms_in_evaluation_mode
 from topokit_trainer.runner.local.models import IMAGE_MODELS, ModelFactory, mlp
 from topokit_trainer.runner.local.optimizers import (
@@ -299,7 +304,7 @@ def _record_model(
     """Add the tensors and the results of the user's model or loss. Built-in ones follow from the settings."""
     has_own_model = given.model is not None or ":" in probe.config.model
     if has_own_model:
-        checksums.model = model_checksums(probe.copier.template)
+        checksums.model = model_checksums(probe.copier.template) | checksum_of_freezing(probe.copier.template)
     if probe.loss_module is not None:
         checksums.model |= {f"the loss's {name}": x for name, x in model_checksums(probe.loss_module).items()}
     if has_own_model or has_own_loss:

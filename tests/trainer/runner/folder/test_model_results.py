@@ -201,3 +201,18 @@ def test_a_sweep_does_not_reuse_the_runs_of_another_named_loss(tmp_path, monkeyp
     (tmp_path / "scale").write_text("2")
     with pytest.raises(InputError, match=DIFFERS):
         compare(seed=[0, 1])
+
+
+def test_a_sweep_does_not_reuse_a_run_in_which_a_small_parameter_was_trained(tmp_path):
+    class Tempered(nn.Linear):
+        def __init__(self, is_trained):
+            super().__init__(FEATURES, CLASSES)
+            self.zoom = nn.Parameter(torch.tensor(1000.0), requires_grad=is_trained)
+
+        def forward(self, x):
+            return super().forward(x) * self.zoom / 1000
+
+    compare = partial(sweep, "ring", nodes=2, steps=1, data=blobs(), gradients="loop", out=tmp_path)
+    compare(model=partial(Tempered, True))
+    with pytest.raises(InputError, match="in the number of trained tensors"):
+        compare(model=partial(Tempered, False))

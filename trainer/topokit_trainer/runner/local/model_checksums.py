@@ -213,6 +213,12 @@ def model_checksums(model: nn.Module) -> Checksums:
     return checksums
 
 
+def checksum_of_freezing(model: nn.Module) -> Checksums:
+    """Count the trained parameters, because a small one may be frozen without a visible change of the gradient."""
+    count = sum(parameter.requires_grad for parameter in model.parameters())
+    return {"the number of trained tensors": Checksum(str(count))}
+
+
 def _checksum_of_tensor(tensor: Tensor) -> Checksum:
     values = tensor.detach()
     if hasattr(values, "__tensor_flatten__"):  # a quantized subclass, as in torchao
