@@ -216,3 +216,14 @@ def test_a_sweep_does_not_reuse_a_run_in_which_a_small_parameter_was_trained(tmp
     compare(model=partial(Tempered, True))
     with pytest.raises(InputError, match="in the number of trained tensors"):
         compare(model=partial(Tempered, False))
+
+
+def test_a_model_with_a_conjugated_buffer_resumes(tmp_path):
+    def model():
+        module = linear()
+        module.register_buffer("roots", torch.full((3,), 1j).conj())
+        module.register_buffer("sines", torch.full((3,), 1j).conj().imag)
+        return module
+
+    trainer(tmp_path, {"model": model}).run()
+    assert trainer(tmp_path, {"model": model}, steps=4).progress.step == 2

@@ -25,7 +25,8 @@ class LateTensors:
         self._initial = self._fingerprints()  # copies would double the memory of a frozen base
 
     def _fingerprints(self) -> dict[str, str]:
-        fingerprints = ordered_fingerprints(x.detach() for x in self._constants.values())
+        # A lazily conjugated view, such as the result of `x.conj()`, has no bytes of its own.
+        fingerprints = ordered_fingerprints(x.detach().resolve_conj().resolve_neg() for x in self._constants.values())
         return dict(zip(self._constants, fingerprints, strict=True))
 
     def written(self) -> dict[str, Tensor]:
