@@ -66,7 +66,7 @@ def test_functions_of_the_same_name_get_distinct_labels():
     assert names == ["lazy:own=0.5", "lazy:own=0.75", "lambda 3", "lambda 4"]
     figure = topokit.plot_consensus([*functions[:2], ladder], nodes=6)
     (legend,) = [*figure.legends, *filter(None, (axes.get_legend() for axes in figure.axes))]
-    for expected, text in zip(["own=0.5", "own=0.75", "ladder"], legend.get_texts()[:3], strict=True):
+    for expected, text in zip(["(own 0.5)", "(own 0.75)", "ladder"], legend.get_texts()[:3], strict=True):
         assert expected in text.get_text()
 
 
