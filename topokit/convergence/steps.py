@@ -11,14 +11,18 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from topokit.convergence.round_sample import standard_errors
 from topokit.errors import count
 from topokit.kinds import Cyclic, Kind, Sampled
 from topokit.kinds.failing import Failing
+from topokit.kinds.function import LATER_ROUNDS, FromFunction
 from topokit.kinds.steps import MAX_ROUNDS_PER_STEP, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.matrix.factors import divisors
 
 COLUMN_SUM_TOLERANCE = 1e-9  # of a product's column sums: far above rounding errors, far below any wrong weight
+NUM_STEPS_FOR_COLUMN_SUMS = 512  # of a function
+COLUMN_SUM_ERRORS = 8  # so many standard errors arise by chance for fewer than one node in 10^8
 
 
 def preserves_mean(rule: Kind, rounds_per_step: int = 1) -> bool:
@@ -43,7 +47,8 @@ def preserves_mean(rule: Kind, rounds_per_step: int = 1) -> bool:
 def favours_some_nodes(rule: Kind, rounds_per_step: int = 1) -> bool:
     """Return whether D-SGD would minimize a weighted mean of the nodes' losses, because columns do not sum to 1.
 
-    Random rounds are judged by their expectation, and built-in samplers treat all nodes alike. Failures do not count.
+    Random rounds are judged by their expectation, and built-in samplers treat all nodes alike. A function counts only
+    if a sample of its rounds leaves no doubt. Failures do not count.
 
     Examples
     --------
@@ -60,7 +65,25 @@ def favours_some_nodes(rule: Kind, rounds_per_step: int = 1) -> bool:
         sums = [W.operator.T @ np.ones(W.nodes) for W in reliable.rounds]
         expected_sums = np.average(sums, axis=0, weights=[float(p) for p in reliable.probabilities])
         return bool(np.abs(expected_sums - 1).max() > COLUMN_SUM_TOLERANCE)
+    if isinstance(reliable, FromFunction):
+        return _sampled_column_sums_differ_from_one(reliable, rounds_per_step)
     return isinstance(reliable, Cyclic) and not preserves_mean(reliable, rounds_per_step)
+
+
+def _sampled_column_sums_differ_from_one(rule: FromFunction, rounds_per_step: int) -> bool:
+    """Sample steps that are far apart, because a function may keep a graph for many rounds."""
+    num_steps = max(max(LATER_ROUNDS) // rounds_per_step, NUM_STEPS_FOR_COLUMN_SUMS)
+    steps = np.sort(np.random.default_rng(0).choice(num_steps, NUM_STEPS_FOR_COLUMN_SUMS, replace=False))
+    excess = np.empty((len(steps), rule.nodes))
+    for row, step in enumerate(steps.tolist()):
+        sums: FloatArray = np.ones(rule.nodes)
+        for W in map(rule.round, reversed(rounds_of_step(step, rounds_per_step))):
+            sums = np.asarray(np.bincount(W.source, W.weight * sums[W.target], W.nodes), dtype=np.float64)
+        excess[row] = sums - 1
+    # A node may make up for its small sums in rare rounds, such as those in which it is a hub, which the sample missed.
+    for_rare_rounds = 2 * np.abs(excess).max() / len(excess)
+    margins = COLUMN_SUM_ERRORS * (standard_errors(excess) + for_rare_rounds) + COLUMN_SUM_TOLERANCE
+    return bool((np.abs(excess.mean(axis=0)) > margins).any())
 
 
 def rounds_to_preserve_mean(rule: Kind) -> int | None:

@@ -77,6 +77,25 @@ def test_the_advice_reaches_the_mean_and_a_named_algorithm_the_weighted_one():
     assert named.model.x.item() == pytest.approx(4 * 4 / 10, abs=0.1)  # the hub has 4 of the 10 entries
 
 
+def random_star(candidates=1, held_for=1):
+    """In each round, all nodes average with a hub, which is the smallest of some random nodes."""
+
+    def star(nodes, t, seed):
+        hub = np.random.default_rng([seed, t // held_for]).integers(nodes, size=candidates).min()
+        return (np.eye(nodes) + np.eye(nodes)[hub]) / 2
+
+    return star
+
+
+@pytest.mark.integration
+def test_a_function_that_favours_some_nodes_is_refused():
+    with pytest.raises(InputError, match="would favour some nodes' data"):
+        train(random_star(4), nodes=4, steps=1, **MEAN)
+    assert favours_some_nodes(design(random_star(4), 4).rule, 2)
+    for nodes, held_for in [(4, 1), (4, 200), (200, 1)]:
+        assert not favours_some_nodes(design(random_star(1, held_for), nodes).rule)
+
+
 def test_random_rounds_are_judged_by_their_expectation():
     pulls = [[[1, 0], [0.5, 0.5]], [[0.5, 0.5], [0, 1]]]
     assert not favours_some_nodes(Sampled(pulls, [0.5, 0.5], 0, "row-stochastic"))
