@@ -129,6 +129,14 @@ def test_a_period_that_agrees_at_once_is_not_refined():
     assert found.steps < 250  # one stage and one fit
 
 
+@pytest.mark.integration
+def test_a_further_start_is_not_refined_if_the_best_weights_agree_at_once(monkeypatch):
+    monkeypatch.setattr("topokit.weights.optimal.period_descent.MAX_STAGE_STEPS", 10)
+    found = period_weights(design("chebyshev", 100), nonnegative=False)
+    assert found.norm <= found.norm_before < 1e-3
+    assert found.steps <= 20  # one stage for each start
+
+
 def test_bounds_are_computed_when_they_are_read(monkeypatch):
     with monkeypatch.context() as patch:
         patch.delattr("topokit.weights.optimal.period.follow_central_path")

@@ -120,7 +120,9 @@ class PeriodDescent:
             if awaits_fit and norm < NEARLY_EXACT_NORM and not self.is_finished:
                 awaits_fit = False
                 self._fit(weights)
-            if norm < AGREEMENT_NORM or SMOOTHING_LOSS / stage.power <= self.tolerance * -math.log(norm):
+            # On a small period, further stages are cheap, and may lead to exact weights that an earlier start missed.
+            deciding_norm = norm if problem.group.size <= MAX_QUICK_FIT_EDGES else min(norm, self.search.cost)
+            if deciding_norm < AGREEMENT_NORM or SMOOTHING_LOSS / stage.power <= self.tolerance * -math.log(norm):
                 break
         return norm
 
