@@ -340,7 +340,7 @@ def _estimate_by_random_walks(kind: FromFunction, decay: float, confidence: floa
     squares = []
     for t in range(burn_in + WALK_BATCHES * batch_rounds):
         noise = sqrt(12) * rng.random(state.shape)  # of variance 1
-        state = sample.round(t).operator @ (sqrt(decay) * state + noise - noise.mean(axis=0))
+        state = sample.operator(t) @ (sqrt(decay) * state + noise - noise.mean(axis=0))
         squares.append(np.vdot(state, state) / walks)
         _require_stationary(squares[-1] < 1e100, decay)
     batches = np.reshape(squares[burn_in:], (WALK_BATCHES, -1)).mean(axis=1)

@@ -19,6 +19,8 @@ NUM_STANDARD_ERRORS = 3.0  # Student's t needs 2.74 for that confidence
 ROUNDS_PER_STACK = 32
 MIN_SAMPLED_ROUNDS = 256
 MAX_SAMPLED_WEIGHTS = 2e7  # they take about 300 MB
+MAX_DENSE_NODES = 64  # of `RoundSample.operator`; 8,000 such rounds take 260 MB
+MIN_DENSE_SHARE = 1 / 8  # rounds with this share of nonzero weights multiply faster as dense matrices
 
 
 class RoundSample:
@@ -28,6 +30,8 @@ class RoundSample:
         self.kind = kind
         self._stacks: list[sparse.csr_array] = []
         self._weights = 0
+        self._dense_number = -1  # of the stack that `operator` has used last
+        self._dense_stack: FloatArray = np.zeros(0)
         self._is_too_large = kind.round(0).nonzeros * MIN_SAMPLED_ROUNDS > MAX_SAMPLED_WEIGHTS
 
     def stacks(self, rounds: int) -> list[sparse.csr_array]:
@@ -52,6 +56,19 @@ class RoundSample:
         entries = slice(row_starts[0], row_starts[-1])
         target = np.arange(nodes).repeat(np.diff(row_starts))
         return MixingMatrix(nodes, target, stack.indices[entries].astype(np.int64), stack.data[entries])
+
+    def operator(self, t: int) -> FloatArray | sparse.csr_array:
+        """Return round t for products. Small rounds are dense, because building a sparse matrix takes longer."""
+        self._draw(t + 1)
+        number, place = divmod(t, ROUNDS_PER_STACK)
+        nodes = self.kind.nodes
+        if nodes > MAX_DENSE_NODES or number >= len(self._stacks):
+            W = self.round(t)
+            return W.to_dense() if W.nonzeros > MIN_DENSE_SHARE * nodes**2 else W.operator
+        if number != self._dense_number:
+            self._dense_number = number
+            self._dense_stack = self._stacks[number].toarray()
+        return self._dense_stack[place * nodes : (place + 1) * nodes]
 
     def _draw(self, rounds: int) -> None:
         while len(self._stacks) * ROUNDS_PER_STACK < rounds and not self._is_too_large:

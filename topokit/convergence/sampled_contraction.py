@@ -24,6 +24,7 @@ import scipy  # loads its subpackages on first use, which shortens the start of 
 from scipy import sparse
 
 from topokit.convergence.round_sample import (
+    MIN_DENSE_SHARE,
     NUM_STANDARD_ERRORS,
     ROUNDS_PER_STACK,
     sample_of,
@@ -39,7 +40,6 @@ SAMPLE_SIZES = (2048, 4096, 8192)  # rounds
 TARGET_GAP_ERROR = 0.05  # relative to the gap; with a larger error, more rounds are drawn
 NUM_SLOW_VECTORS = 32  # the slowest vectors of the sample, any of which may be the true one
 MAX_SAMPLED_NODES = 4096  # the three dense eigenproblems then take about half a minute
-MIN_DENSE_SHARE = 1 / 8  # rounds with this share of nonzero weights multiply faster as dense matrices
 ROUNDING_ERROR = 1e-13
 
 

@@ -282,7 +282,6 @@ class _ResponseSampler:
     def __init__(self, rule: Kind, decay: float, rounds_per_step: int, rounds_factor: int = 1) -> None:
         self.rule = rule
         self.max_rounds = rounds_factor * min(MAX_RANDOM_ROUNDS, MAX_NODES_TIMES_ROUNDS / rule.nodes)
-        self.draw_round = round_sample.sample_of(rule).round if isinstance(rule, FromFunction) else rule.round
         self.nodes = rule.nodes
         self.decay = decay
         self.rounds_per_step = rounds_per_step  # below, the product of these counts as one round
@@ -411,10 +410,14 @@ class _ResponseSampler:
 
     def _round_matrix(self, round_number: int) -> Any:
         """Return a round in the form that multiplies fastest."""
-        W = self.draw_round(round_number)
+        dense_work = self.nodes**2 / DENSE_SPEEDUP
+        if isinstance(self.rule, FromFunction) and self.rule.mixing != "column-stochastic":  # its rows are checked
+            operator = round_sample.sample_of(self.rule).operator(round_number)
+            self.multiplications += min(dense_work, operator.size)  # a sparse matrix counts only its nonzeros
+            return operator
+        W = self.rule.round(round_number)
         if find_wrong_sum(W, "row") is not None:
             raise InputError("the steady distance needs rows that sum to 1, so it is not defined for push-sum")
-        dense_work = self.nodes**2 / DENSE_SPEEDUP
         self.multiplications += min(dense_work, W.nonzeros)
         return W.to_dense() if dense_work < W.nonzeros else W.operator
 

@@ -222,27 +222,41 @@ def test_the_intervals_of_the_contraction_cover_the_truth(lottery, held_for):
     assert misses <= MAX_MISSES
 
 
+def check_coverage(covers_truth):
+    outcomes = []
+    for seed in range(100):
+        with suppress(ConvergenceError):  # a figure that is left out claims nothing
+            outcomes.append(covers_truth(seed))
+    assert len(outcomes) >= 50
+    assert len(outcomes) - sum(outcomes) <= MAX_MISSES
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("lottery", [all_pairings, all_matcha_rounds])
 @pytest.mark.timeout(1200)
-def test_the_errors_of_the_distance_and_the_neighbours_cover_the_truth(lottery):
+def test_the_errors_of_the_distance_cover_the_truth(lottery):
+    lottery = lottery()
+    truth = lottery.distance()
+
+    def covers_truth(seed):
+        distance = estimate_distance(lottery.schedule(seed))
+        return abs(distance.value - truth) <= distance.error
+
+    check_coverage(covers_truth)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lottery", [all_pairings, all_matcha_rounds])
+def test_the_intervals_of_the_neighbours_cover_the_truth(lottery):
     lottery = lottery()
     listed = topokit.kinds.Sampled(lottery.rounds, (lottery.chances / lottery.chances.sum()).tolist(), 0)
-    true_neighbours = effective_neighbours(listed).value
-    true_distance = lottery.distance()
-    covers_distance = []
-    covers_neighbours = []
-    for seed in range(100):
-        schedule = lottery.schedule(seed)
-        with suppress(ConvergenceError):  # a figure that is left out claims nothing
-            distance = estimate_distance(schedule)
-            covers_distance.append(abs(distance.value - true_distance) <= distance.error)
-        with suppress(ConvergenceError):
-            low, high = effective_neighbours(schedule, seed=seed).interval
-            covers_neighbours.append(low <= true_neighbours <= high)
-    for covers in (covers_distance, covers_neighbours):
-        assert len(covers) >= 50
-        assert len(covers) - sum(covers) <= MAX_MISSES
+    truth = effective_neighbours(listed).value
+
+    def covers_truth(seed):
+        low, high = effective_neighbours(lottery.schedule(seed), seed=seed).interval
+        return low <= truth <= high
+
+    check_coverage(covers_truth)
 
 
 @pytest.mark.integration
