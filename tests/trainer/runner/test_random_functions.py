@@ -10,14 +10,17 @@ import torch.distributed as dist
 
 import topokit
 from topokit import InputError
-from topokit_trainer import GossipMixer, TrainConfig, sweep, train
+from topokit.network import Network
+from topokit_trainer import GossipMixer, TrainConfig, compare_runs, sweep, train
 from topokit_trainer.runner.folder.function_record import (
     has_recorded_rounds,
     options_of_function,
     record_of_function,
+    save_first_rounds,
     schedule_of_record,
 )
 from topokit_trainer.runner.folder.stored_run import StoredRun
+from topokit_trainer.runner.record.predicted import with_predicted_seconds
 
 from support.processes.ranks import run_ranks
 from support.random_functions import pairs
@@ -50,13 +53,52 @@ def changed_in(rounds):
 @pytest.mark.parametrize(
     "link_failures", [0, 0.1, np.array([[0, 1, 2, 3], [1, 0, 4, 5], [2, 4, 0, 6], [3, 5, 6, 0]]) / 10]
 )
-def test_a_record_has_the_hash_of_its_schedule_but_no_rounds(link_failures):
+def test_a_record_has_the_hash_of_its_schedule_and_its_first_rounds(link_failures, tmp_path):
     schedule = topokit.design(pairs, 4, seed=2, link_failures=link_failures)
-    recorded = schedule_of_record(json.loads(json.dumps(record_of_function(schedule, 5))))
+    save_first_rounds(schedule, tmp_path / "rounds.npz")
+    recorded = schedule_of_record(json.loads(json.dumps(record_of_function(schedule, 5))), tmp_path / "rounds.npz")
     assert (recorded, recorded.name, recorded.claims) == (schedule, schedule.name, schedule.claims)
     assert options_of_function(schedule, 2) is None  # no command can name the function
+    for t in (0, 7, 99):
+        assert recorded.round(t).to_dense() == pytest.approx(schedule.round(t).to_dense())
     with pytest.raises(InputError, match="holds no code"):
-        recorded.round(0)
+        recorded.round(500)
+
+
+@pytest.mark.integration
+def test_stored_runs_get_the_predicted_seconds_of_the_sweep_and_a_plot(tmp_path, monkeypatch):
+    from topokit_cli.main import main
+
+    out = tmp_path / "runs"
+    runs = sweep([pairs, "ring"], config(steps=120), nodes=4, link_failures=[0, 0.3], out=out)
+    network = Network.uniform(4, "1Mbit/s")
+    seconds = [
+        {run.name: run.last()["predicted_seconds"] for run in with_predicted_seconds(each, network, "1ms").records}
+        for each in (runs, compare_runs(out))
+    ]
+    assert len(seconds[0]) == 4
+    assert seconds[1] == pytest.approx(seconds[0])
+    options = ["--bandwidth", "1Mbit/s", "--step-time", "1ms", "--plot", str(tmp_path / "runs.png")]
+    monkeypatch.setattr(sys, "argv", ["topokit", "compare-runs", str(out), *options])
+    assert not main()
+    assert (tmp_path / "runs.png").exists()
+
+
+@pytest.mark.parametrize(
+    ("parameters", "has_options"),
+    [({}, True), ({"tag": "b"}, True), ({"keys": [3]}, False), ({"tag": "a:b"}, False), ({"tag": "5"}, False)],
+)
+def test_a_run_gets_a_settings_file_only_if_that_gives_the_same_rounds(parameters, has_options, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "keyed", raising=False)
+    (tmp_path / "keyed.py").write_text(
+        MODULE + "def keyed(nodes, t, seed, keys=(1, 2), tag='a'):\n    return sparse(nodes, t, seed + sum(keys))"
+    )
+    schedule = topokit.design("keyed:keyed", 3, **parameters)
+    options = options_of_function(schedule, 0)
+    assert (options is not None) == has_options
+    if options:
+        assert topokit.as_schedule(options["schedule"], 3) == schedule
 
 
 def test_a_record_notices_changes_anywhere_in_a_long_run(monkeypatch):

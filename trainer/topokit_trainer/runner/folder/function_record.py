@@ -1,51 +1,77 @@
 """What a run stores in place of a schedule file, if a user's function draws its rounds.
 
 The record holds no code. It has what tables and plots show of the schedule, and a hash of rounds from the whole run,
-by which a changed function is noticed even if its first rounds are the same.
+by which a changed function is noticed even if its first rounds are the same. A second file has the first rounds, from
+which the seconds on a network are predicted.
 """
 
 from __future__ import annotations
 
+import json
+import zlib
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from itertools import count
 from math import isqrt
-from typing import Any, NoReturn
+from pathlib import Path
+from typing import Any
+from zipfile import BadZipFile
 
+from scipy import sparse
+
+from topokit.building.named import Name
+from topokit.convergence.message_cost import NUM_SAMPLED_ROUNDS
 from topokit.errors import InputError
 from topokit.kinds import Kind
 from topokit.kinds.failing import Failing, LinkLosses, serialize_link_failures
 from topokit.kinds.function import FromFunction, hash_rounds
+from topokit.matrix import MixingMatrix
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
 from topokit.schedule.claims import compute_claims
+from topokit.text.files import open_atomic_write
 
 VERSION = 1
 MAX_HASHED_ROUNDS = 1000  # of a longer run, about this many rounds are hashed, at equal distances
+# In a run with failures, later rounds are taken to lose the same share of their messages.
+MAX_ROUNDS_FOR_DELIVERY_RATE = 500
+MAX_STORED_WEIGHTS = 5e6  # of the first rounds together; they take at most 60 MB
 
 
-class _MissingFunction:
-    """Stands for the function of a stored run, which only the user has."""
+class _FirstRounds:
+    """Stands for the function of a stored run, which only the user has. It reads what `save_first_rounds` wrote."""
 
-    def __init__(self, title: str) -> None:
+    def __init__(self, title: str, file: Path) -> None:
         self._title = title
+        self._file = file
 
-    def round(self, t: int) -> NoReturn:
-        raise InputError(
-            f"the function {self._title} drew the rounds of this run, and a run's folder holds no code; pass these "
-            "options to the command or the call that trained it, which reuses the finished runs"
-        )
+    @cached_property
+    def _stacked(self) -> sparse.csr_array:
+        try:
+            return sparse.csr_array(sparse.load_npz(self._file))
+        except (OSError, ValueError, KeyError, EOFError, BadZipFile, zlib.error) as error:
+            raise InputError(f"{self._file} cannot be read: {error}") from None
 
-    def blocks(self, rounds: Sequence[int]) -> NoReturn:
-        self.round(rounds[0])
+    def round(self, t: int) -> MixingMatrix:
+        rows, nodes = self._stacked.shape
+        if t >= rows // nodes:
+            raise InputError(
+                f"the function {self._title} drew round {t} of this run, and a run's folder holds no code; pass these "
+                "options to the command or the call that trained it, which reuses the finished runs"
+            )
+        return MixingMatrix.from_matrix(self._stacked[t * nodes : (t + 1) * nodes])
+
+    def blocks(self, rounds: Sequence[int]) -> list[MixingMatrix]:
+        return list(map(self.round, rounds))
 
 
 class RecordedFunction(FromFunction):
-    """The rule of a stored run. It has the hash of the function's rule, but cannot draw rounds."""
+    """The rule of a stored run. It has the hash of the function's rule, but only its first rounds."""
 
-    def __init__(self, record: Mapping[str, Any]) -> None:
+    def __init__(self, record: Mapping[str, Any], rounds_file: Path) -> None:
         self.title = record["function"]
         self.nodes = record["nodes"]
-        self.source = _MissingFunction(self.title)
+        self.source = _FirstRounds(self.title, rounds_file)
         self.parameters = record["parameters"]
         self.seed = record["seed"]
         self.mixing = record["mixing"]
@@ -75,11 +101,26 @@ def record_of_function(schedule: Schedule, rounds: int) -> dict[str, Any]:
     return record
 
 
-def schedule_of_record(record: Mapping[str, Any]) -> Schedule:
-    """Return a schedule that equals the recorded one, but cannot draw rounds."""
+def save_first_rounds(schedule: Schedule, file: Path) -> None:
+    """Write the rounds that predicted seconds need, without failures, as one matrix above the other."""
+    rule = _rule_of_function(schedule)
+    needed = MAX_ROUNDS_FOR_DELIVERY_RATE if isinstance(schedule.rule, Failing) else NUM_SAMPLED_ROUNDS
+    rounds = []
+    weights = 0
+    for t in range(needed):
+        rounds.append(rule.round(t).to_csr())
+        weights += rounds[-1].nnz
+        if weights > MAX_STORED_WEIGHTS:
+            break
+    with open_atomic_write(file) as output:
+        sparse.save_npz(output, sparse.vstack(rounds, format="csr"))
+
+
+def schedule_of_record(record: Mapping[str, Any], rounds_file: Path) -> Schedule:
+    """Return a schedule that equals the recorded one, but has only the rounds in the file."""
     if record["version"] != VERSION:
         raise InputError(f"it has version {record['version']}, this topokit reads version {VERSION}")
-    rule: Kind = RecordedFunction(record)
+    rule: Kind = RecordedFunction(record, rounds_file)
     if "failures" in record:
         failures = record["failures"]
         links = failures["links"]
@@ -105,12 +146,23 @@ def options_of_function(schedule: Schedule, seed: int) -> dict[str, Any] | None:
     if rule.seed != seed:
         parameters["seed"] = rule.seed
     name = ":".join([rule.title, *(f"{key}={value}" for key, value in parameters.items())])
+    if not _gives_parameters(name, rule.parameters):
+        return None
     options: dict[str, Any] = {"schedule": name, "nodes": rule.nodes, "weights": weights}
     if isinstance(schedule.rule, Failing):
         if isinstance(schedule.rule.link_failures, LinkLosses) or schedule.rule.seed != seed:
             return None
         options |= {"link_failures": schedule.rule.link_failures, "node_failures": schedule.rule.node_failures}
     return options
+
+
+def _gives_parameters(name: str, parameters: Mapping[str, Any]) -> bool:
+    """Return whether a command reads these parameters from a name. It cannot hold a list, or a string with a colon."""
+    try:
+        arguments = Name.read(name).arguments({}, None)
+    except InputError:
+        return False
+    return all(json.dumps(arguments.get(key), default=repr) == json.dumps(value) for key, value in parameters.items())
 
 
 def _rule_of_function(schedule: Schedule) -> FromFunction:

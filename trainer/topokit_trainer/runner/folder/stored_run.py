@@ -37,6 +37,7 @@ SETTINGS_FILE = "config.json"
 RUN_FILE = "run.toml"  # the settings again, as `topokit train` accepts them
 SCHEDULE_FILE = "schedule.json"
 FUNCTION_FILE = "schedule-function.json"  # in its place, if a function draws the rounds; see `function_record`
+FIRST_ROUNDS_FILE = "schedule-first-rounds.npz"  # of that function
 DESIGNED_FILE = "designed-schedule.json"  # the schedule that --for-data made from schedule.json
 METRICS_FILE = "metrics.jsonl"
 SUMMARY_FILE = "summary.json"
@@ -64,6 +65,7 @@ RUN_NAMES = (
     RUN_FILE,
     SCHEDULE_FILE,
     FUNCTION_FILE,
+    FIRST_ROUNDS_FILE,
     DESIGNED_FILE,
     SPLIT_FILE,
     METRICS_FILE,
@@ -215,13 +217,13 @@ class StoredRun:
     def schedule(self) -> Schedule | None:
         """Return the run's schedule, or None if its file is missing. Raise `InputError` if it is damaged.
 
-        If a function drew the rounds, the schedule equals that of the run, but cannot draw them.
+        If a function drew the rounds, the schedule equals that of the run, but has only the first ones.
         """
         record = self.function_record()
         if not record:
             return _read_schedule(self.folder / SCHEDULE_FILE)
         try:
-            return schedule_of_record(record)
+            return schedule_of_record(record, self.folder.absolute() / FIRST_ROUNDS_FILE)
         except (LookupError, TypeError, ValueError) as error:
             raise InputError(f"{self.folder / FUNCTION_FILE} cannot be read: {error}") from None
 

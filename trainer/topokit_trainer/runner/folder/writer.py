@@ -16,11 +16,12 @@ from topokit.version import __version__
 from topokit_trainer.runner.config.file import write_run_settings
 from topokit_trainer.runner.config.given_objects import save_links, save_partition
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.function_record import options_of_function, record_of_function
+from topokit_trainer.runner.folder.function_record import options_of_function, record_of_function, save_first_rounds
 from topokit_trainer.runner.folder.modes import remove_keeping_mode, replacing
 from topokit_trainer.runner.folder.split import Split
 from topokit_trainer.runner.folder.stored_run import (
     DESIGNED_FILE,
+    FIRST_ROUNDS_FILE,
     FUNCTION_FILE,
     IDENTITY_FILE,
     METHOD_FILE,
@@ -68,7 +69,10 @@ def _store_schedule(folder: Path, schedule: Schedule, config: TrainConfig) -> di
     if not schedule.has_function:
         schedule.save(folder / SCHEDULE_FILE)
         (folder / FUNCTION_FILE).unlink(missing_ok=True)
+        (folder / FIRST_ROUNDS_FILE).unlink(missing_ok=True)
         return {"schedule": str(folder / SCHEDULE_FILE)}
+    with replacing(folder / FIRST_ROUNDS_FILE) as target:
+        save_first_rounds(schedule, target)
     write_json(folder / FUNCTION_FILE, record_of_function(schedule, config.steps * config.rounds_per_step))
     (folder / SCHEDULE_FILE).unlink(missing_ok=True)
     return options_of_function(schedule, config.seed)

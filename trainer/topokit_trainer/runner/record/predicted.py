@@ -22,6 +22,7 @@ from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_
 from topokit_trainer.runner.config.catalog import ALGORITHMS
 from topokit_trainer.runner.config.given_objects import as_links, load_network, with_stored_order
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig, algorithms_with_option
+from topokit_trainer.runner.folder.function_record import MAX_ROUNDS_FOR_DELIVERY_RATE
 from topokit_trainer.runner.local.pace import parse_node_speeds
 from topokit_trainer.runner.record.criteria import (
     PREDICTED_SECONDS,
@@ -35,8 +36,6 @@ from topokit_trainer.runner.record.telemetry import Metrics
 NEEDS_DESIGNED_SCHEDULE_ERROR = (
     "--for-data stores its schedule in --out; predict the seconds of that folder with `topokit compare-runs`"
 )
-# In a run with failures, later rounds are taken to lose the same share of their messages.
-MAX_ROUNDS_FOR_DELIVERY_RATE = 500
 MAX_ROUNDS_FOR_ACTIVE_SPEEDS = 2000  # later rounds of TELEPORTATION are taken to draw slow nodes as often
 NO_NETWORK_NOTE = "there is no network, so messages take no time in the predicted seconds"
 
