@@ -113,6 +113,26 @@ def test_tuned_shards_add_up_to_the_sweep_and_compare_runs_shows_their_rates(suc
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("line", [SWEEP, f"{TUNED} --seed 0"])
+def test_compare_runs_names_no_winner_until_all_shards_have_run(succeed, line):
+    succeed(f"{line} --shard 0/2")
+    part = succeed("compare-runs runs").stderr
+    assert "No row is called the best" in part
+    assert "star-" in part.partition("the table lacks")[2]
+    succeed(f"{line} --shard 1/2")
+    assert "has the lowest" in succeed("compare-runs runs").stderr
+    succeed(line)
+    assert not list(Path("runs").glob(".*"))
+
+
+@pytest.mark.integration
+def test_a_smaller_sweep_replaces_one_that_was_given_up(succeed):
+    succeed(f"{SWEEP} --shard 0/2")
+    succeed(f"{SWEEP} --seed 0")
+    assert "has the lowest" in succeed("compare-runs runs").stderr
+
+
+@pytest.mark.integration
 def test_a_single_topology_is_tuned_also_from_a_file_and_in_a_search(succeed):
     Path("one.toml").write_text(
         'schedule = "ring"\nnodes = 4\nproblem = "quadratic"\nsteps = 4\nlr = "tune"\njobs = 1\n'

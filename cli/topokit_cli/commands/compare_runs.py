@@ -62,7 +62,7 @@ def compare_runs(
     For the seconds that a network would need, pass --step-time, and --bandwidth or --links. To plot against them, add
     --against predicted.
     """
-    from topokit_trainer.runner.record.runs import Runs, read_records
+    from topokit_trainer.runner.record.runs import Runs, read_runs
 
     plot_options = {"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim}
     for name, passed in plot_options.items():
@@ -74,7 +74,8 @@ def compare_runs(
         refuse("--columns", "it does not apply to --json, which prints all metrics of every run")
     timing.check(against)
     check_figure_path(plot)
-    table = Runs(read_records(runs), labels)
+    records, missing = read_runs(runs)
+    table = Runs(records, labels, missing)
     networks = timing.networks(run.schedule for run in table.records if run.schedule)
     table = timing.add_predicted_seconds(table, networks)
     evaluations = [{"run": run.name, "finished": run.finished, **run.last()} for run in table.records]

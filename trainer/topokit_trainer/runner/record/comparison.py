@@ -9,7 +9,7 @@ from types import MappingProxyType
 from typing import Any
 
 from topokit_trainer.runner.record.plots import plot_runs
-from topokit_trainer.runner.record.runs import Runs, read_records
+from topokit_trainer.runner.record.runs import Runs, read_runs
 
 
 class SweepResult(Runs):
@@ -61,4 +61,5 @@ def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[st
     Traceback (most recent call last):
     topokit.errors.InputError: nowhere holds no run: ...
     """
-    return SweepResult(read_records(folders), labels)
+    records, missing = read_runs(folders)
+    return SweepResult(records, labels, missing)

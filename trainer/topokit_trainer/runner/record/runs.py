@@ -42,6 +42,7 @@ from topokit.text.tables import (
 from topokit.version import __version__
 from topokit_trainer.compat.stored_settings import todays_settings
 from topokit_trainer.runner.config.train_config import TrainConfig, config_from_arguments
+from topokit_trainer.runner.folder.missing_runs import read_missing_runs
 from topokit_trainer.runner.folder.modes import replacing
 from topokit_trainer.runner.folder.stored_run import (
     METHOD_FILE,
@@ -795,8 +796,8 @@ def _read_records(folder: Path, *, short_names: bool) -> list[Record]:
     return sorted(records, key=lambda run: (run.position, run.config.with_defaults().lr))
 
 
-def read_records(folders: str | Path | Iterable[str | Path]) -> list[Record]:
-    """Read run folders, or folders that contain run folders."""
+def read_runs(folders: str | Path | Iterable[str | Path]) -> tuple[list[Record], list[str]]:
+    """Read run folders, or folders that contain run folders. Also name the runs that sweeps have yet to add."""
     if isinstance(folders, str) or not isinstance(folders, Iterable):
         folders = [folders]
     paths = []
@@ -808,6 +809,9 @@ def read_records(folders: str | Path | Iterable[str | Path]) -> list[Record]:
             )
         paths.append(Path(folder))
     records: list[Record] = []
+    missing = []
     for path in paths:
         records += _read_records(path, short_names=len(paths) == 1)
-    return records
+        names = [name for name in read_missing_runs(path) if not StoredRun(path / name).has_metrics]
+        missing += names if len(paths) == 1 else [str(path / name) for name in names]
+    return records, missing

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -10,6 +11,7 @@ from typing import Any, Literal
 
 from topokit.errors import InputError, count, join_with_and
 from topokit_trainer.common.notes import DivergenceNote, Note
+from topokit_trainer.runner.folder.missing_runs import store_missing_runs
 from topokit_trainer.runner.folder.once import reading_data_once
 from topokit_trainer.runner.folder.stored_run import FolderInUseError, StoredRun, why_diverged
 from topokit_trainer.runner.jobs.job import Evaluations, Job, Outcome, train_job
@@ -120,8 +122,8 @@ def train_sweep(
     if shard is not None and runs[0].config.out is None:
         raise InputError("--shard needs --out, a folder that all shards share")
     # The shares are fixed before the checks, which may leave out rows.
-    tasks = divide_into_tasks(runs, is_race=is_race)
-    own = {run.name for k, task in enumerate(tasks) if shard is None or shard.owns(k) for run in task.planned}
+    own = _names_in_shard(divide_into_tasks(runs, is_race=is_race), shard)
+    store_missing = partial(_store_missing_runs, runs, shard)
     likely = [] if dry_run else _likely_to_train([run for run in runs if run.name in own])
     # The workers start during the checks.
     with reading_data_once(), Workers(jobs, [run.config for run in likely], train_here) as workers:
@@ -132,14 +134,32 @@ def train_sweep(
         sweep.progress.workers = workers.size
         sweep.begin([task for task in tasks if task.planned[0].name in own])
         if not dry_run:
+            store_missing(sweep.names_in_unfinished(tasks))
             workers.train(sweep)
-    elsewhere = [name for task in tasks if task.planned[0].name not in own for name in task.names_after(None)]
-    outcome = sweep.outcome(elsewhere)
+            store_missing(sweep.names_in_unfinished(tasks))
+    outcome = sweep.outcome(_planned_names([task for task in tasks if task.planned[0].name not in own]))
     if workers.size > 1 and sweep.progress.trained > 1:
         outcome.notes.append(SHARED_SECONDS_NOTE)
     if shard is not None:
         outcome.notes.append(Note(f"this is shard {shard}; for the whole table, repeat the sweep without --shard"))
     return outcome
+
+
+def _names_in_shard(tasks: Sequence[Task], shard: Shard | None) -> set[str]:
+    return {run.name for k, task in enumerate(tasks) if shard is None or shard.owns(k) for run in task.planned}
+
+
+def _planned_names(tasks: Sequence[Task]) -> list[str]:
+    return [name for task in tasks for name in task.names_after(None)]
+
+
+def _store_missing_runs(runs: Sequence[SweepRun], shard: Shard | None, names: list[str]) -> None:
+    out = runs[0].config.out
+    if out is None:
+        return
+    # A tuned row is not identified by its first rate, which each machine may compute.
+    plan = repr([(_place_in_plan(run), run.config.steps) for run in runs])
+    store_missing_runs(out.parent, hashlib.sha256(plan.encode()).hexdigest()[:12], shard, names)
 
 
 def _likely_to_train(runs: Sequence[SweepRun]) -> list[SweepRun]:
@@ -318,6 +338,11 @@ class _Sweep(Listener):
         progress.remaining = len(self._given) + sum(self._expected.values())
         progress.may_grow = any(position.task.planned[0].is_tuned for position in self._expected)
         self._observer.on_progress(progress, f"{event} ({progress.describe()})" if event else "")
+
+    def names_in_unfinished(self, tasks: Sequence[Task]) -> list[str]:
+        """Return the planned runs of all `tasks` but those that this shard has finished."""
+        finished = {position.task for position in self._positions if not position.awaited}
+        return _planned_names([task for task in tasks if task not in finished])
 
     def outcome(self, elsewhere: list[str]) -> SweepOutcome:
         """Return the finished runs, and the states of all."""
