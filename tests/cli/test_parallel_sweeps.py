@@ -126,6 +126,14 @@ def test_compare_runs_names_no_winner_until_all_shards_have_run(succeed, line):
 
 
 @pytest.mark.integration
+def test_every_format_warns_of_missing_runs_despite_quiet(succeed):
+    for line in (f"{SWEEP} --shard 0/2 --json", "compare-runs runs --csv", "compare-runs runs --latex"):
+        outcome = succeed(f"--quiet {line}")
+        assert outcome.stderr == "warning: the table lacks 2 runs: ring-seed1 and star-seed1\n"
+    assert outcome.stdout.startswith("% This table is incomplete, because 2 runs are missing.\n")
+
+
+@pytest.mark.integration
 def test_a_smaller_sweep_replaces_one_that_was_given_up(succeed):
     succeed(f"{SWEEP} --shard 0/2")
     succeed(f"{SWEEP} --seed 0")

@@ -12,7 +12,7 @@ from topokit_cli.options.network import TimingOptions
 from topokit_cli.options.shared import FIGURE_WIDTH, PLOT, argument, option, refuse
 from topokit_cli.options.sources import check_figure_path, write_figure
 from topokit_cli.printing.output import out
-from topokit_cli.printing.runs import RunsResult
+from topokit_cli.printing.runs import RunsResult, print_notes
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -83,7 +83,7 @@ def compare_runs(
     if columns:
         column_keys = [key.strip() for key in columns.split(",")]
     form.show(RunsResult(table, evaluations, column_keys))
-    out.notes("note", table.notes)
+    print_notes(table, table.notes, "note: ")
     if not plot:
         if form.on_terminal:
             out.advise("Plot the curves", f"{out.command} --plot curves.png")

@@ -142,6 +142,15 @@ class RunsResult(TableResult):
         return self.runs.records[0].criteria
 
 
+def print_notes(table: Runs, notes: Sequence[str], prefix: str = "") -> None:
+    """Print the notes below a table. Missing runs get a warning, which --quiet does not hide."""
+    for note in notes:
+        if note != table.note_on_missing:
+            out.note(f"{prefix}{note}")
+    if table.missing:
+        out.warning(f"warning: {table.note_on_missing}")
+
+
 def _key_without_topology(seeds: Sequence[Record]) -> str | None:
     """Return a key that is equal for the same all-reduce on other topologies, or None for other algorithms."""
     first = seeds[0]

@@ -17,7 +17,7 @@ from topokit_cli.commands.train.sweep_output import RacePrinter, RunStatesResult
 from topokit_cli.exit_status import BAD_INPUT
 from topokit_cli.options.formats import Format
 from topokit_cli.printing.output import out
-from topokit_cli.printing.runs import RunsResult
+from topokit_cli.printing.runs import RunsResult, print_notes
 from topokit_trainer.runner.jobs.job import train_job
 from topokit_trainer.runner.jobs.workers import parse_jobs
 from topokit_trainer.runner.record.runs import Runs
@@ -62,8 +62,7 @@ def run_sweep(
         notes = printer.notes_on(table, form.everything) + notes
     if table.records or form.json:
         form.show(result)
-    for note in [*notes, *outcome.notes_below(table)]:
-        out.note(note)
+    print_notes(table, [*notes, *outcome.notes_below(table)])
     if launch.shard is None:  # all shards would write the same files
         curves.draw(table)
         if runs[0].config.out and table.records and not is_race:

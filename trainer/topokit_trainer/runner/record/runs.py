@@ -323,8 +323,15 @@ class Runs:
         self.labels = self._name_rows(chosen, labels)
         self.methods = {name: row.runs for name, row in zip(self.labels, chosen, strict=True)}
         self.notes += _notes_on_rows(self.methods)
-        if missing:
-            self.notes.append(f"the table lacks {count(len(missing), 'run')}: {join_with_and(missing, most=3)}")
+        if self.missing:
+            self.notes.append(self.note_on_missing)
+
+    @property
+    def note_on_missing(self) -> str:
+        """The one of the `notes` that names the missing runs, or an empty string."""
+        if not self.missing:
+            return ""
+        return f"the table lacks {count(len(self.missing), 'run')}: {join_with_and(self.missing, most=3)}"
 
     @property
     def why_incomplete(self) -> str:
@@ -424,7 +431,10 @@ class Runs:
     def to_latex(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as LaTeX, which needs the booktabs package. The default columns fit the width of a page."""
         headings, rows = self._headings_and_rows(columns or self._default_latex_columns(), labelled=True)
-        return to_latex([escape_latex(metric_in_words(heading)) for heading in headings], rows)
+        table = to_latex([escape_latex(metric_in_words(heading)) for heading in headings], rows)
+        if self.missing:
+            return f"% This table is incomplete, because {self.why_incomplete}.\n{table}"
+        return table
 
     def to_csv(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as CSV at full precision. Each mean is followed by its sample standard deviation."""
