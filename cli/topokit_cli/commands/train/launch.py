@@ -25,9 +25,6 @@ from topokit_trainer.runner.sweeps.planning import SweepRun
 from topokit_trainer.runner.sweeps.shards import parse_shard
 
 if TYPE_CHECKING:
-    pass
-
-if TYPE_CHECKING:
     from topokit.schedule import Schedule
     from topokit_trainer.runner.config.train_config import TrainConfig
 
@@ -169,7 +166,7 @@ class LaunchOptions:
     ) -> Evaluations:
         """Train a run of a sweep as several processes, whose rank 0 shows the steps."""
         try:
-            return self.train(job, report, advice=advice)
+            return self.train(replace(job, config=job.config_at_start()), report, advice=advice)
         except (SystemExit, typer.Exit):  # a signal has stopped the ranks
             if job.label_folder:
                 job.label_folder()

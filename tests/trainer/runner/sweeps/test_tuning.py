@@ -177,3 +177,20 @@ def test_the_time_left_follows_the_runs_that_this_command_has_trained(monkeypatc
     assert counter.describe() == "7 of 10 runs"
     counter.count_trained_run()
     assert counter.describe() == "7 of 10 runs, about 0:02:30 left"
+
+
+@pytest.mark.integration
+def test_a_run_that_another_process_finishes_meanwhile_is_kept(tmp_path):
+    options = {"nodes": 4, "problem": "quadratic:dimension=2", "steps": 2, "checkpoint_every": 0, "out": tmp_path}
+    sweep("ring", seed=1, **options)
+    summary = tmp_path / "ring-seed1" / "summary.json"
+    aside = summary.rename(tmp_path / "aside")  # the run has begun, and has saved nothing
+    steps = []
+
+    def finish_other_run(step):
+        steps.append(step)
+        if aside.exists():
+            aside.rename(summary)
+
+    assert not sweep("ring", seed=[0, 1], on_step=finish_other_run, **options).missing
+    assert steps == [1, 2]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import TopokitError
@@ -30,6 +30,8 @@ class Job:
         A script's own objects, as keyword arguments of `train`.
     label_folder : callable, optional
         Called once the run has opened its folder, in the process that trains it.
+    restarts_if_unsaved : bool
+        Whether a stored run that has ended before its first checkpoint starts again, instead of being refused.
     """
 
     name: str
@@ -37,6 +39,17 @@ class Job:
     config: TrainConfig
     parts: Mapping[str, Any] = field(default_factory=dict)
     label_folder: Callable[[], None] | None = None
+    restarts_if_unsaved: bool = False
+
+    def config_at_start(self) -> TrainConfig:
+        """Return the settings for a start right now. Another process may have saved the run while this job waited."""
+        from topokit_trainer.runner.folder.stored_run import StoredRun
+
+        stored = StoredRun.to_resume(self.config.out, self.config.overwrite)
+        if stored is None or not self.restarts_if_unsaved:
+            return self.config
+        is_unsaved = stored.has_metrics and not (stored.has_progress or stored.has_snapshots)
+        return replace(self.config, overwrite=is_unsaved)
 
 
 @dataclass
@@ -66,4 +79,4 @@ def train_job(job: Job, report: Callable[[str], None], on_step: Callable[[int], 
 
     parts = {**job.parts, "on_step": after_step}
     with collecting_new_garbage():  # the model or the algorithm may hold the run's tensors in a cycle
-        return train(job.schedule, job.config, report=report, **parts).metrics
+        return train(job.schedule, job.config_at_start(), report=report, **parts).metrics

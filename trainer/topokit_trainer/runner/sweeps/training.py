@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -252,11 +252,8 @@ class _Sweep(Listener):
 
     def _give(self, workers: Workers, position: _Position, run: SweepRun, *, is_urgent: bool) -> None:
         config = run.config
-        stored = StoredRun.to_resume(config.out, config.overwrite)
-        if stored is not None and stored.has_metrics and not (stored.has_progress or stored.has_snapshots):
-            config = replace(config, overwrite=True)  # it ended before its first checkpoint, so it starts again
         label_folder = None if config.out is None else partial(_label_folder, config.out, self._row_of(run))
-        job = Job(run.name, run.schedule, config, run.parts, label_folder)
+        job = Job(run.name, run.schedule, config, run.parts, label_folder, restarts_if_unsaved=True)
         self._given[job] = position, run
         workers.add(job, is_urgent=is_urgent)
 
