@@ -128,6 +128,11 @@ def test_a_seed_that_diverges_at_any_rate_stays_in_the_table():
     assert not outcome.missing
 
 
+def test_a_row_that_diverges_at_every_rate_has_all_seeds():
+    _, table = tune(lambda lr, seed: inf)
+    assert chosen(table) == [(1e-7, 0), (1e-7, 1), (1e-7, 2)]
+
+
 def test_a_trial_that_fails_leaves_its_row_unfinished():
     outcome, table = tune(lambda lr, seed: 1 / (lr - 0.3) ** 2)
     assert outcome.has_failures

@@ -102,10 +102,10 @@ class TunedRow(_RowWithTrials):
                 wanted = _next_indices(trials, allowed)
             chosen = _best_index(trials)
             best = trials[chosen]
-            if _costs(best)[-1] == inf and best.has_diverged:  # no rate works
-                return
             repeats = _at_index(self._later, chosen)
-            yield repeats
+            yield repeats  # even if no rate works, because a table with fewer seeds in one row names no winner
+            if _costs(best)[-1] == inf and best.has_diverged:
+                return
             candidates = [each for run in repeats for each in finished[run.name].candidates()]
             has_failed = any(each.fails_beside(best) for each in candidates if each.active == best.active)
             if not has_failed or chosen == allowed.start:
