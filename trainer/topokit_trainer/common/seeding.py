@@ -8,7 +8,7 @@ import sys
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -84,12 +84,18 @@ def has_drawn(before: list[object], repeat: Callable[[], object], device: torch.
     >>> _ = random.random()
     >>> has_drawn(before, random.random), has_drawn(before, lambda: None)
     (True, False)
+    >>> before = generator_states()
+    >>> _ = random.gauss()
+    >>> has_drawn(before, random.gauss)
+    True
     """
     after = generator_states(device)
     if after == before:
         return False
     if after[1:] != before[1:] or sys.getprofile() is not None:  # the user's profiler must keep running
         return True
+    if cast(tuple[object, ...], after[0])[-1] != cast(tuple[object, ...], before[0])[-1]:
+        return True  # `random.gauss` makes two numbers at a time, so only every other call draws
     draws = []
 
     def record_draw(frame: object, event: str, function: object) -> None:
