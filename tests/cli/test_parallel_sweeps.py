@@ -134,6 +134,15 @@ def test_every_format_warns_of_missing_runs_despite_quiet(succeed):
 
 
 @pytest.mark.integration
+def test_a_row_that_diverges_gets_the_advice_to_tune(succeed):
+    Path("two.toml").write_text(
+        'schedule = "ring"\nnodes = 4\nproblem = "quadratic"\nsteps = 9\n[methods.low]\n[methods.high]\nlr = 9.0\n'
+    )
+    assert "pass --lr tune" in succeed("train two.toml").stderr
+    assert "pass --lr tune" not in succeed("train two.toml --lr tune").stderr
+
+
+@pytest.mark.integration
 def test_a_smaller_sweep_replaces_one_that_was_given_up(succeed):
     succeed(f"{SWEEP} --shard 0/2")
     succeed(f"{SWEEP} --seed 0")

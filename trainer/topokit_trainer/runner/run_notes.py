@@ -104,7 +104,8 @@ class GrowthNotes:
         else:
             return []
         self._has_seen_growth = True
-        return [f"{symptom}: {describe_growth(metric, first, last)}; {self._likely_cause() or 'a lower --lr may help'}"]
+        advice = self._likely_cause() or "a lower --lr may help, and `topokit train --lr tune` searches for one"
+        return [f"{symptom}: {describe_growth(metric, first, last)}; {advice}"]
 
     def _notes_on_model(self, rows: Sequence[Metrics]) -> list[str]:
         last = rows[-1]

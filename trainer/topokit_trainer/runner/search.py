@@ -338,7 +338,10 @@ def choose_best_candidate(plan: SearchPlan, metrics: Mapping[str, list[Metrics]]
     candidates = [_candidate_from_metrics(active, finals[active]) for active in sorted(finals)]
     best = min(candidates, key=lambda candidate: evaluation_sort_key(finals[candidate.active]))
     if min(evaluation_sort_key(finals[best.active])) == inf:
-        raise DivergenceError("no candidate ended with a finite loss: a lower --lr or --clip may help")
+        raise DivergenceError(
+            "no candidate ended with a finite loss: a lower --lr or --clip may help, and `topokit train --lr tune` "
+            "searches for the rate"
+        )
     return SearchResult(candidates, best, plan.schedule(best.active), metrics[plan.run_of(best.active)])
 
 

@@ -18,6 +18,7 @@ from topokit_cli.exit_status import BAD_INPUT
 from topokit_cli.options.formats import Format
 from topokit_cli.printing.output import out
 from topokit_cli.printing.runs import RunsResult, print_notes
+from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.jobs.job import train_job
 from topokit_trainer.runner.jobs.workers import parse_jobs
 from topokit_trainer.runner.record.runs import Runs
@@ -72,6 +73,14 @@ def run_sweep(
     if not outcome.missing and all(run.divergence for run in table.records):
         advice = "" if any(run.is_tuned for run in runs) else "; to search for a learning rate, pass --lr tune"
         raise TopokitError(f"every run has diverged{advice}")
+    _advise_tuning(table)
+
+
+def _advise_tuning(table: Runs) -> None:
+    """Say how to find a rate, if the table shows a run whose rate has made it diverge."""
+    shown = [run for seeds in table.methods.values() for run in seeds]
+    if any("--lr" in run.divergence and not run.is_tuned for run in shown):
+        out.note(Note("to search for the learning rate of each row, pass --lr tune"))
 
 
 def _evaluations_as_json(table: Runs, runs: Iterable[SweepRun]) -> list[dict[str, Any]]:
