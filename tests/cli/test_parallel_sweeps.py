@@ -143,6 +143,13 @@ def test_a_row_that_diverges_gets_the_advice_to_tune(succeed):
 
 
 @pytest.mark.integration
+def test_a_single_run_in_the_folder_of_a_sweep_lacks_nothing(succeed):
+    succeed(f"{SWEEP} --shard 4/5")
+    succeed("train ring -n 4 --problem quadratic --steps 2 --out runs")
+    assert "lacks" not in succeed("compare-runs runs").stderr
+
+
+@pytest.mark.integration
 def test_a_smaller_sweep_replaces_one_that_was_given_up(succeed):
     succeed(f"{SWEEP} --shard 0/2")
     succeed(f"{SWEEP} --seed 0")

@@ -93,7 +93,7 @@ def test_a_signal_saves_every_running_run(tmp_path, send, number, status):
         send(command, number)
         _, errors = command.communicate()
     assert command.returncode == status, errors
-    assert len(list(tmp_path.glob("runs/*/checkpoints/step-*"))) == len(list(tmp_path.glob("runs/*"))) == 2
+    assert len(list(tmp_path.glob("runs/*/checkpoints/step-*"))) == len(list(tmp_path.glob("runs/[!.]*"))) == 2
     assert len(list(tmp_path.glob("runs/*/method.json"))) == 2
     assert "to resume the sweep, repeat the command" in errors
     assert "Traceback" not in errors

@@ -822,6 +822,8 @@ def read_runs(folders: str | Path | Iterable[str | Path]) -> tuple[list[Record],
     missing = []
     for path in paths:
         records += _read_records(path, short_names=len(paths) == 1)
+        if StoredRun(path).has_metrics:  # a single run, even if a sweep once began in its folder
+            continue
         names = [name for name in read_missing_runs(path) if not StoredRun(path / name).has_metrics]
         missing += names if len(paths) == 1 else [str(path / name) for name in names]
     return records, missing
