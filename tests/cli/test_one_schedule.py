@@ -256,3 +256,10 @@ def test_a_sequence_that_cannot_be_optimised_is_named_with_a_way_to_keep_it(run)
     assert re.search("fdla cannot optimize null-cascade on 6 nodes: .* pass that file", refusal)
     assert run("design", "-t", "null-cascade", "-n", 6, "-o", "own.json").status == 0
     assert run("analyze", "ring", "own.json", "-n", 6, "--weights", "fdla").status == 0
+
+
+@pytest.mark.parametrize("command", ["analyze", "compare", "design", "train"])
+def test_a_graph_on_standard_input_is_refused(run, command):
+    result = run(command, "--graph", "-", "-t", "matcha")
+    assert result.status != 0
+    assert "--graph does not read standard input" in result.stderr

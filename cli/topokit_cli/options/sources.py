@@ -23,6 +23,7 @@ from topokit_cli.options.shared import (
     LinkOptions,
     refuse,
 )
+from topokit_cli.options.spellings import require_graph_file
 from topokit_cli.printing.output import ProgressPrinter, out, spinner
 
 if TYPE_CHECKING:
@@ -258,6 +259,7 @@ def read_links(path: str, inputs: Inputs, nodes: int | None = None) -> Links:
     """Read the file of ``--graph``, of which only the links count."""
     from topokit.request.given_links import as_links
 
+    require_graph_file(path)
     links = as_links(Path(path), None, inputs)
     _check_node_count(path, links.nodes, nodes)
     return links

@@ -92,11 +92,20 @@ def _put_topologies_on_graph(groups: list[list[str]]) -> list[list[str]]:
     if not names:
         return groups
     file = graph[-1]
+    require_graph_file(file)
     if is_name(file):  # the file has the name of a topology, or does not exist
         file = os.path.join(os.curdir, file)
     for name in names:
         name[-1] += f":graph={file}"
     return [group for group in groups if group is not graph]
+
+
+def require_graph_file(file: str) -> None:
+    """Refuse ``--graph -``. A graph's format is known only from the name of its file."""
+    from topokit.errors import InputError
+
+    if file == "-":
+        raise InputError("--graph does not read standard input; save the graph as a file, such as edges.csv")
 
 
 def _graph_among(sources: list[list[str]]) -> list[str] | None:
