@@ -210,13 +210,27 @@ def _offer_both_readings(ignoring: Sequence[str], keeping: Sequence[str], doubts
 
 
 def _refuse_class_numbers_or_counts(data: ColumnTable, names: Sequence[str], roles: Sequence[str]) -> None:
-    """Refuse a first row such as "hospital,1,2,3", which may number the classes from 1."""
+    """Refuse a first row such as "hospital,1,2,3" or "row_0,0,1", which may number the classes."""
     line, (name, *cells) = data.rows[0]
-    if names and not data.headings and len(data.rows) > 2 and cells[:2] == ["1", "2"] and is_index_sequence(cells):
+    if not names or data.headings or len(data.rows) < 3 or len(cells) < 2 or not is_index_sequence(cells):
+        return
+    may_start_at_0 = cells[0] == "0" and _has_counts_above_1(data) and not _is_named_like_another(name, names[1:])
+    if cells[:2] == ["1", "2"] or may_start_at_0:
         raise InputError(
             f"line {line} may number the classes; if so, write node in place of {name!r}, and if it has the counts of "
             f"a node, pass {format_header_option(roles)}"
         )
+
+
+def _has_counts_above_1(data: ColumnTable) -> bool:
+    """Return whether the rows below the first have counts. Among shares, 0 and 1 are those of a node."""
+    return any(_count_in_cell(cell) > 1 for _, cells in data.rows[1:] for cell in cells[1:])
+
+
+def _is_named_like_another(name: str, others: Sequence[str]) -> bool:
+    """Return whether a name differs from another only in its digits, or both are single characters."""
+    stem = re.sub("[0-9]", "", name)
+    return any(len(name) == len(other) == 1 or re.sub("[0-9]", "", other) == stem for other in others)
 
 
 def _may_be_long_table(data: ColumnTable) -> bool:

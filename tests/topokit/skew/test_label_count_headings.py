@@ -225,3 +225,11 @@ FORM = r"\{node: \{label: count\}\}"
 def test_errors_name_what_cannot_be_read(read, text, words):
     with pytest.raises(InputError, match=words):
         read(text)
+
+
+@pytest.mark.parametrize("corner", ["row_0", "y"])  # pandas.crosstab calls an array row_0
+def test_a_cross_table_with_a_corner_like_a_name_gets_no_further_node(read, corner):
+    rows = ",0,1\nclient_0,5,3\nclient_1,2,9"
+    with pytest.raises(InputError, match=f"write node in place of '{corner}'"):
+        read(corner + rows)
+    assert read("node" + rows).names == ("client_0", "client_1")
