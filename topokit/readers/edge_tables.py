@@ -15,7 +15,7 @@ from topokit.errors import GraphError, count, join_with_and
 from topokit.matrix import Graph
 from topokit.node_names import canonical_name, name_as_integer
 from topokit.readers.edge_rows import TIME_ROLES, EdgeTable, ReadOptions, has_attribute_dict, require_known_edge_types
-from topokit.readers.link_lines import split_link_lines
+from topokit.readers.link_lines import has_signs_between_nodes, join_words_of_targets, split_link_lines
 from topokit.readers.matrix_files import read_table_or_nested_list
 from topokit.readers.rates import EVENT_COUNT_HEADINGS
 from topokit.readers.unclear_columns import column_error, require_roles_for_deciding_columns
@@ -42,6 +42,7 @@ from topokit.text.columns import (
 )
 from topokit.text.pairs import (
     ENDPOINT_ROLES,
+    LINK_SIGNS,
     TWO_WAY_SIGNS,
     assign_roles_by_position,
     count_data_columns,
@@ -98,6 +99,9 @@ def build_edge_table(table: Table, options: ReadOptions, notes: list[str]) -> Ed
     """Give the columns their roles. Raise `GraphError`, with a value for ``--header``, if they are unclear."""
     rows = table.rows
     is_file = table.header_rows is None
+    if table.separator == " " and has_signs_between_nodes(rows):
+        headings = options.header.split(",") if options.header else find_edge_headings(table)
+        rows = join_words_of_targets(rows, len(headings))
     is_simulated = is_one_simulator_trace(rows)
     if is_simulated:
         rows = [row for row in rows if ONE_SIMULATOR_MESSAGE_EVENTS.isdisjoint(row[1][1:2])]
@@ -237,47 +241,69 @@ def _assign_roles_by_position(data: ColumnTable, options: ReadOptions, is_file: 
     width = count_data_columns(data)
     if width < 2:
         raise GraphError(f"line {line}: an edge needs source,target, found {cells[0][:40]!r}")
-    longest = max(data.rows, key=lambda row: len(row[1]))
-    if width > 2 and longest[1][-1].endswith("}"):
-        raise GraphError(
-            f"line {longest[0]} has more than two words before its attributes; if the names of the nodes contain "
-            "spaces, save the graph with networkx.write_graphml"
-        )
-    shortest = min(data.rows, key=lambda row: len(row[1]))
-    if width > 2 and len(shortest[1]) < len(longest[1]) and is_file:
-        raise _unknown_roles_error(
-            data,
-            f"line {longest[0]} has {len(longest[1])} cells, but line {shortest[0]} has {len(shortest[1])} (if each "
-            "line lists a node and its neighbours, save the file as .adjlist)",
-        )
+    if width > 2:
+        _require_regular_rows(data, is_file)
     has_only_data = width == len(data.columns)  # an index or an arrow shows where the nodes are
     if is_file and has_only_data and _may_number_the_rows(data.columns):
         raise _row_numbers_error(data)
     if width > 3:
-        raise _unknown_roles_error(data, f"line {line}: {width} columns without a header")
-    if width == 3 and options.round_length is not None:
-        raise _unknown_roles_error(data, "there is no header, and a column may hold times")
+        raise _unknown_roles_error(data, f"line {line}: {width} columns without a header{_advice_on_quotes(cells)}")
     columns = assign_roles_by_position(data, (*ENDPOINT_ROLES, "weight"))
-    used = [column for column in columns if column.role != IGNORED_ROLE]
-    if width == 3 and link_signs(columns) and _may_list_neighbours(used):
-        roles = [column.role for column in columns]
-        option = format_header_option(roles, one_way=not link_signs(columns) <= TWO_WAY_SIGNS)
+    if width == 3:
+        _require_clear_weights(data, columns, options, is_file)
+    return columns
+
+
+def _require_regular_rows(data: ColumnTable, is_file: bool) -> None:
+    """Refuse rows whose attributes follow more than two words, and a file whose rows have different lengths."""
+    long_line, longest = max(data.rows, key=lambda row: len(row[1]))
+    if longest[-1].endswith("}"):
         raise GraphError(
-            f"{used[2].heading} may hold a second neighbour; if so, write one line for each link, and if it holds "
-            f"weights, pass {option}"
+            f"line {long_line} has more than two words before its attributes; if the names of the nodes contain "
+            "spaces, save the graph with networkx.write_graphml"
         )
-    if width == 3 and is_file and not link_signs(columns) and not _begin_with_nodes(used):
+    short_line, shortest = min(data.rows, key=lambda row: len(row[1]))
+    if len(shortest) < len(longest) and is_file:
+        raise _unknown_roles_error(
+            data,
+            f"line {long_line} has {len(longest)} cells, but line {short_line} has {len(shortest)} (if each line lists "
+            f"a node and its neighbours, save the file as .adjlist){_advice_on_quotes(longest)}",
+        )
+
+
+def _advice_on_quotes(cells: Sequence[str]) -> str:
+    """Return advice for a line such as "Room 1 - hub", whose sign follows several words."""
+    return "" if LINK_SIGNS.isdisjoint(cells[2:-1]) else "; if names have spaces, put them in quotes"
+
+
+def _require_clear_weights(data: ColumnTable, columns: list[InputColumn], options: ReadOptions, is_file: bool) -> None:
+    """Refuse a third column without a heading if it may hold something else than weights."""
+    if options.round_length is not None:
+        raise _unknown_roles_error(data, "there is no header, and a column may hold times")
+    used = [column for column in columns if column.role != IGNORED_ROLE]
+    signs = link_signs(columns)
+    if signs and _may_list_neighbours(used):
+        advice = "if so, write one line for each link"
+        if all(map(is_number_cell, used[2].cells)):
+            option = format_header_option([column.role for column in columns], one_way=not signs <= TWO_WAY_SIGNS)
+            advice += f", and if it holds weights, pass {option}"
+        raise GraphError(f"{used[2].heading} may hold a second neighbour; {advice}")
+    if is_file and not signs and not _begin_with_nodes(used):
         raise _unknown_roles_error(
             data, "there is no header, and a column may hold times, or the part of a name with a comma but no quotes"
         )
-    return columns
 
 
 def _may_list_neighbours(columns: Sequence[InputColumn]) -> bool:
     """Return whether each line of three cells may have a different node and two others, as in "0 -> 1, 3"."""
     first, second, third = (column.cells for column in columns)
     are_distinct = all(len(set(cells)) == 3 for cells in zip(first, second, third, strict=True))
-    return are_distinct and len(set(first)) == len(first) and set(third) <= {*first, *second}
+    if not are_distinct or len(set(first)) < len(first):
+        return False
+    names = {*first, *second, *third}
+    # The leaves of a tree may occur only in the third column, where they complete the nodes' numbers.
+    are_numbered = all(map(str.isdecimal, names)) and is_index_sequence(sorted(names, key=int))
+    return are_numbered or names == {*first, *second}
 
 
 def _may_number_the_rows(columns: Sequence[InputColumn]) -> bool:

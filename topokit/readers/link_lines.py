@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from topokit.errors import GraphError
 from topokit.text.cells import Row, Table
-from topokit.text.columns import MAX_TITLE_ROWS, is_number_cell
-from topokit.text.pairs import LINK_SIGNS
+from topokit.text.columns import IGNORED_ROLE, MAX_TITLE_ROWS, format_header_option, is_number_cell
+from topokit.text.pairs import BACKWARD_SIGNS, LINK_SIGNS, TWO_WAY_SIGNS
 
 # A hyphen belongs to a name, unless it has spaces around it.
 SIGN_REGEX = "|".join([*map(re.escape, sorted(LINK_SIGNS - {"-"}, key=len, reverse=True)), "(?<= )-(?= )"])
@@ -35,7 +36,8 @@ def split_link_lines(table: Table) -> Table:
     if len(rows) <= len(titles) or not _are_links(rows, table):
         return table
     if table.separator == " " and not any(" " in cells[0] for _, cells in rows):
-        rows = [(line, [source, sign, *_split_after_target(rest)]) for line, (source, sign, rest) in rows]
+        words = dict(table.rows)
+        rows = [(line, _split_at_spaces(cells, words[line])) for line, cells in rows]
     return table._replace(rows=titles + rows)
 
 
@@ -53,10 +55,66 @@ def _are_links(rows: Sequence[Row], table: Table) -> bool:
     return has_own_cell or has_arrows or not sources.isdisjoint(targets)
 
 
-def _split_after_target(text: str) -> list[str]:
-    """Split what follows the sign, as in "b 0.5" or "b: 0.5". It is called only if no source has a space."""
-    target, *others = text.split(" ")
-    return [target.removesuffix(":") if others else target, *others]
+def _split_at_spaces(link: list[str], words: list[str]) -> list[str]:
+    """Split what follows the sign. If the sign is one of the line's `words`, names in quotes stay whole."""
+    source, sign, rest = link
+    return words if words[:2] == [source, sign] else [source, sign, *rest.split(" ")]
+
+
+def join_words_of_targets(rows: list[Row], num_columns: int) -> list[Row]:
+    """Decide where the targets end in lines with a sign that were split at spaces.
+
+    A target ends at a colon, as in "a -> b: 2". Otherwise it is one word if it is a number, or if such a word is a
+    source elsewhere. In other files, such as a star of lines "hub - Room 1", only a header can tell. It has
+    `num_columns`, which is 0 if there is none.
+
+    Examples
+    --------
+    >>> join_words_of_targets([(1, ["hub", "-", "Room", "1:", "0.5"])], num_columns=0)
+    [(1, ['hub', '-', 'Room 1', '0.5'])]
+    >>> join_words_of_targets([(1, ["hub", "-", "Room", "1"])], num_columns=3)
+    [(1, ['hub', '-', 'Room 1'])]
+    """
+    links = {line: cells for line, cells in rows if len(cells) > 2 and cells[1] in LINK_SIGNS}
+    long_links = {line: cells for line, cells in links.items() if len(cells) > 3}
+    sizes = {line: _count_words_up_to_colon(cells[2:]) for line, cells in long_links.items()}
+    unclear = {line: cells for line, cells in long_links.items() if not sizes[line]}
+    first_words = {cells[2] for cells in unclear.values()}
+    sources = {cells[0] for cells in links.values()}
+    if first_words.isdisjoint(sources) and not all(map(is_number_cell, first_words)):
+        if not num_columns:
+            raise _unclear_targets_error(unclear)
+        num_later_columns = max(num_columns - 3, 0)
+        sizes |= {line: len(cells) - 2 - num_later_columns for line, cells in unclear.items()}
+    return [(line, _join_target(cells, sizes.get(line, 0))) for line, cells in rows]
+
+
+def _count_words_up_to_colon(words: Sequence[str]) -> int:
+    """Count the words of a name that ends in a colon and is followed by more. Return 0 if there is no such name."""
+    return next((size for size, word in enumerate(words[:-1], 1) if word.endswith(":")), 0)
+
+
+def _join_target(cells: list[str], num_words: int) -> list[str]:
+    if num_words < 1:
+        return cells
+    end = 2 + num_words
+    return [*cells[:2], " ".join(cells[2:end]).removesuffix(":").rstrip(), *cells[end:]]
+
+
+def _unclear_targets_error(links: dict[int, list[str]]) -> GraphError:
+    line, (_, sign, *words) = next(iter(links.items()))
+    roles = ["source", IGNORED_ROLE, "target"]
+    if sign in BACKWARD_SIGNS:
+        roles.reverse()
+    one_way = sign not in TWO_WAY_SIGNS
+    otherwise = "otherwise write one line for each link, with nothing after its nodes"
+    has_distinct_pairs = len({tuple(cells[:-1]) for cells in links.values()}) == len(links)
+    if has_distinct_pairs and all(is_number_cell(cells[-1]) for cells in links.values()):
+        otherwise = f"if {words[-1]} is a weight, pass {format_header_option([*roles, 'weight'], one_way)}"
+    return GraphError(
+        f"line {line}: {' '.join(words)[:40]!r} may be one name; if so, pass {format_header_option(roles, one_way)} "
+        f"(or put such names in quotes), and {otherwise}"
+    )
 
 
 def has_signs_between_nodes(rows: Sequence[Row]) -> bool:

@@ -26,6 +26,7 @@ MARKDOWN_MARKUP_PATTERN = re.compile(rf"^{MARKDOWN_RULE_PATTERN.pattern}$|^ *\||
 NUMPY_SCALAR_PATTERN = re.compile(r"\bnp\.(?:(?:float|u?int)[0-9]+\(([^()\n]*)\)|str_\(('[^'\n]*')\)|(True|False)_)")
 # A whole word such as 0,25 or 1,5ms.
 DECIMAL_COMMA_WORD_PATTERN = re.compile(r"(?<!\S)[-+]?[0-9]+,[0-9]+(?:[eE][-+]?[0-9]+)?(?:%|[a-zA-Z/]+)?(?!\S)")
+SIGN_WORD_PATTERN = re.compile(r"\W+")  # such as - or ->
 SEPARATING_COMMA_PATTERN = re.compile(r",(?! )")  # in a title, a space follows the comma
 R_HEADER_PATTERN = re.compile(r'"[^"\n]*"(?:[ \t]"[^"\n]*")*')
 R_ROW_NUMBER_PATTERN = re.compile(r'"[0-9]+"[ \t]')
@@ -131,9 +132,11 @@ def _has_only_decimal_commas(lines: list[str]) -> bool:
     if any(SEPARATING_COMMA_PATTERN.search(DECIMAL_COMMA_WORD_PATTERN.sub("x", line)) for line in lines):
         return False
     rows = [line.split() for line in lines if DECIMAL_COMMA_WORD_PATTERN.search(line)]
+    if all(len(row) == 3 and SIGN_WORD_PATTERN.fullmatch(row[1]) for row in rows):
+        return False  # as in "A - 1,2", where 1,2 stands in the place of a node
     is_small_matrix = len(rows) == 2 and all(len(row) == 2 and row[0][0].isdigit() for row in rows)
     # Two words may be two cells between commas, as in "Room 1,2".
-    return is_small_matrix or (bool(rows) and min(map(len, rows)) > 2)
+    return is_small_matrix or min(map(len, rows)) > 2
 
 
 def split_rows(lines: list[str], separator: str) -> list[Row]:

@@ -446,3 +446,57 @@ def test_the_line_0_1_is_an_edge_above_numbered_nodes_and_a_header_above_named_o
 def test_a_numbered_star_is_refused_even_if_its_numbers_have_gaps(file, text):
     with pytest.raises(InputError, match="may only number the rows"):
         read_input(file(*text.split()))
+
+
+def named_edges(path, **options):
+    graph = topokit.read_graph(path, **options)
+    names = [str(label or node) for node, label in graph.nodes(data="label")]
+    ends = tuple if graph.is_directed() else frozenset
+    return {ends((names[u], names[v])): weight for u, v, weight in graph.edges(data="weight")}
+
+
+@pytest.mark.parametrize(
+    ("sign", "ends"), [(" - ", frozenset), (" -> ", tuple), ("->", tuple), (" <- ", lambda pair: pair[::-1])]
+)
+@pytest.mark.parametrize("names", [("Room 1", "Room 2"), ("Room 1", "Lab 2"), ("New York", "Oslo", "Rio de Janeiro")])
+def test_the_targets_of_a_star_keep_their_spaces(file, sign, ends, names):
+    star = [ends(("hub", name)) for name in names]
+    path = file(*(f"hub{sign}{name}" for name in names))
+    assert named_edges(path, header=suggested(read_input, path)) == dict.fromkeys(star)
+    assert named_edges(file(*(f'hub {sign} "{name}"' for name in names))) == dict.fromkeys(star)
+    assert named_edges(file(*(f"hub{sign}{name}: 0.5" for name in names))) == dict.fromkeys(star, 0.5)
+    path = file(*(f"hub{sign}{name} 0.5" for name in names))
+    with pytest.raises(InputError, match=r"if 0\.5 is a weight") as refusal:
+        read_input(path)
+    assert named_edges(path, header=str(refusal.value).split()[-1]) == dict.fromkeys(star, 0.5)
+
+
+def test_the_sources_of_a_star_keep_their_spaces_in_quotes(file):
+    rooms = [f"Room {k}" for k in range(5)]
+    with pytest.raises(InputError, match="put them in quotes"):
+        read_input(file(*(f"{room} -> hub" for room in rooms)))
+    assert set(named_edges(file(*(f'"{room}" -> hub' for room in rooms)))) == {(room, "hub") for room in rooms}
+
+
+def test_a_header_in_the_file_says_where_the_targets_end(file):
+    assert named_edges(file("from -> to", "hub -> Room 1", "hub -> Lab 2")).keys() == {
+        ("hub", "Room 1"),
+        ("hub", "Lab 2"),
+    }
+    assert list(named_edges(file("source link target weight", "hub - a 1", "hub - b 2")).values()) == [1, 2]
+
+
+def test_a_comma_in_the_only_word_after_a_sign_separates_cells(file):
+    assert set(named_edges(file("A - 1,2", "B - 1,2"))) == {frozenset(("A - 1", "2")), frozenset(("B - 1", "2"))}
+    assert named_edges(file("0 -> 1,7", "1 -> 2,9")) == {("0", "1"): 7, ("1", "2"): 9}
+    assert named_edges(file("a -> b 0,5", "b -> c 0,25")) == {("a", "b"): 0.5, ("b", "c"): 0.25}
+
+
+def test_the_leaves_of_a_tree_are_not_taken_for_weights(file):
+    with pytest.raises(InputError, match="may hold a second neighbour"):
+        read_input(file("0 -> 1, 2", "1 -> 3, 4"))
+
+
+def test_names_of_neighbours_are_not_offered_as_weights(file):
+    with pytest.raises(InputError, match=r"write one line for each link$"):
+        read_input(file("a -> b c", "b -> c a", "c -> a b"))
