@@ -283,25 +283,7 @@ def _schedule_from_builder_result(
         schedule = design_links(built, weighting, weight_options)
         return schedule.recording(**provenance)
     if isinstance(built, (nx.Graph, sparse.sparray)):
-        default = entry.weights or "metropolis-hastings"
-        if default == "metropolis-hastings" and isinstance(built, nx.DiGraph):
-            default = "balanced"
-        rule = weighting or WEIGHTS[default]
-        provenance |= notes_on_weighting(built, rule, is_chosen=weighting is not None)
-        if isinstance(built, nx.Graph) and entry.searches:
-            provenance |= built.graph["provenance"]
-        if isinstance(built, nx.Graph) and entry not in TOPOLOGIES.values():  # the user's own function
-            provenance |= position_provenance(built)
-        provenance |= _node_label_provenance(built)
-        if weighting is None and entry.searches:
-            schedule = apply_weights(built, rule, weight_options, dict(provenance))
-            if not unstable_self_weight(schedule.rule):
-                return schedule
-            rule = WEIGHTS[STABLE_WEIGHTS]
-        if entry.build_for_fmmc is not None and rule.name == STABLE_WEIGHTS:
-            built = entry.build_for_fmmc(size, **arguments)
-            provenance |= built.graph["provenance"]
-        return apply_weights(built, rule, weight_options, provenance)
+        return _schedule_from_graph(built, entry, size, arguments, weighting, weight_options, provenance)
     if entry.takes_graph:
         provenance |= notes_on_edge_weights(arguments["graph"], entry.name, is_chosen=False)
     if isinstance(built, MixingMatrix | np.ndarray):
@@ -319,6 +301,37 @@ def _schedule_from_builder_result(
         warn_of_unused_options(weight_options)
     schedule = Schedule.of(kind, provenance=with_topokit_version({**provenance, **kind.remarks}))
     return with_period_as_step(schedule) if entry.period_is_step else schedule
+
+
+def _schedule_from_graph(
+    built: GraphLike,
+    entry: Topology,
+    size: int,
+    arguments: Mapping[str, Any],
+    weighting: Weighting | None,
+    weight_options: Mapping[str, Any] | None,
+    provenance: dict[str, Any],
+) -> Schedule:
+    """Give a topology's graph the chosen weights, or else its default ones."""
+    default = entry.weights or "metropolis-hastings"
+    if default == "metropolis-hastings" and isinstance(built, nx.DiGraph):
+        default = "balanced"
+    rule = weighting or WEIGHTS[default]
+    provenance |= notes_on_weighting(built, rule, is_chosen=weighting is not None)
+    if isinstance(built, nx.Graph) and entry.searches:
+        provenance |= built.graph["provenance"]
+    if isinstance(built, nx.Graph) and entry not in TOPOLOGIES.values():  # the user's own function
+        provenance |= position_provenance(built)
+    provenance |= _node_label_provenance(built)
+    if weighting is None and entry.searches:
+        schedule = apply_weights(built, rule, weight_options, dict(provenance))
+        if not unstable_self_weight(schedule.rule):
+            return schedule
+        rule = WEIGHTS[STABLE_WEIGHTS]
+    if entry.build_for_fmmc is not None and rule.name == STABLE_WEIGHTS:
+        built = entry.build_for_fmmc(size, **arguments)
+        provenance |= built.graph["provenance"]
+    return apply_weights(built, rule, weight_options, provenance)
 
 
 def warn_of_unused_options(weight_options: Mapping[str, Any] | None) -> None:

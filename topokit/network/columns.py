@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from difflib import get_close_matches
 from itertools import takewhile
 
@@ -115,13 +115,7 @@ def validate_columns(
     ignored = [column.heading for column in columns if column.role == IGNORED_ROLE and column.heading]
     absent = [role for role in COLUMNS_BY_TABLE[table] if role not in (*used, "rtt", "success", "connected")]
     if not is_given:
-        for heading in ignored:
-            if heading.lower() in used.values():
-                raise InputError(f"the column {heading.lower()} is named twice")
-            name = roles.split_name_and_unit(heading)[0].lower()
-            similar_roles = get_close_matches(AMBIGUOUS_HEADINGS.get(name, name), absent, n=1, cutoff=0.8)
-            if similar_roles:
-                raise InputError(f"there is no column {heading!r} in this table; did you mean {similar_roles[0]}?")
+        _refuse_misspelled_headings(ignored, used.values(), absent)
     if missing := [role for role in REQUIRED_COLUMNS[table] if role in absent]:
         raise InputError(f"the column {missing[0]} is missing; expected {', '.join(COLUMNS_BY_TABLE[table])}")
     if table == "from" and used.keys().isdisjoint(MEASUREMENT_ROLES):
@@ -130,6 +124,17 @@ def validate_columns(
     if ignored or (has_unknown_heading and not is_given):
         notes.append(roles.describe_column_roles(columns))
     return [_normalise_column_unit(column) for column in columns]
+
+
+def _refuse_misspelled_headings(ignored: Sequence[str], used: Collection[str], absent_roles: Sequence[str]) -> None:
+    """Refuse an ignored heading that repeats a used one, or resembles a role that no column has."""
+    for heading in ignored:
+        if heading.lower() in used:
+            raise InputError(f"the column {heading.lower()} is named twice")
+        name = roles.split_name_and_unit(heading)[0].lower()
+        similar_roles = get_close_matches(AMBIGUOUS_HEADINGS.get(name, name), absent_roles, n=1, cutoff=0.8)
+        if similar_roles:
+            raise InputError(f"there is no column {heading!r} in this table; did you mean {similar_roles[0]}?")
 
 
 def _normalise_column_unit(column: InputColumn) -> InputColumn:

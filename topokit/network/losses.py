@@ -18,7 +18,7 @@ from topokit.graphs.strays import node_labels_or_numbers
 from topokit.kinds.failing import LinkLosses, check_failure_probability
 from topokit.matrix import FloatArray, IntArray
 from topokit.node_names import NodeNames, canonical_name
-from topokit.text.cells import Table
+from topokit.text.cells import Row, Table
 from topokit.text.columns import (
     IGNORED_ROLE,
     LINK_EVENT_WORDS,
@@ -234,11 +234,7 @@ def _parse_loss_table(origin: str, table: Table, header: str | None) -> LossTabl
     if not rows:
         raise InputError("the table has no links; expected rows of source,target,loss")
     columns = _assign_loss_roles(data, header)
-    source, target = (next(each.cells for each in columns if each.role == role) for role in ("source", "target"))
-    rates = [column for column in columns if column.role in RATE_ROLES]
-    pairs = enumerate(zip(map(canonical_name, source), map(canonical_name, target), strict=True))
-    # Self-loops are left out.
-    cells = [readers.rates.RateCell(u, v, rates, k, f"line {rows[k][0]}") for k, (u, v) in pairs if not u or u != v]
+    cells = _rate_cells(columns, rows)
     states = [read_link_states(column, rows) for column in columns if column.role in STATE_ROLES]
     working = [cell for cell in cells if all(is_up[cell.row] for is_up in states)]
     is_plain = [column.heading.lower() for column in columns] == DEFAULT_COLUMNS
@@ -248,6 +244,15 @@ def _parse_loss_table(origin: str, table: Table, header: str | None) -> LossTabl
     measurements = readers.rates.read_delivery_rates(working, notes, may_repeat=may_repeat)
     down_pairs = {(cell.source, cell.target) for cell in cells} - {row.pair for row in measurements}
     return _with_failed_links(_combine_directions(origin, measurements, notes), down_pairs)
+
+
+def _rate_cells(columns: list[InputColumn], rows: list[Row]) -> list[readers.rates.RateCell]:
+    """Return the two nodes and the rates of each row."""
+    source, target = (next(each.cells for each in columns if each.role == role) for role in ("source", "target"))
+    rates = [column for column in columns if column.role in RATE_ROLES]
+    pairs = enumerate(zip(map(canonical_name, source), map(canonical_name, target), strict=True))
+    # Self-loops are left out.
+    return [readers.rates.RateCell(u, v, rates, k, f"line {rows[k][0]}") for k, (u, v) in pairs if not u or u != v]
 
 
 def _with_failed_links(table: LossTable, pairs: set[NodePair]) -> LossTable:

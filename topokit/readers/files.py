@@ -216,12 +216,7 @@ def _add_edge_table(builder: GraphBuilder, table: EdgeTable, separator: str) -> 
     builder.form = "edge list"
     builder.directed = infer_directed(table, builder.options.directed, builder.notes)
     has_times = bool(table.time_columns)
-    for u, v in dict.fromkeys(table.pairs):
-        if u and v:
-            builder.nodes.update({u: {}, v: {}})
-        elif u or v or not has_times:
-            line, cells = table.rows[table.pairs.index((u, v))]
-            raise GraphError(f"line {line}: an edge needs source{separator}target, found {separator.join(cells)!r}")
+    _add_nodes(builder, table, separator)
     options = builder.options
     is_one_graph = options.merges or (options.is_graph and "end" in table.columns_by_role and not table.is_given)
     if is_one_graph and options.round_length is None and DURATION_ROLES.keys() & table.columns_by_role:
@@ -237,22 +232,37 @@ def _add_edge_table(builder: GraphBuilder, table: EdgeTable, separator: str) -> 
             line, _ = first_rows[u, v]
             builder.edges.append(NamedEdge(u, v, f"line {line}"))
     else:
-        for row in compress(range(len(table.rows)), table.row_is_link):
-            line, _ = table.rows[row]
-            u, v = table.pairs[row]
-            place = f"line {line}"
-            attributes = read_edge_attributes(table, row)
-            if is_marked_absent(attributes):
-                continue
-            builder.add_edge(u, v, place, attributes)
-            if line in table.attribute_texts:
-                builder.add_rates(u, v, place, find_rate_attribute(attributes))
-                builder.edge_attributes.append((u, v, attributes))
-            else:
-                builder.add_rates(u, v, place, table.rate_columns, row)
-                if table.own_columns:
-                    builder.edge_attributes.append((u, v, table.own_attributes(row)))
+        _add_rows_as_edges(builder, table)
     _record_column_roles(builder, table)
+
+
+def _add_nodes(builder: GraphBuilder, table: EdgeTable, separator: str) -> None:
+    """Add the nodes of all rows. Only a table with times may have rows without nodes."""
+    for u, v in dict.fromkeys(table.pairs):
+        if u and v:
+            builder.nodes.update({u: {}, v: {}})
+        elif u or v or not table.time_columns:
+            line, cells = table.rows[table.pairs.index((u, v))]
+            raise GraphError(f"line {line}: an edge needs source{separator}target, found {separator.join(cells)!r}")
+
+
+def _add_rows_as_edges(builder: GraphBuilder, table: EdgeTable) -> None:
+    """Add the links of a table that is one graph, with their rates and attributes."""
+    for row in compress(range(len(table.rows)), table.row_is_link):
+        line, _ = table.rows[row]
+        u, v = table.pairs[row]
+        place = f"line {line}"
+        attributes = read_edge_attributes(table, row)
+        if is_marked_absent(attributes):
+            continue
+        builder.add_edge(u, v, place, attributes)
+        if line in table.attribute_texts:
+            builder.add_rates(u, v, place, find_rate_attribute(attributes))
+            builder.edge_attributes.append((u, v, attributes))
+        else:
+            builder.add_rates(u, v, place, table.rate_columns, row)
+            if table.own_columns:
+                builder.edge_attributes.append((u, v, table.own_attributes(row)))
 
 
 def _record_column_roles(builder: GraphBuilder, table: EdgeTable) -> None:

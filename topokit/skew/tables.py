@@ -69,11 +69,7 @@ def _role_of_heading(heading: str) -> str:
 
 def counts_from_table(table: Table, lines: Sequence[str] = (), roles: str | None = None) -> RawLabelCounts:
     """Read the label counts in a table. `lines` are the lines of its file, and `roles` is ``--header``."""
-    rows = [(line, [cell.replace("\n", " ") for cell in cells]) for line, cells in table.rows]
-    data = read_columns(table._replace(rows=rows), _is_header, of_numbers=True)
-    if data.rows and data.headings[-1:] == data.rows[-1][1][:1] == ["All"]:  # the margins of a pandas table
-        rows = [(line, ["Total" if cell == "All" else cell for cell in cells]) for line, cells in rows]
-        data = read_columns(table._replace(rows=rows), _is_header, of_numbers=True)
+    data = _read_count_columns(table)
     if not any(is_number_cell(cell) for _, cells in data.rows for cell in cells):
         raise InputError("the file has no row of counts; expected one row per node and one column per class")
     if lines:
@@ -93,6 +89,16 @@ def counts_from_table(table: Table, lines: Sequence[str] = (), roles: str | None
         notes += [f"the column {heading} was left out" for heading in left_out]
     raw = _counts_from_columns(columns, [line for line, _ in data.rows], data.headings, is_file=bool(lines))
     return raw._replace(notes=notes)
+
+
+def _read_count_columns(table: Table) -> ColumnTable:
+    """Split a table into its header and its data. The margins that pandas calls "All" are totals."""
+    rows = [(line, [cell.replace("\n", " ") for cell in cells]) for line, cells in table.rows]
+    data = read_columns(table._replace(rows=rows), _is_header, of_numbers=True)
+    if data.rows and data.headings[-1:] == data.rows[-1][1][:1] == ["All"]:
+        rows = [(line, ["Total" if cell == "All" else cell for cell in cells]) for line, cells in rows]
+        return read_columns(table._replace(rows=rows), _is_header, of_numbers=True)
+    return data
 
 
 def _is_header(rows: list[Row], k: int) -> bool:
@@ -221,6 +227,11 @@ def _counts_from_columns(
         return RawLabelCounts(counts, cells["node"] if has_names else None, classes=headings)
     if "node" not in cells:
         return RawLabelCounts(counts.T, headings or None, classes=cells["label"])
+    return _counts_from_long_format(cells, counts, lines)
+
+
+def _counts_from_long_format(cells: Mapping[str, list[str]], counts: FloatArray, lines: list[int]) -> RawLabelCounts:
+    """Read a table with one row per node and class. `cells` has the cells of each role."""
     nodes: dict[str, dict[str, float]] = {}
     for k, (node, label) in enumerate(zip(cells["node"], cells["label"], strict=True)):
         if counts.shape[1] != 1 or not (node and label and cells["count"][k]):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from itertools import combinations
 
 import numpy as np
@@ -163,17 +163,18 @@ def require_clear_count_columns(columns: Sequence[InputColumn], data: ColumnTabl
     With ``--header``, nothing is asked again, so one error must name all unclear columns.
     """
     roles = [column.role for column in columns]
-    names = next((column.cells for column in columns if column.role in ("node", "label")), ())
+    names = _row_names(columns)
     may_number_nodes = not names and len(data.rows) > 2 and is_index_sequence(columns[0].cells)
-    positions = [k for k, role in enumerate(roles) if role == "count" and not (k == 0 and may_number_nodes)]
+    start = 1 if may_number_nodes else 0
+    positions = [k for k in range(start, len(roles)) if roles[k] == "count"]
     doubts = _find_doubts(columns, positions, has_header=bool(data.headings))
-    has_repeated_names = len(set(names)) < len(names)
-    if has_repeated_names or (doubts and len(positions) <= len(LABEL_COUNT_ROLES) and _may_be_long_table(data)):
+    if len(set(names)) < len(names):
         refuse_long_table(data)
-    if has_repeated_names and len(positions) - len(doubts) > 1:
-        return  # no --header would help, and the repeated name is reported later
+        if len(positions) - len(doubts) > 1:
+            return  # no --header would help, and the repeated name is reported later
+    elif doubts and _may_be_long_table(data, len(positions)):
+        refuse_long_table(data)
     ignoring = [IGNORED_ROLE if k in doubts else role for k, role in enumerate(roles)]
-    keeping = [IGNORED_ROLE if doubts.get(k) == "holds text" else role for k, role in enumerate(roles)]
     reasons = _describe_doubts(columns, doubts, "class" if are_classes else "node")
     further = f"; also, {reasons}, so write count for its - if it has counts" if doubts else ""
     if may_number_nodes:
@@ -187,8 +188,13 @@ def require_clear_count_columns(columns: Sequence[InputColumn], data: ColumnTabl
             f"{format_header_option(ignoring)}{further}"
         )
     if doubts:
-        raise InputError(f"{reasons}; {_offer_both_readings(ignoring, keeping, doubts)}")
+        raise InputError(f"{reasons}; {_offer_both_readings(roles, ignoring, doubts)}")
     _refuse_class_numbers_or_counts(data, names, roles)
+
+
+def _row_names(columns: Sequence[InputColumn]) -> Sequence[str]:
+    """Return the cells of the column that names the nodes or the labels, or nothing if there is none."""
+    return next((column.cells for column in columns if column.role in ("node", "label")), ())
 
 
 def _describe_doubts(columns: Sequence[InputColumn], doubts: dict[int, str], what: str) -> str:
@@ -199,7 +205,8 @@ def _describe_doubts(columns: Sequence[InputColumn], doubts: dict[int, str], wha
     return join_with_and(parts, most=4)
 
 
-def _offer_both_readings(ignoring: Sequence[str], keeping: Sequence[str], doubts: Collection[int]) -> str:
+def _offer_both_readings(roles: list[str], ignoring: list[str], doubts: dict[int, str]) -> str:
+    keeping = [IGNORED_ROLE if doubts.get(k) == "holds text" else role for k, role in enumerate(roles)]
     them = "it" if len(doubts) == 1 else "them"
     options = []
     if ignoring.count("count") > 1:
@@ -233,9 +240,9 @@ def _is_named_like_another(name: str, others: Sequence[str]) -> bool:
     return any(len(name) == len(other) == 1 or re.sub("[0-9]", "", other) == stem for other in others)
 
 
-def _may_be_long_table(data: ColumnTable) -> bool:
+def _may_be_long_table(data: ColumnTable, num_count_columns: int) -> bool:
     """Return whether the two columns before the last have text, or all combinations of their values."""
-    if len(data.columns) < len(LABEL_COUNT_ROLES):
+    if not num_count_columns <= len(LABEL_COUNT_ROLES) <= len(data.columns):
         return False
     first, second = data.columns[-3:-1]
     is_grid = len(set(first.cells)) * len(set(second.cells)) == len(data.rows)
