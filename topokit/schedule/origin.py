@@ -63,8 +63,8 @@ class Origin:
         do badly at these rates.
     designed_for, first_draws
         A key of the data that a run designed it for, and the hash of seed 0's draw for the hash of another draw.
-    recipe, packing
-        The entries on the request to a solver or a search, and on packed trees.
+    recipe, packing, columns
+        The entries on the request to a solver or a search, on packed trees, and on how its table was read.
     version, weights_seed, ignored_columns
         The version of topokit, the seed of a user's weight function, and the columns of its table that have no role.
 
@@ -99,6 +99,7 @@ class Origin:
     packing: Mapping[str, Any]
     version: str | None
     weights_seed: int | None
+    columns: Mapping[str, Any]
     ignored_columns: Collection[Any]
 
     @classmethod
@@ -129,6 +130,7 @@ class Origin:
             packing=_get_if_type(provenance, "packing", Mapping) or {},
             version=_get_if_type(provenance, "topokit", str),
             weights_seed=_get_if_type(provenance, "weights_seed", int),
+            columns=_get_if_type(provenance, "columns", Mapping) or {},
             ignored_columns=_get_if_type(provenance.get("columns"), "ignored", Collection) or (),
         )
 

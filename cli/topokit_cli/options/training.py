@@ -32,6 +32,8 @@ def make_settings_dataclass(only: Collection[str] = ()) -> type:
             continue
         text = setting_help_text(field)
         text = f"{text[0].upper()}{text[1:]}."
+        if field.name == "lr" and not only:  # only a sweep can tune it
+            text += " Pass 'tune' to search for it."
         heading = field.metadata["group"] or None
         if only:
             option_fields.append((field.name, hints[field.name] | None, option(None, option_flag(field.name), text)))

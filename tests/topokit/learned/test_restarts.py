@@ -86,6 +86,7 @@ def test_two_processes_find_what_one_finds(forked, costs, seconds, at_most):
 
 def test_a_worker_past_its_deadline_reports_that_it_has_finished(monkeypatch):
     monkeypatch.setattr("signal.signal", lambda *_: None)
+    monkeypatch.setattr("topokit.learned.restarts._exit_with_parent", lambda: None)  # this process is no worker
     answers = queue.SimpleQueue()
     _run_worker(Listed((), ()), range(1, 10**9, 2), answers, seconds_left=0.0, order=0)
     assert answers.get_nowait() == 10**9 - 1

@@ -145,10 +145,11 @@ def test_blocking_runs_keep_their_weights():
 
 
 def test_a_run_that_diverges_names_the_eigenvalue_only_if_it_is_a_likely_cause():
-    loss, (first, note) = run(schedule_of("laplacian"), order="awc", scale_weights="no", **METHODS["mixed"])
+    loss, (first, note, last) = run(schedule_of("laplacian"), order="awc", scale_weights="no", **METHODS["mixed"])
     assert loss > 100
     assert "diverge with --scale-weights no" in first
     assert "a likely cause is that path-6 has the smallest eigenvalue -0.866" in note
+    assert re.search("has diverged .* smallest eigenvalue -0.866", last)
     _, (note,) = run(design("path", NODES), lr=1e9)
     assert "the likely cause is too high a learning rate" in note
 
@@ -158,7 +159,7 @@ def test_a_directed_trace_gets_notes_on_its_weights_and_unused_rounds(tmp_path):
     trace.write_text("time,sender,receiver\n" + "".join(f"{t},{t // 15},{(t // 15 + 1) % 6}\n" for t in range(90)))
     _, (rounds, *others) = run(as_schedule(trace))
     assert re.search("only the first 80 of the 90 rounds of .*; --steps 90 uses all", rounds)
-    assert sum("--weights neighbour-mean" in note for note in others) == 2  # at the start, and when it diverges
+    assert sum("--weights neighbour-mean" in note for note in others) == 3  # at the start, as it grows, and at its end
     loss, notes = run(as_schedule(trace, weights="neighbour-mean"), algorithm="dsgd", steps=90)
     assert loss < 0.4
     assert not any("only the first" in note for note in notes)

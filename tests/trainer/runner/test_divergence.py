@@ -204,3 +204,9 @@ def test_commands_on_several_ranks_fail_with_one_message(tmp_path, words):
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert (done.returncode, done.stderr.count("error: the run has diverged")) == (1, 1), done.stderr
     assert not (tmp_path / "averaged-model.pt").exists()
+
+
+@pytest.mark.parametrize("eval_every", [5, 50])
+def test_a_model_that_an_explosion_has_killed_has_not_recovered(eval_every):
+    result = train("ring", nodes=8, steps=20, lr=100, eval_every=eval_every, gradients="loop")
+    assert result.diverged

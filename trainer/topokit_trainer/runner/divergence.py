@@ -1,12 +1,13 @@
 """Decide whether a run has diverged, and say why that may be.
 
-A run has diverged if its parameters are not finite, or if it ends with a metric that has exploded. The first stops it
+A run has diverged if its parameters are not finite, or if a metric has exploded and not recovered. The first stops it
 at once. The second is judged only in the last evaluation, because a run may recover.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import isfinite
 from pathlib import Path
 
 from torch import Tensor
@@ -87,18 +88,32 @@ class FiniteCheck:
             self.last_good_step = step
 
 
-def describe_explosion(first: Metrics, last: Metrics, evaluator: Evaluator | ProblemEvaluator) -> str:
+def peak_training_loss(rows: Sequence[Metrics]) -> float:
+    """Return the highest finite training loss of these evaluations, or 0 if there is none.
+
+    >>> peak_training_loss([{"train_loss": None}, {"train_loss": 1e9}, {"train_loss": 2.0}])
+    1000000000.0
+    """
+    losses = [row.get("train_loss") for row in rows]
+    return max((loss for loss in losses if loss is not None and isfinite(loss)), default=0.0)
+
+
+def describe_explosion(first: Metrics, last: Metrics, evaluator: Evaluator | ProblemEvaluator, peak: float) -> str:
     """Say what has exploded between the first evaluation and the last, or return an empty string.
 
     `evaluator` holds the last averaged model. Its loss must have exploded on the training data too, because a model
-    that is overfitted or very confident can have any test loss.
+    that is overfitted or very confident can have any test loss. `peak` is the run's `peak_training_loss`: an explosion
+    often leaves a dead model with a moderate loss, which has recovered only if that is below its start.
     """
     metric = find_exploded_metric(first, last)
-    if not metric:
-        return ""
-    if isinstance(evaluator, Evaluator) and not has_exploded(first["loss"], evaluator.training_loss()):
-        return ""
-    return describe_growth(metric, first, last)
+    if not isinstance(evaluator, Evaluator):
+        return describe_growth(metric, first, last) if metric else ""
+    start = first["loss"]
+    if metric and has_exploded(start, evaluator.training_loss()):
+        return describe_growth(metric, first, last)
+    if has_exploded(start, peak) and last["loss"] is not None and start < min(last["loss"], evaluator.training_loss()):
+        return f"{describe_growth('loss', first, last)}, after a training loss of {peak:.3g}"
+    return ""
 
 
 def advice_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> str:

@@ -17,6 +17,7 @@ from topokit_trainer.runner.divergence import (
     describe_divergence,
     describe_explosion,
     last_good_evaluation,
+    peak_training_loss,
 )
 from topokit_trainer.runner.folder.modes import replacing
 from topokit_trainer.runner.folder.stored_run import (
@@ -118,15 +119,20 @@ class LockstepRecorder:
     def _find_explosions(self, teams: Mapping[str, Metrics]) -> dict[str, str]:
         """Return the averaged models that end with an exploded metric, each with its description."""
         world = self._world.in_process_order()
-        first_rows = world.value_of_rank_0(self.folder.rows[:1])  # only rank 0 has the evaluations
+        rows = self.folder.rows  # only rank 0 has them
+        first_rows, peak = world.value_of_rank_0((rows[:1], peak_training_loss(rows)))
         if not first_rows:
             return {}
+        losses = self._nodes.losses  # since the previous evaluation
+        sums = world.gather((float(losses.total), losses.count))
+        latest = sum(total for total, _ in sums) / max(sum(count for _, count in sums), 1)
+        peak = max(peak, peak_training_loss([{"train_loss": latest}]))
         averages = self._algorithm.averages(self._nodes)
         explosions = {}
         for name, metrics in teams.items():
             if len(teams) > 1:  # otherwise it is loaded already
                 self._evaluator.load_average(averages[name])
-            if symptom := describe_explosion(first_rows[0], metrics, self._evaluator):
+            if symptom := describe_explosion(first_rows[0], metrics, self._evaluator, peak):
                 explosions[name] = symptom
         return dict(world.value_of_rank_0(explosions))  # ranks may round differently
 

@@ -25,7 +25,8 @@ def test_the_run_mixes_with_the_repaired_weights(name):
 
 def test_teleportation_repairs_the_weights_among_its_active_nodes():
     moving = design("teleportation:active=8,inner=star", 12, weights="laplacian")
-    assert distance(moving, steps=200, lr=0.1) < 0.01 * distance(moving, steps=200, lr=0.1, scale_weights="no")
+    assert distance(moving, steps=200) < 0.1
+    assert train(moving, **SETTINGS | {"steps": 200, "scale_weights": "no"}).diverged
 
 
 def test_a_resumed_run_keeps_its_weights(tmp_path, monkeypatch):

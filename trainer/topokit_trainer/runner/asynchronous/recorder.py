@@ -28,7 +28,12 @@ from topokit_trainer.compat.stored_runs import upgrade_node_state
 from topokit_trainer.runner.asynchronous.growing_lines import GrowingLines
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.divergence import describe_divergence, describe_explosion, last_good_evaluation
+from topokit_trainer.runner.divergence import (
+    describe_divergence,
+    describe_explosion,
+    last_good_evaluation,
+    peak_training_loss,
+)
 from topokit_trainer.runner.folder.identity import IdentityCheck, RankInputs
 from topokit_trainer.runner.folder.modes import replacing
 from topokit_trainer.runner.folder.stored_run import (
@@ -198,7 +203,10 @@ class Recorder:
             "living": len(ranks),
             "estimated": sizes.estimated,
         }
-        if step == self.config.steps and rows and (symptom := describe_explosion(rows[0], row, self.evaluator)):
+        symptom = ""
+        if step == self.config.steps and rows:
+            symptom = describe_explosion(rows[0], row, self.evaluator, peak_training_loss([*rows, row]))
+        if symptom:
             message = describe_divergence(symptom, last_good_evaluation(rows), self.advise(rows))
             results = rows[0].keys() - {*BOOKKEEPING_METRICS, "train_loss"}  # the user's function may fail on it
             return row | dict.fromkeys(results) | {DIVERGED: message}

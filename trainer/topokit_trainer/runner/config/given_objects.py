@@ -175,7 +175,7 @@ def with_stored_order(schedule: Schedule, network: Network, folder: Path | None)
     if not is_unordered or folder is None or not (folder / str(as_links(network))).is_file():
         return schedule, network
     if schedule.names.is_unordered:
-        schedule = schedule.recording(columns={**schedule.provenance["columns"], "unordered": False})
+        schedule = schedule.recording(columns={**schedule.origin.columns, "unordered": False})
     return schedule, replace(network, is_unordered=False)
 
 

@@ -197,8 +197,7 @@ class OptimizerSettings:
     )
     lr: Deferred[float] = option(
         0.1,
-        "learning rate, or 'tune' to search for it; the default is 0.001 for adam, adamw and muon, and a --problem "
-        "may lower sgd's",
+        "learning rate; the default is 0.001 for adam, adamw and muon, and a --problem may lower sgd's",
         at_least=0,
         deferred=True,
     )

@@ -201,7 +201,10 @@ class IdentityCheck:
             self._refuse(f"{difference} {self._folder} began with", f"restore that file, or {OTHER_RUN_ADVICE}")
         if changed:
             difference, remedy = self.code.describe_change(changed, self._folder, self._stored.python)
-            self._refuse(difference, f"{remedy}. Otherwise, {OTHER_RUN_ADVICE}")
+            if _has_diverged(StoredRun(self._folder)):  # the change is likely the lower rate that its error advised
+                self._refuse(difference, f"that run has diverged; {NEW_RUN_ADVICE}")
+            else:
+                self._refuse(difference, f"{remedy}. Otherwise, {OTHER_RUN_ADVICE}")
         if self._hashes_code:
             self._require_same_rounds()
             self._warn_of_missing_records(self._stored)
