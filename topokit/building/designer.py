@@ -234,7 +234,7 @@ def design_graph(
     Returns
     -------
     Schedule
-        A schedule of period 1, or a random one if you add failures.
+        A schedule of period 1, unless the edges have an attribute such as ``round``, or you add failures.
 
     Raises
     ------

@@ -181,7 +181,8 @@ def check_edge_list_options(inputs: Iterable[object], header: str | None, round_
         raise InputError("--header names the columns of an edge list in a text file, but none was passed")
     if round_length is not None and not any(links.has_times for links in edge_lists):
         raise InputError(
-            "--round-length needs an edge list with times; name its columns as in --header time,source,target"
+            "--round-length needs an edge list with times; name its columns as in --header time,source,target; "
+            "networkx.to_pandas_edgelist converts a graph to one"
         )
 
 

@@ -10,7 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from itertools import chain, compress
+from itertools import chain, compress, product
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -40,6 +40,7 @@ from topokit.readers.objects import is_table_or_edge_data, to_table_or_graph
 from topokit.readers.pajek import PajekParser
 from topokit.readers.rate_matrices import RateMatrix, is_rate_matrix_header, read_rate_matrix
 from topokit.readers.rates import find_rate_attribute, rate_column_for_name
+from topokit.readers.round_attributes import ListedEdge, add_edges_by_round, find_round_attributes
 from topokit.readers.traces import DURATION_ROLES, split_table_into_rounds
 from topokit.system.garbage import garbage_collector_paused
 from topokit.text.cells import Table
@@ -117,7 +118,13 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
 
 
 def _unpack_own_attributes(graph: Graph) -> None:
-    """Make the file's other attributes ordinary ones, unless topokit would take them for names, weights or rates."""
+    """Make the file's other attributes ordinary ones, unless topokit would take them for names, weights or rates.
+
+    The same holds for rounds, such as those in a column that ``header`` ignores.
+    """
+    rounds = find_round_attributes([data.get(OWN_ATTRIBUTES, {}) for data in graph.edges.values()])
+    for data, name in product(graph.edges.values(), rounds):
+        data.get(OWN_ATTRIBUTES, {}).pop(name, None)
     items = chain(graph.nodes.values(), graph.edges.values(), [graph.graph])
     for data in items:
         data.pop(NODE_ID, None)
@@ -247,15 +254,19 @@ def _add_nodes(builder: GraphBuilder, table: EdgeTable, separator: str) -> None:
 
 
 def _add_rows_as_edges(builder: GraphBuilder, table: EdgeTable) -> None:
-    """Add the links of a table that is one graph, with their rates and attributes."""
+    """Add the links of a table without times, with their rates and attributes. Attributes may hold rounds."""
+    edges = {}
     for row in compress(range(len(table.rows)), table.row_is_link):
         line, _ = table.rows[row]
-        u, v = table.pairs[row]
-        place = f"line {line}"
-        attributes = read_edge_attributes(table, row)
+        edges[row] = ListedEdge(*table.pairs[row], f"line {line}", read_edge_attributes(table, row))
+    if table.attribute_texts and (names := find_round_attributes([edge.attributes for edge in edges.values()])):
+        add_edges_by_round(builder, list(edges.values()), names)
+        return
+    for row, (u, v, place, attributes) in edges.items():
         if is_marked_absent(attributes):
             continue
         builder.add_edge(u, v, place, attributes)
+        line, _ = table.rows[row]
         if line in table.attribute_texts:
             builder.add_rates(u, v, place, find_rate_attribute(attributes))
             builder.edge_attributes.append((u, v, attributes))
@@ -299,12 +310,16 @@ def _read_with_networkx(builder: GraphBuilder, format_name: str, parse_graph: Ca
         if node_defaults := builder.graph_attributes.pop("node_default", {}):
             for attributes in builder.nodes.values():
                 attributes[OWN_ATTRIBUTES] = node_defaults
-    for u, v, attributes in graph.edges(data=True):
-        if is_marked_absent(defaults | attributes):
+    edges = [ListedEdge(u, v, f"the edge {u} - {v}", defaults | data) for u, v, data in graph.edges(data=True)]
+    if names := find_round_attributes([edge.attributes for edge in edges]):
+        add_edges_by_round(builder, edges, names)
+        return
+    for u, v, place, attributes in edges:
+        if is_marked_absent(attributes):
             continue
-        builder.edge_attributes.append((u, v, defaults | all_attributes(attributes)))
-        builder.add_edge(u, v, f"the edge {u} - {v}", defaults | attributes)
-        builder.add_rates(u, v, f"the edge {u} - {v}", find_rate_attribute(defaults | attributes))
+        builder.edge_attributes.append((u, v, all_attributes(attributes)))
+        builder.add_edge(u, v, place, attributes)
+        builder.add_rates(u, v, place, find_rate_attribute(attributes))
 
 
 def _read_graphml(builder: GraphBuilder, data: bytes) -> None:

@@ -209,6 +209,7 @@ class GraphBuilder:
             verb = "was" if len(measurements) == 1 else "were"
             self._note_for_built_in_rules(f"the {names} of its edges {verb} ignored; {advice}")
         unread = self.unread_attributes - measurements - ID_ATTRIBUTES
+        unread.discard("round")  # it is left over only if all edges have the same one
         if has_losses:
             unread -= set(filter(rate_column_for_name, self.unread_attributes))
         ignored = join_with_and(map(repr, sorted(unread)), most=4)

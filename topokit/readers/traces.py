@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from decimal import Decimal
 from fractions import Fraction
 from functools import partial
@@ -145,6 +145,26 @@ def split_table_into_rounds(
     return TableRounds([list(dict.fromkeys(edges)) for edges in rounds], {"trace": clock}, graphs)
 
 
+def split_by_round_numbers(
+    numbers: Sequence[int], links: Iterable[int], nodes: int, notes: list[str]
+) -> Callable[[WeightedEdges], list[WeightedEdges]]:
+    """Return the function that divides edges into rounds, as a column with these `numbers` would.
+
+    Only the edges at the positions `links` exist. The others mark a round.
+    """
+    starts = list(map(Decimal, numbers))
+    contacts = [Contact(row, starts[row], starts[row]) for row in links]
+    trace = ContactTrace(contacts, sorted(set(starts)), max(starts), nodes)
+    length = Decimal(1)
+    period = trace.count_rounds(length)
+    try:
+        trace.check(period, length)
+    except InputError as error:
+        raise GraphError(f"{error}; number the rounds 0, 1, 2, ...") from None
+    notes += _notes_on_round_numbers(trace, period, "graph", notes_skips=True)
+    return partial(_assign_rows_to_rounds, trace, period, length, False)
+
+
 def _graphs_with_attributes(
     table: EdgeTable, split_rows: Callable[[WeightedEdges], list[WeightedEdges]]
 ) -> Iterator[Graph]:
@@ -187,11 +207,15 @@ def _notes_on_rounds(table: EdgeTable, trace: ContactTrace, length: RoundLength 
         return [note + _advice_on_time_unit(trace)]
     if "round" not in table.columns_by_role:
         return ["each distinct time is one round; for rounds of equal length, pass --round-length"]
+    return _notes_on_round_numbers(trace, period, "file", notes_skips="state" not in table.columns_by_role)
+
+
+def _notes_on_round_numbers(trace: ContactTrace, period: int, source: str, *, notes_skips: bool) -> list[str]:
     notes = []
     if trace.times[0] != 0:
-        notes.append(f"round {trace.times[0]:.0f} of the file is round 0 of the schedule")
-    if period > len(trace.times) and "state" not in table.columns_by_role:
-        notes.append(f"the file skips {count(period - len(trace.times), 'round')}, in which no node communicates")
+        notes.append(f"round {trace.times[0]:.0f} of the {source} is round 0 of the schedule")
+    if period > len(trace.times) and notes_skips:
+        notes.append(f"the {source} skips {count(period - len(trace.times), 'round')}, in which no node communicates")
     return notes
 
 

@@ -47,6 +47,7 @@ from topokit.readers.objects import (
 )
 from topokit.readers.rate_matrices import is_rate_matrix_header, read_rate_matrix
 from topokit.readers.rates import DELIVERY_HEADER_ADVICE, has_loss_rates
+from topokit.readers.round_attributes import find_round_attributes
 from topokit.readers.traces import links_of_graphs
 from topokit.registry import TOPOLOGIES, Weighting
 from topokit.schedule.model import Schedule
@@ -206,8 +207,10 @@ def _read_table_or_graph(what: Table | Graph, reading: ReadOptions, as_weights: 
 
 
 def is_clean_graph(graph: Graph) -> bool:
-    """Return whether a graph has no rates to read, parallel edges to merge, or absent links and bare loops to drop."""
+    """Return whether a graph has no rates, rounds, parallel edges, absent links or loops without a weight."""
     if graph.is_multigraph() or has_loss_rates(graph):
+        return False
+    if find_round_attributes([data for *_, data in graph.edges(data=True)]):
         return False
     if any(u != v and is_zero_weight(data.get("weight")) for u, v, data in graph.edges(data=True)):
         return False
