@@ -17,7 +17,7 @@ from numpy.typing import ArrayLike
 
 from topokit.errors import InputError, count, join_with_and, prefixing_errors, warn_user
 from topokit.matrix import FloatArray
-from topokit.node_names import NodeNames
+from topokit.node_names import NodeNames, canonical_name, name_as_integer
 from topokit.skew.tables import (
     RawLabelCounts,
     count_dicts_to_rows,
@@ -105,16 +105,21 @@ class LabelCounts:
         row_names = self.row_names
         if row_names is None and node_names.were_numbered(self.nodes):
             row_names = range(self.nodes)
+        self._refuse_nodes_as_classes(node_names)
+        may_be_transposed = self.counts.shape[1] == nodes != self.nodes
+        advice = f"; {self._advice_on_transposing}" if may_be_transposed else ""
         can_match_by_name = row_names and (node_names.has_names or node_names.removed)
         if nodes != self.nodes and not can_match_by_name:
-            advice = "; transpose the table" if self.counts.shape[1] == nodes else ""
             rows = count(self.nodes, "row")
             raise InputError(
                 f"the label counts have {rows}, but there are {nodes} nodes; {EXPECTED_SHAPE_TEXT}{advice}"
             )
         if self.is_matched and not node_names.has_names:
             return self
-        order, note = node_names.match(row_names, "label counts")
+        try:
+            order, note = node_names.match(row_names, "label counts")
+        except InputError as error:
+            raise InputError(f"{error}{advice}") from None
         self._require_samples(order)
         if node_names.is_given or node_names.has_names:  # a built-in topology fits any rows
             warn_user(note)
@@ -129,6 +134,26 @@ class LabelCounts:
         return LabelCounts(
             self.counts[order], ordered or None, notes, numbered, self.classes, is_matched=True, by_position=note
         )
+
+    @property
+    def _advice_on_transposing(self) -> str:
+        if self.origin.lower().endswith(".json") and self.classes:
+            return 'transpose the table: with pandas, save it with frame.to_json(path, orient="index")'
+        return "transpose the table"
+
+    def _refuse_nodes_as_classes(self, node_names: NodeNames) -> None:
+        """Refuse counts whose classes have the names of the nodes, while their rows do not."""
+        if not node_names.has_names:
+            return
+        classes = set(map(canonical_name, self.classes))
+        rows = set(map(canonical_name, self.names or ()))
+        for names in node_names.name_lists:
+            are_numbers = all(name_as_integer(name) is not None for name in names)  # classes are often numbered too
+            if classes.issuperset(names) and not rows.issuperset(names) and not are_numbers:
+                raise InputError(
+                    f"label counts: the classes {join_with_and(names, most=3)} have the names of the nodes, and the "
+                    f"rows do not; {EXPECTED_SHAPE_TEXT}; {self._advice_on_transposing}"
+                )
 
     def _require_samples(self, rows: Iterable[int]) -> None:
         names = self.names or range(self.nodes)
@@ -154,6 +179,8 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
         A table with the header ``node,label,count`` has one row per node and class. A table's totals, sizes and
         indices are left out by their headings. If a class has such a name, begin it with ``class_``. Beside numbered
         classes, any other column, such as ``seed`` or ``other``, is an error unless `header` gives its role.
+        Convert a frame with ``to_json(orient="index")`` or ``to_dict(orient="index")``. By default, pandas puts the
+        classes first. With as many classes as nodes, that is noticed only if the nodes have names other than numbers.
     header : str, optional
         The roles of a text table's columns, such as ``"node,-,count,count"`` or ``"label,node,count"``.
 
