@@ -18,7 +18,7 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import InputError
+from topokit.errors import InputError, ScheduleError
 from topokit.graphs.matchings import decompose_into_permutations
 from topokit.kinds import Kind, Teleport
 from topokit.matrix import FloatArray, Graph, MixingMatrix
@@ -271,7 +271,12 @@ def _refuse_handovers(schedule: Schedule, to: str) -> None:
 def _select_round_indices(schedule: Schedule, rounds: Iterable[int] | None) -> list[int]:
     """Return the indices of the rounds to export. The default is one period, which a random schedule does not have."""
     if rounds is None:
-        rounds = range(len(schedule.rounds))
+        if schedule.period is None:
+            raise ScheduleError(
+                f"{schedule.name} has random rounds ({schedule.kind}) and no period; specify the rounds, as in "
+                "--rounds 0:100 (in Python, rounds=range(100))"
+            )
+        rounds = range(schedule.period)
     indices = list(rounds)
     if not indices or min(indices) < 0:
         raise InputError(f"expected at least one round to export, numbered from 0; got {indices}")

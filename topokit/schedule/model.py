@@ -339,8 +339,7 @@ class Schedule(PickledWithoutCaches):
         """The rounds of one period. Raises `ScheduleError` for random schedules."""
         if not isinstance(self.rule, Cyclic):
             raise ScheduleError(
-                f"{self.name} has random rounds ({self.kind}) and no period; specify the rounds, for instance "
-                "rounds 0 to 99"
+                f"{self.name} has random rounds ({self.kind}) and no period; schedule.round(t) returns round t"
             )
         return tuple(self.rule.rounds)
 
