@@ -308,8 +308,8 @@ def _read_with_networkx(builder: GraphBuilder, format_name: str, parse_graph: Ca
     if format_name == "GraphML":
         defaults = builder.graph_attributes.pop("edge_default", {})
         if node_defaults := builder.graph_attributes.pop("node_default", {}):
-            for attributes in builder.nodes.values():
-                attributes[OWN_ATTRIBUTES] = node_defaults
+            for node_data in builder.nodes.values():
+                node_data[OWN_ATTRIBUTES] = node_defaults
     edges = [ListedEdge(u, v, f"the edge {u} - {v}", defaults | data) for u, v, data in graph.edges(data=True)]
     if names := find_round_attributes([edge.attributes for edge in edges]):
         add_edges_by_round(builder, edges, names)
