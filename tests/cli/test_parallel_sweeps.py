@@ -134,6 +134,17 @@ def test_every_format_warns_of_missing_runs_despite_quiet(succeed):
 
 
 @pytest.mark.integration
+def test_a_shard_that_runs_again_misses_only_unfinished_tuned_rows(succeed):
+    succeed(TUNED)
+    succeed(f"{TUNED} --shard 0/2")
+    assert "has the lowest" in succeed("compare-runs runs").stderr
+    (second_seed,) = Path("runs").glob("star-*seed*1")
+    shutil.rmtree(second_seed)
+    succeed(f"{TUNED} --shard 0/2")
+    assert "star-" in succeed("compare-runs runs").stderr.partition("the table lacks")[2]
+
+
+@pytest.mark.integration
 def test_a_row_that_diverges_gets_the_advice_to_tune(succeed):
     Path("two.toml").write_text(
         'schedule = "ring"\nnodes = 4\nproblem = "quadratic"\nsteps = 9\n[methods.low]\n[methods.high]\nlr = 9.0\n'

@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, Literal
 
@@ -134,9 +135,10 @@ def train_sweep(
         sweep.progress.workers = workers.size
         sweep.begin([task for task in tasks if task.planned[0].name in own])
         if not dry_run:
-            store_missing(sweep.names_in_unfinished(tasks))
+            open_tasks = [task for task in tasks if task.planned[0].name in own or not _is_finished_with_trials(task)]
+            store_missing(sweep.names_in_unfinished(open_tasks))
             workers.train(sweep)
-            store_missing(sweep.names_in_unfinished(tasks))
+            store_missing(sweep.names_in_unfinished(open_tasks))
     outcome = sweep.outcome(_planned_names([task for task in tasks if task.planned[0].name not in own]))
     if workers.size > 1 and sweep.progress.trained > 1:
         outcome.notes.append(SHARED_SECONDS_NOTE)
@@ -151,6 +153,28 @@ def _names_in_shard(tasks: Sequence[Task], shard: Shard | None) -> set[str]:
 
 def _planned_names(tasks: Sequence[Task]) -> list[str]:
     return [name for task in tasks for name in task.names_after(None)]
+
+
+def _is_finished_with_trials(task: Task) -> bool:
+    """Return whether a task has trials, and all its runs are stored. Its planned names do not tell their folders."""
+    if not task.is_trial(task.planned[0]):
+        return False
+    finished: dict[str, Record] = {}
+    try:
+        for run in chain.from_iterable(task.stages(finished)):
+            rows = stored_metrics_if_finished(run)
+            if rows is None:
+                return False
+            finished[run.name] = _checked_record(run, rows)
+    except InputError:  # the shard that owns the task reports it
+        return False
+    return True
+
+
+def _checked_record(run: SweepRun, rows: Evaluations) -> Record:
+    if run.criterion and not why_diverged(rows[-1]):
+        run.criterion.require_in(rows[-1])
+    return record_of_run(run, rows)
 
 
 def _store_missing_runs(runs: Sequence[SweepRun], shard: Shard | None, names: list[str]) -> None:
@@ -262,11 +286,10 @@ class _Sweep(Listener):
         return row | {"label": run.label, "criterion": run.criterion, "is_tuned": run.is_tuned}
 
     def _finish(self, position: _Position, run: SweepRun, rows: Evaluations) -> None:
-        if run.criterion and not why_diverged(rows[-1]):
-            run.criterion.require_in(rows[-1])
+        record = _checked_record(run, rows)
         if self._workers is not None and run.config.out is not None:
             _label_folder(run.config.out, self._row_of(run))
-        self._finished[run.name] = record_of_run(run, rows)
+        self._finished[run.name] = record
         position.awaited.remove(run.name)
 
     def on_line(self, job: Job, line: str) -> None:
