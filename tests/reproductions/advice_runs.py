@@ -144,7 +144,7 @@ def weights_table(results: AdviceResults) -> Table:
 
 def runs_at_default_rate(results: AdviceResults, weights: str, partition: str) -> list[dict]:
     """Return the runs on the karate club with momentum, and with the default rate and schedule of `topokit train`."""
-    default = TrainConfig()
+    default = TrainConfig().with_defaults()
     method = named_methods("weights")[f"karate club: {weights}"]
     return results.seeds(changed(method, partition=partition, lr_schedule=default.lr_schedule), default.lr)
 
