@@ -47,7 +47,7 @@ class Loop:
     def __init__(self, case, device="cpu", nodes=4, node=None, wrap=lambda model: model):
         runner = unused_runner_of(case, nodes)
         self.topology = runner.schedule
-        config = runner.config.train_config
+        config = runner.config
         self.options = {"every": config.local_steps, "compressor": config.compressor, "trigger": config.trigger}
         self.options["consensus_step"] = float(config.consensus_step)
         x, y = runner.data.train.tensors

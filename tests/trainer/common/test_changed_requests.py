@@ -85,7 +85,9 @@ def schedules_of_ranks(schedules):
 
 
 def method_on(schedule):
-    rounds = schedule.period if schedule.mixing == "row-stochastic" else 1  # only its whole period keeps the mean
+    # Only their whole period keeps the mean, or shrinks the differences between the nodes.
+    needs_period = schedule.mixing == "row-stochastic" or schedule.origin.topology == "chebyshev"
+    rounds = schedule.period if needs_period else 1
     return {"schedule": schedule, "rounds_per_step": rounds}
 
 

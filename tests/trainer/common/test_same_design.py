@@ -35,7 +35,7 @@ pytestmark = pytest.mark.integration
 
 GRAPH = nx.lollipop_graph(4, 2)
 EDITED = nx.Graph([*GRAPH.edges, (0, 5)])
-TASK = {"problem": "quadratic:dimension=2", "lr": 0.1, "steps": 2}
+TASK = {"problem": "quadratic:dimension=2", "lr": 0.01, "steps": 2}
 
 
 def compute_elsewhere(patch):

@@ -260,7 +260,7 @@ def test_an_all_reduce_with_rand_k_gives_the_mean_at_the_places_drawn():
         ),
         ({"schedule": design("base-2", 7)}, "on 7 nodes do not; use the topology 'hyper-cuboid'"),
         ({"fragments": 4, "outer_overlap": 0}, "the model has only 2; use at most 2 fragments, not 4"),
-        ({"scale_beta2": True}, "only apply to adam, adamw and muon"),
+        ({"scale_beta2": True}, "only applies to adam, adamw and muon"),
     ],
 )
 def test_gossip_isoloco_refuses_unsupported_settings(changes, message):
