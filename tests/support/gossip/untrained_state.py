@@ -63,7 +63,9 @@ def mixer_of(model, **options):
 
 
 def noting_warnings(function, *arguments):
-    with warnings.catch_warnings(record=True) as caught:
+    # These models stay close, so any difference between them counts as far.
+    distance = mock.patch("topokit_trainer.common.parameters.untrained.MAX_FITTING_DISTANCE", 1e-6)
+    with distance, warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         warnings.simplefilter("ignore", ResourceWarning)
         return function(*arguments), [str(each.message) for each in caught]

@@ -53,7 +53,7 @@ def test_the_distance_chooses_the_rate_and_a_diverging_rate_loses(tmp_path, monk
 @pytest.mark.parametrize(("target", "outcome"), [(None, "0.03125"), (0.1, "4")])
 def test_a_rate_has_diverged_even_if_its_numbers_are_still_finite(target, outcome):
     runs = sweep("ring", nodes=4, problem=PARABOLA, lr=[0.5, 1e20], steps=5, target_distance=target)
-    assert runs.records[1].rows[-1]["distance_to_optimum"] == pytest.approx(1e100)
+    assert "its distance to optimum has grown from 1 to 1e+100" in runs.records[1].divergence
     assert f"(0.5: {outcome}, 1e+20: diverged)" in runs.notes[0]
 
 

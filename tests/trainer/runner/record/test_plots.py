@@ -131,7 +131,7 @@ def test_outer_steps_on_trees_take_the_seconds_of_the_planner():
     planner = Exchanges(network, 4e6)
     trees = planner.design_trees()
     config = settings(algorithm="diloco", local_steps=3, steps=6)
-    run = Record("trees", config, trees, train(trees, config, model=linear, data=blobs()).metrics)
+    run = Record("trees", config.with_defaults(), trees, train(trees, config, model=linear, data=blobs()).metrics)
     [timed] = with_predicted_seconds(Runs([run]), network, 0.02, model_size=4e6).records
     exchange = planner.along_trees(trees, SimpleNamespace(is_compressed=False, fragments=1, overlap=0))
     assert timed.last()["predicted_seconds"] == pytest.approx(6 * 0.02 + 2 * exchange, rel=0.01)
