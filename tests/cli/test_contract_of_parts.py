@@ -40,6 +40,7 @@ MATHEMATICAL = re.compile(
             "has no 'weight'|given weights are read from the edge attribute",
             "random rounds|drawn at random|is not a single mixing matrix|is not normal",
             "doubly stochastic rounds with one value per node",
+            "columns of the weights of .* do not sum to 1|can more than double the differences between the nodes",
         ]
     )
 )
