@@ -368,7 +368,8 @@ class Cluster:
         graph = nx.from_numpy_array(self.network.linked)
         if not nx.is_connected(graph):
             return
-        yield design_graph(graph, name="links")
+        # Their nodes are the network's own, in its order, whatever gave it that order.
+        yield design_graph(graph, name="links").recording(in_host_order=True)
         if self.replicas <= MOST_COMPLETE:
             rounds = [pair_averages(self.replicas, pairs, Fraction(1, 2)) for pairs in decompose_into_matchings(graph)]
-            yield Schedule.cyclic(rounds, provenance={"topology": "one-peer-links"})
+            yield Schedule.cyclic(rounds, provenance={"topology": "one-peer-links", "in_host_order": True})
