@@ -93,7 +93,7 @@ def draw_holders(setting: Setting, seed: int) -> np.ndarray:
 @lru_cache(maxsize=len(SEEDS))
 def draw_batches(setting: Setting, active: int, seed: int) -> Tensor:
     """Return the indices of the samples, with shape (steps, active, batch)."""
-    shares = partition(images(IMAGE_SIDES[setting.model])[0], setting.nodes, setting.config(seed))
+    shares = partition(images(IMAGE_SIDES[setting.model])[0], setting.nodes, setting.config(seed).with_defaults())
     shuffler = EpochShuffler(list(shares), 0, setting.batch, seed)
     visits = np.zeros(setting.nodes, dtype=np.int64)
     batches = []

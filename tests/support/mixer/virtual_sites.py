@@ -113,7 +113,9 @@ class Site:
         self.link = None
         self._run = run
         self.position = SimpleNamespace(step=0, local_steps=0)
-        replica = SimpleNamespace(tensors=SimpleNamespace(model=None, device=torch.device("cpu")))
+        replica = SimpleNamespace(
+            tensors=SimpleNamespace(with_buffers=torch.nn.ModuleList(), device=torch.device("cpu"))
+        )
         state = SimpleNamespace(replica=replica, position=self.position, last_step=run.steps, has_finished=False)
         ranks = SimpleNamespace(rank=0, size=1)
         self.share = SiteShare(SimpleNamespace(site=name, state=state, ranks=ranks, shares=run.shares))
