@@ -53,9 +53,8 @@ def test_the_saved_model_is_as_good_as_with_ddp(front, kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front", FRONTS)
-def test_all_save_the_same_bits_and_only_gossip_that_never_agrees_warns(front):
+def test_all_save_the_same_bits_and_none_warns_of_state_that_fits(front):
     _, saved, warned = zip(*under(front, tuple(KINDS)), strict=True)
     assert len(set(saved)) == 1
     told = [warning for warnings in warned for warning in warnings]
-    assert len(told) == (front in NEVER_AGREE), told
-    assert all("parts.spectral norm.net.0.parametrizations.weight.0._u" in warning for warning in told)
+    assert told == []
