@@ -21,9 +21,10 @@ from typing import Any
 
 from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
+from topokit.skew import LabelCounts
 from topokit.text.files import parse_json, read_bytes
 from topokit.version import __version__
-from topokit_trainer.compat.stored_runs import split_of_old_run, trained_frozen_norms
+from topokit_trainer.compat.stored_runs import counts_without_totals, split_of_old_run, trained_frozen_norms
 from topokit_trainer.compat.stored_settings import defaults_of_old_run, version_of_run
 from topokit_trainer.runner.config.given_objects import links_path, load_partition
 from topokit_trainer.runner.config.option_values import PARTITIONS
@@ -304,6 +305,12 @@ class StoredRun:
         if settings.get("partition", "iid") not in PARTITIONS:
             split = split_of_old_run(self.folder, settings, self.intact_schedule())
         return KeptChoices(defaults_of_old_run(settings), trains_frozen_norms=trained_frozen_norms(header), **split)
+
+    def kept_label_counts(self, partition: bytes) -> LabelCounts | None:
+        """Return the counts that the run began with, if it has not stored its split and today's rules could differ."""
+        if not self.has_progress or (self.folder / SPLIT_FILE).exists():
+            return None
+        return counts_without_totals(partition)
 
     def runs_of_same_row(self) -> list[StoredRun]:
         """Return the stored runs of a sweep that differ from this one only in their seed and learning rate."""

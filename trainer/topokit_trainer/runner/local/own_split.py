@@ -22,12 +22,11 @@ from topokit.skew.counts import counts_of_csv
 from topokit.skew.partitions import SampleLists, partition_of_json, read_partition
 from topokit.text.files import read_bytes
 from topokit_trainer.common.seeding import keyed_generator
-from topokit_trainer.compat.stored_runs import counts_without_totals
 from topokit_trainer.runner.config.given_objects import GivenPartition, is_given_partition
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.split import Split, partition_hash, stored_split
-from topokit_trainer.runner.folder.stored_run import SPLIT_FILE, StoredRun, kept_choices
+from topokit_trainer.runner.folder.stored_run import StoredRun, kept_choices
 from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_indices
 from topokit_trainer.runner.local.samples import Samples
 
@@ -166,8 +165,7 @@ def _read_partition_file(config: TrainConfig, classes: Callable[[], int]) -> Lab
     else:
         content = read_bytes(path)
     stored = StoredRun.to_resume(config.out, config.overwrite)
-    is_from_old_release = stored is not None and stored.has_progress and not (stored.folder / SPLIT_FILE).exists()
-    if is_from_old_release and (counts := counts_without_totals(content)):
+    if stored and (counts := stored.kept_label_counts(content)):
         return counts
     if not is_given_partition(name):
         return read_partition(name, classes)
