@@ -23,7 +23,8 @@ from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Spread, Table
 from topokit.pictures.figures import PLAIN_LINE_STYLE, add_legend, given_or_new_axes
 from topokit.pictures.style import figure_style, save_figure
 from topokit_trainer.runner.record.plots import plot_runs
-from topokit_trainer.runner.record.runs import Record, Runs
+from topokit_trainer.runner.record.run_record import Record
+from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.sweeps.checks import resolved_config
 from topokit_trainer.runner.sweeps.planning import MethodSweep
 

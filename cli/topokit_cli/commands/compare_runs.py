@@ -62,7 +62,8 @@ def compare_runs(
     For the seconds that a network would need, pass --step-time, and --bandwidth or --links. To plot against them, add
     --against predicted.
     """
-    from topokit_trainer.runner.record.runs import Runs, read_runs
+    from topokit_trainer.runner.record.run_record import read_runs
+    from topokit_trainer.runner.record.runs import Runs
 
     plot_options = {"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim}
     for name, passed in plot_options.items():

@@ -15,7 +15,8 @@ from topokit_cli.main import main
 from topokit_trainer import TrainConfig, Trainer, compare_runs, sweep, train
 from topokit_trainer.runner.local.data import digits, labels_of
 from topokit_trainer.runner.local.own_split import split_by_partition_file
-from topokit_trainer.runner.record.runs import Record, Runs
+from topokit_trainer.runner.record.run_record import Record
+from topokit_trainer.runner.record.runs import Runs
 
 from support.released import runs
 from support.released.older import as_older_release

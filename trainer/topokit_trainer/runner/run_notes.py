@@ -18,7 +18,7 @@ from topokit_trainer.runner.config.catalog import ALGORITHMS, ANY_SCHEDULE
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.record.criteria import PROBLEM_METRICS, describe_growth, find_exploded_metric
-from topokit_trainer.runner.record.runs import notes_on_choice_by_test_set
+from topokit_trainer.runner.record.run_record import notes_on_choice_by_test_set
 from topokit_trainer.runner.record.telemetry import Metrics
 
 DIVERGING_LOSS_FACTOR = 2  # a loss of this many times the initial one counts as diverging

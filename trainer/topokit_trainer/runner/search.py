@@ -43,7 +43,7 @@ from topokit_trainer.runner.folder.stored_run import (
 )
 from topokit_trainer.runner.folder.writer import write_json
 from topokit_trainer.runner.loop import Trainer
-from topokit_trainer.runner.record.runs import split_metrics_by_team, team_sizes
+from topokit_trainer.runner.record.run_record import split_metrics_by_team, team_sizes
 from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key
 
 RunTrainer = Callable[[Mapping[str, tuple[Schedule, TrainConfig]]], dict[str, list[Metrics]]]

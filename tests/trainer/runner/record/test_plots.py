@@ -18,7 +18,8 @@ from topokit.planner.exchanges import Exchanges
 from topokit_cli.main import main
 from topokit_trainer import compare_runs, train, with_predicted_seconds
 from topokit_trainer.runner.record.plots import plot_run, plot_runs
-from topokit_trainer.runner.record.runs import Record, Runs
+from topokit_trainer.runner.record.run_record import Record
+from topokit_trainer.runner.record.runs import Runs
 
 from support.cases.problems import blobs, linear, settings
 

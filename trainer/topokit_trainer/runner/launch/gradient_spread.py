@@ -15,7 +15,7 @@ from topokit_trainer.runner.algorithms.allreduce import GradientAllReduce
 from topokit_trainer.runner.assembly import Overrides, assemble
 from topokit_trainer.runner.local.data import NodeBatches
 from topokit_trainer.runner.problems.loading import load_problem
-from topokit_trainer.runner.record.runs import read_record
+from topokit_trainer.runner.record.run_record import read_record
 
 
 def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:

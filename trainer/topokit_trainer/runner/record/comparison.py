@@ -9,7 +9,8 @@ from types import MappingProxyType
 from typing import Any
 
 from topokit_trainer.runner.record.plots import plot_runs
-from topokit_trainer.runner.record.runs import Runs, read_runs
+from topokit_trainer.runner.record.run_record import read_runs
+from topokit_trainer.runner.record.runs import Runs
 
 
 class SweepResult(Runs):

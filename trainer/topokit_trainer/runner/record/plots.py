@@ -39,7 +39,8 @@ from topokit_trainer.runner.record.criteria import (
     metric_in_words,
 )
 from topokit_trainer.runner.record.predicted import exchange_count_metric, uses_all_reduce, with_predicted_seconds
-from topokit_trainer.runner.record.runs import Record, Runs, align_evaluations, metric_column
+from topokit_trainer.runner.record.run_record import Record, align_evaluations, metric_column
+from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric
 
 X_AXIS_LABELS = {

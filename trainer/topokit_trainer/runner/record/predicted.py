@@ -30,7 +30,8 @@ from topokit_trainer.runner.record.criteria import (
     SIMULATED_SECONDS,
     STEPS_TO_TARGET,
 )
-from topokit_trainer.runner.record.runs import Record, Runs
+from topokit_trainer.runner.record.run_record import Record
+from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.record.telemetry import Metrics
 
 NEEDS_DESIGNED_SCHEDULE_ERROR = (

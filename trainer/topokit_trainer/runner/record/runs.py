@@ -5,29 +5,20 @@ For a method that searches for TELEPORTATION's number of active nodes, that numb
 
 from __future__ import annotations
 
-import json
 import re
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import inf
 from operator import attrgetter
-from os import PathLike
-from pathlib import Path
 from statistics import fmean, stdev
-from typing import Any, NamedTuple, cast
+from typing import Any
 
 import numpy as np
 
-from topokit.errors import InputError, count, join_with_and
-from topokit.kinds import Teleport
+from topokit.errors import count, join_with_and
 from topokit.matrix import FloatArray
-from topokit.schedule import Schedule
-from topokit.text.files import write_text
 from topokit.text.tables import (
     Mean,
-    as_plain_label,
     escape_latex,
     find_column,
     format_table,
@@ -39,258 +30,39 @@ from topokit.text.tables import (
     to_html,
     to_latex,
 )
-from topokit.version import __version__
-from topokit_trainer.compat.stored_settings import todays_settings
-from topokit_trainer.runner.config.train_config import TrainConfig, config_from_arguments
-from topokit_trainer.runner.folder.missing_runs import read_missing_runs
-from topokit_trainer.runner.folder.modes import replacing
 from topokit_trainer.runner.folder.stored_run import (
-    METHOD_FILE,
     RATE_AND_SEED_SUFFIX,
-    StoredRun,
-    read_metrics,
-    why_diverged,
 )
 from topokit_trainer.runner.record.criteria import (
     PREDICTED_SECONDS,
-    PROBLEM_METRICS,
     SECONDS_TO_TARGET,
     STEPS_TO_TARGET,
     Criterion,
     Hyperparameters,
     choose_hyperparameters,
-    find_exploded_metric,
     further_metrics,
-    is_clearly_worse,
     metric_in_words,
 )
-from topokit_trainer.runner.record.differences import are_only_numbered, distinguishing_options, options_of_run
-from topokit_trainer.runner.record.row_names import row_label, row_name
-from topokit_trainer.runner.record.seed_draws import hash_of_seed_0_draw, notes_on_shared_draws
-from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric
+from topokit_trainer.runner.record.run_record import (
+    Record,
+    align_evaluations,
+    metric_column,
+    notes_on_choice_by_test_set,
+    team_sizes,
+)
+from topokit_trainer.runner.record.seed_draws import notes_on_shared_draws
+from topokit_trainer.runner.record.table_rows import (
+    TableRow,
+    default_names_and_labels,
+    group_by_method_and_hyperparameters,
+    match_labels_to_rows,
+    version_suffixes,
+)
+from topokit_trainer.runner.record.telemetry import main_quality_metric
 
 MB_SENT_HEADING = "MB sent per node"
 ACTIVE_NODES_HEADING = "active nodes"
 SEEDS_HEADING = "seeds"
-
-
-@dataclass(frozen=True)
-class Record:
-    """A training run with its evaluations.
-
-    Attributes
-    ----------
-    rows : sequence of dict
-        The metrics of each evaluation.
-    given : dict or None
-        The names of the data, model and functions that a script passed to the trainer.
-    method : str
-        The name of the run's row in the comparison table. If it is empty, the run's name is used.
-    position : int
-        The position of the run in its sweep.
-    designed : Schedule or None
-        With ``--for-data``, the schedule that the run mixed with.
-    search : str
-        For a run of a search for active nodes, a key that all runs of that search's schedules share.
-    active : int or None
-        For one candidate of such a run, its number of active nodes.
-    label : str
-        The method in words, such as "ring, mixed momentum". If it is empty, the name of the row is used.
-    criterion : Criterion or None
-        What chooses the learning rate, if the sweep has set it.
-    version : str
-        The version of topokit that began the run.
-    is_tuned : bool
-        Whether ``--lr tune`` has asked for the run.
-    """
-
-    name: str
-    config: TrainConfig
-    schedule: Schedule | None
-    rows: Sequence[Metrics]
-    finished: bool = True
-    given: dict[str, str] | None = None
-    method: str = ""
-    position: int = 0
-    designed: Schedule | None = None
-    search: str = ""
-    active: int | None = None
-    label: str = ""
-    criterion: Criterion | None = None
-    version: str = __version__
-    is_tuned: bool = False
-
-    @property
-    def is_problem(self) -> bool:
-        """Whether the run solves a problem, instead of training a model on data."""
-        return is_problem_evaluation(self.rows[-1])
-
-    @property
-    def divergence(self) -> str:
-        """The message of a run that has diverged, or else an empty string."""
-        return why_diverged(self.rows[-1])
-
-    @property
-    def has_diverged(self) -> bool:
-        """Whether the loss or a problem's metric ends far above its start, or is no longer finite."""
-        return bool(self.divergence or find_exploded_metric(self.rows[0], self.rows[-1]))
-
-    @property
-    def criteria(self) -> list[Criterion]:
-        """What chooses among learning rates. Later criteria break ties. Without any, each rate has its own row."""
-        if self.criterion:
-            return [self.criterion]
-        if self.is_problem:
-            return [Criterion(metric) for metric in (STEPS_TO_TARGET, *PROBLEM_METRICS)]
-        if self.config.target_loss is not None:
-            return [Criterion(STEPS_TO_TARGET), Criterion("node_loss_mean")]
-        if self.config.validate:
-            return [Criterion("validation_loss")]
-        return []
-
-    @property
-    def has_learnt(self) -> bool:
-        """Whether the run ends clearly better than it began. On a plateau at chance, it does not."""
-        return is_clearly_worse(self.rows[0], self.rows[-1], self.criteria)
-
-    def fails_beside(self, trial: Record) -> bool:
-        """Return whether this seed has diverged, or has learnt nothing at a rate at which the seed of `trial` has."""
-        if self.has_diverged:
-            return True
-        is_worse = is_clearly_worse(self.rows[-1], trial.rows[-1], self.criteria)
-        return is_worse and trial.has_learnt and not self.has_learnt
-
-    @property
-    def topology(self) -> str:
-        """A key that is equal for runs with the same schedule."""
-        return self.name if self.schedule is None else self.schedule.content_hash
-
-    def key_ignoring(self, *settings: str) -> str:
-        """Return a key that is equal for finished runs that differ only in the named settings."""
-        others = self.config.trajectory() | {"active": self.active} | dict.fromkeys(settings)
-        schedule = self.name if self.schedule is None else hash_of_seed_0_draw(self.schedule)
-        return json.dumps([self.search or schedule, others, self.given, self.finished or self.name])
-
-    def candidates(self) -> list[Record]:
-        """Return one record for each number of active nodes that a search tried in this run, or else the run itself."""
-        if not self.search or self.schedule is None or self.active is not None:
-            return [self]
-        return [
-            replace(self, active=k, rows=rows) for k, rows in split_metrics_by_team(self.schedule, self.rows).items()
-        ]
-
-    def last(self) -> Metrics:
-        """Return the last evaluation, with the number of active nodes if this is a candidate of a search."""
-        if self.active is None:
-            return self.rows[-1]
-        return {"active": self.active, **self.rows[-1]}
-
-
-def align_evaluations(seeds: Sequence[Record]) -> list[list[Metrics]]:
-    """Return the same number of evaluations for each seed.
-
-    If the seeds were evaluated at different steps, as on a real clock, use the evaluation at the nearest step.
-    """
-    steps = min((metric_column(run.rows, "step") for run in seeds), key=len)
-    rows_by_seed = []
-    for run in seeds:
-        nearest = np.abs(np.subtract.outer(steps, metric_column(run.rows, "step"))).argmin(axis=1)
-        rows_by_seed.append([run.rows[i] for i in nearest])
-    return rows_by_seed
-
-
-def metric_column(rows: Sequence[Metrics], name: str) -> list[float]:
-    """Return one metric of all evaluations, with NaN where it is missing."""
-    return [np.nan if row.get(name) is None else float(row[name]) for row in rows]
-
-
-def team_sizes(schedule: Schedule) -> list[int]:
-    """Return the number of active nodes in each team of a teleportation schedule."""
-    return [team.active for team in cast(Teleport, schedule.rule).teams]
-
-
-def notes_on_choice_by_test_set(schedule: Schedule | None, config: TrainConfig) -> list[str]:
-    """Return a note if a run tries several numbers of active nodes, and the test set decides among them."""
-    if schedule is None or not isinstance(schedule.rule, Teleport) or len(schedule.rule.teams) == 1 or config.problem:
-        return []
-    remedies = []
-    if config.target_loss is not None:
-        remedies.append("omit --target-loss")
-    if not config.validate:
-        remedies.append("pass --validate (validate=True in Python)")
-    if not remedies:
-        return []
-    return [
-        "the best number of active nodes is chosen on the test set, so its test metrics may be too good; to choose on "
-        f"validation data, {' and '.join(remedies)}"
-    ]
-
-
-def split_metrics_by_team(schedule: Schedule, rows: Sequence[Metrics]) -> dict[int, list[Metrics]]:
-    """Split the evaluations of a run by team. The training loss, the bytes and the seconds stay those of all teams."""
-    sizes = team_sizes(schedule)
-    if len(sizes) == 1:
-        return {sizes[0]: list(rows)}
-    rows_by_team: dict[int, list[Metrics]] = {active: [] for active in sizes}
-    for row in rows:
-        shared = {key: value for key, value in row.items() if key not in ("best", "teams", "validation_loss")}
-        for active, team_rows in rows_by_team.items():
-            team_rows.append(shared | row["teams"][f"k={active}"])
-    return rows_by_team
-
-
-def read_record(folder: Path, name: str | None = None) -> Record:
-    """Read a run's folder. Only the metrics file is required."""
-    rows = read_metrics(folder)
-    stored = StoredRun(folder)
-    settings = stored.settings()
-    row = stored.method()
-    return Record(
-        name=name or str(folder),
-        config=config_from_arguments(todays_settings(settings)).with_defaults(),
-        schedule=stored.schedule(),
-        rows=rows,
-        finished=stored.is_finished,
-        given=settings.get("given"),
-        method=row.get("method", ""),
-        position=row.get("position", 0),
-        designed=stored.designed_schedule(),
-        search=row.get("search", ""),
-        label=row.get("label", ""),
-        criterion=Criterion(**row["criterion"]) if "criterion" in row else None,
-        version=stored.first_version(),
-        is_tuned=row.get("tuned", False),
-    )
-
-
-def write_method_file(
-    folder: Path,
-    method: str,
-    position: int,
-    search: str = "",
-    label: str = "",
-    criterion: Criterion | None = None,
-    is_tuned: bool = False,
-) -> None:
-    """Store what a sweep knows about a run's row in the table, for `compare_runs`."""
-    row: dict[str, Any] = {"method": method, "label": label, "position": position}
-    if search:
-        row["search"] = search
-    if criterion:
-        row["criterion"] = criterion._asdict()
-    if is_tuned:
-        row["tuned"] = True
-    if StoredRun(folder).method() != row:
-        with replacing(folder / METHOD_FILE) as file:
-            write_text(file, json.dumps(row) + "\n")
-
-
-class _TableRow(NamedTuple):
-    """The runs in one row of the table, which differ only in their seed."""
-
-    folder: str  # the part of the name that their folders share
-    runs: list[Record]
-    suffix: str  # see `_version_suffixes`
 
 
 class Runs:
@@ -317,8 +89,8 @@ class Runs:
         self.missing = [*missing, *(run.name for run in records if not run.rows)]
         self.records = [candidate for run in records if run.rows for candidate in run.candidates()]
         self.notes = _notes_on_unfinished(records)
-        groups = _group_by_method_and_hyperparameters(self.records)
-        suffixes = _version_suffixes([next(iter(choices.values()))[0] for choices in groups])
+        groups = group_by_method_and_hyperparameters(self.records)
+        suffixes = version_suffixes([next(iter(choices.values()))[0] for choices in groups])
         chosen = [self._choose_best_runs(choices, suffix) for choices, suffix in zip(groups, suffixes, strict=True)]
         self.labels = self._name_rows(chosen, labels)
         self.methods = {name: row.runs for name, row in zip(self.labels, chosen, strict=True)}
@@ -349,24 +121,24 @@ class Runs:
     def _seed_counts_differ(self) -> bool:
         return len({len(runs) for runs in self.methods.values()}) > 1
 
-    def _name_rows(self, rows: Sequence[_TableRow], labels: Sequence[str]) -> dict[str, str]:
+    def _name_rows(self, rows: Sequence[TableRow], labels: Sequence[str]) -> dict[str, str]:
         """Return the label of each row by its name, in the order of `rows`. The user's `labels` replace both."""
         folders = [row.folder for row in rows]
-        names, row_labels = _default_names_and_labels(rows)
+        names, row_labels = default_names_and_labels(rows)
         if labels:
-            renamed = _match_labels_to_rows(names, row_labels, folders, labels)
+            renamed = match_labels_to_rows(names, row_labels, folders, labels)
             self.notes += [f"{name} is labelled {label}" for name, label in renamed.items()]
             row_labels = [renamed.get(name, label) for name, label in zip(names, row_labels, strict=True)]
             row_labels = make_labels_unique(row_labels, folders)
             names = make_labels_unique([renamed.get(name, name) for name in names], folders)
         return dict(zip(names, row_labels, strict=True))
 
-    def _choose_best_runs(self, choices: dict[Hyperparameters, list[Record]], suffix: str) -> _TableRow:
+    def _choose_best_runs(self, choices: dict[Hyperparameters, list[Record]], suffix: str) -> TableRow:
         """Return a method's runs with the best choice, and add a note on why it is the best."""
         best = next(iter(choices))
         if len(choices) == 1:
             folder = re.sub(r"-seed\d+$", "", choices[best][0].name)
-            return _TableRow(folder, choices[best], suffix)
+            return TableRow(folder, choices[best], suffix)
         # A race repeats only the best choice with further seeds, which must not count for it or against it.
         common_seeds = set.intersection(*({run.config.seed for run in seeds} for seeds in choices.values()))
         tried = {}
@@ -383,7 +155,7 @@ class Runs:
         name = (first.method or folder) + suffix
         self.notes.append(f"{name}: {reason}")
         self._note_shared_costs(name, first)
-        return _TableRow(folder, choices[best], suffix)
+        return TableRow(folder, choices[best], suffix)
 
     def _note_shared_costs(self, name: str, run: Record) -> None:
         """Add a note if a run has trained several numbers of active nodes together."""
@@ -608,43 +380,6 @@ def _metric_readers(records: Sequence[Record]) -> dict[str, Callable[[Record], A
     return readers
 
 
-def _options_by_row(rows: Sequence[_TableRow]) -> dict[int, dict[str, Any]]:
-    """Return the options of each row's first run, if its schedule is known."""
-    firsts = [row.runs[0] for row in rows]
-    return {k: options_of_run(run.schedule, run.config, run.given) for k, run in enumerate(firsts) if run.schedule}
-
-
-def _default_names_and_labels(rows: Sequence[_TableRow]) -> tuple[list[str], list[str]]:
-    """Return the name and the label of each row.
-
-    A sweep has named its rows. Any other row is labelled by the settings in which it differs from the rest. Its name,
-    by which scripts find it, is its folder's, unless the folders are only numbered, as those of a job array are.
-    """
-    options = _options_by_row(rows)
-    differences = dict(zip(options, distinguishing_options(list(options.values())), strict=True))
-    folders = [row.folder for row in rows]
-    methods = Counter(row.runs[0].method + row.suffix for row in rows)
-    names = []
-    labels = []
-    for k, (row, is_numbered) in enumerate(zip(rows, are_only_numbered(folders), strict=True)):
-        method = row.runs[0].method
-        name = method or row.folder
-        # A seed that was trained on its own has no label.
-        label = max(run.label for run in row.runs) or method or as_plain_label(row.folder)
-        is_named_by_sweep = method and methods[method + row.suffix] == 1  # several sweeps may use the same name
-        if k in differences and not is_named_by_sweep:
-            shown = differences[k]
-            if not shown and not method and is_numbered:
-                shown = {"schedule": options[k]["schedule"]}
-            if shown:
-                label = row_label(label if method else "", shown)
-            if shown and is_numbered:
-                name = row_name(method, shown)
-        names.append(name + row.suffix)
-        labels.append(label + row.suffix)
-    return make_labels_unique(names, folders), make_labels_unique(labels, folders)
-
-
 def _rate_given_up(choices: Mapping[Hyperparameters, Sequence[Record]], trial_seeds: set[int]) -> float:
     """Return the lowest rate at which a further seed has failed and then trained at a lower rate, or else infinity."""
     lowest_rates: dict[int, float] = {}  # by seed
@@ -689,43 +424,6 @@ def _notes_on_unfinished(records: Sequence[Record]) -> list[str]:
     return notes
 
 
-def _version_suffixes(runs: Sequence[Record]) -> list[str]:
-    """Given one run of each row, return what the names of the rows need to tell a method's versions apart."""
-    # Rows show the same method if they have the same settings, or the same name, whose defaults may have changed.
-    keys = [{run.key_ignoring("seed", "lr", "active"), run.method} - {""} for run in runs]
-    versions = defaultdict(set)
-    for own_keys, run in zip(keys, runs, strict=True):
-        for key in own_keys:
-            versions[key].add(run.version)
-    has_several = [any(len(versions[key]) > 1 for key in own_keys) for own_keys in keys]
-    return [f" (topokit {run.version})" if several else "" for several, run in zip(has_several, runs, strict=True)]
-
-
-def _group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[Hyperparameters, list[Record]]]:
-    """Group the runs by table row, and within each row by learning rate and number of active nodes.
-
-    Each version of topokit that began runs gets a row of its own, because the rules of training change.
-    """
-    keys = []
-    for run in records:
-        if run.criteria:  # the row shows only the best of the tuned values
-            keys.append(run.key_ignoring("seed", "lr", "active"))
-        else:
-            keys.append(run.key_ignoring("seed"))
-    named = {key: run.method for key, run in zip(keys, records, strict=True) if run.method}
-    rows: dict[tuple[str, str, str, int], dict[Hyperparameters, list[Record]]] = {}
-    seen = Counter[tuple[str, str, str]]()
-    for key, run in zip(keys, records, strict=True):
-        method = run.method or named.get(key, "")  # a seed that was trained on its own joins its method
-        # A run that repeats a seed is not an independent sample, so it gets its own table row.
-        seen[run.key_ignoring(), method, run.version] += 1
-        repeat = seen[run.key_ignoring(), method, run.version]
-        joined = replace(run, method=method) if repeat == 1 else run
-        choices = rows.setdefault((key, method, run.version, repeat), {})
-        choices.setdefault(Hyperparameters(run.config.lr, run.active or 0), []).append(joined)
-    return list(rows.values())
-
-
 def _final_metric(metric: str, run: Record) -> Any:
     return run.rows[-1].get(metric)
 
@@ -739,50 +437,6 @@ def _steps_cell(run: Record) -> Any:
     return f"{done} of {run.config.steps}"
 
 
-def _match_labels_to_rows(
-    names: Sequence[str], row_labels: Sequence[str], folders: Sequence[str], labels: Sequence[str]
-) -> dict[str, str]:
-    """Map row names to labels. Either all labels are ``NAME=LABEL``, or there is one per row, in order.
-
-    NAME may also be the name that a row's folders share, or its present label. That label may lack some settings, as
-    long as only one row fits, because the settings in a label depend on the other rows.
-    """
-    known = {}
-    for label in labels:
-        short = label.partition("=")[0]
-        fitting = [name for name, full in zip(names, row_labels, strict=True) if _is_short_for(short, full)]
-        if len(fitting) == 1:
-            known[short] = fitting[0]
-    for aliases in (row_labels, folders, names):
-        known.update(zip(aliases, names, strict=True))
-    rows = [_row_named_in(label, list(known)) for label in labels]
-    listed = ", ".join(names)
-    if not any(rows):
-        if len(labels) != len(names):
-            raise InputError(f"expected one label for each of {listed}; got {len(labels)}")
-        return dict(zip(names, labels, strict=True))
-    renamed: dict[str, str] = {}
-    for row, label in zip(rows, labels, strict=True):
-        if row is None:
-            raise InputError(f"the label {label!r} names no row; expected NAME=LABEL, with NAME one of {listed}")
-        if known[row] in renamed:
-            raise InputError(f"the row {row} has two labels; pass only one")
-        renamed[known[row]] = label.removeprefix(f"{row}=")
-    return renamed
-
-
-def _is_short_for(short: str, label: str) -> bool:
-    """Return whether `short` has the first part of a label, and any of the settings that follow it."""
-    first, *settings = short.split(", ")
-    first_of_label, *settings_of_label = label.split(", ")
-    return first == first_of_label and set(settings) <= set(settings_of_label)
-
-
-def _row_named_in(label: str, names: Sequence[str]) -> str | None:
-    """Return the NAME of a label ``NAME=LABEL``. The longest match wins, because a name may contain ``=``."""
-    return max((name for name in names if label.startswith(f"{name}=")), key=len, default=None)
-
-
 def _mean_over_seeds(values: list[Any]) -> Any:
     if len(set(values)) == 1:
         return values[0]
@@ -791,39 +445,3 @@ def _mean_over_seeds(values: list[Any]) -> Any:
     if "diverged" in values:
         return f"diverged in {values.count('diverged')} of {len(values)}"
     return Mean(fmean(values), (stdev(values),))
-
-
-def _read_records(folder: Path, *, short_names: bool) -> list[Record]:
-    """Read a run, or the runs of a sweep in their order. With `short_names`, those are named without `folder`."""
-    stored = StoredRun(folder)
-    records = []
-    if not stored.has_metrics and not stored.is_finished_search:
-        for run in stored.runs_in_subfolders():
-            name = run.folder.name if short_names else None
-            records.append(read_record(run.folder, name))
-    if not records:
-        return [read_record(folder)]  # if this is no run either, its error says why
-    return sorted(records, key=lambda run: (run.position, run.config.with_defaults().lr))
-
-
-def read_runs(folders: str | Path | Iterable[str | Path]) -> tuple[list[Record], list[str]]:
-    """Read run folders, or folders that contain run folders. Also name the runs that sweeps have yet to add."""
-    if isinstance(folders, str) or not isinstance(folders, Iterable):
-        folders = [folders]
-    paths = []
-    for folder in folders:
-        if not isinstance(folder, str | PathLike):
-            raise InputError(
-                f"runs are compared by their folders, but got a {type(folder).__name__}; train each run with "
-                "out=FOLDER and pass those folders, or let sweep() train and compare them"
-            )
-        paths.append(Path(folder))
-    records: list[Record] = []
-    missing = []
-    for path in paths:
-        records += _read_records(path, short_names=len(paths) == 1)
-        if StoredRun(path).has_metrics:  # a single run, even if a sweep once began in its folder
-            continue
-        names = [name for name in read_missing_runs(path) if not StoredRun(path / name).has_metrics]
-        missing += names if len(paths) == 1 else [str(path / name) for name in names]
-    return records, missing

@@ -16,7 +16,7 @@ from topokit_trainer.runner.jobs.job import Evaluations
 from topokit_trainer.runner.sweeps.planning import NoteCallback, SweepRun
 
 if TYPE_CHECKING:
-    from topokit_trainer.runner.record.runs import Record
+    from topokit_trainer.runner.record.run_record import Record
 
 ErrorsByMethod = dict[str, InputError]  # each method with its error
 RunCheck = Callable[[SweepRun], int | None]  # returns the batch size that the run's DataLoader sets, if any
@@ -176,7 +176,7 @@ def resolved_config(run: SweepRun) -> TrainConfig:
 def record_of_run(run: SweepRun, rows: Evaluations) -> Record:
     """Return a finished run in the form that tables and plots read."""
     from topokit_trainer.runner.folder.stored_run import StoredRun
-    from topokit_trainer.runner.record.runs import Record
+    from topokit_trainer.runner.record.run_record import Record
 
     row: dict[str, Any] = {"method": run.method, "search": run.search, "label": run.label, "criterion": run.criterion}
     row["is_tuned"] = run.is_tuned
@@ -188,7 +188,7 @@ def record_of_run(run: SweepRun, rows: Evaluations) -> Record:
 def stored_metrics_if_finished(run: SweepRun) -> Evaluations | None:
     """Return the stored evaluations if this run already finished with the same schedule and settings, else None."""
     from topokit_trainer.runner.folder.stored_run import StoredRun
-    from topokit_trainer.runner.record.runs import read_record
+    from topokit_trainer.runner.record.run_record import read_record
 
     stored = StoredRun.to_resume(run.config.out, run.config.overwrite)
     if stored is None or not stored.is_finished:

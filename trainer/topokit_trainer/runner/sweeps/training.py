@@ -17,7 +17,8 @@ from topokit_trainer.runner.folder.once import reading_data_once
 from topokit_trainer.runner.folder.stored_run import FolderInUseError, StoredRun, why_diverged
 from topokit_trainer.runner.jobs.job import Evaluations, Job, Outcome, train_job
 from topokit_trainer.runner.jobs.workers import Jobs, Listener, Trainer, Workers
-from topokit_trainer.runner.record.runs import Record, Runs, write_method_file
+from topokit_trainer.runner.record.run_record import Record, write_method_file
+from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.sweeps.checks import (
     RunCheck,
     check_stored_run,
