@@ -6,6 +6,9 @@ lower bounds for all graphs. `graphs_on_network` minimises the time on a network
 disagreement that the nodes' labels cause, and `added_edges` keeps the edges of a given graph. `fiedler` adds edges
 greedily, with a bound. Graphs with hubs get fmmc weights, for which `fmmc_edges` continues a search.
 
+If the only limit is a common degree, some restarts begin with the best graph of a search among symmetric graphs, such
+as circulant and Cayley graphs.
+
 `sequences` learns periodic sequences of rounds. On given links, `rounds` learns them for training, and `exact_mean`
 finds those that average exactly. `placement` assigns nodes to machines.
 """

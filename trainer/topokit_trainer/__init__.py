@@ -12,6 +12,23 @@
 - A BatchNorm layer stays in evaluation mode if your function returns it in that mode, and it is not trained.
 - LBFGS, Muon, Adafactor, and models with BatchNorm, dropout or the layers of bitsandbytes run one node at a time, which
   is slower.
+
+**Surviving a failed rank on several machines**
+
+torchrun stops all ranks when one fails, so start plain processes. For each run, start PyTorch's key-value store on a
+machine that outlives them, here called ``store``::
+
+    python -c "import signal, torch.distributed as dist
+    store = dist.TCPStore('0.0.0.0', 29400, is_master=True, wait_for_workers=False)
+    signal.pause()"
+
+Then start or restart each rank ``R`` of ``P``::
+
+    export MASTER_ADDR=store MASTER_PORT=29400 LOCAL_RANK=0 LOCAL_WORLD_SIZE=1
+    export TORCHELASTIC_USE_AGENT_STORE=True TORCHELASTIC_RESTART_COUNT=0
+    RANK=$R WORLD_SIZE=$P python -m topokit_trainer pairs.json --out /shared/run
+
+With Slurm, use ``srun --no-kill --kill-on-bad-exit=0``, and take ``RANK`` from ``SLURM_PROCID``.
 """
 
 from topokit.system.lazy import attach_exports

@@ -1,5 +1,6 @@
 """Algorithms as users write them: the manual's examples as printed, and some that draw random numbers."""
 
+import doctest
 import random
 import re
 import warnings
@@ -8,13 +9,14 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from topokit_trainer.runner.algorithms import Algorithm
+from topokit_trainer.runner.algorithms import Algorithm, Nodes
 
 from support.runner.workers import train_all
 
 PAGE = Path(__file__).parents[3] / "docs" / "algorithms.md"
 SECTION = PAGE.read_text().partition("### Your own rule of communication")[2]
 exec("\n".join(re.findall(r"^```python\n(.*?)^```$", SECTION, re.DOTALL | re.MULTILINE)))
+exec(doctest.script_from_examples(Nodes.mix_with.__doc__))
 
 DRAWS = {
     "torch": lambda: torch.rand(()).item(),

@@ -168,6 +168,15 @@ class GossipMixer(Mixer[FixedGroup]):
     Parameters with NaN or Inf are replaced by the mean of the peers' parameters. With outer steps, they are replaced
     by the slow weights, and with compressed gossip, by the estimate that the peers hold.
 
+    ``model.parameters()`` stands for the whole model. With any other collection of parameters, the only buffers that
+    are mixed are the running statistics of their layers. Such a collection is refused if layers with different
+    statistics share a parameter.
+
+    A module's buffers go together with the values that it assigns to its attributes (numbers, strings, dtypes, tensors
+    and containers of these), so caches such as dynamic RoPE stay valid. If an evaluation or a discarded update changes
+    a module's buffers, topokit restores them and these attributes. If training changes a non-persistent buffer,
+    checkpoints hold it and these attributes.
+
     References
     ----------
     .. [1] Lian et al. (2017). Can Decentralized Algorithms Outperform Centralized Algorithms?

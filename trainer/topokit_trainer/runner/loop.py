@@ -164,6 +164,14 @@ class Trainer:
         After SIGTERM, a process that is stuck ends without saving. It counts as stuck if a step or an evaluation takes
         twice as long as the longest so far, and at least 30 seconds, or ``timeout`` on several ranks. Writing a
         checkpoint may take any time.
+
+        A resumed run compares the samples that it can read within five seconds. They are spread over the dataset, and
+        are the same at each start. Tensors in memory have no such limit. Augmentation and dropout are compared if they
+        draw from the global generators of PyTorch, NumPy or ``random``. Whatever draws from a generator of its own is
+        left out. On another device or version of PyTorch, so is any pass of the model that draws random numbers.
+
+        With ``OMP_WAIT_POLICY=PASSIVE``, waking threads would slow small steps. A process with up to 10 MiB of weights
+        and activations then uses one thread.
         """
         if self.config.on_failure == "reweight" and self.world.size > 1:
             self.recovery = Recovery(self.schedule, self.config, self.world, self._continue_with_survivors)

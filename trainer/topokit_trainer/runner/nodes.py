@@ -329,6 +329,28 @@ class Nodes(RoundEngine):
             Row k has the weights of node ``nodes.keys[k]``, including its own. They need not sum to 1.
         tensors : sequence of Tensor, optional
             What to mix, with one row per node of this rank. By default, the parameters.
+
+        Examples
+        --------
+        Here, nodes choose their two most distant neighbours every ten steps:
+
+        >>> import torch
+        >>> from topokit_trainer.runner.algorithms import Algorithm
+        >>> class Farthest(Algorithm):
+        ...     def prepare(self, nodes, step):
+        ...         self.peers = torch.zeros(len(nodes.keys), nodes.schedule.nodes).double()
+        ...         nodes.keep("peers", [self.peers])
+        ...
+        ...     def step(self, nodes, step):
+        ...         nodes.descend(step)
+        ...         if step % 10 == 0:
+        ...             self.peers.zero_()
+        ...             x = torch.cat(nodes.parameters, dim=1)
+        ...             for row, inbox in enumerate(nodes.messages(step, x)):
+        ...                 distances = (inbox.values - x[row]).norm(dim=1)
+        ...                 chosen = inbox.senders[distances.argsort()[-2:]]
+        ...                 self.peers[row, [inbox.node, *chosen.tolist()]] = 1
+        ...         nodes.mix_with(step, self.peers / self.peers.sum(1, keepdim=True))
         """
         if tensors is None:
             tensors = self.parameters

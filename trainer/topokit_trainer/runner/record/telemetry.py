@@ -41,13 +41,15 @@ class RunResult:
     engine : str
         The gradient engine, and why it was chosen.
     diverged : bool
-        Whether the run has stopped because of NaN or Inf. Then ``final["diverged"]`` names the last good step and the
-        likely cause, the last test metrics are None, and `model` is of no use.
+        Whether the parameters have become NaN or Inf, or the loss has exploded. Then ``final["diverged"]`` names the
+        last good step and the likely cause, the last test metrics are None, and `model` is of no use.
 
     Notes
     -----
-    docs/training.md describes the main metrics. These are the others:
+    docs/training.md describes the main metrics. These are the others, and some details:
 
+    - ``node_..._mean``, ``node_..._worst``, if they are estimated: each node gets a share of the sample, and the node
+      that is worst on its share is tested on all of it.
     - ``excess_loss``, ``gradient_norm``: for a problem, the averaged model's loss above the minimum, and the norm of
       its gradient.
     - ``contraction``: the factor by which the last round multiplied the consensus error. ``contraction_expected`` is
@@ -78,7 +80,16 @@ class RunResult:
 
     @property
     def diverged(self) -> bool:
-        """Whether the run has stopped because of NaN or Inf."""
+        """Whether the run has diverged, which it has in two cases.
+
+        - Its parameters become NaN or Inf. It then stops, unless its outer steps discard that round.
+        - It ends with a loss that is not finite, or above 1,000 times the first test loss, on both the test set and the
+          training data. If the training loss exceeded that limit earlier, it is enough that the model ends worse than
+          it began. A run that recovers has not diverged.
+
+        For a problem, the distance to the optimum and the gradient's norm count instead of the loss. A first value
+        between -1 and 1 counts as 1, and one that is not finite is not compared.
+        """
         return bool(why_diverged(self.final))
 
     def __repr__(self) -> str:

@@ -104,6 +104,15 @@ def sweep(
     topokit_trainer.TrainConfig : The settings of a run.
     topokit_trainer.compare_runs : Compare finished runs in a table.
 
+    Notes
+    -----
+    With ``lr="tune"``, the search also walks down while the runs diverge or learn nothing, but never beyond a factor of
+    a million. If a further seed diverges or learns nothing at the best rate, the search continues below that rate.
+
+    On a Dask cluster, give each worker one thread. The workers must have topokit and be able to read your modules and
+    data files, and ``out`` must be on a file system that they share. Dask assigns the GPUs and replaces lost workers.
+    Ctrl-C does not stop the runs that have begun there.
+
     Examples
     --------
     >>> runs = sweep(["ring", "star"], nodes=4, lr=[0.0, 0.1], steps=2, gradients="loop")
