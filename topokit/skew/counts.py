@@ -106,34 +106,45 @@ class LabelCounts:
         if row_names is None and node_names.were_numbered(self.nodes):
             row_names = range(self.nodes)
         self._refuse_nodes_as_classes(node_names)
-        may_be_transposed = self.counts.shape[1] == nodes != self.nodes
-        advice = f"; {self._advice_on_transposing}" if may_be_transposed else ""
-        can_match_by_name = row_names and (node_names.has_names or node_names.removed)
-        if nodes != self.nodes and not can_match_by_name:
-            rows = count(self.nodes, "row")
-            raise InputError(
-                f"the label counts have {rows}, but there are {nodes} nodes; {EXPECTED_SHAPE_TEXT}{advice}"
-            )
+        self._require_row_per_node(nodes, node_names, row_names)
         if self.is_matched and not node_names.has_names:
             return self
         try:
             order, note = node_names.match(row_names, "label counts")
         except InputError as error:
-            raise InputError(f"{error}{advice}") from None
+            raise InputError(f"{error}{self._advice_on_shape(nodes)}") from None
         self._require_samples(order)
         if node_names.is_given or node_names.has_names:  # a built-in topology fits any rows
             warn_user(note)
+        return self._in_order(order, node_names, note)
+
+    def _require_row_per_node(self, nodes: int, node_names: NodeNames, row_names: Sequence[int | str] | None) -> None:
+        """Refuse another number of rows than of nodes, unless names can tell which rows are missing or surplus."""
+        can_match_by_name = row_names and (node_names.has_names or node_names.removed)
+        if nodes != self.nodes and not can_match_by_name:
+            raise InputError(
+                f"the label counts have {count(self.nodes, 'row')}, but there are {nodes} nodes; "
+                f"{EXPECTED_SHAPE_TEXT}{self._advice_on_shape(nodes)}"
+            )
+
+    def _in_order(self, order: list[int], node_names: NodeNames, note: str) -> LabelCounts:
+        """Return the rows in `order` under the names of their nodes. `note` says if positions decided the order."""
         if node_names.labels is not None:
-            ordered = tuple(map(str, node_names.labels))
+            names = tuple(map(str, node_names.labels))
         elif self.names:  # the rows then name the nodes
-            ordered = tuple(self.names[row] for row in order)
+            names = tuple(self.names[row] for row in order)
         else:
-            ordered = ()
+            names = ()
         notes = (*self.notes, note) if note else self.notes
-        numbered = not ordered and (self.numbered or node_names.has_names)
+        numbered = not names and (self.numbered or node_names.has_names)
         return LabelCounts(
-            self.counts[order], ordered or None, notes, numbered, self.classes, is_matched=True, by_position=note
+            self.counts[order], names or None, notes, numbered, self.classes, is_matched=True, by_position=note
         )
+
+    def _advice_on_shape(self, nodes: int) -> str:
+        """Return the end of an error, if there is one column per node instead of one row."""
+        may_be_transposed = self.counts.shape[1] == nodes != self.nodes
+        return f"; {self._advice_on_transposing}" if may_be_transposed else ""
 
     @property
     def _advice_on_transposing(self) -> str:
