@@ -11,7 +11,7 @@ import numpy as np
 from topokit.errors import InputError, count
 from topokit.graphs.links import map_texts_to_equal_numbers
 from topokit.matrix import FloatArray
-from topokit.skew.unclear_columns import refuse_long_table, require_clear_count_columns
+from topokit.skew.unclear_columns import is_word_cell, refuse_long_table, require_clear_count_columns
 from topokit.system.sizes import LABEL_COUNT_CLASSES_LIMIT, LABEL_COUNT_NODES_LIMIT, PER_SAMPLE_ROWS_ADVICE
 from topokit.text.cells import Row, Table
 from topokit.text.columns import (
@@ -117,22 +117,24 @@ def _is_header(rows: list[Row], k: int) -> bool:
         return True
     if is_number_cell(corner):
         return len(others) > 1 and read_number(corner) == 0 and is_index_sequence([corner, *others])
-    return _is_cross_table(corner, [cell for cell in others if is_number_cell(cell)], below, are_labels=are_labels)
+    return _is_cross_table(corner, others, below, are_labels=are_labels)
 
 
-def _is_cross_table(corner: str, numbers: Sequence[str], below: Sequence[list[str]], *, are_labels: bool) -> bool:
-    """Return whether a row that begins with a word or an empty cell is a header, as pandas and R write it."""
+def _is_cross_table(corner: str, others: Sequence[str], below: Sequence[list[str]], *, are_labels: bool) -> bool:
+    """Return whether a row that begins with a word or an empty cell is a header, as pandas and R write it.
+
+    A row such as "alice,0,1" above other names could also be a node, so `require_clear_count_columns` asks.
+    """
     names = [cells[0] for cells in below]
+    numbers = list(filter(is_number_cell, others))
     are_class_numbers = len(numbers) > 1 and is_index_sequence(numbers)
     if not corner:
         return are_class_numbers or are_mostly_words(names) or (are_labels and is_index_sequence(names))
-    if not are_mostly_words(names):  # a word above numbers is a heading
-        is_word = corner[0].isalpha() and corner.lower() not in MISSING_VALUE_WORDS
-        return are_class_numbers or (are_labels and is_word and len(set(names)) == len(names))
-    # Among shares, 0 and 1 may be those of a node.
-    are_counts = any((read_number(cell) or 0) > 1 for cells in below for cell in cells[1:])
-    is_node = len(corner) == 1 or corner[-1].isdigit()  # such as "a" or "client_0"
-    return are_class_numbers and read_number(numbers[0]) == 0 and are_counts and not is_node
+    if are_class_numbers and not are_mostly_words(names):  # a word above numbered nodes is a heading
+        return True
+    # No node has a word such as "total" in a column of counts.
+    above_counts = [cell for cell, lower in zip(others, below[0][1:], strict=False) if is_number_cell(lower)]
+    return are_class_numbers and any(map(is_word_cell, above_counts))
 
 
 def long_format_roles(header: Sequence[str]) -> str | None:

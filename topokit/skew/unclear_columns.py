@@ -141,6 +141,11 @@ def _count_in_cell(cell: str) -> float:
     return np.nan if number is None else float(number)
 
 
+def is_word_cell(cell: str) -> bool:
+    """Return whether a cell begins with a letter, and is no missing value such as "NA"."""
+    return cell[:1].isalpha() and cell.lower() not in MISSING_VALUE_WORDS
+
+
 def _has_only_words(column: InputColumn) -> bool:
     words = {cell.casefold() for cell in column.cells} - {"", *MISSING_VALUE_WORDS}
     return bool(words) and not any(map(is_number_cell, words))
@@ -177,6 +182,12 @@ def require_clear_count_columns(columns: Sequence[InputColumn], data: ColumnTabl
     ignoring = [IGNORED_ROLE if k in doubts else role for k, role in enumerate(roles)]
     reasons = _describe_doubts(columns, doubts, "class" if are_classes else "node")
     further = f"; also, {reasons}, so write count for its - if it has counts" if doubts else ""
+    if _may_begin_with_class_numbers(data, names):
+        line, (corner, *_) = data.rows[0]
+        raise InputError(
+            f"line {line} may number the classes; if so, write node in place of {corner!r}, and if it has the counts "
+            f"of a node, pass {format_header_option(['node', *ignoring[1:]])}{further}"
+        )
     if may_number_nodes:
         raise InputError(
             f"the first column may number the nodes; if so, pass {format_header_option(['node', *ignoring[1:]])}, and "
@@ -189,7 +200,6 @@ def require_clear_count_columns(columns: Sequence[InputColumn], data: ColumnTabl
         )
     if doubts:
         raise InputError(f"{reasons}; {_offer_both_readings(roles, ignoring, doubts)}")
-    _refuse_class_numbers_or_counts(data, names, roles)
 
 
 def _row_names(columns: Sequence[InputColumn]) -> Sequence[str]:
@@ -216,17 +226,19 @@ def _offer_both_readings(roles: list[str], ignoring: list[str], doubts: dict[int
     return ", and ".join(options) or "expected one row per node, and at least 2 columns of counts"
 
 
-def _refuse_class_numbers_or_counts(data: ColumnTable, names: Sequence[str], roles: Sequence[str]) -> None:
-    """Refuse a first row such as "hospital,1,2,3" or "row_0,0,1", which may number the classes."""
-    line, (name, *cells) = data.rows[0]
-    if not names or data.headings or len(data.rows) < 3 or len(cells) < 2 or not is_index_sequence(cells):
-        return
-    may_start_at_0 = cells[0] == "0" and _has_counts_above_1(data) and not _is_named_like_another(name, names[1:])
-    if cells[:2] == ["1", "2"] or may_start_at_0:
-        raise InputError(
-            f"line {line} may number the classes; if so, write node in place of {name!r}, and if it has the counts of "
-            f"a node, pass {format_header_option(roles)}"
-        )
+def _may_begin_with_class_numbers(data: ColumnTable, names: Sequence[str]) -> bool:
+    """Return whether a first row such as "alice,0,1" could be the header of a cross table as well as a node."""
+    _, (corner, *cells) = data.rows[0]
+    if data.headings or len(data.rows) < 3 or len(cells) < 2:
+        return False
+    if not names:  # above numbered nodes, any labels may follow a word
+        are_labels = all(map(str.isdecimal, cells)) and len(set(cells)) == len(cells)
+        return are_labels and is_word_cell(corner) and all(map(is_number_cell, data.columns[0].cells[1:]))
+    if not is_index_sequence(cells):
+        return False
+    if read_number(cells[0]) == 1:
+        return True
+    return _has_counts_above_1(data) and not _is_named_like_another(corner, names[1:])
 
 
 def _has_counts_above_1(data: ColumnTable) -> bool:
@@ -237,7 +249,9 @@ def _has_counts_above_1(data: ColumnTable) -> bool:
 def _is_named_like_another(name: str, others: Sequence[str]) -> bool:
     """Return whether a name differs from another only in its digits, or both are single characters."""
     stem = re.sub("[0-9]", "", name)
-    return any(len(name) == len(other) == 1 or re.sub("[0-9]", "", other) == stem for other in others)
+    if stem == name:  # "clinic" may be the heading above clinic1 and clinic2
+        return len(name) == 1 and any(len(other) == 1 for other in others)
+    return any(re.sub("[0-9]", "", other) == stem for other in others)
 
 
 def _may_be_long_table(data: ColumnTable, num_count_columns: int) -> bool:

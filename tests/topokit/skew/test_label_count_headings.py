@@ -150,7 +150,8 @@ def test_ordinary_labels_are_classes(read, classes):
 
 
 def test_a_cross_table_keeps_its_numbered_classes(read):
-    assert read("clinic,0,1\na,5,3\nb,2,9").counts.tolist() == [[5, 3], [2, 9]]
+    for text in ("client,0,1\na,5,3\nb,2,9", "clinic,0,1\n1,5,3\n2,2,9", "clinic,0,1,total\na,5,3,8\nb,2,9,11"):
+        assert read(text).counts.tolist() == [[5, 3], [2, 9]]
     assert read("a,0,1\nb,0.5,0.5").names == ("a", "b")
     with pytest.raises(InputError, match="line 1 may number the classes; if so, write node in place of 'clinic'"):
         read("clinic,1,2\na,5,3\nb,2,9")
@@ -233,3 +234,33 @@ def test_a_cross_table_with_a_corner_like_a_name_gets_no_further_node(read, corn
     with pytest.raises(InputError, match=f"write node in place of '{corner}'"):
         read(corner + rows)
     assert read("node" + rows).names == ("client_0", "client_1")
+
+
+@pytest.mark.parametrize(
+    ("first", "names"),
+    [
+        ("alice,0,1", ("bob", "carol")),
+        ("hospital,0.0,1.0", ("oslo", "lima")),
+        ("clinic,0,1", ("clinic1", "clinic2")),
+        ("hub,7,4", ("1", "2")),
+    ],
+)
+def test_a_first_row_that_may_be_a_node_or_a_header_is_refused_with_both_readings(read, tmp_path, first, names):
+    corner, *cells = first.split(",")
+    rows = [[names[0], 5, 3], [names[1], 2, 9]]
+    with pytest.raises(InputError, match=f"write node in place of '{corner}'") as refusal:
+        read([[first], *rows])
+    as_node = as_label_counts(tmp_path / "counts.csv", header=str(refusal.value).split("--header ")[1])
+    assert (as_node.names, as_node.counts.tolist()) == ((corner, *names), [list(map(float, cells)), [5, 3], [2, 9]])
+    assert read([["node", *cells], *rows]).names == names
+
+
+@pytest.mark.parametrize("text", ["alice,0,1\nbob,5,3", "alice,0,2\nbob,5,3\ncarol,2,9", "c0,0,1\nc1,5,3\nc2,2,9"])
+def test_a_first_row_that_can_only_be_a_node_is_kept(read, text):
+    assert read(text).names == tuple(line.split(",")[0] for line in text.split())
+
+
+def test_one_error_names_an_unclear_first_row_and_an_unclear_column(read):
+    rows = [["alice", 0, 1, 2, 3], *([name, *row, sum(row)] for name, row in zip("vwxyz", FIVE, strict=True))]
+    with pytest.raises(InputError, match=r"line 1 may number.*--header node,count,count,count,-; also, 'column 5'"):
+        read(rows)
