@@ -65,16 +65,24 @@ def table_of_header(cells: Sequence[str]) -> str | None:
     if cells[0] not in RESERVED_HOST_NAMES and any(cell[:1].isdigit() for cell in cells[:3]):
         return None
     for table in ("from", "host", "fabric", "site"):
-        header_roles = {column.role for column in assign_roles_by_heading(cells, COLUMNS_BY_TABLE[table])} - {
-            IGNORED_ROLE
-        }
+        columns = assign_roles_by_heading(cells, COLUMNS_BY_TABLE[table])
+        header_roles = {column.role for column in columns} - {IGNORED_ROLE}
         # Without a measurement, "source" and "target" could be host names in a data row.
-        is_links = {"source", "target"} <= header_roles and not header_roles.isdisjoint(MEASUREMENT_ROLES)
+        is_links = {"source", "target"} <= header_roles and any(map(_may_be_measurement, columns))
         begins_with_name = cells[0] == table and table in RESERVED_HOST_NAMES
         has_name_and_other_role = table in map(str.lower, cells) and len(header_roles) > 1
         if is_links or begins_with_name or has_name_and_other_role:
             return table
     return None
+
+
+def _may_be_measurement(column: InputColumn) -> bool:
+    return column.role in MEASUREMENT_ROLES or roles.possible_role(column.heading) in MEASUREMENT_ROLES
+
+
+def rows_of_table(rows: Sequence[Row], k: int) -> list[Row]:
+    """Return the rows between the header in row k and the next header."""
+    return list(takewhile(lambda row: table_of_header(row[1]) is None, rows[k + 1 :]))
 
 
 def find_unnamed_link_columns(rows: Sequence[Row], k: int) -> list[InputColumn]:
@@ -83,10 +91,10 @@ def find_unnamed_link_columns(rows: Sequence[Row], k: int) -> list[InputColumn]:
     if any(cell[:1].isdigit() or cell.lower() in ("nodes", "fabric") for cell in cells):
         return []
     columns = assign_roles_by_heading(cells, roles.LINK_ROLES)
-    measured = [position for position, column in enumerate(columns) if column.role in MEASUREMENT_ROLES]
+    measured = [position for position, column in enumerate(columns) if _may_be_measurement(column)]
     if not measured or table_of_header(cells) == "from":
         return []
-    below = list(takewhile(lambda row: table_of_header(row[1]) is None, rows[k + 1 :]))
+    below = rows_of_table(rows, k)
     if measured[0] == 0 and len(below) == len(cells) - 1:  # a matrix has its unit in the first cell
         return []
     filled = roles.fill_columns(columns, below)[: len(columns)]
@@ -98,7 +106,7 @@ def find_unnamed_link_columns(rows: Sequence[Row], k: int) -> list[InputColumn]:
 
 def explain_missing_header(cells: Sequence[str]) -> str:
     """Explain why the first row of a file is not the header of a table."""
-    if any(column.role in MEASUREMENT_ROLES for column in assign_roles_by_heading(cells, roles.LINK_ROLES)):
+    if any(map(_may_be_measurement, assign_roles_by_heading(cells, roles.LINK_ROLES))):
         headings = join_with_and([repr(cell[:20]) for cell in cells], most=6)
         return (
             f"it is unclear which of the columns {headings} hold a link's two ends; call them source and target, or "
@@ -133,7 +141,7 @@ def _refuse_misspelled_headings(ignored: Sequence[str], used: Collection[str], a
             raise InputError(f"the column {heading.lower()} is named twice")
         name = roles.split_name_and_unit(heading)[0].lower()
         similar_roles = get_close_matches(AMBIGUOUS_HEADINGS.get(name, name), absent_roles, n=1, cutoff=0.8)
-        if similar_roles:
+        if similar_roles and roles.possible_role(heading) == IGNORED_ROLE:
             raise InputError(f"there is no column {heading!r} in this table; did you mean {similar_roles[0]}?")
 
 

@@ -91,7 +91,8 @@ def parse_network(
     measurements = Measurements(notes, only_pairs=only_pairs)
     if isinstance(text, bytes):
         text = decode_text(text)
-    tables = _read_tables_or_log(text, measurements, header)
+    given = [role for role, value in (("bandwidth", bandwidth), ("latency", latency)) if value is not None]
+    tables = _read_tables_or_log(text, measurements, header, given)
     hosts = _parse_host_rows(tables["host"])
     sites = tuple(_parse_site_row(*row) for row in tables["site"])
     fabric, overhead, window = _parse_fabric_rows(tables["fabric"])
@@ -130,11 +131,13 @@ def parse_network(
     }
 
 
-def _read_tables_or_log(text: str | Table, measurements: Measurements, header: str | None) -> dict[str, Rows]:
+def _read_tables_or_log(
+    text: str | Table, measurements: Measurements, header: str | None, given: Collection[str]
+) -> dict[str, Rows]:
     if isinstance(text, Table):
-        return read_tables(text, measurements, header)
+        return read_tables(text, measurements, header, given)
     if header is not None or not is_measurement_log(text):
-        return read_tables(read_table(text), measurements, header)
+        return read_tables(read_table(text), measurements, header, given)
     read_log(text, measurements)
     return {"host": [], "site": [], "fabric": []}
 

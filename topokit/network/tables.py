@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, TypeAlias
 
 from topokit.errors import InputError, prefixing_errors
@@ -23,6 +23,7 @@ from topokit.network.columns import (
 )
 from topokit.network.measurements import Measurements, PairMeasurements, parse_link_end
 from topokit.network.quantities import TIME_UNITS, parse_rate, parse_seconds
+from topokit.network.unclear_columns import require_clear_measurements
 from topokit.text.cells import Row, Table, match_rows_to_column_names
 from topokit.text.columns import (
     HEADING_PATTERNS,
@@ -52,9 +53,14 @@ NO_MATRIX_UNIT_MESSAGE = "without a unit; write the unit into the first cell of 
 UNITS_OF_UNUSED_VALUES = {"bandwidth": "Mbit/s", "latency": "ms", "rtt": "ms"}  # any will do
 
 
-def read_tables(table: Table, measurements: Measurements, header: str | None = None) -> dict[str, Rows]:
-    """Return the rows of the tables of hosts, sites and the fabric, and add the links to `measurements`."""
-    reader = _LinksFileParser(table, measurements)
+def read_tables(
+    table: Table, measurements: Measurements, header: str | None = None, given: Collection[str] = ()
+) -> dict[str, Rows]:
+    """Return the rows of the tables of hosts, sites and the fabric, and add the links to `measurements`.
+
+    `given` has the roles, bandwidth or latency, for which the user has passed a value.
+    """
+    reader = _LinksFileParser(table, measurements, given)
     if header is None:
         position = 0
         while position < len(table.rows):
@@ -75,8 +81,9 @@ def record_unique_key(lines: dict[Any, int], key: Any, line: int, what: str) -> 
 class _LinksFileParser:
     """A parser that reads the rows of a links file in order, and tracks which table the current row belongs to."""
 
-    def __init__(self, file: Table, measurements: Measurements) -> None:
+    def __init__(self, file: Table, measurements: Measurements, given: Collection[str]) -> None:
         self.file = file
+        self.given = given
         self.rows = file.rows
         commas = (re.search("[0-9],[0-9]", cell) for _, cells in file.rows for cell in cells)
         self.decimal_comma = file.separator == ";" or (file.separator != "," and any(commas))
@@ -110,9 +117,9 @@ class _LinksFileParser:
             return 1 + len(matrix)
         with prefixing_errors(f"line {line}"):
             if self.table != "from" and (columns := find_unnamed_link_columns(self.rows, position)):
-                self._begin_table("from", line, columns)
+                self._begin_table("from", position, columns)
             elif table := table_of_header(cells):
-                self._begin_table(table, line, assign_roles_by_heading(cells, COLUMNS_BY_TABLE[table]))
+                self._begin_table(table, position, assign_roles_by_heading(cells, COLUMNS_BY_TABLE[table]))
             elif titles := self._find_titles(position):
                 self.notes += describe_titles(titles)
                 return len(titles)
@@ -121,7 +128,16 @@ class _LinksFileParser:
                 self._read_row(line, cells)
         return 1
 
-    def _begin_table(self, table: str, line: int, columns: Sequence[InputColumn]) -> None:
+    def _begin_table(self, table: str, position: int, columns: Sequence[InputColumn]) -> None:
+        require_clear_measurements(
+            table,
+            columns,
+            self.rows[position:],
+            given=self.given,
+            only_pairs=self.measurements.only_pairs,
+            is_first=not (self.header_lines or self.measurements.names),
+        )
+        line, _ = self.rows[position]
         self.table = table
         record_unique_key(self.header_lines, table, line, f"the table with the column {table}")
         self.columns = validate_columns(table, columns, self.notes)

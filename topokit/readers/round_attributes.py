@@ -16,7 +16,7 @@ from topokit.matrix import Graph
 from topokit.readers.graph_builder import GraphBuilder
 from topokit.readers.rates import find_rate_attribute
 from topokit.readers.traces import split_by_round_numbers
-from topokit.text.columns import EDGE_ROLES, assign_roles_by_heading
+from topokit.text.columns import EDGE_ROLES, assign_roles_by_heading, possible_role
 from topokit.text.files import read_number
 from topokit.text.pairs import is_marked_absent
 from topokit.text.words import heading_words
@@ -32,7 +32,7 @@ class ListedEdge(NamedTuple):
 
 
 def find_round_attributes(edges: Collection[Mapping[Any, Any]]) -> list[str]:
-    """Return the names of the attributes that divide the edges into several rounds.
+    """Return the names of the attributes that may divide the edges into several rounds.
 
     Examples
     --------
@@ -44,15 +44,39 @@ def find_round_attributes(edges: Collection[Mapping[Any, Any]]) -> list[str]:
 
 
 def _holds_rounds(name: str, edges: Collection[Mapping[Any, Any]]) -> bool:
-    (column,) = assign_roles_by_heading([name], EDGE_ROLES)
-    if column.role != "round":
+    is_clear = _names_rounds(name)
+    if not is_clear and possible_role(name) != "round":
         return False
     if len({str(attributes.get(name)) for attributes in edges}) == 1:  # a single round is an ordinary graph
         return False
+    if not is_clear:  # as for a column, the name is only in doubt if the values could be rounds
+        return all(_as_whole_number(attributes.get(name)) is not None for attributes in edges)
     if "round" in heading_words(name):
         return True
     # A "step" may be a step size, and a "slot" a name.
     return all(_as_whole_number(attributes[name]) is not None for attributes in edges if name in attributes)
+
+
+def _names_rounds(name: str) -> bool:
+    """Return whether a column with this heading would hold the rounds."""
+    (column,) = assign_roles_by_heading([name], EDGE_ROLES)
+    return column.role == "round"
+
+
+def _choose_round_attribute(names: Sequence[str]) -> str:
+    """Return the attribute that holds the rounds. A name with an unknown word, such as "build_step", does not say."""
+    if "round" in names:
+        return "round"
+    clear = list(filter(_names_rounds, names))
+    if not clear:
+        raise GraphError(
+            f"the edge attribute {names[0]!r} may number the rounds; if so, rename it to 'round', and otherwise "
+            f"remove it, or rename it to '{names[0]}_value'"
+        )
+    if len(clear) > 1:
+        listed = join_with_and(map(repr, clear))
+        raise GraphError(f"the attributes {listed} may each hold the rounds; rename the right one to 'round'")
+    return clear[0]
 
 
 def _as_whole_number(value: object) -> int | None:
@@ -64,10 +88,7 @@ def _as_whole_number(value: object) -> int | None:
 
 def add_edges_by_round(builder: GraphBuilder, edges: Sequence[ListedEdge], names: Sequence[str]) -> None:
     """Add edges that have rounds. `names` comes from `find_round_attributes`."""
-    if len(names) > 1 and "round" not in names:
-        listed = join_with_and(map(repr, names))
-        raise GraphError(f"the attributes {listed} may each hold the rounds; rename the right one to 'round'")
-    name = "round" if "round" in names else names[0]
+    name = _choose_round_attribute(names)
     round_numbers = [_read_round(edge, name) for edge in edges]
     links: dict[int, tuple[Hashable, Hashable, Any]] = {}  # by position in `edges`
     for position, (u, v, place, attributes) in enumerate(edges):

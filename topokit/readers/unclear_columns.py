@@ -20,6 +20,7 @@ from topokit.text.columns import (
     is_number_cell,
     parse_heading,
     parse_on_off,
+    possible_role,
 )
 from topokit.text.files import MISSING_VALUE_WORDS, read_number
 from topokit.text.times import detect_time_format
@@ -48,7 +49,11 @@ def require_roles_for_deciding_columns(table: EdgeTable, options: ReadOptions) -
         if column.role == "weight":
             doubt = _doubt_about_weights(table, column)
         elif column.role == IGNORED_ROLE:
-            doubt = _doubt_about_times(table, column, options) or _doubt_about_links(table, column, options)
+            doubt = (
+                _doubt_about_times(table, column, options)
+                or _doubt_about_possible_weights(table, column, options)
+                or _doubt_about_links(table, column, options)
+            )
         if doubt is not None:
             doubts[k] = doubt
     if not doubts:
@@ -89,6 +94,18 @@ def _doubt_about_weights(table: EdgeTable, column: InputColumn) -> Doubt | None:
     return None
 
 
+def _doubt_about_possible_weights(table: EdgeTable, column: InputColumn, options: ReadOptions) -> Doubt | None:
+    """Doubt a column such as "trust_weight" if, as the weights, it could remove links or be a mixing matrix."""
+    if possible_role(column.heading) != "weight" or "weight" in table.columns_by_role or options.keeps_attributes:
+        return None
+    values = table.values(column)
+    numbers = set(map(read_number, values))
+    has_loops = any(u == v for u, v in table.pairs)
+    if None not in numbers and (0 in numbers or has_loops):
+        return Doubt("may hold the weights", "weight")
+    return None
+
+
 def _doubt_about_times(table: EdgeTable, column: InputColumn, options: ReadOptions) -> Doubt | None:
     if parse_heading(column.heading, (*TIME_ROLES, "id", *MEASUREMENT_ROLES)).role != IGNORED_ROLE:
         return None
@@ -107,7 +124,8 @@ def _doubt_about_times(table: EdgeTable, column: InputColumn, options: ReadOptio
 def _may_hold_rounds(column: InputColumn) -> bool:
     """Return whether a heading mentions rounds or times without naming them, and its cells could be rounds."""
     words = set(heading_words(column.heading))
-    if words.isdisjoint(ROUND_WORDS | CLOCK_WORDS) or not words.isdisjoint({"per", "trip", "n", "num", "total"}):
+    is_figure = not words.isdisjoint({"per", "trip", "n", "num", "total"}) and possible_role(column.heading) != "round"
+    if words.isdisjoint(ROUND_WORDS | CLOCK_WORDS) or is_figure:
         return False
     numbers = [number for number in map(read_number, column.cells) if number is not None]
     if len(numbers) < len(column.cells) or len(set(numbers)) < 2 or any(number % 1 for number in numbers):
@@ -126,6 +144,8 @@ def _doubt_about_links(table: EdgeTable, column: InputColumn, options: ReadOptio
     if table.rate_columns:
         return None
     if not (options.keeps_attributes or table.time_columns) and _has_only_shares(values, column):
+        if possible_role(column.heading) == "weight":
+            return Doubt("may hold the weights", "weight")
         return Doubt("may hold delivery or loss rates", "delivery")
     # A user who names a rule for the weights asks for a graph, and that rule may read the column.
     may_decide = not options.is_graph or False in map(parse_on_off, values)

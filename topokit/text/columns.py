@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeAlias
 from topokit.errors import InputError, count, describe_choices
 from topokit.text.cells import Row, Table
 from topokit.text.files import MISSING_VALUE_WORDS, read_number
-from topokit.text.words import heading_words, main_word, names_a_total
+from topokit.text.words import NUMBERING_WORDS, heading_words, main_word, names_a_total
 
 
 def _compile_heading_pattern(words: str, qualifiers: str = "id|idx|name|index|number|no") -> re.Pattern[str]:
@@ -49,10 +49,14 @@ HEADING_PATTERNS = {  # any other role has only its own name as a heading
     "label": _compile_heading_pattern("(label|classe?|category|target)s?"),
     "count": re.compile("(?i)counts?|n|size|samples|n(um)?[ _]samples|share|proportion|freq(uency)?"),
 }
-# These words give their role whatever precedes them, as in "comm_round". Others do not: a "travel_time" is no clock.
+# A heading that ends in one of these words may have its role. Others do not count: a "travel_time" is no clock.
 ROLE_OF_MAIN_WORD = dict.fromkeys(("round", "step", "iter", "iteration"), "round")
 ROLE_OF_MAIN_WORD |= dict.fromkeys(("bandwidth", "bw", "throughput"), "bandwidth")
 ROLE_OF_MAIN_WORD |= {"weight": "weight", "latency": "latency", "rtt": "rtt"}
+# It has that role only if all its other words are known. "comm_round" holds rounds, but "build_step" may not.
+KNOWN_ROUND_WORDS = {"comm", "communication", "gossip", "mixing", "global", "train", "training", "fl"}
+KNOWN_LINK_WORDS = {"edge", "link", "net", "network", "comm", "communication", "gossip", "mixing"}
+KNOWN_LINK_WORDS |= {*STATISTIC_QUALIFIERS.split("|"), "one", "way", "round", "trip", "ping"}
 SUMMARY_HEADING_PATTERN = re.compile(r"(?i)(all|overall|mean|average|avg)\W*")  # these may also name a class or a node
 IGNORED_ROLE = "-"
 RATE_ROLES = ("delivery", "loss")
@@ -162,28 +166,56 @@ def assign_roles_by_heading(headings: Sequence[str], roles: Collection[str]) -> 
 
 
 def _with_roles_of_main_words(columns: list[InputColumn], roles: Collection[str]) -> list[InputColumn]:
-    """Give each role that is left to a heading that ends in its word, unless there are several such headings.
+    """Give each role that is left to a heading of known words that ends in its word, unless there are several.
 
     Examples
     --------
-    >>> [column.role for column in assign_roles_by_heading(["comm_round", "old_weight", "new_weight"], EDGE_ROLES)]
+    >>> [column.role for column in assign_roles_by_heading(["comm_round", "build_step", "old_weight"], EDGE_ROLES)]
     ['round', '-', '-']
     """
-    taken = {column.role for column in columns}
-    if taken & {"latency", "rtt"}:  # one can be computed from the other
-        taken |= {"latency", "rtt"}
+    free_roles = roles_left(roles, {column.role for column in columns})
     candidates: dict[str, list[int]] = {}
     for k, column in enumerate(columns):
-        if column.role == IGNORED_ROLE:
-            name, _ = split_name_and_unit(column.heading)
-            candidates.setdefault(ROLE_OF_MAIN_WORD.get(main_word(name), ""), []).append(k)
+        role = possible_role(column.heading)
+        if column.role == IGNORED_ROLE and role in free_roles and _has_only_known_words(column.heading, role):
+            candidates.setdefault(role, []).append(k)
     result = list(columns)
     for role, (k, *rivals) in candidates.items():
-        heading = columns[k].heading
-        if role in roles and role not in taken and not rivals:
-            is_round_trip = role == "latency" and not {"rtt", "trip", "ping"}.isdisjoint(heading_words(heading))
-            result[k] = InputColumn(heading, "rtt" if is_round_trip else role, split_name_and_unit(heading)[1])
+        if not rivals:
+            _, unit = split_name_and_unit(columns[k].heading)
+            result[k] = InputColumn(columns[k].heading, role, unit)
     return result
+
+
+def roles_left(roles: Collection[str], taken: Collection[str]) -> set[str]:
+    """Return the roles that are not taken. The latency and the round-trip time can be computed from each other."""
+    left = set(roles).difference(taken)
+    if "latency" in taken or "rtt" in taken:
+        return left - {"latency", "rtt"}
+    return left
+
+
+def possible_role(heading: str) -> str:
+    """Return the role that the last word of a heading suggests, whatever its other words are.
+
+    If no column has that role, and the cells fit it, the file is ambiguous.
+
+    Examples
+    --------
+    >>> [possible_role(heading) for heading in ("build_step", "disk_latency_ms", "icmp_ping_latency", "step_size")]
+    ['round', 'latency', 'rtt', '-']
+    """
+    name, _ = split_name_and_unit(heading)
+    role = ROLE_OF_MAIN_WORD.get(main_word(name), IGNORED_ROLE)
+    if role == "latency" and not {"rtt", "trip", "ping"}.isdisjoint(heading_words(name)):
+        return "rtt"
+    return role
+
+
+def _has_only_known_words(heading: str, role: str) -> bool:
+    name, _ = split_name_and_unit(heading)
+    known = KNOWN_ROUND_WORDS if role == "round" else KNOWN_LINK_WORDS
+    return set(heading_words(name)) <= known | NUMBERING_WORDS | {main_word(name)}
 
 
 def _heading_sort_key(column: InputColumn) -> tuple[bool, int]:

@@ -14,6 +14,7 @@ from topokit.text.columns import (
     EDGE_ROLES,
     IGNORED_ROLE,
     LINK_ROLES,
+    MEASUREMENT_ROLES,
     NO_LINK_WORDS,
     ColumnTable,
     InputColumn,
@@ -22,6 +23,7 @@ from topokit.text.columns import (
     is_number_cell,
     parse_heading,
     parse_on_off,
+    possible_role,
 )
 from topokit.text.words import heading_words
 
@@ -118,6 +120,8 @@ def _find_unnamed_endpoints(columns: Sequence[InputColumn]) -> list[int]:
 
 def _is_unknown(column: InputColumn) -> bool:
     """Return whether a heading has no role in any table of pairs, so that all readers find the same nodes."""
+    if possible_role(column.heading) in MEASUREMENT_ROLES:
+        return False
     role = parse_heading(column.heading, (*EDGE_ROLES, *LINK_ROLES)).role
     return column.role == IGNORED_ROLE and role in (IGNORED_ROLE, *ENDPOINT_ROLES)
 
