@@ -94,6 +94,22 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
     topokit.design_graph : Give mixing weights to a graph.
     topokit.as_schedule : Convert a name, a file, a graph or matrices to a schedule.
 
+    Notes
+    -----
+    If no name in the file occurs on both sides of a sign, ``A - 1,2`` is the two nodes ``A - 1`` and ``2``.
+
+    These tables of edges, links or label counts are refused as ambiguous:
+
+    - A line such as ``hub - Room 1``, in which 1 may be a weight; write ``hub - "Room 1"``.
+    - An edge list without a header whose first column may only number the rows, or whose weight may be a second
+      neighbour, as in ``1 -> 2, 4``.
+    - An edge list with both directions of most edges, but not of all.
+    - An unknown column that may say which nodes are linked or when, and an empty latency.
+    - A heading such as ``build_step`` or ``disk_latency_ms``, whose last word suggests a role that nothing else
+      supplies, if its cells fit that role.
+    - Label counts of five or more rows with a column that is the sum of the others, or that stands beside percentages
+      which sum to 100.
+
     Examples
     --------
     >>> import tempfile
