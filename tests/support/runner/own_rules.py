@@ -1,4 +1,4 @@
-"""Algorithms as users write them: the manual's examples as printed, and some that draw random numbers."""
+"""Algorithms as users write them: the examples of the manual and the docstrings, and some that draw random numbers."""
 
 import doctest
 import random
@@ -16,6 +16,7 @@ from support.runner.workers import train_all
 PAGE = Path(__file__).parents[3] / "docs" / "algorithms.md"
 SECTION = PAGE.read_text().partition("### Your own rule of communication")[2]
 exec("\n".join(re.findall(r"^```python\n(.*?)^```$", SECTION, re.DOTALL | re.MULTILINE)))
+exec(doctest.script_from_examples(Nodes.messages.__doc__))
 exec(doctest.script_from_examples(Nodes.mix_with.__doc__))
 
 DRAWS = {

@@ -369,6 +369,22 @@ class Nodes(RoundEngine):
         -------
         list of Inbox
             What each node of this rank has received. Later changes of `tensor` do not affect it.
+
+        Examples
+        --------
+        Here, each node takes the median of its own and its neighbours' parameters:
+
+        >>> import torch
+        >>> from topokit_trainer.runner.algorithms import Algorithm
+        >>> class Median(Algorithm):
+        ...     def step(self, nodes, step):
+        ...         nodes.descend(step)
+        ...         for x in nodes.parameters:
+        ...             for row, inbox in enumerate(nodes.messages(step, x)):
+        ...                 models = torch.cat([x[row, None], inbox.values])
+        ...                 ranked = models.sort(dim=0).values
+        ...                 middle = len(ranked) // 2
+        ...                 x[row] = (ranked[middle] + ranked[-middle - 1]) / 2
         """
         self._require_one_row_per_node("messages", [tensor])
         sent = tensor.detach().reshape(len(tensor), -1).contiguous()
