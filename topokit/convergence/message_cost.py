@@ -47,8 +47,12 @@ def message_counts_by_round(kind: Kind) -> Counts:
         return Counts(messages, messages, max_in_degree, max_out_degree)
     rows = []
     for t in measured_round_indices(kind):
-        num_messages = kind.messages(t)
-        flow = kind.traffic(t)
+        if isinstance(kind, FromFunction):  # the estimates need the same rounds
+            flow = count_traffic(sample_of(kind).round(t))
+            num_messages = flow.messages
+        else:
+            flow = kind.traffic(t)
+            num_messages = kind.messages(t)
         rows.append((num_messages, flow.in_degree.sum(), flow.in_degree.max(), flow.out_degree.max()))
     return Counts(*np.array(rows).T)
 

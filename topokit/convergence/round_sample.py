@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from functools import lru_cache
 from math import sqrt
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 from scipy import sparse
 
 from topokit.errors import ConvergenceError
@@ -50,25 +52,31 @@ class RoundSample:
         number, place = divmod(t, ROUNDS_PER_STACK)
         if number >= len(self._stacks):
             return self.kind.round(t)
-        stack = self._stacks[number]
-        nodes = self.kind.nodes
-        row_starts = stack.indptr[place * nodes : (place + 1) * nodes + 1]
-        entries = slice(row_starts[0], row_starts[-1])
-        target = np.arange(nodes).repeat(np.diff(row_starts))
-        return MixingMatrix(nodes, target, stack.indices[entries].astype(np.int64), stack.data[entries])
+        weights, source, row_starts = self._stored_arrays(number, place)
+        target = np.arange(self.kind.nodes).repeat(np.diff(row_starts))
+        return MixingMatrix(self.kind.nodes, target, source.astype(np.int64), weights)
 
     def operator(self, t: int) -> FloatArray | sparse.csr_array:
         """Return round t for products. Small rounds are dense, because building a sparse matrix takes longer."""
         self._draw(t + 1)
         number, place = divmod(t, ROUNDS_PER_STACK)
         nodes = self.kind.nodes
-        if nodes > MAX_DENSE_NODES or number >= len(self._stacks):
-            W = self.round(t)
-            return W.to_dense() if W.nonzeros > MIN_DENSE_SHARE * nodes**2 else W.operator
+        if number >= len(self._stacks):
+            return _dense_if_faster(self.kind.round(t).to_csr())
+        if nodes > MAX_DENSE_NODES:
+            return _dense_if_faster(sparse.csr_array(self._stored_arrays(number, place), shape=(nodes, nodes)))
         if number != self._dense_number:
             self._dense_number = number
             self._dense_stack = self._stacks[number].toarray()
         return self._dense_stack[place * nodes : (place + 1) * nodes]
+
+    def _stored_arrays(self, number: int, place: int) -> tuple[FloatArray, NDArray[Any], NDArray[Any]]:
+        """Return one round of a stack in the format CSR. SciPy's slicing takes several times as long."""
+        stack = self._stacks[number]
+        nodes = self.kind.nodes
+        row_starts = stack.indptr[place * nodes : (place + 1) * nodes + 1]
+        entries = slice(row_starts[0], row_starts[-1])
+        return stack.data[entries], stack.indices[entries], row_starts - row_starts[0]
 
     def _draw(self, rounds: int) -> None:
         while len(self._stacks) * ROUNDS_PER_STACK < rounds and not self._is_too_large:
@@ -76,6 +84,10 @@ class RoundSample:
             self._stacks.append(self.kind.stacked(range(first, first + ROUNDS_PER_STACK)))
             self._weights += self._stacks[-1].nnz
             self._is_too_large = self._weights > MAX_SAMPLED_WEIGHTS
+
+
+def _dense_if_faster(W: sparse.csr_array) -> FloatArray | sparse.csr_array:
+    return W.toarray() if W.nnz > MIN_DENSE_SHARE * W.shape[0] ** 2 else W
 
 
 @lru_cache(maxsize=1)  # the metrics of a report share it, and a table of many schedules keeps only one in memory

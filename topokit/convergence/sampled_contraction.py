@@ -57,6 +57,16 @@ class SampledContraction(NamedTuple):
         return Estimated.between(1 - sqrt(self.value), 1 - sqrt(self.high), 1 - sqrt(self.low))
 
 
+class _Fit(NamedTuple):
+    """Some rounds, their mean of W^T W, its largest `value`, its slowest `vectors`, and their `_squared_lengths`."""
+
+    stacks: Sequence[sparse.csr_array]
+    gram: FloatArray
+    value: float
+    vectors: FloatArray
+    squares: FloatArray
+
+
 _ESTIMATES: WeakKeyDictionary[FromFunction, SampledContraction] = WeakKeyDictionary()
 
 
@@ -78,12 +88,7 @@ def estimate_contraction(kind: FromFunction) -> SampledContraction:
     if kind.nodes > MAX_SAMPLED_NODES:
         raise ConvergenceError(f"the rounds of a function are sampled only up to {MAX_SAMPLED_NODES:,} nodes")
     if kind not in _ESTIMATES:
-        for rounds in SAMPLE_SIZES:
-            estimate = _estimate_from(sample_of(kind).stacks(rounds))
-            is_precise = estimate.gap.error <= TARGET_GAP_ERROR * abs(estimate.gap)
-            if is_precise or estimate.rounds < rounds:  # more rounds would not fit into memory
-                break
-        _ESTIMATES[kind] = estimate
+        _ESTIMATES[kind] = _estimate_until_precise(kind)
     return _ESTIMATES[kind]
 
 
@@ -97,31 +102,47 @@ def estimate_eigenvalues(kind: FromFunction) -> FloatArray:
     return np.sort(np.einsum("ij,ij->j", vectors, second @ vectors))
 
 
-def _estimate_from(stacks: Sequence[sparse.csr_array]) -> SampledContraction:
-    halves = _halves(stacks)
-    grams = [_mean_gram_matrix(half) for half in halves]
-    count = min(NUM_SLOW_VECTORS, len(grams[0]) - 1)
-    fitted, vectors = _slowest_vectors((grams[0] + grams[1]) / 2, count)
-    high = float(upper_limits(_squared_lengths(stacks, vectors)).max())
+def _estimate_until_precise(kind: FromFunction) -> SampledContraction:
+    whole: _Fit | None = None
+    for rounds in SAMPLE_SIZES:
+        stacks = sample_of(kind).stacks(rounds)
+        early, late = _halves(stacks)
+        if whole is not None and len(whole.stacks) == len(early):  # the last sample is half of this one
+            first = whole
+        else:
+            first = _fit(early, _mean_gram_matrix(early))
+        second = _fit(late, _mean_gram_matrix(late))
+        whole = _fit(stacks, (first.gram + second.gram) / 2)
+        estimate = _estimate_from(whole, (first, second))
+        is_precise = estimate.gap.error <= TARGET_GAP_ERROR * abs(estimate.gap)
+        if is_precise or estimate.rounds < rounds:  # more rounds would not fit into memory
+            break
+    return estimate
 
-    fitted_on_half = []
+
+def _estimate_from(whole: _Fit, halves: tuple[_Fit, _Fit]) -> SampledContraction:
+    fitted = whole.value
+    high = float(upper_limits(whole.squares).max())
+
     held_out = []
-    for half, gram, other_half in zip(halves, grams, reversed(halves), strict=True):
-        value, vectors = _slowest_vectors(gram, count)
-        fitted_on_half.append(value)
-        squares = _squared_lengths(half, vectors)
+    for half, other_half in zip(halves, reversed(halves), strict=True):
         # A vector that is slow only by chance would give a useless limit, so its error counts twice.
-        surely_slow = (squares.mean(axis=0) - 2 * NUM_STANDARD_ERRORS * standard_errors(squares)).argmax()
-        held_out.append(_squared_lengths(other_half, vectors[:, [surely_slow]]))
+        surely_slow = (half.squares.mean(axis=0) - 2 * NUM_STANDARD_ERRORS * standard_errors(half.squares)).argmax()
+        held_out.append(_squared_lengths(other_half.stacks, half.vectors[:, [surely_slow]]))
     measured = np.concatenate(held_out).ravel()
     low = -float(upper_limits(-measured))
 
     # If many vectors are about as slow as the slowest, the excess of a fit shrinks with the root of its rounds.
-    excess = (float(np.mean(fitted_on_half)) - fitted) / (sqrt(2) - 1)
+    excess = (float(np.mean([half.value for half in halves])) - fitted) / (sqrt(2) - 1)
     value = min(fitted, max(fitted - excess, float(measured.mean())))
     value = max(value, 0.0)
     low = max(min(low, value) - ROUNDING_ERROR, 0.0)
-    return SampledContraction(value, low, max(high, value) + ROUNDING_ERROR, len(stacks) * ROUNDS_PER_STACK)
+    return SampledContraction(value, low, max(high, value) + ROUNDING_ERROR, len(whole.stacks) * ROUNDS_PER_STACK)
+
+
+def _fit(stacks: Sequence[sparse.csr_array], gram: FloatArray) -> _Fit:
+    value, vectors = _slowest_vectors(gram, min(NUM_SLOW_VECTORS, len(gram) - 1))
+    return _Fit(stacks, gram, value, vectors, _squared_lengths(stacks, vectors))
 
 
 def _halves(stacks: Sequence[sparse.csr_array]) -> tuple[Sequence[sparse.csr_array], Sequence[sparse.csr_array]]:
@@ -131,13 +152,16 @@ def _halves(stacks: Sequence[sparse.csr_array]) -> tuple[Sequence[sparse.csr_arr
 
 def _mean_gram_matrix(stacks: Sequence[sparse.csr_array]) -> FloatArray:
     """Return the mean of W^T W over the rounds."""
-    rounds = sparse.vstack(stacks, format="csr")
-    rows, nodes = rounds.shape
-    if rounds.nnz < MIN_DENSE_SHARE * rows * nodes:
-        total = (rounds.T @ rounds).toarray()
-    else:
-        total = sum(dense.T @ dense for dense in (stack.toarray() for stack in stacks))
-    return np.asarray(total / (rows // nodes))
+    rows, nodes = stacks[0].shape
+    total = np.zeros((nodes, nodes))
+    for stack in stacks:  # unlike the whole sample, one stack fits into the processor's cache
+        if stack.nnz < MIN_DENSE_SHARE * rows * nodes:
+            product = (stack.T @ stack).tocoo()
+            np.add.at(total.ravel(), product.col * nodes + product.row, product.data)  # it is symmetric
+        else:
+            dense = stack.toarray()
+            total += dense.T @ dense
+    return total / (len(stacks) * ROUNDS_PER_STACK)
 
 
 def _slowest_vectors(gram: FloatArray, count: int) -> tuple[float, FloatArray]:

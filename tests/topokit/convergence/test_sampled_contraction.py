@@ -116,6 +116,20 @@ def test_a_gap_has_an_error_that_covers_the_truth():
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("max_weights", [2e7, 40_000], ids=["doubled", "cut short"])
+def test_an_estimate_does_not_depend_on_the_smaller_samples_before_it(monkeypatch, max_weights):
+    monkeypatch.setattr("topokit.convergence.round_sample.MAX_SAMPLED_WEIGHTS", max_weights)
+    monkeypatch.setattr("topokit.convergence.sampled_contraction.TARGET_GAP_ERROR", 0)
+    lottery = all_equidyn_rounds(20)
+    estimates = []
+    for sizes in [(256, 512, 1024, 2048), (2048,)]:
+        monkeypatch.setattr("topokit.convergence.sampled_contraction.SAMPLE_SIZES", sizes)
+        estimates.append(estimate_contraction(lottery.schedule(0).rule))
+    assert estimates[0] == pytest.approx(estimates[1], rel=1e-9)
+    assert estimates[0].low < lottery.contraction() < estimates[0].high
+
+
+@pytest.mark.integration
 def test_a_report_marks_its_estimates_and_keeps_plain_numbers_in_files():
     report = topokit.analyze(pairs, 16)
     lines = dict(report.lines())
