@@ -25,6 +25,10 @@ def one_peer_each(nodes, t, seed):
     return nx.DiGraph(enumerate(np.random.default_rng([seed, t]).integers(nodes, size=nodes)))
 
 
+def sparse_adjacency(nodes, t, seed):
+    return nx.adjacency_matrix(sparse_graphs(nodes, t, seed), dtype=float)
+
+
 def lazy(graph):
     return np.eye(len(graph)) - nx.laplacian_matrix(graph) / 8
 
@@ -47,6 +51,8 @@ def test_round_t_is_the_functions_round_t_however_late():
     [
         *((sparse_graphs, name) for name in rules_for_rounds() if name not in ("uniform", "given")),
         (sparse_graphs, lazy),
+        (sparse_adjacency, None),
+        (sparse_adjacency, lazy),
         (pairs, "uniform"),
         (epidemic, None),
         (one_peer_each, None),
@@ -76,6 +82,33 @@ def test_a_round_may_lack_nodes_and_have_its_own_weights():
     assert sorted(topokit.design(one_pair, 4, weights="given").round(0).weight) == [0.25, 0.25, 0.75, 0.75, 1, 1]
     with pytest.warns(topokit.errors.EdgeWeightsWarning):
         assert sorted(topokit.design(one_pair, 4).round(0).weight) == [0.5] * 4 + [1, 1]
+
+
+@pytest.mark.filterwarnings("ignore::topokit.errors.EdgeWeightsWarning")
+@pytest.mark.parametrize("graph_type", [nx.MultiGraph, nx.MultiDiGraph])
+def test_repeated_edges_loops_and_weights_of_zero_add_no_links(graph_type):
+    graph = nx.cycle_graph(5, graph_type)
+    graph.add_edges_from([(0, 1), (2, 2), (0, 3, {"weight": 0})])
+    plain = nx.cycle_graph(5, nx.DiGraph if graph.is_directed() else nx.Graph)
+    schedule = topokit.design(lambda nodes, t, seed: graph, 5)
+    assert np.array_equal(schedule.round(0).to_dense(), topokit.design(plain).round(0).to_dense())
+
+
+@pytest.mark.parametrize(
+    ("weights", "columns", "row_starts"),
+    [
+        ([0.5, 0.5, 0, 0.5, 0.5, 0.5, 0.5], [0, 1, 2, 1, 2, 0, 2], [0, 3, 5, 7]),
+        ([0.25, 0.5, 0.25, 0.5, 0.5, 0.5, 0.5], [1, 0, 1, 2, 1, 0, 2], [0, 3, 5, 7]),
+    ],
+    ids=["a stored zero", "repeated and unsorted"],
+)
+def test_a_sparse_round_has_the_entries_of_its_dense_form(weights, columns, row_starts):
+    matrix = sparse.csr_array((weights, columns, row_starts))
+    W = topokit.design(lambda nodes, t, seed: matrix, 3).round(0)
+    assert W.nonzeros == 6
+    assert np.array_equal(W.to_dense(), matrix.toarray())
+    assert matrix.data.tolist() == weights
+    assert matrix.data.flags.writeable
 
 
 def test_graphs_and_rounded_matrices_may_alternate():

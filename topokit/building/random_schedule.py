@@ -14,7 +14,7 @@ import topokit
 from topokit import readers
 from topokit.building.apply_weights import notes_on_edge_weights, with_topokit_version
 from topokit.building.find_weighting import record_weighting
-from topokit.building.round_function import RoundFunction, messages_of_round
+from topokit.building.round_function import RoundFunction, messages_of_edges, messages_of_round
 from topokit.errors import GraphError, InputError, prefixing_errors
 from topokit.graphs.adjacency import graph_of_edges
 from topokit.graphs.attributes import is_weighted
@@ -61,8 +61,8 @@ class WeightedRounds:
         waiting: list[Messages] = []
         for t in rounds:
             result = self._result(t)
-            if isinstance(result, nx.Graph) and not result.is_directed():  # every such rule accepts two-way links
-                waiting.append(messages_of_round(result, self.function.nodes))
+            if isinstance(result, Messages) and not result.directed:  # every such rule accepts two-way links
+                waiting.append(result)
                 continue
             if waiting:
                 yield self.rule.build(_disjoint_union(waiting))
@@ -71,22 +71,26 @@ class WeightedRounds:
         if waiting:
             yield self.rule.build(_disjoint_union(waiting))
 
-    def _result(self, t: int) -> Graph | MixingMatrix:
+    def _result(self, t: int) -> Graph | Messages | MixingMatrix:
+        """Return the weights of round t, or else its links in the form that the rule reads."""
         result = self.function.result(t)
-        if isinstance(result, MixingMatrix) and self.has_adjacency_matrices:
-            return _graph_of_adjacency_matrix(result)
-        return result
+        needs_graph = self.rule.is_own or self.rule.name == "given"
+        if isinstance(result, nx.Graph):
+            return result if needs_graph else messages_of_round(result, self.function.nodes)
+        if not self.has_adjacency_matrices:
+            return result
+        return _graph_of_adjacency_matrix(result) if needs_graph else _messages_of_adjacency_matrix(result)
 
-    def _with_weights(self, t: int, result: Graph | MixingMatrix) -> MixingMatrix:
+    def _with_weights(self, t: int, result: Graph | Messages | MixingMatrix) -> MixingMatrix:
         if isinstance(result, MixingMatrix):
             return result
         nodes = self.function.nodes
         with prefixing_errors(f"{self.function.name}, round {t}", GraphError):
+            if isinstance(result, Messages):
+                return self.rule.build(result)
             if self.rule.is_own:
                 return self.rule.build(_with_all_nodes(result, nodes))
-            if self.rule.name == "given":
-                return matrix_of_edges(nodes, list(result.edges(data="weight")), result.is_directed())
-            return self.rule.build(messages_of_round(result, nodes))
+            return matrix_of_edges(nodes, list(result.edges(data="weight")), result.is_directed())
 
 
 def _disjoint_union(rounds: Sequence[Messages]) -> Messages:
@@ -109,6 +113,10 @@ def _with_all_nodes(graph: Graph, nodes: int) -> Graph:
 def _graph_of_adjacency_matrix(A: MixingMatrix) -> Graph:
     edges = np.stack((A.target, A.source), axis=1)  # A[u, v] is the edge from u to v
     return graph_of_edges(A.nodes, edges, directed=find_asymmetry(A) is not None)
+
+
+def _messages_of_adjacency_matrix(A: MixingMatrix) -> Messages:
+    return messages_of_edges(A.nodes, A.target, A.source, directed=find_asymmetry(A) is not None)
 
 
 def design_random_rounds(

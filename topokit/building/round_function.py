@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import chain
 from typing import Any
 
@@ -16,7 +17,7 @@ from topokit.errors import InputError
 from topokit.graphs.links import WeightedEdges, is_zero_weight
 from topokit.graphs.message_lists import Messages
 from topokit.kinds.kind import found_value, is_matrix
-from topokit.matrix import Graph, MixingMatrix
+from topokit.matrix import Graph, IntArray, MixingMatrix
 
 ROUND_PARAMETER_NAMES = ("round", "t", "step")
 
@@ -50,10 +51,14 @@ class RoundFunction:
             return result
         return self._as_matrix(t, result)
 
+    @cached_property
+    def _node_numbers(self) -> frozenset[int]:
+        return frozenset(range(self.nodes))
+
     def _check_nodes(self, t: int, graph: Graph) -> None:
         """Refuse names, because a round need not have all nodes, so their order cannot number them."""
-        unknown = set(graph).difference(range(self.nodes))
-        if unknown:
+        if not self._node_numbers.issuperset(graph):
+            unknown = set(graph) - self._node_numbers
             raise InputError(
                 f"{self.name} returned the node {found_value(min(unknown, key=repr))} in round {t}; number the nodes "
                 f"from 0 to {self.nodes - 1}, in the same way in all rounds"
@@ -82,12 +87,18 @@ class RoundFunction:
 
 def _read_sparse_matrix(matrix: Any) -> MixingMatrix:
     """Like `MixingMatrix.from_matrix`, without SciPy's conversions, which take longer than most functions do."""
-    entries = matrix.tocoo()
-    nodes = entries.shape[0]
-    cells, cell_of_entry = np.unique(entries.row.astype(np.int64) * nodes + entries.col, return_inverse=True)
-    weights = np.bincount(cell_of_entry, entries.data, len(cells))
-    target, source = np.divmod(cells[weights != 0], nodes)
-    return MixingMatrix.from_entries(nodes, target, source, weights[weights != 0])
+    nodes = matrix.shape[0]
+    if matrix.format == "csr" and matrix.has_canonical_format:  # no cell has two entries
+        target = np.arange(nodes).repeat(np.diff(matrix.indptr))
+        source = matrix.indices[: len(target)]
+        weights = matrix.data[: len(target)]
+    else:
+        entries = matrix.tocoo()
+        cells, cell_of_entry = np.unique(entries.row.astype(np.int64) * nodes + entries.col, return_inverse=True)
+        target, source = np.divmod(cells, nodes)
+        weights = np.bincount(cell_of_entry, entries.data, len(cells))
+    is_nonzero = weights != 0
+    return MixingMatrix.from_entries(nodes, target[is_nonzero], source[is_nonzero], weights[is_nonzero])
 
 
 def messages_of_round(graph: Graph, nodes: int) -> Messages:
@@ -102,11 +113,29 @@ def messages_of_round(graph: Graph, nodes: int) -> Messages:
     has_attributes = any(chain.from_iterable(each.values() for each in neighbours.values()))
     if has_attributes:  # otherwise, no edge has to be looked at in Python
         edges: WeightedEdges = list(graph.edges(data="weight"))
-        links: Graph = nx.DiGraph() if graph.is_directed() else nx.Graph()
-        links.add_edges_from((u, v) for u, v, weight in edges if not is_zero_weight(weight))
-        neighbours = dict(links.adjacency())
-    degrees = np.fromiter(map(len, neighbours.values()), np.int64)
-    source = np.fromiter(neighbours, np.int64).repeat(degrees)
-    target = np.fromiter(chain.from_iterable(neighbours.values()), np.int64)
+        links = ((u, v) for u, v, weight in edges if not is_zero_weight(weight))
+        ends = np.fromiter(chain.from_iterable(links), np.int64)
+        return messages_of_edges(nodes, ends[0::2], ends[1::2], directed=graph.is_directed())
+    degrees = np.fromiter(map(len, neighbours.values()), np.int64, len(neighbours))
+    source = np.fromiter(neighbours, np.int64, len(neighbours)).repeat(degrees)
+    target = np.fromiter(chain.from_iterable(neighbours.values()), np.int64, len(source))
     is_link = source != target
     return Messages(nodes, target[is_link], source[is_link], graph.is_directed())
+
+
+def messages_of_edges(nodes: int, u: IntArray, v: IntArray, *, directed: bool) -> Messages:
+    """Return the messages of the edges from u to v. Repeated edges count once, and self-loops are no links.
+
+    Examples
+    --------
+    >>> messages_of_edges(3, np.array([2, 0, 1]), np.array([0, 2, 1]), directed=False).edges.tolist()
+    [[0, 2]]
+    """
+    cells = u * nodes + v
+    if not directed:
+        cells = np.concatenate((cells, v * nodes + u))
+    cells.sort()
+    source, target = np.divmod(cells, nodes)
+    is_first = np.diff(cells, prepend=-1) != 0  # np.unique takes several times as long
+    is_link = is_first & (source != target)
+    return Messages(nodes, target[is_link], source[is_link], directed)

@@ -230,7 +230,7 @@ class MixingMatrix(PickledWithoutCaches):
         if entries.dtype.kind not in "buif":
             raise InputError(f"a mixing matrix must contain real numbers, got {entries.dtype}")
         if not sparse.issparse(matrix):
-            target, source = np.nonzero(entries)
+            target, source = np.divmod(np.flatnonzero(entries != 0), len(entries))  # much faster than np.nonzero
             return cls.from_entries(len(entries), target, source, entries[target, source])
         coo = sparse.coo_array(entries.astype(np.float64))
         # Converting to CSR sums duplicate entries without sorting.
