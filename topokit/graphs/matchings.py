@@ -99,32 +99,6 @@ def decompose_into_matchings(graph: Graph, deadline: float = math.inf) -> list[I
     return [np.array(edges, dtype=np.int64) for edges in classes if edges]
 
 
-def decompose_into_permutations(nodes: int, source: IntArray, target: IntArray) -> list[IntArray]:
-    """Split distinct messages into groups in which each node sends at most one, and receives at most one.
-
-    Return the indices of each group's messages. There are as many groups as the busiest node sends or receives, which
-    is the fewest possible: senders and receivers are the sides of a bipartite graph (König's theorem).
-
-    Examples
-    --------
-    >>> [group.tolist() for group in decompose_into_permutations(3, np.array([0, 0, 1]), np.array([1, 2, 2]))]
-    [[0, 2], [1]]
-    """
-    if not source.size:
-        return []
-    max_degree = int(max(np.bincount(source).max(), np.bincount(target).max()))
-    # The messages of one shift always fit together. Rings and other circulant graphs need no more than that.
-    shifts, colours = np.unique((target - source) % nodes, return_inverse=True)
-    if shifts.size > max_degree:
-        edges = list(zip(source.tolist(), (target + nodes).tolist(), strict=True))
-        colouring = _EdgeColouring(2 * nodes, max_degree)
-        for sender, receiver in edges:
-            colouring.colour_bipartite_edge(sender, receiver)
-        colours = np.array(colouring.colours_of(edges))
-    order = np.argsort(colours, kind="stable")
-    return np.split(order, np.cumsum(np.bincount(colours))[:-1])
-
-
 def decompose_greedily(nodes: int, edges: IntArray) -> list[IntArray]:
     """Give each edge the first colour that is free at both ends. This is fast, but may need 2D - 1 matchings."""
     used_bits = [0] * nodes
@@ -220,11 +194,6 @@ class _EdgeColouring:
         """Return the edges that have the given colour, with the smaller node first."""
         partners = ((u, at.get(colour, -1)) for u, at in enumerate(self.neighbour_by_colour))
         return [(u, v) for u, v in partners if u < v]
-
-    def colours_of(self, edges: list[tuple[int, int]]) -> list[int]:
-        """Return the colour of each edge."""
-        colour_to = [{v: colour for colour, v in at.items()} for at in self.neighbour_by_colour]
-        return [colour_to[u][v] for u, v in edges]
 
     def _free_colours(self, node: int) -> Iterator[int]:
         return (colour for colour in range(self.colours) if colour not in self.neighbour_by_colour[node])

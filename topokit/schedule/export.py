@@ -19,7 +19,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import InputError, ScheduleError
-from topokit.graphs.matchings import decompose_into_permutations
+from topokit.graphs.permutations import decompose_into_permutations
 from topokit.kinds import Kind, Teleport
 from topokit.matrix import FloatArray, Graph, MixingMatrix
 from topokit.matrix.tree_mean import tree_mean_rounds

@@ -222,6 +222,15 @@ def test_irregular_directed_graphs_get_the_fewest_permutations(seed):
     check_permutations(schedule.round(0).to_dense(), exported["rounds"][0])
 
 
+@pytest.mark.parametrize("degree", range(2, 12))
+def test_regular_graphs_and_hubs_get_the_fewest_permutations(degree):
+    regular = nx.cycle_graph(24) if degree == 2 else nx.random_regular_graph(degree, 24, 0)
+    for graph in (regular, nx.barabasi_albert_graph(40, degree, 0)):
+        order = np.random.default_rng(degree).permutation(len(graph)).tolist()
+        schedule = design(nx.to_scipy_sparse_array(graph, order), weights="metropolis")
+        check_permutations(schedule.round(0).to_dense(), to_permutations(schedule)["rounds"][0])
+
+
 @pytest.mark.parametrize("name", ["ceca-2p", "teleportation:active=3"])
 def test_permutations_refuse_what_is_more_than_one_matrix_of_the_nodes(name):
     with pytest.raises(InputError, match="export it as 'sendrecv'"):
