@@ -88,14 +88,13 @@ class NodeNames(PickledWithoutCaches):
 
         labels = typed_entry("labels", list)
         is_built = "topology" not in provenance or "parameters" in provenance or "search" in provenance
-        is_given = "graph_links" in provenance or not is_built
         return cls(
             nodes,
             labels=labels if len(labels) == nodes else None,
             aliases=typed_entry("aliases", dict),
             removed=typed_entry("removed", list),
             listing=typed_entry("listing", list),
-            is_given=is_given and not typed_entry("in_host_order", bool),
+            is_given="graph_links" in provenance or not is_built,
             stored_ids=typed_entry("ids", list),
             is_unordered=bool(typed_entry("columns", dict).get("unordered")),
         )

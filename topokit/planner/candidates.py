@@ -22,7 +22,7 @@ from topokit.kinds.kind import pair_averages
 from topokit.kinds.trees import MAX_TREE_NODES
 from topokit.matrix import FloatArray
 from topokit.network import Network, parse_seconds, parse_size
-from topokit.network.names import subnetwork
+from topokit.network.names import has_default_host_names, node_names, subnetwork
 from topokit.planner.devices import Device, device_named
 from topokit.planner.exchanges import INT8, SIGNS, Exchanges
 from topokit.planner.machines import Machines
@@ -368,8 +368,9 @@ class Cluster:
         graph = nx.from_numpy_array(self.network.linked)
         if not nx.is_connected(graph):
             return
-        # Their nodes are the network's own, in its order, whatever gave it that order.
-        yield design_graph(graph, name="links").recording(in_host_order=True)
+        # With their names, the nodes find their hosts again in a links file whose lines have another order.
+        names = {} if has_default_host_names(self.network) else {"labels": node_names(self.network)}
+        yield design_graph(graph, name="links").recording(**names)
         if self.replicas <= MOST_COMPLETE:
             rounds = [pair_averages(self.replicas, pairs, Fraction(1, 2)) for pairs in decompose_into_matchings(graph)]
-            yield Schedule.cyclic(rounds, provenance={"topology": "one-peer-links", "in_host_order": True})
+            yield Schedule.cyclic(rounds, provenance={"topology": "one-peer-links", **names})

@@ -11,6 +11,7 @@ from topokit import design
 from topokit.convergence.disagreement import simulate_disagreement
 from topokit.errors import InputError
 from topokit.network import Host, Link, Network, Site
+from topokit.network.names import match_nodes_to_network, node_names
 from topokit.planner import candidates, plan
 from topokit.planner.devices import DEVICES
 from topokit.planner.exchanges import Exchanges
@@ -496,3 +497,18 @@ def test_accelerated_gossip_keeps_three_more_copies_than_one_peer_gossip():
     """Both have a buffer for the incoming message, which is the fourth copy."""
     memory = {method.algorithm: method.models("sgd", 1) for method in METHODS if method.exchange in ("pairs", "round")}
     assert memory["async-gossip"] == memory["dsgd"] + 3
+
+
+def test_a_plan_on_given_links_keeps_to_them_and_finds_its_hosts_by_name():
+    pairs = ["oslo,pune", "pune,rome", "rome,lima", "lima,doha", "doha,kyiv", "kyiv,oslo", "oslo,lima"]
+    network, reordered = (
+        Network.loads("from,to,bandwidth,latency\n" + "".join(f"{pair},100Mbit/s,1ms\n" for pair in lines))
+        for lines in (pairs, pairs[::-1])
+    )
+    plans = plan(6, network=network, message_bytes="100MB", step_seconds=1)
+    schedules = {each.schedule.name: each.schedule for each in plans.considered}
+    for name in ("links-6", "one-peer-links-6"):
+        names = schedules[name].names
+        assert names.is_given
+        hosts = [node_names(reordered)[k] for k in match_nodes_to_network(reordered, names)]
+        assert hosts == list(node_names(network))
