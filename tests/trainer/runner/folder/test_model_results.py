@@ -227,3 +227,43 @@ def test_a_model_with_a_conjugated_buffer_resumes(tmp_path):
 
     trainer(tmp_path, {"model": model}).run()
     assert trainer(tmp_path, {"model": model}, steps=4).progress.step == 2
+
+
+class WarmingUp:
+    calls = 0
+
+    def __call__(self, logits, targets):
+        self.calls += 1
+        return cross_entropy(logits, targets) + self.calls / 40 * logits.square().mean()
+
+
+class WarmingUpModule(WarmingUp, nn.Module):
+    pass
+
+
+@pytest.mark.parametrize("make_loss", [WarmingUp, WarmingUpModule])
+def test_a_loss_with_state_trains_alike_with_and_without_a_folder(make_loss, tmp_path):
+    saved = trainer(tmp_path, {"loss": make_loss()}).run()
+    unsaved = trainer(None, {"loss": make_loss()}).run()
+    assert saved.final["loss"] == unsaved.final["loss"]
+
+
+def test_a_sweep_whose_model_function_resets_an_annealed_weight_opens_again(tmp_path):
+    def final_losses():
+        weight = [0.0]
+
+        def model():
+            weight[0] = 0.0
+            return linear()
+
+        def anneal(step):
+            weight[0] = step / 2
+
+        def loss(logits, targets):
+            return cross_entropy(logits, targets) + weight[0] * logits.square().mean()
+
+        task = {"data": blobs(), "model": model, "loss": loss, "on_step": anneal, "gradients": "loop", "batch_size": 4}
+        runs = sweep("ring", nodes=2, steps=2, seed=[0, 1], out=tmp_path, **task)
+        return [run.rows[-1]["loss"] for run in runs.records]
+
+    assert final_losses() == final_losses()

@@ -293,7 +293,8 @@ class IdentityCheck:
             self._refuse(
                 f"the model or its loss differs from that of {whose}: for a fixed batch, there is a change in "
                 f"{_join_without_conditions(differing)}",
-                f"restore them, or {OTHER_RUN_ADVICE}",
+                f"restore them, or {OTHER_RUN_ADVICE}. If they read state that training changes, reset it in the "
+                "function that creates the model, so that each new run begins alike",
             )
 
     def _keep_uncompared_records(self, stored: RunIdentity) -> None:

@@ -96,7 +96,7 @@ class ModelProbe:
             passes[f"in training; {size} samples"] = partial(self._run, model, train, size, self._train)
         elif not records["test data"].random_parts:  # usually only the training data is augmented
             passes[f"in training; {size} test samples"] = partial(self._run, model, test, size, self._train)
-        with _without_tf32(self.device):
+        with _without_tf32(self.device), _restoring_attributes(self.loss_module or self.loss.of_logits):
             repeated = {mode: (run(), run()) for mode, run in passes.items()}
             _move_weights(model, rounding.weights)
             moved = {mode: run() for mode, run in passes.items()}
@@ -181,6 +181,19 @@ def _move_weights(model: nn.Module, share: float) -> None:
         if parameter.requires_grad:
             signs = torch.randint(2, parameter.shape, generator=generator, dtype=torch.int8, device="cpu") * 2 - 1
             parameter.addcmul_(parameter, signs.to(parameter), value=share)
+
+
+@contextmanager
+def _restoring_attributes(loss: object) -> Iterator[None]:
+    """Undo on exit what a loss assigns to its attributes, such as a count of its calls. The run uses the same loss."""
+    owners = loss.modules() if isinstance(loss, nn.Module) else [loss]
+    saved = [(vars(owner), dict(vars(owner))) for owner in owners if hasattr(owner, "__dict__")]
+    try:
+        yield
+    finally:
+        for attributes, values in saved:
+            attributes.clear()
+            attributes.update(values)
 
 
 @contextmanager
