@@ -191,3 +191,16 @@ def test_a_dask_cluster_gives_the_runs_of_a_sweep_in_turn(tmp_path, monkeypatch)
     for runs in (on_cluster, compare_runs("runs")):
         assert runs.table(["lr", "loss", "consensus"]) == in_turn.table(["lr", "loss", "consensus"])
         assert [run.name for run in runs.records] == [run.name for run in in_turn.records]
+
+
+@pytest.mark.parametrize("configured", [{"n_jobs": 2}, {"backend": "threading", "n_jobs": -1}])
+def test_joblib_that_is_configured_for_another_library_leaves_the_runs_in_this_process(configured):
+    steps = []
+    with joblib.parallel_config(**configured):
+        sweep(["ring", "star"], problem=PARABOLA, nodes=4, steps=4, on_step=steps.append)
+    assert steps == [1, 2, 3, 4] * 2
+
+
+def test_a_backend_that_cannot_return_runs_as_they_finish_is_refused():
+    with joblib.parallel_config(backend="multiprocessing"), pytest.raises(InputError, match="pass jobs=1"):
+        sweep(["ring", "star"], problem=PARABOLA, nodes=4, steps=4, jobs=2)

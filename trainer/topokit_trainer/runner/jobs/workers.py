@@ -70,7 +70,7 @@ class Workers:
     Parameters
     ----------
     jobs : int, "all" or None
-        The most runs at a time. None leaves that to ``joblib.parallel_config``, and means one outside it.
+        The most runs at a time. None means one, or all workers of a cluster in ``joblib.parallel_config``.
     configs : sequence of TrainConfig
         The settings of the runs, with one entry for each run that could train at the same time.
     train_here : callable
@@ -102,10 +102,19 @@ class Workers:
         backend, configured = get_active_backend()
         self._is_local = isinstance(backend, LokyBackend)
         if jobs is None:
-            return int(effective_n_jobs(configured or backend.default_n_jobs))
-        if jobs != "all":
-            return jobs
-        return _count_devices(configs) if self._is_local else int(effective_n_jobs(-1))
+            # A script may configure joblib for another library, and still expect its callbacks in this process.
+            is_cluster = backend.default_n_jobs == -1
+            size = effective_n_jobs(configured or -1) if is_cluster else 1
+        elif jobs == "all":
+            size = _count_devices(configs) if self._is_local else effective_n_jobs(-1)
+        else:
+            size = jobs
+        if size > 1 and not backend.supports_return_generator:
+            raise InputError(
+                f"joblib's {type(backend).__name__} cannot return runs as they finish; pass jobs=1, or start the runs "
+                "outside of joblib.parallel_config"
+            )
+        return int(size)
 
     def __enter__(self) -> Workers:
         if self.size > 1 and self._is_local:

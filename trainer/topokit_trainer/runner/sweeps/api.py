@@ -74,7 +74,7 @@ def sweep(
         the validation loss; for a problem, the steps to the target, and otherwise the distance to the optimum.
     jobs : int or "all", optional
         The number of runs that train side by side, each in a process of its own. "all" is one for each GPU, or
-        without GPUs for each core. Default: one, unless ``joblib.parallel_config`` chooses a backend or a number.
+        without GPUs for each core. Default: one, or all workers if ``joblib.parallel_config`` chooses Dask.
         Workers get copies of your objects, and call your callbacks themselves. They do not inherit settings such as
         ``torch.set_default_dtype``.
     shard : str or pair of int, optional
