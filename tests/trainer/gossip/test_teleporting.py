@@ -147,7 +147,7 @@ def test_a_mistake_gets_a_warning(mistakes, name):
 @pytest.mark.dist
 @pytest.mark.parametrize("case", FALLING_BEHIND)
 def test_a_scheduler_that_steps_only_on_active_ranks_stops_all_ranks(four, case):
-    assert all("call scheduler.step() on all ranks" in error for error in four[case])
+    assert all("call scheduler.step() and set learning rates on all ranks" in error for error in four[case])
 
 
 @pytest.mark.dist

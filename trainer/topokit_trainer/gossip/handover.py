@@ -258,8 +258,8 @@ class Handover:
         has_missed_model = self._active_rates not in (None, own)  # the rates changed after the model had left
         if has_missed_model or self._scheduler_classes - {ExponentialLR}:
             self._fail(
-                f"{finding}, so they would end far from their schedule; call scheduler.step() on all ranks after the "
-                "same steps, outside of `if mixer.active:`"
+                f"{finding}, so they may end far from their schedule; call scheduler.step() and set learning rates on "
+                "all ranks after the same steps, outside of `if mixer.active:`"
             )
         elif not self._scheduler_classes and not self._has_warned_of_rates:
             self._has_warned_of_rates = True
