@@ -2,6 +2,7 @@
 
 import bench_commands
 import bench_directed
+import bench_functions
 import bench_proofs
 import bench_spectral
 import bench_traces
@@ -42,6 +43,13 @@ def test_the_trace_of_the_benchmark_has_its_nodes_and_rounds(tmp_path):
 def test_the_directed_gap_and_neighbours_agree_with_their_references():
     for name, (_, value), (_, expected) in bench_directed.measure_functions(1200):
         assert value == pytest.approx(expected, rel=1e-6), name
+
+
+@pytest.mark.parametrize("form", bench_functions.FORMS)
+def test_the_loop_by_hand_brackets_the_gap_of_a_random_ring(form):
+    low, high = bench_functions.gaps_by_hand(bench_functions.FORMS[form], 12, 512)
+    contraction = (12 / 3 - 1) / 11  # all orders are equally likely, so it follows from the squared weights
+    assert low < 1 - contraction**0.5 < 1.05 * high
 
 
 @pytest.mark.slow
