@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 from difflib import get_close_matches
+from functools import lru_cache
 from itertools import takewhile
 
 from topokit.errors import InputError, join_with_and
@@ -158,6 +159,7 @@ def _normalise_column_unit(column: InputColumn) -> InputColumn:
     return column._replace(unit=unit)
 
 
+@lru_cache(maxsize=1024)  # every row asks whether its first cell begins a matrix
 def find_unit(corner: str) -> str:
     """Return the unit in the first cell of a matrix, or an empty string. In "min RTT (ms)", the unit is ms."""
     units = [
@@ -168,6 +170,7 @@ def find_unit(corner: str) -> str:
     return min(units, key=lambda unit: unit.lower() == "min", default="")
 
 
+@lru_cache(maxsize=1024)
 def is_rate_unit(unit: str) -> bool:
     """Return whether the text is a unit of rate, ignoring case."""
     return (

@@ -18,6 +18,7 @@ from topokit.network.parts import DEFAULT_TCP_WINDOW_BYTES, Host, Link, LinkEnd,
 from topokit.network.quantities import format_rate, format_seconds, format_size, parse_rate, parse_seconds, parse_window
 from topokit.network.tables import Rows, read_tables, record_unique_key
 from topokit.node_names import names_give_an_order
+from topokit.system.garbage import garbage_collector_paused
 from topokit.system.sizes import LINKS_FILE_NODES_LIMIT, PAIRWISE_LINKS_NODES_LIMIT
 from topokit.text.cells import Table, read_table
 from topokit.text.files import decode_text
@@ -74,6 +75,7 @@ def _format_node_ranges(nodes: Iterable[int]) -> str:
     return " ".join(f"{first}" if first == last else f"{first}-{last}" for first, last in runs)
 
 
+@garbage_collector_paused()  # each link leaves several objects, and none of them is garbage
 def parse_network(
     text: str | bytes | Table,
     nodes: int | None,
@@ -107,6 +109,8 @@ def parse_network(
     hosts = hosts or _one_host_per_node(measurements, sites, nodes)
     host_of = _host_name_by_node(hosts, nodes)
     for k, (line, link) in enumerate(lines):
+        if link.source in names and link.target in names:
+            continue
         with prefixing_errors(f"line {line}"):
             source, target = (_resolve_link_end(end, len(host_of), names) for end in (link.source, link.target))
         lines[k] = line, replace(link, source=source, target=target)

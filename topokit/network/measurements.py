@@ -145,8 +145,7 @@ class Measurements:
 
     def _latencies_or_reverse(self, pair: Pair) -> list[float]:
         """Return the latencies of a pair or, if it has none, those of the reverse direction."""
-        back = self.pairs.get(pair[::-1], PairMeasurements(0))
-        return self.pairs[pair].latencies or back.latencies
+        return self.pairs[pair].latencies or self.pairs.get(pair[::-1], PairMeasurements(0)).latencies
 
     def _note_missing_and_repeated(self, failed: Sequence[Pair]) -> None:
         if failed:
