@@ -25,6 +25,13 @@ PARABOLA = Problem(lambda x, index: x - 1, 1, optimum=[1])
 TASK = {"nodes": 4, "steps": 4, "gradients": "loop", "threads": 1}
 
 
+@pytest.fixture
+def new_children():
+    """Return a function that lists the processes of this test. Earlier tests may have left their fork server."""
+    earlier = set(multiprocessing.active_children())
+    return lambda: set(multiprocessing.active_children()) - earlier
+
+
 def curves(runs):
     return {run.name: [{**row, "seconds": 0} for row in run.rows] for run in runs.records}
 
@@ -38,13 +45,13 @@ def run_script(text, folder):
 
 
 @pytest.mark.integration
-def test_jobs_give_the_runs_and_the_folders_of_a_sweep_in_turn(tmp_path):
+def test_jobs_give_the_runs_and_the_folders_of_a_sweep_in_turn(tmp_path, new_children):
     options = {"problem": PARABOLA, "lr": "tune", "seed": [0, 1], "nodes": 4, "steps": 3}
     options["evaluate"] = lambda model: {"position": model.x.item()}
     in_turn = sweep(["ring", "star"], out=tmp_path / "in turn", **options)
     before = signal.getsignal(signal.SIGINT), dict(os.environ)
     together = sweep(["ring", "star"], jobs=2, out=tmp_path / "together", **options)
-    assert not multiprocessing.active_children()
+    assert not new_children()
     assert (signal.getsignal(signal.SIGINT), dict(os.environ)) == before
     assert list(curves(together).items()) == list(curves(in_turn).items())
     assert (
@@ -85,11 +92,11 @@ def test_a_killed_or_failing_worker_costs_only_its_own_run(tmp_path):
 
 
 @pytest.mark.slow
-def test_an_object_that_cannot_be_sent_is_named():
+def test_an_object_that_cannot_be_sent_is_named(new_children):
     lock = threading.Lock()
     with pytest.raises(InputError, match="on_step cannot be sent to a worker"):
         sweep("ring", nodes=4, problem=PARABOLA, seed=[0, 1], on_step=lambda step: lock.locked(), jobs=2)
-    assert not multiprocessing.active_children()
+    assert not new_children()
 
 
 NOTEBOOK = """
