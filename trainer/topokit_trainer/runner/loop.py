@@ -168,8 +168,7 @@ class Trainer:
         A resumed run compares the samples that it can read within five seconds. They are spread over the dataset, and
         are the same at each start. Tensors in memory have no such limit. Augmentation and dropout are compared if they
         draw from the global generators of PyTorch, NumPy or ``random``. Whatever draws from a generator of its own is
-        left out. On another device or version of PyTorch, so is any pass of the model that draws random numbers. If a
-        dataset's inputs are left out, the targets of 512 samples are compared.
+        left out. On another device or version of PyTorch, so is any pass of the model that draws random numbers.
 
         With ``OMP_WAIT_POLICY=PASSIVE``, waking threads would slow small steps. A process with up to 10 MiB of weights
         and activations then uses one thread.

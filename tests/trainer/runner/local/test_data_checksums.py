@@ -194,17 +194,3 @@ def test_a_command_reads_each_dataset_once():
     assert len(reads) == once
     record(counted)
     assert len(reads) == 2 * once
-
-
-def test_the_clock_does_not_decide_how_far_a_generator_of_the_dataset_advances(clock):
-    def state_after_reading(seconds):
-        generator = random.Random(0)
-
-        def sample(index):
-            clock[0] += seconds
-            return X[index % SIZE] * generator.random(), Y[index % SIZE]
-
-        record(Computed(sample, 10_000))
-        return generator.getstate()
-
-    assert state_after_reading(0) == state_after_reading(0.002) == state_after_reading(0.1)

@@ -149,12 +149,7 @@ def _read_dataset(
         by_part = {part: each for part, each in by_part.items() if part in block}
         for part, each in by_part.items():
             each.append(block[part])
-        if not has_time_limit:
-            continue
-        # Reading advances a dataset's own generator. If the clock stopped it, a seeded script would not repeat.
-        has_own_generator = len(by_part) < len(PARTS)
-        is_enough = read >= REPEATED_SAMPLES if has_own_generator else monotonic() > deadline
-        if is_enough:
+        if has_time_limit and monotonic() > deadline:
             break
     lengths = [read]
     if for_ranks:
