@@ -1,8 +1,6 @@
 """A function of the nodes, the round and a seed becomes a schedule of random rounds."""
 
-import gc
 import pickle
-import weakref
 from functools import partial
 
 import networkx as nx
@@ -120,26 +118,6 @@ def test_graphs_and_rounded_matrices_may_alternate():
     schedule = topokit.design(alternating, 6)
     assert np.allclose(schedule.round(3).to_dense(), 1 / 6, rtol=1e-14, atol=0)
     assert np.array_equal(schedule.rule.stacked(range(7)).toarray(), np.concatenate(dense_rounds(schedule, range(7))))
-
-
-def test_drawn_graphs_are_freed_and_the_collector_stays_on(request):
-    request.addfinalizer(partial(gc.set_threshold, *gc.get_threshold()))
-    gc.set_threshold(700)  # Python's default, which the test suite has raised
-    alive = weakref.WeakSet()
-
-    def with_cycle(nodes, t, seed):
-        graph = pairs(nodes, t, seed) if t != 500 else 1 / 0
-        graph.graph["itself"] = graph
-        alive.add(graph)
-        return graph
-
-    rule = topokit.design(with_cycle, 200).rule
-    gc.collect()
-    rule.stacked(range(100))
-    assert len(alive) < 20
-    with pytest.raises(ZeroDivisionError):
-        rule.round(500)
-    assert gc.isenabled()
 
 
 def test_the_hash_follows_what_the_function_returns():

@@ -26,7 +26,6 @@ from topokit.kinds.rounding import notes_on_sums
 from topokit.matrix import Graph, MixingMatrix
 from topokit.registry import WEIGHTS, Weighting
 from topokit.schedule import Schedule
-from topokit.system.garbage import garbage_collector_paused
 from topokit.system.own_code import diverting_prints
 from topokit.weights.by_round import rules_for_rounds
 from topokit.weights.given import matrix_of_edges
@@ -72,7 +71,6 @@ class WeightedRounds:
         if waiting:
             yield self.rule.build(_disjoint_union(waiting))
 
-    @garbage_collector_paused()  # searching a large graph for cycles takes about as long as building it
     def _result(self, t: int) -> Graph | Messages | MixingMatrix:
         """Return the weights of round t, or else its links in the form that the rule reads."""
         result = self.function.result(t)
