@@ -248,7 +248,7 @@ def assemble(
         checksums.data = data_records(readable, _source_of_data(config, given), reading, for_ranks=world.size > 1)
     if continues_run and config.out:
         loss_module = requested_loss if isinstance(requested_loss, nn.Module) else None
-        probe = ModelProbe(copier, loss, loss_module, traits.statistics, config, world.device)
+        probe = ModelProbe(copier, loss, loss_module, traits.statistics, config, world.device).with_copy_of_loss()
         _record_model(checksums, probe, readable, given, has_own_loss=not isinstance(requested_loss, str))
     copies = algorithm.copies(schedule)
     stacks_without = partial(

@@ -170,6 +170,10 @@ class Trainer:
         draw from the global generators of PyTorch, NumPy or ``random``. Whatever draws from a generator of its own is
         left out. On another device or version of PyTorch, so is any pass of the model that draws random numbers.
 
+        These checks advance a dataset's own generator, so its draws repeat only if it is read within the five seconds.
+        They call a copy of a loss that is an object. A function, a method, or an object that cannot be copied gets six
+        further calls.
+
         With ``OMP_WAIT_POLICY=PASSIVE``, waking threads would slow small steps. A process with up to 10 MiB of weights
         and activations then uses one thread.
         """

@@ -229,19 +229,26 @@ def test_a_model_with_a_conjugated_buffer_resumes(tmp_path):
     assert trainer(tmp_path, {"model": model}, steps=4).progress.step == 2
 
 
-class WarmingUp:
-    calls = 0
+class Normalized:
+    """Divides by its running mean, for which it changes a list in place, and assigns to a count."""
+
+    def __init__(self):
+        super().__init__()
+        self.seen = []
+        self.calls = 0
 
     def __call__(self, logits, targets):
+        loss = cross_entropy(logits, targets)
+        self.seen.append(loss.item())
         self.calls += 1
-        return cross_entropy(logits, targets) + self.calls / 40 * logits.square().mean()
+        return loss / (sum(self.seen) / self.calls)
 
 
-class WarmingUpModule(WarmingUp, nn.Module):
+class NormalizedModule(Normalized, nn.Module):
     pass
 
 
-@pytest.mark.parametrize("make_loss", [WarmingUp, WarmingUpModule])
+@pytest.mark.parametrize("make_loss", [Normalized, NormalizedModule])
 def test_a_loss_with_state_trains_alike_with_and_without_a_folder(make_loss, tmp_path):
     saved = trainer(tmp_path, {"loss": make_loss()}).run()
     unsaved = trainer(None, {"loss": make_loss()}).run()

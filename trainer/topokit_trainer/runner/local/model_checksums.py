@@ -14,10 +14,12 @@ The name of a result ends in the size of its batch, so that results for differen
 
 from __future__ import annotations
 
+import copy
+import inspect
 import platform
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -79,6 +81,20 @@ class ModelProbe:
     config: TrainConfig
     device: torch.device
 
+    def with_copy_of_loss(self) -> ModelProbe:
+        """Return a probe that leaves the state of a loss alone, such as a count of its calls, if that is an object."""
+        function = self.loss.of_logits
+        is_wrapped = self.loss_module is not None and function is not self.loss_module
+        if is_wrapped or inspect.isroutine(function):  # the object of a method may hold all data of the script
+            return self
+        frozen = self.loss_module.parameters() if self.loss_module is not None else ()
+        try:
+            function = copy.deepcopy(function, {id(parameter): parameter for parameter in frozen})
+        except Exception:  # the user's objects can raise anything; like a function, this one is then called itself
+            return self
+        module = function if isinstance(function, nn.Module) else None
+        return replace(self, loss=replace(self.loss, of_logits=function), loss_module=module)
+
     def results(self, data: Data, records: Mapping[str, DataRecord]) -> dict[str, Sketch]:
         """Return what the model and the loss compute, on those datasets whose `records` have no random part."""
         is_half = self.config.autocast or self.config.dtype == "bfloat16"
@@ -96,7 +112,7 @@ class ModelProbe:
             passes[f"in training; {size} samples"] = partial(self._run, model, train, size, self._train)
         elif not records["test data"].random_parts:  # usually only the training data is augmented
             passes[f"in training; {size} test samples"] = partial(self._run, model, test, size, self._train)
-        with _without_tf32(self.device), _restoring_attributes(self.loss_module or self.loss.of_logits):
+        with _without_tf32(self.device):
             repeated = {mode: (run(), run()) for mode, run in passes.items()}
             _move_weights(model, rounding.weights)
             moved = {mode: run() for mode, run in passes.items()}
@@ -181,19 +197,6 @@ def _move_weights(model: nn.Module, share: float) -> None:
         if parameter.requires_grad:
             signs = torch.randint(2, parameter.shape, generator=generator, dtype=torch.int8, device="cpu") * 2 - 1
             parameter.addcmul_(parameter, signs.to(parameter), value=share)
-
-
-@contextmanager
-def _restoring_attributes(loss: object) -> Iterator[None]:
-    """Undo on exit what a loss assigns to its attributes, such as a count of its calls. The run uses the same loss."""
-    owners = loss.modules() if isinstance(loss, nn.Module) else [loss]
-    saved = [(vars(owner), dict(vars(owner))) for owner in owners if hasattr(owner, "__dict__")]
-    try:
-        yield
-    finally:
-        for attributes, values in saved:
-            attributes.clear()
-            attributes.update(values)
 
 
 @contextmanager
