@@ -22,7 +22,7 @@ from topokit.kinds.kind import pair_averages
 from topokit.kinds.trees import MAX_TREE_NODES
 from topokit.matrix import FloatArray
 from topokit.network import Network, parse_seconds, parse_size
-from topokit.network.names import has_default_host_names, node_names, subnetwork
+from topokit.network.names import has_user_host_names, node_names, subnetwork
 from topokit.planner.devices import Device, device_named
 from topokit.planner.exchanges import INT8, SIGNS, Exchanges
 from topokit.planner.machines import Machines
@@ -369,7 +369,7 @@ class Cluster:
         if not nx.is_connected(graph):
             return
         # With their names, the nodes find their hosts again in a links file whose lines have another order.
-        names = {} if has_default_host_names(self.network) else {"labels": node_names(self.network)}
+        names = {"labels": node_names(self.network)} if has_user_host_names(self.network) else {}
         yield design_graph(graph, name="links").recording(**names)
         if self.replicas <= MOST_COMPLETE:
             rounds = [pair_averages(self.replicas, pairs, Fraction(1, 2)) for pairs in decompose_into_matchings(graph)]

@@ -499,8 +499,9 @@ def test_accelerated_gossip_keeps_three_more_copies_than_one_peer_gossip():
     assert memory["async-gossip"] == memory["dsgd"] + 3
 
 
-def test_a_plan_on_given_links_keeps_to_them_and_finds_its_hosts_by_name():
-    pairs = ["oslo,pune", "pune,rome", "rome,lima", "lima,doha", "doha,kyiv", "kyiv,oslo", "oslo,lima"]
+@pytest.mark.parametrize("given", [["oslo", "pune", "rome", "lima", "doha", "kyiv"], [f"host{k}" for k in range(6)]])
+def test_a_plan_on_given_links_keeps_to_them_and_finds_its_hosts_by_name(given):
+    pairs = [f"{given[u]},{given[v]}" for u, v in [(0, 1), (1, 2), (2, 3), (3, 4), (4, 5), (5, 0), (0, 3)]]
     network, reordered = (
         Network.loads("from,to,bandwidth,latency\n" + "".join(f"{pair},100Mbit/s,1ms\n" for pair in lines))
         for lines in (pairs, pairs[::-1])
