@@ -229,10 +229,12 @@ def _offer_both_readings(roles: list[str], ignoring: list[str], doubts: dict[int
 def _may_begin_with_class_numbers(data: ColumnTable, names: Sequence[str]) -> bool:
     """Return whether a first row such as "alice,0,1" could be the header of a cross table as well as a node."""
     _, (corner, *cells) = data.rows[0]
+    cells = list(filter(is_number_cell, cells))  # a header may go on with a heading such as "region"
     if data.headings or len(data.rows) < 3 or len(cells) < 2:
         return False
     if not names:  # above numbered nodes, any labels may follow a word
-        are_labels = all(map(str.isdecimal, cells)) and len(set(cells)) == len(cells)
+        labels = list(map(_count_in_cell, cells))
+        are_labels = all(label % 1 == 0 for label in labels) and len(set(labels)) == len(labels)
         return are_labels and is_word_cell(corner) and all(map(is_number_cell, data.columns[0].cells[1:]))
     if not is_index_sequence(cells):
         return False
@@ -242,8 +244,8 @@ def _may_begin_with_class_numbers(data: ColumnTable, names: Sequence[str]) -> bo
 
 
 def _has_counts_above_1(data: ColumnTable) -> bool:
-    """Return whether the rows below the first have counts. Among shares, 0 and 1 are those of a node."""
-    return any(_count_in_cell(cell) > 1 for _, cells in data.rows[1:] for cell in cells[1:])
+    """Return whether a row has more than shares, among which 0 and 1 are those of a node."""
+    return any(_count_in_cell(cell) > 1 for _, cells in data.rows for cell in cells[1:])
 
 
 def _is_named_like_another(name: str, others: Sequence[str]) -> bool:

@@ -260,6 +260,20 @@ def test_a_first_row_that_can_only_be_a_node_is_kept(read, text):
     assert read(text).names == tuple(line.split(",")[0] for line in text.split())
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "hospital,0,1,region\noslo,5,3,north\nlima,2,9,south",
+        "hospital,0,1,%\noslo,5,3,40\nlima,2,9,50",
+        "hospital,0,1,2\noslo,0.5,0.3,0.2\nlima,0.2,0.7,0.1",
+        "clinic,1.0,3.0\n1,5,3\n2,2,9",
+    ],
+)
+def test_class_numbers_beside_other_headings_or_above_shares_are_no_node(read, text):
+    with pytest.raises(InputError, match="line 1 may number the classes"):
+        read(text)
+
+
 def test_one_error_names_an_unclear_first_row_and_an_unclear_column(read):
     rows = [["alice", 0, 1, 2, 3], *([name, *row, sum(row)] for name, row in zip("vwxyz", FIVE, strict=True))]
     with pytest.raises(InputError, match=r"line 1 may number.*--header node,count,count,count,-; also, 'column 5'"):
