@@ -60,7 +60,7 @@ def require_clear_measurements(
 
 
 def _has_numbers(column: InputColumn) -> bool:
-    return any(cell[:1].isdigit() for cell in column.cells)
+    return any(cell.removeprefix(".")[:1].isdigit() for cell in column.cells)
 
 
 def _has_failed_measurements(column: InputColumn) -> bool:
@@ -78,11 +78,12 @@ def _advice_on_using(columns: Sequence[InputColumn], unclear: Sequence[InputColu
     # With --header, the file is one table, and nothing is asked again about the columns that it ignores.
     ignored = [column for column in columns if column.role == IGNORED_ROLE]
     may_hide_failures = any(may_mean_no_link(column.heading, cell) for column in ignored for cell in set(column.cells))
+    plain = join_with_and([repr(_plain_heading(heading, role)) for heading, role in role_of.items()])
+    advice = f"to use {uses}, write {plain} instead"  # this also works where a function takes only the file's path
     if is_only_table and not may_hide_failures:
         option = format_header_option([role_of.get(column.heading, column.role) for column in columns])
-        return f"to use {uses}, pass {option}"
-    plain = [repr(_plain_heading(heading, role)) for heading, role in role_of.items()]
-    return f"to use {uses}, write {join_with_and(plain)} instead"
+        advice += f", or pass {option}"
+    return advice
 
 
 def _plain_heading(heading: str, role: str) -> str:
