@@ -235,7 +235,7 @@ def test_sigterm_before_there_is_a_graph_writes_nothing(run, tmp_path, monkeypat
     before = signal.getsignal(signal.SIGTERM)
     monkeypatch.setattr("topokit.learned.graphs.random_connected_graph", lambda *_: signal.raise_signal(signal.SIGTERM))
     outcome = run("design", "--learn", "-n", 8, "--edges", 9, "-o", "s.json")
-    assert (outcome.status, outcome.stderr) == (143, "error: terminated\n")
+    assert (outcome.status, outcome.stderr) == (143, "error: terminated before there was a result\n")
     assert not (tmp_path / "s.json").exists()
     assert signal.getsignal(signal.SIGTERM) is before
 

@@ -39,7 +39,7 @@ def interrupting_on_sigterm() -> Iterator[None]:
         if not is_terminated:
             raise
         if isinstance(error, KeyboardInterrupt):
-            out.error("terminated")
+            out.error("terminated before there was a result")
         else:
             out.note("terminated; the result is the best so far")
         raise typer.Exit(TERMINATED) from None
