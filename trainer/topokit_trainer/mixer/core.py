@@ -315,7 +315,8 @@ class Mixer(Generic[G]):
     def save_average(self, path: str | Path, *, frozen: bool = True, exact: bool = False) -> None:
         """Save `average_state_dict` to a file: as safetensors if the suffix is ``.safetensors``, else with torch.save.
 
-        All ranks must call this, and rank 0 writes the file. ``torch.save`` stores a tied weight once, under all its
+        All ranks must call this, and rank 0 writes the file. The others do not wait for that, so call
+        ``torch.distributed.barrier()`` before they read it. ``torch.save`` stores a tied weight once, under all its
         names. A safetensors file has a copy for each name.
         """
         state = self._tied_average(frozen=frozen, exact=exact)
