@@ -241,7 +241,7 @@ def check_cell(ask, entry, topology, weighting):
             schedule.save("saved.json")
             assert isinstance(outcome(ask, entry, SAVED, WEIGHTING_KINDS["default"]), RefusedError), str(result)
         return
-    if entry in ("compare", "topokit compare") and keeps_its_weights(topology):
+    if entry in ("compare", "topokit compare") and keeps_its_weights(topology, weighting):
         schedule = designed(topology, "default")  # with a warning, which test_own_weightings.py checks
     if entry in BOUNDS:
         if not isinstance(schedule, str):  # otherwise, it exists only for fewer nodes
@@ -259,8 +259,8 @@ def check_cell(ask, entry, topology, weighting):
         assert gap_in(entry, result) == pytest.approx(1 - contraction_of(schedule), abs=1e-9)
 
 
-def keeps_its_weights(topology):
-    return not Source.read(TOPOLOGY_KINDS[topology].value, Inputs()).takes_weights
+def keeps_its_weights(topology, weighting):
+    return not Source.read(TOPOLOGY_KINDS[topology].value, Inputs()).accepts(WEIGHTING_KINDS[weighting].value)
 
 
 def cells(entry, pairs):
