@@ -327,9 +327,12 @@ def with_more_batches(others):
     mixer = GossipMixer(zeros(), ring(), acid=True)
     for _ in range(2):
         with mixer.join():
+            if mixer.rank != 3:
+                take(mixer, range(others))
+            dist.barrier()  # otherwise, the slowest of the three could be late too
             if mixer.rank == 3:
                 wait_for_others(mixer, 3)
-            take(mixer, range(30 if mixer.rank == 3 else others))
+                take(mixer, range(30))
     return mean_model(mixer)
 
 
