@@ -23,7 +23,7 @@ from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_por
 
 from support.elastic.sites import FOREVER
 from support.processes.ranks import in_turn, run_ranks
-from support.released import protocols, runs, trainers
+from support.released import protocols, runs, sweeps, trainers
 from support.released.commits import LAST_RELEASE
 from support.released.reloaded import flatten_and_convert
 from support.released.resumed import resume_mixer
@@ -150,6 +150,21 @@ def test_a_finished_run_is_read(stored, release, tmp_path, capsys):
     steps, metrics = runs.resume_trainer("dsgd", out)
     assert steps == []
     assert metrics[-1]["loss"] == loss
+
+
+@pytest.mark.parametrize(
+    ("release", "name"), [(release, name) for release in RELEASES for name in cases_of(release, sweeps.SWEEPS)]
+)
+def test_a_sweep_is_read_and_trains_only_what_it_lacks(stored, release, name, tmp_path):
+    folder = stored[release] / "sweeps"
+    out = shutil.copytree(folder / name, tmp_path / "sweep")
+    expected = read(folder / f"{name}.json")
+    _, first, then = sweeps.SWEEPS[name]
+    assert sweeps.read_sweep(out) == expected["stored"]
+    assert sweeps.run_sweep(out, first)["steps"] == 0
+    continued = sweeps.run_sweep(out, then)
+    assert continued["steps"] == expected["continued"]["steps"] > 0
+    assert continued["losses"] == pytest.approx(expected["continued"]["losses"], **CLOSE)
 
 
 def mixer_tolerance(name, dtype, weights):

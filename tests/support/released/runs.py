@@ -25,6 +25,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import networkx as nx
+import numpy as np
 import torch
 from torch import nn
 
@@ -47,8 +49,9 @@ RELEASES = [
     "24bf7727",
     "368d2d37",
     "1281826d",
+    "3d2b8e54",
 ]
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH = RELEASES
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH = RELEASES
 STEPS = 24
 
 
@@ -63,7 +66,14 @@ def unpack(release, folder):
     return folder
 
 
+def drawn_pairs(nodes, t, seed):
+    order = np.random.RandomState([seed, t]).permutation(nodes)  # unlike Generator, it draws alike in all versions
+    return nx.Graph(order.reshape(-1, 2).tolist())
+
+
 def designed(topology, nodes):
+    if topology == "function":
+        return design(drawn_pairs, nodes)
     if topology == "added-links":
         from topokit import add_edges
 
@@ -209,6 +219,7 @@ RUNS = {
     "dsgd,added-links": (NINTH, 1, "added-links", 6, {}),
     "dsgd,stopped": (NINTH, 1, "ring", 4, {"momentum": 0.9}),
     "dsgd,stopped,ranks": (NINTH, 3, "ring", 6, {"momentum": 0.9}),
+    "dsgd,function": (TWELFTH, 1, "function", 6, {}),
 }
 
 
@@ -308,6 +319,7 @@ MIXERS = {
     "drift": (SEVENTH, 4, "ring", {"correct_drift": True, "rounds_per_step": 2}, None),
     "int8,layers": (SEVENTH, 3, "ring", {"message_dtype": "int8"}, None),
     "quasi-global": (SEVENTH, 4, "ring", {"momentum_mixing": "quasi-global"}, None),
+    "function": (TWELFTH, 4, drawn_pairs, {}, None),
     "function,layers": (EIGHTH, 3, "ring", {"compressor": signs}, None),
     "partial,layers": (EIGHTH, 3, "ring", {"compressor": partial(random_entries, share=0.3)}, None),
     "rare-entries,layers": (NINTH, 4, "ring", {"compressor": partial(random_entries, share=0.1)}, None),

@@ -21,7 +21,7 @@ from topokit_trainer.elastic.connections.invitation import Invitation
 from topokit_trainer.elastic.quorum.lighthouse import coordination
 from topokit_trainer.runner.folder.code_hashes import UserCodeHashes
 
-from support.released import runs, trainers
+from support.released import runs, sweeps, trainers
 from support.released.runs import ELASTIC, MIXERS, RUNS, cases_of, free_port
 
 CODE_HASHES = Path(__file__).parents[2] / "trainer/runner/folder/released_code_hashes.json"
@@ -62,7 +62,7 @@ def lighthouse():
 
 
 def store(release, top, scratch):
-    for kind in ("files", "runs", "mixers", "elastic", "trainers"):
+    for kind in ("files", "runs", "sweeps", "mixers", "elastic", "trainers"):
         (top / kind).mkdir()
     runs.store_files(release, top / "files", scratch)
     Invitation(*runs.INVITATION).save(top / "files" / "invitation")
@@ -70,6 +70,8 @@ def store(release, top, scratch):
         on_ranks(RUNS[name][1], runs.store_run, name, top / "runs", scratch)
         on_ranks(RUNS[name][1], runs.store_resumed_run, name, top / "runs", scratch)
     shutil.copytree(scratch / "dsgd", top / "finished")
+    for name in cases_of(release, sweeps.SWEEPS):
+        on_ranks(1, sweeps.store_sweep, name, top / "sweeps", scratch)
     for name in cases_of(release, MIXERS):
         on_ranks(MIXERS[name][1], runs.store_mixer, name, top / "mixers", runs.mixer_dtype(release, name))
     for name in cases_of(release, ELASTIC):
