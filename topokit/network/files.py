@@ -108,12 +108,7 @@ def parse_network(
     names = {host.name for host in hosts}
     hosts = hosts or _one_host_per_node(measurements, sites, nodes)
     host_of = _host_name_by_node(hosts, nodes)
-    for k, (line, link) in enumerate(lines):
-        if link.source in names and link.target in names:
-            continue
-        with prefixing_errors(f"line {line}"):
-            source, target = (_resolve_link_end(end, len(host_of), names) for end in (link.source, link.target))
-        lines[k] = line, replace(link, source=source, target=target)
+    lines = _resolve_links(lines, len(host_of), names)
     _require_all_nodes(host_of)
     links = tuple(link for _, link in lines)
     if overridden := _describe_overridden_link(lines, hosts):
@@ -252,6 +247,18 @@ def _parse_node_ranges(text: str) -> tuple[int, ...]:
     ranges = [parse_node_range(part) for part in text.split()]
     LINKS_FILE_NODES_LIMIT.check(sum(map(len, ranges)))
     return tuple(node for nodes in ranges for node in nodes)
+
+
+def _resolve_links(lines: Sequence[tuple[int, Link]], nodes: int, hosts: Collection[str]) -> list[tuple[int, Link]]:
+    """Apply `_resolve_link_end` to both ends of each line's link."""
+    resolved = []
+    for line, link in lines:
+        if link.source not in hosts or link.target not in hosts:  # most links of a large file need no copy
+            with prefixing_errors(f"line {line}"):
+                source, target = (_resolve_link_end(end, nodes, hosts) for end in (link.source, link.target))
+            link = replace(link, source=source, target=target)
+        resolved.append((line, link))
+    return resolved
 
 
 def _resolve_link_end(end: LinkEnd, nodes: int, hosts: Collection[str]) -> LinkEnd:
