@@ -40,7 +40,7 @@ from step_models import case_of
 from step_variants import SITES, Loss, Work, measure, variant_of, warmed_up
 
 from support.devices import build
-from support.devices.gpus import GPUS, REAL_GPUS
+from support.devices.gpus import REAL_GPUS
 from support.gossip.ways import LABELS
 from support.processes.forked_commands import said_by
 from support.processes.ranks import run_ranks
@@ -180,7 +180,7 @@ def parts_of(given: argparse.Namespace) -> dict[str, Callable[[], None]]:
     is_emulated = given.device == "emulated"
     device = "cuda" if is_emulated else given.device
     kind = torch.device(device).type
-    processes = given.processes or (1 << (GPUS.bit_length() - 1) if kind == "cuda" else 4)
+    processes = given.processes or (1 << ((REAL_GPUS or 4).bit_length() - 1) if kind == "cuda" else 4)
     if is_emulated:
         turns, nodes, models, values = 1, ["4"], ["mlp-8"], 4_000_000
     else:

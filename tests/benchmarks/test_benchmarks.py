@@ -12,7 +12,7 @@ import pytest
 import torch
 from timing import emulated_hosts, show
 
-from support.devices.gpus import needs_emulator, require
+from support.devices.gpus import needs_emulator, require_devices
 
 pytestmark = pytest.mark.integration
 
@@ -82,7 +82,7 @@ def test_the_gpu_report_groups_failures_and_names_no_host_user_or_folder(monkeyp
 @pytest.mark.timeout(400)
 @needs_emulator
 def test_the_gpu_report_says_that_its_device_is_emulated(capsys):
-    require(1)
+    require_devices()
     status = bench_gpu.main(["--device", "emulated", "--processes", "2", "--tests", "keeps_the_rules_of_cuda"])
     report = capsys.readouterr().out
     assert status == 0, report

@@ -23,6 +23,7 @@ from topokit_trainer.common.parameters import layout
 from topokit_trainer.ddp import register_hook
 from topokit_trainer.gossip import init_process_group
 
+from support.devices.gpus import use_device_of_rank
 from support.processes.blocked_pairs import pretended_firewall
 from support.processes.ranks import error_of, in_turn, run_ranks
 
@@ -39,8 +40,7 @@ def run(calls, ranks=3, backend="gloo", device="cpu", **options):
 def on_ranks(backend, kind, check, *arguments):
     global device
     if kind == "cuda":
-        device = torch.device("cuda", int(os.environ["RANK"]))
-        torch.cuda.set_device(device)
+        device = use_device_of_rank()
     dist.init_process_group(backend)
     with mock.patch.object(layout, "BLOCK_VALUES", 4096):  # so that blocks end within parameters
         result = check(*arguments)

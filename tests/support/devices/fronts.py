@@ -19,6 +19,7 @@ from topokit_trainer.common.parameters.state_dicts import full_state_dict
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.gossip import GossipMixer, gossip, init_process_group
 
+from support.devices.gpus import use_device_of_rank
 from support.gossip.workers import mesh_of
 from support.mixer.split import CLOCK
 
@@ -161,7 +162,7 @@ def changing_devices(training, schedule="complete", **options):
 @cache
 def join(backend: str) -> None:
     if backend == "cpu:gloo,cuda:nccl":  # as a script does it, and without `device_id=`
-        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+        use_device_of_rank()
         dist.init_process_group(backend)
     else:
         init_process_group(backend)

@@ -3,6 +3,9 @@
 The emulated device changes its whole process, so it exists only in ranks, which are forked with PyTorch loaded.
 ``run_ranks(..., gpus=N)`` gives the ranks N devices. A test that is marked ``gpu`` and not ``dist`` needs no ranks of
 its own: without a real device, it is run in such a process. Its parameters and fixtures must then be picklable.
+
+On a machine with fewer than N real devices, the ranks share them. NCCL refuses two ranks on one device of a host, so
+each rank then tells NCCL that it is a host of its own, and the messages travel through sockets.
 """
 
 import ast
@@ -18,15 +21,13 @@ from _pytest.assertion.rewrite import rewrite_asserts
 from support.devices import build, emulated_cuda
 
 REAL_GPUS = torch.cuda.device_count()
-GPUS = REAL_GPUS or 4  # the most that a test should ask for
 
+needs_two_devices = pytest.mark.skipif(REAL_GPUS == 1, reason="needs two different CUDA devices")
 needs_emulator = pytest.mark.skipif(bool(REAL_GPUS), reason="needs the checks and counts of the emulated CUDA device")
 
 
-def require(count: int) -> None:
-    """Skip the current test unless its ranks can have `count` devices."""
-    if 0 < REAL_GPUS < count:
-        pytest.skip(f"needs {count} CUDA devices")
+def require_devices() -> None:
+    """Skip the current test unless its ranks can have real or emulated devices."""
     if not REAL_GPUS:
         try:
             build.library()
@@ -39,9 +40,18 @@ def call_with_gpus(count: int, function: Any, *arguments: Any) -> Any:
     if REAL_GPUS:
         visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(REAL_GPUS))))
         os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(visible.split(",")[:count])
+        if count > REAL_GPUS:
+            os.environ.update(NCCL_HOSTID=f"rank-{os.environ['RANK']}", NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1")
     else:
         emulated_cuda.start(count)
     return function(*arguments)
+
+
+def use_device_of_rank() -> torch.device:
+    """Make this rank's device the current one, and return it."""
+    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
+    torch.cuda.set_device(device)
+    return device
 
 
 def call_test(path: Path, name: str, arguments: dict[str, Any]) -> None:

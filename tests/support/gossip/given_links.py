@@ -13,6 +13,7 @@ from topokit_trainer import Data, train
 from topokit_trainer.common.torch_private import default_store
 from topokit_trainer.gossip import GossipMixer, OuterStep, init_process_group
 
+from support.devices.gpus import use_device_of_rank
 from support.processes.ranks import KILL
 
 PATH = nx.path_graph(4)
@@ -64,7 +65,7 @@ def compressed():
 
 
 def on_gpus():
-    torch.cuda.set_device(int(os.environ["RANK"]))
+    use_device_of_rank()
     weight, mixer = averaging("cuda")
     for _ in range(3):
         mixer.mix()

@@ -28,6 +28,7 @@ from topokit_trainer.runner.assembly import Overrides
 from topokit_trainer.runner.asynchronous.worker import AsyncWorker
 from topokit_trainer.runner.ranks.process_group import open_world
 
+from support.devices.gpus import use_device_of_rank
 from support.processes.ranks import KILL, caught, error_of
 from support.processes.socket_bytes import bytes_between_ranks, without_shared_memory
 
@@ -258,7 +259,7 @@ def on_a_real_clock(out):
 
 def on_gpus():
     """Return the first value of the model, the value after a round, and the mean, with NCCL."""
-    torch.cuda.set_device(rank())
+    use_device_of_rank()
     weight = nn.Parameter(torch.full((8,), rank() + 1.0, device="cuda"))
     mixer = GossipMixer([weight], schedule_of("path"), node=HOSTS[rank()])
     first = weight[0].item()

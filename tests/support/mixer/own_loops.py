@@ -53,7 +53,7 @@ class Training:
         assert all(hasattr(self, name) for name in settings)
         vars(self).update(settings)
         if self.device == "cuda":
-            torch.cuda.set_device(rank)
+            torch.cuda.set_device(rank % torch.cuda.device_count())
         self.rank = rank
         self.step = 0
         torch.manual_seed(0)

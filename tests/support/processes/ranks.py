@@ -181,9 +181,9 @@ def mortal_ranks(
     """
     context = _context
     if gpus:
-        from support.devices.gpus import REAL_GPUS, call_with_gpus, require
+        from support.devices.gpus import REAL_GPUS, call_with_gpus, require_devices
 
-        require(gpus)
+        require_devices()
         arguments = (gpus, function, *arguments)
         function = call_with_gpus
         if REAL_GPUS:  # CUDA does not survive a fork, and some libraries start it when they are imported

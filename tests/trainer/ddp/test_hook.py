@@ -10,7 +10,7 @@ from topokit_trainer.common.averaging.tree_routes import trees_of_rounds
 
 from support.ddp import workers
 from support.ddp.workers import run
-from support.devices.gpus import GPUS, needs_emulator
+from support.devices.gpus import needs_emulator
 from support.oracles.trees import hosts_in_a_plane
 from support.processes.ranks import mortal_ranks, run_ranks
 
@@ -111,7 +111,7 @@ def test_all_ranks_take_part_in_the_first_operation_of_nccl():
 def test_the_hook_on_gpus(backend):
     calls = [(workers.gives_the_mean, "tree-packing"), (workers.gives_the_mean, "base-2")]
     calls += [(check,) for check in (*EVERYWHERE, workers.skips_an_overflow)]
-    run(calls, 2 if GPUS == 2 else 3, backend, "cuda")
+    run(calls, 3, backend, "cuda")
 
 
 @pytest.mark.gpu

@@ -9,6 +9,7 @@ import pytest
 from topokit_trainer.gossip import OuterStep
 
 from support.callbacks.example_script import make_inputs
+from support.devices.gpus import REAL_GPUS
 from support.processes.ranks import run_ranks
 
 pytestmark = [
@@ -21,6 +22,7 @@ pytestmark = [
 
 LOADED = ["support.devices.libraries"]
 STREAMED = {"every": 4, "outer": OuterStep("auto", overlap=1, fragments=2), "compressor": "int:8"}
+DEVICES = ["cuda:0", "cuda:0" if REAL_GPUS == 1 else "cuda:1"]  # of two ranks
 
 
 def call_in_turn(calls):
@@ -57,12 +59,12 @@ def folder(tmp_path_factory):
 
 def test_the_example_script_with_fp16(folder, tmp_path):
     (ranks,) = on_two_ranks(("run_example", folder, tmp_path, "fp16"))
-    assert_same_adapter(ranks, ["cuda:0", "cuda:1"])
+    assert_same_adapter(ranks, DEVICES)
     assert (ranks[0]["backend"], ranks[0]["is scaled"]) == ("nccl", True)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("before", "after", "devices"), [(2, 0, ["cpu", "cpu"]), (0, 2, ["cuda:0", "cuda:1"])])
+@pytest.mark.parametrize(("before", "after", "devices"), [(2, 0, ["cpu", "cpu"]), (0, 2, DEVICES)])
 def test_the_example_script_resumes_on_another_device(folder, tmp_path, before, after, devices):
     on_two_ranks(("run_example", folder, tmp_path), gpus=before)
     shutil.rmtree(tmp_path / "checkpoint-6")
@@ -76,7 +78,7 @@ def test_lightning_with_fp16_resumes_from_the_checkpoint_of_rank_0(tmp_path):
         ("fit", tmp_path / "whole", "16-mixed", STREAMED),
         ("fit", tmp_path / "resumed", "16-mixed", STREAMED, tmp_path / "whole"),
     )
-    assert [found["device"] for found in resumed] == ["cuda:0", "cuda:1"]
+    assert [found["device"] for found in resumed] == DEVICES
     assert_same_update([*whole, *resumed], whole[0]["update"])
 
 

@@ -18,7 +18,7 @@ from topokit_trainer.gossip import OuterStep
 from support.cases.grids import fast_only
 from support.devices import fronts
 from support.devices.fronts import Case, as_a_site, by_calls, by_hooks, changing_devices, with_a_failure
-from support.devices.gpus import GPUS
+from support.devices.gpus import needs_two_devices
 from support.elastic.sites import FOREVER
 from support.gossip.workers import run_all
 from support.mixer import own_loops
@@ -28,7 +28,7 @@ from support.processes.ranks import run_ranks
 
 pytestmark = pytest.mark.integration
 
-RANKS = 4 if GPUS >= 4 else 2
+RANKS = 4
 MIXED = "cpu:gloo,cuda:nccl"
 HALF, SINGLE = torch.bfloat16, torch.float32
 STREAMED = {"offload": True, "fragments": 2, "overlap": 1}
@@ -61,7 +61,7 @@ IN_MESHES = {
     for name, options in {"gossip": {}, "auto": AUTO | {"schedule": "tree-packing"}, "sparse": SPARSE}.items()
     for wrapper in ("DDP", "FSDP2")
 }
-ON_RANKS |= IN_MESHES if RANKS == 4 else {}
+ON_RANKS |= IN_MESHES
 RESUMED = {"compressed": CHOCO, "auto": TREES | AUTO, "sparse": SPARSE}
 ON_SITES = {
     "auto": Case(as_a_site, AUTO | {"schedule": "tree-packing"}),
@@ -98,7 +98,7 @@ def assert_same_on_both_devices(cases, size, **more_calls):
 @pytest.mark.gpu
 @pytest.mark.dist
 def test_fixed_ranks_in_a_group_with_gloo_and_nccl():
-    size = 3 if GPUS >= 3 else 2
+    size = 3
     cases = {"gossip": ON_RANKS["start and finish"], "auto": Case(by_calls, AUTO | {"schedule": "tree-packing"})}
     split = partial(own_loops.Training, accumulation=2, by_step=True)
     updates = assert_same_on_both_devices(cases, size, split=(own_loops.on_rank, partial(split, device="cuda")))
@@ -131,7 +131,7 @@ def test_fixed_ranks_with_nccl(name, on_cpus, with_nccl):
 @pytest.mark.timeout(600)
 def test_fixed_ranks_that_share_a_gpu(on_cpus):
     names = ["plain", "start and finish", "compressed", "all-reduce", "period", "auto on trees", "sparse on trees"]
-    names += ["int8", "callbacks", *(["auto with DDP"] if RANKS == 4 else [])]
+    names += ["int8", "callbacks", "auto with DDP"]
     for name, updates in updates_on_ranks({name: ON_RANKS[name] for name in names}, "cuda", "auto", gpus=1).items():
         assert_same_updates(updates, on_cpus[name], ON_RANKS[name])
 
@@ -193,7 +193,7 @@ def test_a_model_on_two_devices_takes_its_outer_step(moved):
 
 @pytest.mark.gpu
 @pytest.mark.slow
-@pytest.mark.skipif(GPUS < 2, reason="needs two CUDA devices")
+@needs_two_devices
 def test_a_split_batch_waits_for_the_device_of_the_model():
     model = nn.Linear(4, 4).to("cuda:1")
     with (

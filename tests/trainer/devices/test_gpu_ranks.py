@@ -13,7 +13,7 @@ from topokit_trainer.runner.local.models import mlp
 
 from support.cases.own_schedules import NEEDED, own_schedules
 from support.cases.problems import CLASSES, FEATURES, blobs
-from support.devices.gpus import GPUS
+from support.devices.gpus import needs_two_devices
 from support.processes.ranks import run_ranks
 from support.runner.async_workers import train_here
 from support.runner.workers import command_on_gpu, final_parameters, tokens_of_all, train_all
@@ -36,7 +36,7 @@ RUNS = [
 RANKS = {  # the numbers of ranks and of devices, and the backend
     "two that share a device": (2, 1, "auto"),
     "one with NCCL": (1, 1, "nccl"),
-    "a device each": (4, 4, "nccl") if GPUS >= 4 else (2, 2, "nccl"),
+    "a device each": (4, 4, "nccl"),
 }
 
 
@@ -80,6 +80,7 @@ def test_asynchronous_gossip_on_a_real_clock_learns(algorithm, tmp_path):
 
 
 @pytest.mark.dist
+@needs_two_devices
 def test_two_processes_use_both_gpus_and_end_without_a_warning():
     (report, *first), (_, *second) = run_ranks(command_on_gpu, 2, ["ring", "--nodes", "4", "--steps", "3"], gpus=2)
     assert (first, second) == ([{"cuda:0"}, False], [{"cuda:1"}, False])

@@ -9,9 +9,9 @@ import torch
 from topokit_trainer.common.averaging.pairwise import PairwiseGossip
 from topokit_trainer.gossip.coordinator import Coordinator
 
-from support.devices.gpus import GPUS
+from support.devices.gpus import needs_two_devices
 
-pytestmark = [pytest.mark.integration, pytest.mark.gpu, pytest.mark.skipif(GPUS < 2, reason="needs two GPUs")]
+pytestmark = [pytest.mark.integration, pytest.mark.gpu, needs_two_devices]
 
 
 def test_a_gossip_thread_never_returns_to_gpu_0():

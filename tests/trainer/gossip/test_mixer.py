@@ -13,7 +13,6 @@ from topokit.errors import InputError
 from topokit_trainer.gossip import GossipMixer, OuterStep, gossip
 
 from support.cases.grids import with_optional
-from support.devices.gpus import GPUS
 from support.devices.waits import fewer_steps, late_peer
 from support.gossip.uneven_loops import ends_early
 from support.gossip.workers import (
@@ -64,7 +63,7 @@ BUFFERS = {name for name, _ in Model().named_buffers()}
 @pytest.fixture(scope="module", params=DEVICES)
 def trained(request):
     """What each rank has before and after each round, by case."""
-    size = 4 if request.param == "cpu" or GPUS >= 4 else 2
+    size = 4
     given = {name: c._replace(topology=design(c.topology, size)) for name, c in CASES.items() if not c.model}
     calls = {name: (train, case, request.param) for name, case in (CASES | given).items()}
     return Launches(size, calls, OPTIONAL, gpus=size if request.param == "cuda" else 0)

@@ -5,7 +5,6 @@ from functools import partial
 import numpy as np
 import pytest
 
-from support.devices.gpus import GPUS
 from support.gossip.workers import run_all
 from support.mixer import overlap, own_loops
 from support.mixer.own_loops import Training, alone
@@ -60,7 +59,6 @@ def test_an_exchange_is_repeated_once_if_a_gradient_changes_after_it_was_sent_an
 
 @pytest.mark.gpu
 @pytest.mark.slow
-@pytest.mark.skipif(GPUS < 2, reason="needs two CUDA devices")
 def test_all_ranks_launch_their_operations_in_one_order_on_nccl():
     cases = {
         "a collective after the backward pass": overlap.Logging,

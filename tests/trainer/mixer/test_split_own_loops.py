@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 import torch
 
-from support.devices.gpus import GPUS
 from support.gossip.workers import run_all
 from support.mixer import own_loops
 from support.mixer.own_loops import Training, alone, error_relative_to_change, on_rank, vector
@@ -306,7 +305,6 @@ SCALED = {
 
 @pytest.mark.gpu
 @pytest.mark.slow
-@pytest.mark.skipif(GPUS < 3, reason="needs three CUDA devices")
 def test_all_ranks_skip_a_step_in_which_the_gradients_of_one_overflow():
     expected = {name: alone(partial(case, device="cpu")) for name, case in SCALED.items()}
     for name, ranks in on_ranks(SCALED, gpus=3).items():
@@ -321,7 +319,6 @@ def test_all_ranks_skip_a_step_in_which_the_gradients_of_one_overflow():
 
 @pytest.mark.gpu
 @pytest.mark.slow
-@pytest.mark.skipif(GPUS < 2, reason="needs two CUDA devices")
 def test_a_plain_loop_with_accumulation_on_gpus_is_told_of_by_step():
     for found in run_ranks(on_rank, 2, partial(Training, device="cuda", accumulation=2, steps=1), gpus=2):
         assert "pass by_step=True" in found.log

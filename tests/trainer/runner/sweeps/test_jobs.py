@@ -16,7 +16,7 @@ import torch
 from topokit.errors import InputError
 from topokit_trainer import Problem, compare_runs, sweep
 
-from support.devices.gpus import needs_emulator, require
+from support.devices.gpus import needs_emulator, require_devices
 
 pytestmark = [pytest.mark.dist, pytest.mark.timeout(900)]
 
@@ -167,7 +167,7 @@ print(json.dumps([[run.rows[-1]["worker"], run.rows[-1]["device"]] for run in ru
 @pytest.mark.slow
 @needs_emulator
 def test_the_workers_take_the_gpus_in_turn(tmp_path):
-    require(2)
+    require_devices()
     pairs = json.loads(run_script(ON_GPUS, tmp_path).stdout)
     assert len(pairs) == 4
     assert set(map(tuple, pairs)) == {(0, 0), (1, 1)}

@@ -61,9 +61,7 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
     size = int(os.environ["WORLD_SIZE"])
     run = agree_on_run_name(base_store, timeout)
     store = PrefixStore(run, base_store)
-    # Compare UUIDs, not indices: if a launcher shows each rank only its own GPU, all have index 0.
-    device_name = "cpu" if device.type == "cpu" else f"GPU {torch.cuda.get_device_properties(device).uuid}"
-    backend, why = choose_backend(asked, gather(store, "device", rank, size, device_name))
+    backend, why = choose_backend(asked, gather(store, "device", rank, size, _device_name(device)))
     reachability = None
     # The probe tries gloo's addresses, so it says nothing about an interface that the user has chosen for NCCL.
     has_nccl_interface = backend == "nccl" and any(
@@ -101,6 +99,17 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
             device_id=device if backend == "nccl" else None,
         )
     return World(rank, size, device, backend, store, why=why, routes=reachability_of(None))
+
+
+def _device_name(device: torch.device) -> str:
+    """Return a name that is equal for the ranks that NCCL would refuse, because they share a GPU."""
+    if device.type == "cpu":
+        return "cpu"
+    # Compare UUIDs, not indices: if a launcher shows each rank only its own GPU, all have index 0.
+    name = f"GPU {torch.cuda.get_device_properties(device).uuid}"
+    if host := os.environ.get("NCCL_HOSTID"):  # NCCL compares only the GPUs of one host
+        return f"{name} of {host}"
+    return name
 
 
 def _require_routing_support(reachability: Reachability, needs_all: str) -> None:
