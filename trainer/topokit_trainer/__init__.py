@@ -9,6 +9,9 @@
 - Asynchronous algorithms and TELEPORTATION do not copy state that is not trained between nodes.
 - Checkpoints omit a dataset's own generator, and a module's plain attributes unless its non-persistent buffers change.
   Runs that change these do not resume exactly.
+- The generators of PyTorch, NumPy and ``random`` that a model holds are seeded for each node and step, and restored
+  afterwards. A model that draws from one runs one node at a time; if it begins to draw only in a later step, pass
+  ``gradients="loop"``. A generator that ``forward`` creates or seeds, or finds in a global variable, is left alone.
 - A BatchNorm layer stays in evaluation mode if your function returns it in that mode, and it is not trained.
 - LBFGS, Muon, Adafactor, and models with BatchNorm, dropout or the layers of bitsandbytes run one node at a time, which
   is slower.

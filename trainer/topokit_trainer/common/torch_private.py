@@ -160,6 +160,12 @@ def has_gradient_hooks(tensor: Tensor) -> bool:
     return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
 
 
+def gradient_hooks(tensor: Tensor) -> list[Callable[..., Any]]:
+    """Return the hooks that are registered on a tensor."""
+    registries = tensor._backward_hooks, tensor._post_accumulate_grad_hooks
+    return [hook for hooks in registries if hooks for hook in hooks.values()]
+
+
 def version_of(tensor: Tensor) -> int:
     """Return the counter that autograd increments when a tensor is changed in place."""
     return tensor._version

@@ -274,10 +274,12 @@ def assemble(
             name, stacks, loss, traits, first_batch, random_key, optimizer.needs_closure, config.autocast
         )
 
+    engine = copier.generators.engine_to_resume(engine)
     gradient_engine, reason = engine_for(engine or config.gradients)
     nodes = Nodes(
         stacks, gradient_engine, optimizer, batches, schedule, world, config.clip, _shared_memory_timeout(config, world)
     )
+    copier.generators.start(random_key)
     notes += set_loss_factors(nodes, loss_factors(config, split.shares), config)
     evaluator = _build_evaluator(nodes, loss, split, config, given, is_random=traits.random)
 

@@ -81,6 +81,8 @@ class DdpGradients(LoopGradients):
 
     def _uses_all_parameters(self, x: Tensor, y: Tensor) -> bool:
         """Return whether every batch is known to produce a gradient for every parameter."""
+        if self.stacks.copier.generators.names:  # their numbers may decide which layers run
+            return False
         model = self.stacks.copier.independent_copy()
         parameters = dict(model.named_parameters())
         trained = [parameters[slot.name] for slot in self.stacks.slots]

@@ -22,6 +22,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.parameters.buffers import have_same_values
 from topokit_trainer.common.parameters.state_dicts import full_state_dict
 from topokit_trainer.common.torch_private import clone_on_write, has_gradient_hooks
+from topokit_trainer.runner.local.held_generators import HeldGenerators
 
 CREATE_MODEL_ADVICE = "create the model and all its layers inside the function that returns it"
 MIN_SHARED_BYTES = 2**16  # smaller frozen parameters are simply copied
@@ -35,6 +36,7 @@ class ModelCopier:
         _refuse_lazy_or_aliased_parameters(template)
         self.template = template
         self.frozen_norms: Sequence[str] = ()  # the layers that stay in evaluation mode
+        self.generators = HeldGenerators()  # `check_model_on_batch` finds them
         self.has_gradient_hooks = any(map(has_gradient_hooks, template.parameters()))
         needs_function = create is not None and (self.has_gradient_hooks or not _is_safe_to_deepcopy(template))
         self._create: Callable[[], nn.Module] | None = None  # None means that deep copies are used
@@ -88,6 +90,7 @@ class ModelCopier:
         """Return the copier of an independent copy, which a trial may change."""
         copier = copy.copy(self)
         copier.template = self.independent_copy()
+        copier.generators = HeldGenerators()  # the rows of a trial are not those of the run
         return copier
 
     def copy_sharing(self, tensors: Mapping[str, Tensor]) -> nn.Module:

@@ -97,7 +97,8 @@ class LoopGradients:
         seeding: AbstractContextManager[Any] = nullcontext()
         if self.random_key is not None:
             seeding = seeded_global_rngs(self.random_key(row, step), device)
-        with torch.enable_grad(), seeding:
+        own_seeding = self.stacks.copier.generators.seeded_for_step(self.stacks.modules[row], row, step)
+        with torch.enable_grad(), seeding, own_seeding:
             loss = self.loss(run_forward(module, x, device, self.autocast), y)
             loss.backward()
         self.stacks.gather_replaced(row)
@@ -147,6 +148,7 @@ class VmapGradients:
         self._loop = LoopGradients(stacks, loss, autocast=autocast)  # for batches that cannot be stacked
         # Use a copy of the template, because a model may keep vmap's tensors as attributes.
         model = stacks.copier.copy_sharing({})
+        self._refusing_draws = partial(stacks.copier.generators.refusing_draws, model)
 
         device = stacks.stacks[0].device
         set_parameters = parameter_setter(model, [slot.name for slot in stacks.all_slots])
@@ -246,7 +248,7 @@ class VmapGradients:
         if isinstance(inputs, ModelArguments):
             inputs = inputs.values  # vmap maps over dictionaries, but not over `ModelArguments`
         # vmap loops over operators that have no batching rule, and `choose_engine` measures whether it still pays.
-        with torch.enable_grad(), without_vmap_fallback_warnings():
+        with torch.enable_grad(), without_vmap_fallback_warnings(), self._refusing_draws():
             losses = self._compute_losses(leaves, inputs, targets)
         # Nodes share no parameters, so the gradient of the sum gives each node its own gradient.
         gradients = torch.autograd.grad(losses.sum(), leaves, allow_unused=True)

@@ -18,6 +18,7 @@ from topokit_trainer.common.seeding import generator_states, has_drawn, seeded_g
 from topokit_trainer.runner.local.calls import Batch, ModelArguments, autocast_context, clone_tensors, run_forward
 from topokit_trainer.runner.local.copies import CREATE_MODEL_ADVICE, ModelCopier
 from topokit_trainer.runner.local.forms import NO_TARGETS_MESSAGE, lacks_targets
+from topokit_trainer.runner.local.held_generators import HeldGenerators, find_generators
 from topokit_trainer.runner.local.losses import Loss
 from topokit_trainer.runner.local.stacks import ModelTraits, detect_model_traits
 
@@ -29,7 +30,10 @@ def check_model_on_batch(
     device: torch.device,
     autocast: bool = False,
 ) -> tuple[ModelTraits, Loss]:
-    """Compute a gradient with a copy of the model. Return the model's traits, and ``choose_loss(outputs, batch)``."""
+    """Compute a gradient with a copy of the model. Return the model's traits, and ``choose_loss(outputs, batch)``.
+
+    This also sets the copier's `generators`.
+    """
     inputs, targets = clone_tensors(batch)
     model = copier.independent_copy()
     advice = ""
@@ -60,7 +64,15 @@ def check_model_on_batch(
             f"{with_gradient[0]} would not be trained: a lambda, a hook or the loss uses the original model instead of "
             f"a node's copy; {CREATE_MODEL_ADVICE}, and compute penalties on the weights in forward"
         )
-    return traits._replace(random=is_random), loss
+
+    def run_pass(trial: nn.Module) -> Tensor:
+        own_inputs, own_targets = clone_tensors(batch)
+        with torch.enable_grad():
+            return _loss_and_backward(loss, run_forward(trial, own_inputs, device, autocast), own_targets).detach()
+
+    if find_generators(model):
+        copier.generators = HeldGenerators.detect(copier.independent_copy, run_pass, device)
+    return traits._replace(random=is_random or bool(copier.generators.drawn)), loss
 
 
 def _find_working_loss(loss: Loss, outputs: Any, targets: Any) -> tuple[Loss, Tensor]:

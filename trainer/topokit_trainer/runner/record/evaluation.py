@@ -611,12 +611,12 @@ class Evaluator:
     def _forward(self, model: nn.Module, batch: Batch, number: int) -> tuple[Any, float]:
         """Return the logits and the loss."""
         inputs, targets = clone_tensors(batch)  # a model may change its inputs in place
-        with self._seeded("test forward", number):
+        with self._seeded("test forward", number), self.stacks.copier.generators.seeded_for_test(model, number):
             outputs = run_forward(model, inputs, self.world.device, self.autocast)
             return logits_of(outputs), float(self.loss(outputs, targets))
 
     def _predict(self, model: nn.Module, inputs: Any, number: int) -> Any:
-        with self._seeded("test forward", number):
+        with self._seeded("test forward", number), self.stacks.copier.generators.seeded_for_test(model, number):
             return logits_of(run_forward(model, clone_tensors(inputs), self.world.device, self.autocast))
 
     def _loss_of(self, logits: Any, targets: Any, number: int) -> float:
