@@ -160,9 +160,11 @@ def gossip_world(mesh: DeviceMesh | None, place: torch.device) -> World:
     group = mesh.get_group() if mesh is not None else dist.group.WORLD
     assert group is not None
     if device.type == "cpu" and dist.get_world_size(group) > 1 and "cpu" not in backends_of(group):
+        backends = ",".join(f"{kind}:{backend}" for kind, backend in backends_of(group).items())
         raise InputError(
-            f"a model on {place.type} is mixed on the CPU, and the process group has no backend for the CPU; add one, "
-            'as in init_process_group("cpu:gloo,xpu:xccl"), or let the mixer create the process group'
+            f"a model whose first parameter is on {place.type} is mixed on the CPU, and the process group has no "
+            f'backend for the CPU; add one, as in torch.distributed.init_process_group("cpu:gloo,{backends}"), or let '
+            "the mixer create the process group"
         )
     world = world_of(group, device)
     if world.size > 1:
