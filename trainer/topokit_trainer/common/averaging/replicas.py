@@ -164,8 +164,8 @@ class Replicas:
         index_in_message[sent_rows] = np.arange(sent_rows.size)
         arrives = np.ones(plan.remote_rows.size, dtype=bool)
         if self.triggered:
-            flags = torch.from_numpy((index_in_message >= 0).astype(np.uint8)).unsqueeze(1).to(device)
-            (remote_flags,) = self._start_sending_rows(plan.route, [flags])()
+            flags = torch.from_numpy((index_in_message >= 0).astype(np.uint8)).unsqueeze(1)
+            (remote_flags,) = self._start_sending_rows(plan.route, [to_device(flags, device)])()
             if remote_flags is not None:
                 arrives = remote_flags[:, 0].cpu().numpy().astype(bool)
         return plan.route.without_unsent_rows(index_in_message, arrives), plan.remote_rows[arrives]

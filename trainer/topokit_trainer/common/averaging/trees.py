@@ -361,15 +361,18 @@ class TreeShare:
         if not ascent.count:
             return []
         keys = [self._up_key] * ascent.count
-        sums = [x[ascent.rows] for x in self._values]
+        device = self._values[0].device
+        senders = _row_index(ascent.rows, device)
+        sums = [x[senders] for x in self._values]
         packed = self.codec.encode(sums, keys)
         if self._errors or ascent.parents:
             decoded = self.codec.decode(packed, keys, sums)
             for error, total, decoded_rows in zip(self._errors, sums, decoded, strict=False):
-                error[ascent.rows] = total.sub_(decoded_rows)
+                error[senders] = total.sub_(decoded_rows)
             if ascent.parents:
-                self._add_to_parents(ascent.parents, [decoded_rows[ascent.inside] for decoded_rows in decoded])
-        return [(peer, packed[rows]) for peer, rows in ascent.sends.items()]
+                inside = _row_index(ascent.inside, device)
+                self._add_to_parents(ascent.parents, [decoded_rows[inside] for decoded_rows in decoded])
+        return [(peer, packed[_row_index(rows, device)]) for peer, rows in ascent.sends.items()]
 
     def _add_child_messages(self, parents: list[int], packed: Tensor) -> None:
         keys = [self._up_key] * len(parents)
@@ -403,6 +406,13 @@ class TreeShare:
         if self._route.root is not None:
             for error, mean in zip(self._errors, means, strict=False):
                 error[self._route.root].sub_(mean[0], alpha=self._nodes)
+
+
+def _row_index(rows: slice | list[int], device: torch.device) -> slice | Tensor:
+    """Return an index that selects `rows`. Indexing with the list itself would wait for a GPU."""
+    if isinstance(rows, slice):
+        return rows
+    return to_device(torch.tensor(rows, dtype=torch.int64, device="cpu"), device)
 
 
 class SingleVectorShare(TreeShare):

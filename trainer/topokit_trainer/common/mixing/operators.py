@@ -200,11 +200,11 @@ class MixingOperator:
                 rows = np.flatnonzero(self._degrees > k)
                 entries = self._indptr[rows] + k
                 weight = torch.from_numpy(self._weight[entries]).to(dtype).unsqueeze(1)
-                row_indices = torch.from_numpy(rows).to(device)
+                row_indices = to_device(torch.from_numpy(rows), device)
                 neighbours = _KthNeighbours(
                     rows=None if rows.size == self.rows else row_indices,
-                    indices=torch.from_numpy(self._index[entries]).to(device),
-                    weights=weight.to(device),
+                    indices=to_device(torch.from_numpy(self._index[entries]), device),
+                    weights=to_device(weight, device),
                 )
                 self._cache[key].append(neighbours)
         by_position: list[_KthNeighbours] = self._cache[key]

@@ -16,6 +16,7 @@ from torch import Tensor
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit.matrix.traffic import count_traffic
 from topokit.network.steps import EARLY_REQUEST_ROUNDS
+from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.consensus import column_blocks
 from topokit_trainer.common.mixing.operators import MixingOperator
 from topokit_trainer.common.ranks.world import World
@@ -196,5 +197,5 @@ class RoundPlans:
 
         plan = replace(plan, upcoming_routes=upcoming_routes)
         if plan.gain is not None:
-            plan = replace(plan, gain=plan.gain.to(self._world.device))
+            plan = replace(plan, gain=to_device(plan.gain, self._world.device))
         return plan

@@ -201,14 +201,13 @@ class OuterSteps:
         return self.averaging.stages > 1 or steps - self._under_way.steps >= self.step.overlap
 
     @torch.no_grad()
-    def reset_non_finite_rows(self, stacks: Sequence[Tensor]) -> Tensor:
-        """Reset rows that are not finite to their slow weights; return which rows were finite, shape (rows, 1)."""
-        is_finite = finite_rows(stacks)
-        if bool(is_finite.all()):  # on a GPU this waits, once in many steps
-            return is_finite
-        for row in torch.nonzero(~is_finite[:, 0]).flatten().tolist():
+    def reset_non_finite_rows(self, stacks: Sequence[Tensor]) -> list[int]:
+        """Reset the rows that are not finite to their slow weights, and return their numbers."""
+        are_finite = finite_rows(stacks)[:, 0].tolist()  # on a GPU this waits, once in many steps
+        broken = [row for row, is_finite in enumerate(are_finite) if not is_finite]
+        for row in broken:
             self.undo_update(stacks, row)
-        return is_finite
+        return broken
 
     @torch.no_grad()
     def undo_update(self, stacks: Sequence[Tensor], row: int) -> None:

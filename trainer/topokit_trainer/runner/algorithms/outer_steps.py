@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from topokit.errors import InputError
@@ -112,7 +111,7 @@ class OuterGossip(Configured):
 
     def _reset_nonfinite_nodes(self, nodes: Nodes, steps: int) -> None:
         """Reset nodes with NaN or Inf parameters to their last outer step, so that these values do not spread."""
-        broken = torch.nonzero(~self.outer.reset_non_finite_rows(nodes.parameters)[:, 0]).flatten().tolist()
+        broken = self.outer.reset_non_finite_rows(nodes.parameters)
         for row in broken:
             nodes.optimizer.forget_row(row)
             for name, rows in nodes.stacks.buffers.items():  # such as BatchNorm's statistics, which are spoilt too

@@ -45,6 +45,7 @@ from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.channels import LinkEnds, require_fixed_symmetric_graphs
+from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression.low_rank import shape_as_matrix
 from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.seeding import keyed_generator
@@ -72,14 +73,16 @@ class ProjectionBlocks:
         self.width = ends[-1]
         self.columns = [slice(start, end) for start, end in pairwise(ends)]
         # Blocks of similar length are processed together, padded with zeros to a power of two.
-        self._groups: list[tuple[Tensor, Tensor]] = []
+        # Each group has its padded columns, the places among them that are no padding, and the columns at these.
+        self._groups: list[tuple[Tensor, Tensor, Tensor]] = []
         padded = [1 << (n - 1).bit_length() for n in lengths]
         for length in sorted(set(padded)):
             members = [k for k, other in enumerate(padded) if other == length]
             index = torch.full((len(members), rank, length), self.width)
             for place, k in enumerate(members):
                 index[place, :, : lengths[k]] = torch.arange(ends[k], ends[k + 1]).view(rank, -1)
-            self._groups.append((index.to(device), index.to(device) < self.width))
+            used = torch.nonzero(index.flatten() < self.width).flatten()  # a mask would make the host wait for a GPU
+            self._groups.append((index.to(device), used.to(device), index.flatten()[used].to(device)))
 
     def basis_of_difference(self, first: Tensor, second: Tensor, old: Tensor) -> Tensor:
         """Return an orthonormal basis of ``second - first`` for each link and matrix, computed by Gram-Schmidt.
@@ -96,13 +99,14 @@ class ProjectionBlocks:
         result = torch.empty_like(first)
         zero = first.new_zeros((len(first), 1), dtype=torch.float64)
         sides = [torch.cat((rows.double(), zero), dim=1) for rows in (first, second, old)]
-        for index, used in self._groups:
+        for index, used, columns in self._groups:
             a, b, old_basis = (rows[:, index] for rows in sides)  # (rows, matrices, r, length)
             size = reduce(torch.add, _reproducible_norm(a).unbind(-2)) + reduce(
                 torch.add, _reproducible_norm(b).unbind(-2)
             )
             noise = size * (ROUNDING_NOISE_ULPS * torch.finfo(first.dtype).eps)
-            result[:, index[used]] = _orthonormal_basis(b - a, old_basis, noise)[:, used].to(first.dtype)
+            basis = _orthonormal_basis(b - a, old_basis, noise)
+            result[:, columns] = basis.flatten(1)[:, used].to(first.dtype)
         return result
 
 
@@ -118,7 +122,7 @@ def _orthonormal_basis(vectors: Tensor, old: Tensor, noise: Tensor) -> Tensor:
         v = _orthogonalize(vectors[..., k, :], basis)
         size = _reproducible_norm(v)
         is_noise = size <= noise
-        if k == 0 or bool(is_noise.any()):
+        if k == 0 or not is_noise.is_cpu or bool(is_noise.any()):  # reading it would make the host wait for a GPU
             best = _orthogonalize(old[..., k, :], basis)
             best_norm = _reproducible_norm(best)
             if k > 0:  # no basis vector precedes the first, so its replacement keeps its full norm
@@ -170,15 +174,16 @@ class HalfStepPlan:
     def __init__(self, side: int, links: LinkEnds, ends: IntArray, weights: FloatArray, device: torch.device) -> None:
         self.side = side
         self.route, partner = links.route(ends)
-        self.ends = torch.from_numpy(ends).to(device)
-        self.partner = torch.from_numpy(partner).to(device)
+        self.ends_on_cpu = torch.from_numpy(ends)
+        self.ends = to_device(self.ends_on_cpu, device)
+        self.partner = to_device(torch.from_numpy(partner), device)
         owner, start = np.unique(links.owner[ends] - links.local.start, return_index=True)
         bounds = pairwise([*start.tolist(), ends.size])
         # For each local node with active links: its parameter row, and its slice of `ends`.
         self.spans = [(row, slice(*own)) for row, own in zip(owner.tolist(), bounds, strict=True)]
         lower = links.owner < links.neighbour  # whether each link end belongs to the link's lower-numbered node
-        self.weight = torch.from_numpy(weights[ends]).unsqueeze(1).to(device)
-        self.lower = torch.from_numpy(lower[ends]).unsqueeze(1).to(device)
+        self.weight = to_device(torch.from_numpy(weights[ends]).unsqueeze(1), device)
+        self.lower = to_device(torch.from_numpy(lower[ends]).unsqueeze(1), device)
 
     def project(self, models: Tensor, directions: Tensor, seen: Tensor) -> None:
         """Project each node's matrix onto the directions of each of its link ends, and write the result to `seen`.
@@ -382,7 +387,7 @@ class PowerGossip(LocalUpdates):
         if size:
             nodes.counts.messages += count
         for half in half_plans:
-            self._half_step_counts[half.ends.cpu()] += 1
+            self._half_step_counts[half.ends_on_cpu] += 1
 
     def _plan_half_step(self, nodes: Nodes, number: int) -> list[HalfStepPlan]:
         """Group a round's active links by the side (left or right) from which they project next.

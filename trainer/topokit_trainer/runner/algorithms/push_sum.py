@@ -28,6 +28,7 @@ import torch
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.schedule import Schedule
+from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.mixing.rounds import RoundPlan, plan_round
 from topokit_trainer.common.ranks.world import World
@@ -108,7 +109,8 @@ class PushSum(LocalUpdates):
         plan, self.weights = self.plan(round_in_period, self.weights.tobytes())
         nodes.combine((plan, nodes.parameters))
         local = nodes.batches.local
-        self.local_weights.copy_(torch.from_numpy(self.weights[local.start : local.stop]).unsqueeze(1))
+        local_weights = torch.from_numpy(self.weights[local.start : local.stop]).unsqueeze(1)
+        self.local_weights.copy_(to_device(local_weights, self.local_weights.device))
 
     def averages(self, nodes: Nodes) -> AveragingWeights:
         """Return the averaged model that mixing preserves, sum_i w_i z_i / n."""

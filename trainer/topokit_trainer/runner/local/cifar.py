@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 
 from topokit.errors import InputError
 from topokit.text.files import read_bytes
+from topokit_trainer.common.batches import to_device
 
 ARCHIVE_NAME = "cifar-10-binary.tar.gz"
 BATCHES_FOLDER = "cifar-10-batches-bin"
@@ -33,7 +34,7 @@ class AugmentedImages(TensorDataset):
         _, batch, _, height, width = images.shape
         choices = (2 * MAX_SHIFT_PIXELS + 1, 2 * MAX_SHIFT_PIXELS + 1, 2)
         drawn = np.concatenate([generator.integers(choices, size=(batch, 3)) for generator in generators])
-        top, left, flipped = torch.from_numpy(drawn).to(images.device).T[:, :, None]
+        top, left, flipped = to_device(torch.from_numpy(drawn), images.device).T[:, :, None]
         rows = top + torch.arange(height, device=images.device)
         columns = left + torch.arange(width, device=images.device)
         columns = torch.where(flipped == 1, columns.flip(1), columns)
