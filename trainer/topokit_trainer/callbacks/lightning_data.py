@@ -388,7 +388,7 @@ class TrainingLogs:
             self._log(TRAINING_STEP, name, metric, **self._keywords[name])
         sums = self._sums_of(step)
         if isinstance(driver, ElasticSite) and step.totals is not None:
-            driver.add_loss(torch.tensor(step.totals[0] / self._trainer.accumulate_grad_batches))
+            driver.add_loss(torch.tensor(step.totals[0] / self._trainer.accumulate_grad_batches, device="cpu"))
         if is_site and not driver.averages_gradients:
             for name in sums:
                 self._warn_if_monitored(name)

@@ -432,7 +432,7 @@ class _AsSite(Fit):
         if self._has_missed_end:
             self._trainer.should_stop = True
             for name in monitored(self._trainer):  # this site may have logged nothing
-                self._trainer.callback_metrics.setdefault(name, torch.tensor(nan))
+                self._trainer.callback_metrics.setdefault(name, torch.tensor(nan, device="cpu"))
 
     def _count_steps(self) -> None:
         driver = self.driver

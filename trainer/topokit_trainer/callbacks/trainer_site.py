@@ -96,7 +96,7 @@ class AsSite:
             self.driver.mixer.advance_schedulers()
         split = self._data.split
         if split is not None and split.loss is not None:
-            self.driver.add_loss(torch.tensor(split.loss))
+            self.driver.add_loss(torch.tensor(split.loss, device="cpu"))
         elif split is not None:
             private_names.skip_in_mean_loss(trainer, 1)
         self.driver.end_step()

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
+from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from topokit_trainer.common.torch_private import tensor_factories
@@ -55,6 +56,30 @@ def replacing_default_device(device: torch.device) -> AbstractContextManager[Any
     if default.type == "cpu" or default == device:
         return nullcontext()
     return _DefaultDeviceMode(device)
+
+
+def move_plain_tensors(model: nn.Module, device: torch.device) -> None:
+    """Move the tensors that are plain attributes of a model's layers, which ``model.to`` leaves behind.
+
+    Parameters
+    ----------
+    model : Module
+        A model that has been created on the CPU, although its script expects all tensors on the default device.
+    device : torch.device
+        The device of its parameters.
+
+    Examples
+    --------
+    >>> model = nn.Identity()
+    >>> model.mask = torch.ones(2)
+    >>> move_plain_tensors(model, torch.device("meta"))
+    >>> model.mask.device
+    device(type='meta')
+    """
+    for module in model.modules():
+        for name, value in list(vars(module).items()):
+            if isinstance(value, Tensor) and not value.requires_grad:  # `weight_norm` computes its weight anew
+                setattr(module, name, value.to(device))
 
 
 class _DefaultDeviceMode(TorchFunctionMode):

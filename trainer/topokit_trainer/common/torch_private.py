@@ -166,6 +166,13 @@ def gradient_hooks(tensor: Tensor) -> list[Callable[..., Any]]:
     return [hook for hooks in registries if hooks for hook in hooks.values()]
 
 
+def tensor_factories() -> set[Callable[..., Any]]:
+    """Return the functions that create their tensors on the default device."""
+    from torch.utils._device import _device_constructors
+
+    return set(_device_constructors())
+
+
 def version_of(tensor: Tensor) -> int:
     """Return the counter that autograd increments when a tensor is changed in place."""
     return tensor._version

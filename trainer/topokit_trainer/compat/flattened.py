@@ -53,7 +53,7 @@ def read_state(folder: str | Path, key: str) -> dict[str, Any]:
         if not name.startswith(f"{key}."):
             continue
         if isinstance(entry, TensorStorageMetadata):
-            flat[name] = torch.empty(entry.size, dtype=entry.properties.dtype)
+            flat[name] = torch.empty(entry.size, dtype=entry.properties.dtype, device="cpu")
         else:
             flat[name] = None
     planner = DefaultLoadPlanner()

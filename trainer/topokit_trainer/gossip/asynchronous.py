@@ -374,7 +374,9 @@ class AsynchronousGroup(FixedGroup):
         if sample is not None:
             stacks = sampled_columns(stacks, sample, seed=self._meetings.count)
         with self.coordinator.naming_lost_rank():
-            return consensus_distance(stacks, torch.tensor([1 / self.world.size], dtype=torch.float64), self.world)
+            return consensus_distance(
+                stacks, torch.tensor([1 / self.world.size], dtype=torch.float64, device="cpu"), self.world
+            )
 
     @contextmanager
     def _mean_of_all(self) -> Iterator[None]:

@@ -131,17 +131,17 @@ class FollowedState:
 
     def _send_offer(self, children: list[int], offer: StateOffer) -> None:
         if offer == StateOffer(self.leader, {}, {}):  # nothing has changed
-            self._send(children, torch.tensor([0]))
+            self._send(children, torch.tensor([0], device="cpu"))
             return
         text = json.dumps(offer).encode()
-        self._send(children, torch.tensor([len(text)]))
+        self._send(children, torch.tensor([len(text)], device="cpu"))
         self._send(children, torch.frombuffer(bytearray(text), dtype=torch.uint8))
 
     def _receive_offer(self, parent: int) -> StateOffer:
-        length = int(self._receive(parent, torch.empty(1, dtype=torch.int64)))
+        length = int(self._receive(parent, torch.empty(1, dtype=torch.int64, device="cpu")))
         if not length:
             return StateOffer(self.leader, {}, {})
-        text = self._receive(parent, torch.empty(length, dtype=torch.uint8))
+        text = self._receive(parent, torch.empty(length, dtype=torch.uint8, device="cpu"))
         return StateOffer(*json.loads(text.numpy().tobytes()))
 
     def _fetch_changed_tensors(self, parent: int, offer: StateOffer, own: Mapping[str, Tensor]) -> None:
@@ -149,12 +149,12 @@ class FollowedState:
         wanted = [
             name for name, own_hash in self._state.fingerprints(own).items() if own_hash != offer.fingerprints[name]
         ]
-        self._send([parent], torch.tensor([name in wanted for name in offer.forms]))
+        self._send([parent], torch.tensor([name in wanted for name in offer.forms], device="cpu"))
         receive_tensors_(self._for_tensors, parent, [own[name] for name in wanted])
         self._state.after_write()
 
     def _send_requested_tensors(self, child: int, own: Mapping[str, Tensor]) -> None:
-        requests = self._receive(child, torch.empty(len(own), dtype=torch.bool)).tolist()
+        requests = self._receive(child, torch.empty(len(own), dtype=torch.bool, device="cpu")).tolist()
         wanted = {name: x for (name, x), is_requested in zip(own.items(), requests, strict=True) if is_requested}
         send_tensors(self._for_tensors, self._world.device, [child], list(wanted.values()))
         self._state.note_copied(wanted, tell=self._world.global_rank(self._world.rank) == 0)

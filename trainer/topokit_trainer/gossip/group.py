@@ -511,7 +511,7 @@ class GossipGroup(FixedGroup):
         stacks = self._replica.rows.gather()
         if sample is not None:
             stacks = sampled_columns(stacks, sample, seed=self.rounds)
-        weight = torch.tensor([self.active / self._active_count], dtype=torch.float64)
+        weight = torch.tensor([self.active / self._active_count], dtype=torch.float64, device="cpu")
         with self.coordinator.waiting(self.rounds):
             return consensus_distance(stacks, weight, self.world)
 

@@ -92,7 +92,7 @@ class TriggeredGroup(GossipGroup):
         own = squared_norms(differences).tolist()
         whole = [sum_over_shards(self._parameters, self.world.device, number) for number in own]
         self._distance = max(whole, default=0.0)
-        return torch.tensor(whole, dtype=torch.float64)
+        return torch.tensor(whole, dtype=torch.float64, device="cpu")
 
     @contextmanager
     def mean(self, *, exact: bool, final: bool) -> Iterator[None]:

@@ -196,7 +196,7 @@ class Checkpoints:
         """Sample the weights. A state, and whatever is compared with one, has only a few of the values."""
         parameters = changed_only_by_steps(self._replica.tensors, self._replica.mixed_parameters())
         samples = copies_on_cpu([_sample(x, x) for x in parameters])
-        values = torch.cat([torch.zeros(0), *samples]).nan_to_num()
+        values = torch.cat([torch.zeros(0, device="cpu"), *samples]).nan_to_num()
         return Weights(_hashes(samples), (_sample(values, values) if is_saved or self._loads else values).tolist())
 
     def _held_by(self, optimizer: Optimizer) -> dict[int, Tensor]:

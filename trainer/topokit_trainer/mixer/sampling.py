@@ -16,6 +16,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Rando
 
 from topokit.errors import InputError
 from topokit.matrix import IntArray
+from topokit_trainer.common.default_device import replacing_default_device
+from topokit_trainer.common.seeding import CPU
 
 
 def indices_at(places: Iterable[int], samples: int, *, shuffle: bool) -> list[int]:
@@ -124,7 +126,7 @@ class IndexedLoader:
         The workers' seeds follow from `seed`, or else from PyTorch's.
         """
         loader = self.original
-        return DataLoader(
+        return _CpuLoader(
             loader.dataset,
             batch_sampler=batches,
             num_workers=loader.num_workers,
@@ -138,6 +140,39 @@ class IndexedLoader:
             # With a separate generator, workers get site-specific seeds, and dropout in a resumed run is unaffected.
             generator=torch.Generator().manual_seed(torch.initial_seed() if seed is None else seed),
         )
+
+
+class _CpuLoader(DataLoader[Any]):
+    """A DataLoader that seeds and forks its workers on the CPU, whatever the default device is."""
+
+    def __iter__(self) -> Any:
+        with replacing_default_device(CPU):
+            return super().__iter__()
+
+
+def device_of_draws(loader: DataLoader[Any]) -> torch.device:
+    """Return the default device under which a DataLoader and its sampler can draw.
+
+    Parameters
+    ----------
+    loader : DataLoader
+        To shuffle with a GPU as the default device, a script gives it a generator on that GPU.
+
+    Returns
+    -------
+    torch.device
+        That of its generator, or else the CPU.
+
+    Examples
+    --------
+    >>> device_of_draws(DataLoader(range(4), shuffle=True))
+    device(type='cpu')
+    """
+    for owner in (loader, loader.sampler, getattr(loader.batch_sampler, "sampler", None)):
+        generator = getattr(owner, "generator", None)
+        if isinstance(generator, torch.Generator):
+            return generator.device
+    return CPU
 
 
 def reads_in_order(loader: DataLoader[Any]) -> bool:

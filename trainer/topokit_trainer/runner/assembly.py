@@ -16,10 +16,11 @@ from torch.utils.data import Dataset
 from topokit.errors import InputError, join_with_and
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
+from topokit_trainer.common.default_device import current_default_device, move_plain_tensors, replacing_default_device
 from topokit_trainer.common.logger import warn
 from topokit_trainer.common.parameters.four_bit_layers import keep_four_bit_layers_trainable
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_seed, seeded_global_rngs
+from topokit_trainer.common.seeding import CPU, import_with_fixed_seed, keyed_seed, seeded_global_rngs
 from topokit_trainer.common.torch_private import (
     DDP_IGNORED_NAMES_ATTRIBUTE,
     is_ignored_by_ddp,
@@ -569,7 +570,8 @@ def _create_initial_model(make: ModelFactory, config: TrainConfig, device: torch
     """Create the initial model from the run's seed, in the configured dtype and on `device`."""
     if isinstance(make, nn.Module):
         raise InputError("model must be a function or class that creates the module, not the module itself")
-    with seeded_global_rngs(keyed_seed(config.seed, "model"), device), torch.enable_grad():
+    on_cpu = replacing_default_device(CPU)  # a GPU would draw other weights
+    with seeded_global_rngs(keyed_seed(config.seed, "model"), device), torch.enable_grad(), on_cpu:
         model = make()
     if not isinstance(model, nn.Module):
         raise InputError(f"the model factory returned {type(model).__name__}, not a torch module")
@@ -578,6 +580,8 @@ def _create_initial_model(make: ModelFactory, config: TrainConfig, device: torch
     # Unlike `to(dtype)`, these methods keep complex tensors complex.
     cast = {"float32": model.float, "float64": model.double, "bfloat16": model.bfloat16}[config.dtype]
     cast().to(device)
+    if current_default_device().type != "cpu":
+        move_plain_tensors(model, device)
     keep_four_bit_layers_trainable(model)
     return model
 
@@ -589,5 +593,5 @@ def perturb_initial_parameters(nodes: Nodes, config: TrainConfig) -> None:
     for row, key in enumerate(nodes.keys):
         generator = torch.Generator().manual_seed(keyed_seed(config.seed, "perturb", key))
         for stack in nodes.parameters:
-            noise = torch.randn(stack.shape[1], generator=generator, dtype=torch.float64) * config.perturb
+            noise = torch.randn(stack.shape[1], generator=generator, dtype=torch.float64, device="cpu") * config.perturb
             stack[row].add_(noise.to(stack.device, stack.dtype))

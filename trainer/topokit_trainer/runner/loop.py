@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import SurvivorRounds
+from topokit_trainer.common.default_device import replacing_default_device
 from topokit_trainer.common.logger import NoteLogger
 from topokit_trainer.common.mixing.operators import preload_mixing_kernels
 from topokit_trainer.common.notes import DivergenceNote, Note
@@ -85,6 +86,12 @@ class Trainer:
     ------
     InputError
         If the arguments are incompatible. It is raised on all ranks, before training starts.
+
+    Notes
+    -----
+    After ``torch.set_default_device("cuda")``, the data and the model are still created and read on the CPU, so that
+    they draw the same numbers. The model then moves to the run's device, with the tensors that are attributes of its
+    layers. In the forward pass, the loss and the callbacks, the run's device is the default one.
     """
 
     def __init__(
@@ -109,7 +116,9 @@ class Trainer:
                 "search_active needs several runs: use topokit_trainer.runner.search.search_active, or topokit train"
             )
         given = Overrides(data, model, optimizer, scheduler, loss, evaluate, on_evaluation, on_step, problem)
-        setup = LockstepSetup(schedule, config, world or World(), given)
+        world = world or World()
+        with replacing_default_device(world.device):
+            setup = LockstepSetup(schedule, config, world, given)
         self.schedule = setup.assembly.schedule
         self.config = setup.assembly.config
         self.data = setup.assembly.data
@@ -182,6 +191,7 @@ class Trainer:
             self.nodes.recovery = self.recovery
         with (
             self._lock,
+            replacing_default_device(self.world.device),
             self._setup.identity.code.ignoring_own_changes(),
             self.recovery or nullcontext(),
             closing(self._setup.assembly),

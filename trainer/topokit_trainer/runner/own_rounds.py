@@ -53,15 +53,15 @@ def split_into_inboxes(matrix: MixingMatrix, local: range, rows: Tensor) -> list
     _, order_of_remote = np.unique(senders[is_remote], return_inverse=True)
     places[is_remote] = len(local) + order_of_remote
     dtype = rows.dtype if rows.is_floating_point() else torch.float32
-    weights = torch.tensor(weight[local_links], dtype=dtype)
+    weights = torch.tensor(weight[local_links], dtype=dtype, device="cpu")
     degrees = np.diff(bounds).tolist()
 
     def split_by_node(column: Tensor) -> Sequence[Tensor]:
         return torch.split(to_device(column, rows.device), degrees)
 
-    senders_of = split_by_node(torch.tensor(senders))
+    senders_of = split_by_node(torch.tensor(senders, device="cpu"))
     weights_of = split_by_node(weights)
-    places_of = split_by_node(torch.tensor(places))
+    places_of = split_by_node(torch.tensor(places, device="cpu"))
     return [Inbox(node, senders_of[k], weights_of[k], places_of[k], rows) for k, node in enumerate(local)]
 
 

@@ -480,7 +480,9 @@ class _StepSizeTrial:
         With a `drift`, the nodes start at zero, and add that fraction of their vectors in every round. The list ends
         with inf if they diverge.
         """
-        replicas = Replicas(self.plans, self.codec, self.engine, [torch.zeros(self.start.shape[1])], False)
+        replicas = Replicas(
+            self.plans, self.codec, self.engine, [torch.zeros(self.start.shape[1], device="cpu")], False
+        )
         x = torch.zeros_like(self.start) if drift else self.start.clone()
         initial_distance = _consensus_distance(self.start)
         distances: list[float] = []
@@ -515,7 +517,9 @@ class _StepSizeTrial:
 
     def remaining_distance(self, gamma: float) -> float:
         """Return the fraction of the consensus error left with step size `gamma`; inf if it does not converge."""
-        replicas = Replicas(self.plans, self.codec, self.engine, [torch.zeros(self.start.shape[1])], False)
+        replicas = Replicas(
+            self.plans, self.codec, self.engine, [torch.zeros(self.start.shape[1], device="cpu")], False
+        )
         x = self.start.clone()
         initial_distance = _consensus_distance(self.start)
         last_fraction = inf

@@ -64,7 +64,7 @@ class Codec:
         self.segments: list[Segment] = []
         self.size = 0
         self.counted_sizes = np.zeros(0, dtype=np.int64)
-        self._workspace = torch.empty(0)
+        self._workspace = torch.empty(0, device="cpu")
         for stack, columns, shape, dtype, strides in pieces:
             if not shape.numel():
                 continue

@@ -76,7 +76,7 @@ class SparseCodec:
     def encode(self, stacks: Sequence[Tensor]) -> Tensor:
         """Return one message per row, as bytes of shape (rows, size) on the CPU. All values must be finite."""
         if not self._stack_codecs:
-            return torch.empty((len(stacks[0]), 0), dtype=torch.uint8)
+            return torch.empty((len(stacks[0]), 0), dtype=torch.uint8, device="cpu")
         return torch.cat([code.encode(stacks[stack]) for stack, code in self._stack_codecs.items()], dim=1)
 
     def decode(self, message: Tensor) -> Iterator[SparseEntries]:

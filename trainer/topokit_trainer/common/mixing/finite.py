@@ -70,7 +70,7 @@ def mark_nonfinite_rows_(stacks: Sequence[Tensor], copies: Sequence[Tensor], *, 
     With `known`, the caller has already verified that all rows are finite.
     """
     if known:
-        return torch.ones((len(stacks[0]), 1), dtype=torch.bool)
+        return torch.ones((len(stacks[0]), 1), dtype=torch.bool, device="cpu")
     is_finite = finite_rows(stacks)
     for x in (*stacks, *copies):
         x[:, :1].masked_fill_(~is_finite, torch.nan)

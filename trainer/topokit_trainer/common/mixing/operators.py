@@ -129,7 +129,11 @@ class MixingOperator:
         """Return the row pointers, the neighbours' indices and the weights, for a Triton kernel."""
         key = ("gpu", dtype, device)
         if key not in self._cache:
-            parts = torch.tensor(self._indptr), torch.tensor(self._index), torch.tensor(self._weight, dtype=dtype)
+            parts = (
+                torch.tensor(self._indptr, device="cpu"),
+                torch.tensor(self._index, device="cpu"),
+                torch.tensor(self._weight, dtype=dtype, device="cpu"),
+            )
             self._cache[key] = [to_device(part, device) for part in parts]
         return tuple(self._cache[key])
 

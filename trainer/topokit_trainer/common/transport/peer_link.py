@@ -63,7 +63,7 @@ class PeerLink:
 
     def receive(self, like: Sequence[Tensor], inbox: Sequence[Tensor] = ()) -> list[Tensor]:
         """Receive tensors with the shapes, dtypes and devices of ``like``. `inbox` has buffers on the CPU to reuse."""
-        received = inbox or [torch.empty(values.shape, dtype=values.dtype) for values in like]
+        received = inbox or [torch.empty(values.shape, dtype=values.dtype, device="cpu") for values in like]
         for values in received:
             self._receive_all_bytes(as_bytes(values).numpy().data)
         return [values.to(other.device) for values, other in zip(received, like, strict=True)]

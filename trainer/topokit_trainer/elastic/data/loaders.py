@@ -13,11 +13,12 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from topokit.errors import InputError
+from topokit_trainer.common.default_device import replacing_default_device
 from topokit_trainer.elastic.data.batch_queue import OWN_DATA, BatchQueue
 from topokit_trainer.elastic.site.shares import samples_of
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.fingerprints import digest
-from topokit_trainer.mixer.sampling import IndexedLoader, RandomStates, reads_in_order
+from topokit_trainer.mixer.sampling import IndexedLoader, RandomStates, device_of_draws, reads_in_order
 
 
 class IndexedSource:
@@ -120,7 +121,8 @@ class StreamSource:
         self._random_states.restore()
         try:
             self._position += 1
-            return next(self._stream)
+            with replacing_default_device(device_of_draws(self.loader)):  # the states are those of the CPU
+                return next(self._stream)
         finally:
             self._random_states = RandomStates.current()
             outside.restore()

@@ -92,7 +92,7 @@ def _next_message(download: StreamDownload, size: int, meter: Meter) -> Tensor |
         return None
     if marker != FOLLOWS:
         raise OSError("the stream is malformed")
-    message = torch.empty(size, dtype=torch.uint8)
+    message = torch.empty(size, dtype=torch.uint8, device="cpu")
     _fill(download, meter.exchange, message.numpy().data)
     return message
 

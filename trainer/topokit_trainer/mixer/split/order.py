@@ -12,8 +12,9 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from topokit.errors import InputError
+from topokit_trainer.common.default_device import replacing_default_device
 from topokit_trainer.mixer.agreement import short_hash
-from topokit_trainer.mixer.sampling import RandomStates, indices_at
+from topokit_trainer.mixer.sampling import RandomStates, device_of_draws, indices_at
 
 KEPT_EPOCHS = 3  # local steps repeat the samples of a lost site, which may belong to an earlier epoch
 
@@ -112,7 +113,8 @@ class ScriptOrder:
     def _draw_privately(self, epoch: int) -> list[list[Any]]:
         outside = self._swap(self._states)
         try:
-            return self._draw(epoch)
+            with replacing_default_device(device_of_draws(self._loader)):
+                return self._draw(epoch)
         finally:
             self._states = self._swap(outside)
 
@@ -132,7 +134,8 @@ class ScriptOrder:
                 sampler.set_epoch(epoch)
         sampled = iter(self._sampler)
         if not (epoch and loader.persistent_workers):  # the seed of the workers
-            torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
+            device = "cpu" if loader.generator is None else loader.generator.device
+            torch.empty((), dtype=torch.int64, device=device).random_(generator=loader.generator)
             if loader.num_workers:  # once it has started them, the DataLoader calls iter() again
                 sampled = iter(self._sampler)
         # RandomSampler draws once more when it ends. Trainers stop before that, unless workers read ahead.

@@ -96,7 +96,7 @@ class AsyncGossip(Configured):
         self.optimizer = nodes.optimizer = to_rowwise_optimizer(nodes.stacks, nodes.optimizer)
         rows = range(nodes.stacks.rows)
         leads = []
-        scales = torch.ones((len(rows), 1), dtype=torch.float64)
+        scales = torch.ones((len(rows), 1), dtype=torch.float64, device="cpu")
         if self.dynamics.accelerated:
             leads = nodes.keep("lead", [torch.zeros_like(stack) for stack in stacks])
             nodes.keep("scale", [scales])
@@ -104,7 +104,7 @@ class AsyncGossip(Configured):
             AcidState(self.dynamics, [x[row] for x in stacks], [lead[row] for lead in leads], scales.numpy()[row])
             for row in rows
         ]
-        (tally,) = nodes.keep("tally", [torch.zeros((len(rows), 2), dtype=torch.int64)])
+        (tally,) = nodes.keep("tally", [torch.zeros((len(rows), 2), dtype=torch.int64, device="cpu")])
         self.tally = tally.numpy()  # a NumPy view of the tensor that checkpoints save
 
     def _notes_on_clock(self) -> list[str]:

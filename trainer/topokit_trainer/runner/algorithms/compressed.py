@@ -131,7 +131,7 @@ class CompressedGossip(Configured):
         elif not self.resumed and nodes.world.rank == 0:  # `_synchronize_state` broadcasts the result
             self.gamma = tuned_step(schedule, codec, compressor_factory, config.seed)
         (self.saved_gamma,) = nodes.keep(
-            "consensus step", [torch.full((local_nodes, 1), self.gamma, dtype=torch.float64)]
+            "consensus step", [torch.full((local_nodes, 1), self.gamma, dtype=torch.float64, device="cpu")]
         )
 
     def _make_codec(self, nodes: Nodes, make: CompressorFactory) -> Codec:

@@ -166,7 +166,9 @@ def require_momentum(optimizer: NodeOptimizer, mixing: str) -> None:
 
 def _has_momentum_buffers(optimizer: StackedOptimizer) -> bool:
     """Return whether the optimizer has momentum buffers, by stepping a copy of it on one-element parameters."""
-    stand_ins = {id(stack): nn.Parameter(torch.zeros(1, 1).to(stack.detach())) for stack in optimizer.stacks}
+    stand_ins = {
+        id(stack): nn.Parameter(torch.zeros(1, 1, device="cpu").to(stack.detach())) for stack in optimizer.stacks
+    }
     # Copy the optimizer, with its parameters replaced by the one-element tensors.
     trial = copy.deepcopy(optimizer.optimizer, dict(stand_ins))
     for parameter in stand_ins.values():

@@ -78,9 +78,9 @@ class ProjectionBlocks:
         padded = [1 << (n - 1).bit_length() for n in lengths]
         for length in sorted(set(padded)):
             members = [k for k, other in enumerate(padded) if other == length]
-            index = torch.full((len(members), rank, length), self.width)
+            index = torch.full((len(members), rank, length), self.width, device="cpu")
             for place, k in enumerate(members):
-                index[place, :, : lengths[k]] = torch.arange(ends[k], ends[k + 1]).view(rank, -1)
+                index[place, :, : lengths[k]] = torch.arange(ends[k], ends[k + 1], device="cpu").view(rank, -1)
             used = torch.nonzero(index.flatten() < self.width).flatten()  # a mask would make the host wait for a GPU
             self._groups.append((index.to(device), used.to(device), index.flatten()[used].to(device)))
 
@@ -331,7 +331,7 @@ class PowerGossip(LocalUpdates):
         uncompressed: list[list[Tensor]] = [[] for _ in x]  # the columns of each stack that are sent uncompressed
         for slot in nodes.stacks.slots:
             if min(shape_as_matrix(slot.shape)) <= rank:
-                uncompressed[slot.stack].append(torch.arange(slot.columns.start, slot.columns.stop))
+                uncompressed[slot.stack].append(torch.arange(slot.columns.start, slot.columns.stop, device="cpu"))
             else:
                 compressed.setdefault(x[slot.stack].dtype, []).append(slot)
         self._uncompressed_columns = {
@@ -347,7 +347,7 @@ class PowerGossip(LocalUpdates):
         for side, name in ((RIGHT_SIDE, "right"), (LEFT_SIDE, "left")):
             nodes.keep(name, [matrices.blocks[side] for matrices in self._matrices], ends.of_nodes)
         (self._half_step_counts,) = nodes.keep(
-            "half steps", [torch.zeros((len(links), 1), dtype=torch.int64)], ends.of_nodes
+            "half steps", [torch.zeros((len(links), 1), dtype=torch.int64, device="cpu")], ends.of_nodes
         )
 
     def _communicate(self, nodes: Nodes, round_number: int) -> None:

@@ -88,7 +88,9 @@ class TimedGossip(AsyncGossip):
             node: [_Rows(*(tensor[row] for tensor in tensors)) for tensors in stacks]
             for row, node in enumerate(self._local)
         }
-        (self._saved_seconds,) = nodes.keep("seconds", [torch.zeros((len(self._local), 1), dtype=torch.float64)])
+        (self._saved_seconds,) = nodes.keep(
+            "seconds", [torch.zeros((len(self._local), 1), dtype=torch.float64, device="cpu")]
+        )
 
         self.timeline = self._make_timeline(nodes)
         self._intervals = [mixing_interval(sum(policy.rates.values())) for policy in self.timeline.policies]

@@ -6,8 +6,10 @@ import warnings
 from typing import Any
 
 from topokit.schedule import Schedule
+from topokit_trainer.common.default_device import replacing_default_device
 from topokit_trainer.common.logger import warn
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.seeding import CPU
 from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.runner.algorithms.compressed import compressor_for_nodes
 from topokit_trainer.runner.assembly import AVERAGED_LOCAL_LAYERS_NOTE, Overrides
@@ -35,7 +37,11 @@ def check_run(
         slowdown_for_rank(config, schedule.nodes, World(size=processes))
     setup = RunSetup(schedule, config, World(), Overrides(**parts), writes=True)
     identity = setup.identity
-    with identity.code.ignoring_own_changes(), warnings.catch_warnings(action="ignore"):  # the run itself will warn
+    with (
+        identity.code.ignoring_own_changes(),
+        warnings.catch_warnings(action="ignore"),  # the run itself will warn
+        replacing_default_device(CPU),
+    ):
         assembly = setup.build_nodes(engine="loop")
         assembly.close()
         if name_of_function(config.compressor):

@@ -40,7 +40,7 @@ def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
     state = load_saved_state(folder / "averaged-model.pt")
     for model in nodes.stacks.modules:
         model.load_state_dict(state)
-    mean = torch.zeros(())  # becomes each node's mean gradient
+    mean = torch.zeros((), device="cpu")  # becomes each node's mean gradient
     squares = 0.0
     assert isinstance(nodes.batches, NodeBatches)
     longest_epoch = max(map(len, nodes.batches.shares.values())) // config.batch_size

@@ -25,9 +25,10 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, SequentialSam
 from topokit.errors import InputError, join_with_and
 from topokit.matrix import IntArray
 from topokit_trainer.common.batches import to_device
+from topokit_trainer.common.default_device import replacing_default_device
 from topokit_trainer.common.logger import warn
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_generator, keyed_seed, seeded_global_rngs
+from topokit_trainer.common.seeding import CPU, import_with_fixed_seed, keyed_generator, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.config.option_values import PARTITIONS, text_length
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.local import downloads
@@ -105,7 +106,8 @@ def load_data(config: TrainConfig) -> Data:
 
 def as_data(data: Any, seed: int = 0, error_prefix: str = "data must be a pair") -> Data:
     """Convert to `Data` from a `Data`, a pair of map-style datasets, or a function that returns either."""
-    with seeded_global_rngs(keyed_seed(seed, "data")):  # all ranks and every resumed run must draw the same split
+    # All ranks and every resumed run must draw the same split.
+    with seeded_global_rngs(keyed_seed(seed, "data")), replacing_default_device(CPU):
         datasets = data() if callable(data) else data
     if isinstance(datasets, Data):
         return datasets
@@ -204,7 +206,7 @@ def read_mnist(folder: Path, prefix: str) -> tuple[Tensor, Tensor]:
 
 def hold_out_fifth(images: Tensor, labels: Tensor) -> Data:
     """Split off every fifth sample for testing."""
-    test = torch.arange(len(labels)) % 5 == 0
+    test = torch.arange(len(labels), device="cpu") % 5 == 0
     return Data(TensorDataset(images[~test], labels[~test]), TensorDataset(images[test], labels[test]))
 
 

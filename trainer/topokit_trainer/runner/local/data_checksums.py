@@ -200,7 +200,7 @@ class _Columns(NamedTuple):
     def rows(self, indices: IntArray) -> list[Tensor]:
         for subset in self.subsets:
             indices = subset[indices]
-        return [torch.as_tensor(array[indices]) for array in self.arrays]
+        return [torch.as_tensor(array[indices], device="cpu") for array in self.arrays]
 
 
 def _is_dense_array(value: Any) -> bool:

@@ -53,7 +53,7 @@ class Signature:
 
     def split(self, batch: Any, size: int) -> Batch:
         """Split a collated batch of `size` samples into inputs and targets. Missing targets are NaN."""
-        missing = torch.full((size,), nan)
+        missing = torch.full((size,), nan, device="cpu")
         if isinstance(batch, Mapping):
             target = next((key for key in TARGET_KEYS if key in batch), None)
             inputs = self._inputs_from_dictionary(batch, target)

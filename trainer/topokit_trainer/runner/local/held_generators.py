@@ -190,7 +190,7 @@ def find_generators(model: nn.Module) -> dict[str, Generator]:
     >>> list(find_generators(model))
     ['model.0.sources.noise.0']
     """
-    global_generators = [torch.default_generator, *torch.cuda.default_generators]
+    global_generators: list[object] = [torch.default_generator, *torch.cuda.default_generators]
     global_generators += [getattr(draw, "__self__", None) for draw in (random.random, np.random.random)]
     # The objects stay in this dictionary, because the id of a freed one could be used again.
     visited: dict[int, Any] = {id(generator): generator for generator in global_generators}

@@ -146,7 +146,7 @@ def _require_finite_targets(samples: Samples, part: str) -> None:
     if is_unmodified_dataset(dataset, Subset):
         whole = replace(samples, dataset=dataset.dataset).tensors
     if whole:
-        batches = [whole[1][torch.as_tensor(dataset.indices)]]
+        batches = [whole[1][torch.as_tensor(dataset.indices, device="cpu")]]
     else:
         batches = _sample_targets(samples)
     if not all(targets.isfinite().all() for targets in batches):

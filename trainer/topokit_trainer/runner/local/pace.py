@@ -54,7 +54,7 @@ class Slowdown:
         if self.by == "sleep":
             time.sleep(max(0.0, until - time.perf_counter()))
             return
-        matrix = torch.zeros(BURN_MATRIX_SIZE, BURN_MATRIX_SIZE)
+        matrix = torch.zeros(BURN_MATRIX_SIZE, BURN_MATRIX_SIZE, device="cpu")
         while time.perf_counter() < until:
             torch.mm(matrix, matrix)  # releases the GIL, so that other threads can run
 

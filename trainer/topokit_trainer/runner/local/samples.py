@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset, default
 
 from topokit.errors import InputError
 from topokit.matrix import IntArray
+from topokit_trainer.common.default_device import replacing_default_device
 from topokit_trainer.common.seeding import CPU, keyed_generator, seeded_global_rngs
 from topokit_trainer.runner.local.calls import Batch, clone_tensors, stack_batches
 from topokit_trainer.runner.local.forms import Signature
@@ -59,7 +60,7 @@ def _number_lists_to_tensors(value: Any, is_whole: bool = False) -> Any:
     while isinstance(first, list) and first:
         first = first[0]
     if isinstance(first, int | float) and not is_whole:
-        return torch.as_tensor(value)
+        return torch.as_tensor(value, device="cpu")
     return [_number_lists_to_tensors(entry) for entry in value]
 
 
@@ -214,9 +215,10 @@ def read_and_collate(source: Samples, indices: Iterable[int]) -> tuple[Any, int]
     bypasses = _inherits_method(dataset, Subset, "__getitems__") and not _inherits_method(
         dataset, Subset, "__getitem__"
     )
-    if getattr(dataset, "__getitems__", None) and not bypasses:
-        return source.collate_fn(dataset.__getitems__(chosen)), len(chosen)
-    return source.collate_fn([dataset[index] for index in chosen]), len(chosen)
+    with replacing_default_device(CPU):  # as in a worker
+        if getattr(dataset, "__getitems__", None) and not bypasses:
+            return source.collate_fn(dataset.__getitems__(chosen)), len(chosen)
+        return source.collate_fn([dataset[index] for index in chosen]), len(chosen)
 
 
 def _read_batch(signature: Signature, request: BatchRequest, source: Samples) -> Batch:

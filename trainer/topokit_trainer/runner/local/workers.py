@@ -24,6 +24,8 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from topokit.errors import InputError
 from topokit.system.garbage import garbage_collector_paused
+from topokit_trainer.common.default_device import replacing_default_device
+from topokit_trainer.common.seeding import CPU
 from topokit_trainer.runner.ranks.signals import handler_restorers
 
 Task = Callable[[Any], Any]  # it is pickled, and called in a worker
@@ -64,7 +66,8 @@ class Workers:
                 persistent_workers=True,
                 **self._options,
             )
-        with garbage_collector_paused():  # forked workers must not collect before `prepare`
+        # Forked workers must not collect before `prepare`, and cannot use a GPU.
+        with garbage_collector_paused(), replacing_default_device(CPU):
             self._results = iter(self._loader)
 
     def __iter__(self) -> Workers:

@@ -50,7 +50,7 @@ class Point(nn.Module):
 
     def __init__(self, dimension: int) -> None:
         super().__init__()
-        self.x = nn.Parameter(torch.zeros(dimension))
+        self.x = nn.Parameter(torch.zeros(dimension, device="cpu"))
 
 
 def as_array(tensor: Tensor) -> FloatArray:
@@ -123,7 +123,7 @@ class ProblemGradients:
         self._noise = NodeRandomStreams(seed, "gradient noise", nodes, -(-problem.dimension // 4))
         self._noise_values = _normal_quantiles() * problem.sigma / sqrt(problem.dimension)
         self._batches = NodeRandomStreams(seed, "batches", nodes, problem.batch or 1)
-        self._no_losses = torch.empty(0)
+        self._no_losses = torch.empty(0, device="cpu")
         self._samples = np.broadcast_to(np.asarray(problem.samples), nodes)[:, None]
         self._seed = seed
         self.is_random = False

@@ -156,7 +156,7 @@ def _split_among_nodes(
     targets: FloatArray, config: TrainConfig, schedule: Schedule
 ) -> tuple[list[IntArray], Split | None, list[str]]:
     """Return each node's samples, the split to store if they come from a file, and notes."""
-    labels = TensorDataset(torch.zeros(len(targets), 1), torch.from_numpy(targets))
+    labels = TensorDataset(torch.zeros(len(targets), 1, device="cpu"), torch.from_numpy(targets))
     if config.partition not in PARTITIONS:
         any_size = replace(config, problem=None, batch_size=1)  # batches with replacement fit a share of any size
         data = Data(labels, labels)

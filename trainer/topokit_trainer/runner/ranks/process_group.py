@@ -23,6 +23,7 @@ from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-
 
 from topokit.errors import InputError
 from topokit_trainer.common import torch_private
+from topokit_trainer.common.default_device import replacing_default_device
 from topokit_trainer.common.logger import logger
 from topokit_trainer.common.notes import Note
 from topokit_trainer.common.precision import tf32
@@ -135,6 +136,7 @@ def _connect_ranks(config: TrainConfig, grouped: bool) -> Iterator[World]:
     with ExitStack() as restore:
         if device.type == "cuda":
             restore.enter_context(torch.cuda.device(device))
+        restore.enter_context(replacing_default_device(device))
         restore.enter_context(using_threads(config))
         if config.tf32:  # PyTorch's convolutions use it by default
             restore.enter_context(tf32(torch.backends.cuda.matmul, is_allowed=True))

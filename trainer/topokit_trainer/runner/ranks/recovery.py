@@ -157,7 +157,7 @@ class Recovery:
         try:
             self._operation()
             with collective("the end of a round"):
-                self._commit = dist.all_reduce(torch.zeros(1), async_op=True)
+                self._commit = dist.all_reduce(torch.zeros(1, device="cpu"), async_op=True)
         except PeerLostError:
             return False  # recover outside this handler, because the exception keeps the broken group's messages alive
         return True

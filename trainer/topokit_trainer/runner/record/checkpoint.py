@@ -138,7 +138,7 @@ class RunCheckpoints:
             "bytes_sent": nodes.exchange.bytes_sent,
             "counts": vars(nodes.counts),
             "contraction": nodes.contraction,
-            "loss_total": torch.tensor(float(nodes.losses.total), dtype=torch.float64),
+            "loss_total": torch.tensor(float(nodes.losses.total), dtype=torch.float64, device="cpu"),
             "loss_count": nodes.losses.count,
             "nodes": dict(zip(nodes.keys, states_of_nodes(nodes), strict=True)),
         }

@@ -302,7 +302,7 @@ class Evaluator:
         if self.split_eval and size < len(team):
             raise InputError(f"--split-eval needs a test sample for each of {len(team)} nodes, but there are {size}")
         share_of = dict(zip(sorted(team), shares_of_nodes(size, len(team), sizes), strict=True))
-        totals = torch.zeros((len(models), 4), dtype=torch.float64)
+        totals = torch.zeros((len(models), 4), dtype=torch.float64, device="cpu")
         with uneven_work(self.world) as report_progress, self._evaluating(models):
             for position, (row, model) in enumerate(zip(rows, models, strict=True)):
                 share = subset(self.dataset, share_of[self.keys()[row]])
@@ -427,7 +427,7 @@ class Evaluator:
             totals = self._metric_sums(models, shared, fixed_random_subset(dataset, size), report_progress)
         if shared:
             totals_by_rank = self.world.gather(totals[-shared:].numpy())  # arrays pickle faster
-            totals[-shared:] = torch.as_tensor(sum(totals_by_rank))
+            totals[-shared:] = torch.as_tensor(sum(totals_by_rank), device="cpu")
         return self._means_of(totals)
 
     def _means_of(self, totals: Tensor) -> Tensor:
@@ -475,7 +475,7 @@ class Evaluator:
         plan: Sequence[_LossBatch],
         report_progress: Callable[[], None],
     ) -> Tensor:
-        totals = torch.zeros((len(models), 4), dtype=torch.float64)
+        totals = torch.zeros((len(models), 4), dtype=torch.float64, device="cpu")
         if not plan:
             return totals
         for group in self._group_models(len(models), plan):
@@ -641,7 +641,7 @@ class Evaluator:
                 scores = (math.nan, math.nan)
             else:
                 scores = self._scorer.scores(logits, batch[1], counted)
-            yield torch.tensor([loss, *scores, 1], dtype=torch.float64).mul(count)
+            yield torch.tensor([loss, *scores, 1], dtype=torch.float64, device="cpu").mul(count)
 
     def _plan_batches(self, samples: Samples) -> list[_LossBatch]:
         """Split the samples into batches, and each batch evenly into the fewest calls of the loss and the model."""
