@@ -1,239 +1,191 @@
-"""Run the tests and the benchmarks that need GPUs, and print a report for the bug tracker.
+"""Check and time topokit on a GPU, and print a report for the bug tracker.
 
-    python tests/benchmarks/bench_gpu.py [--device cuda] [--nodes 16 64 256] [--processes 8]
+    python tests/benchmarks/bench_gpu.py
+    python tests/benchmarks/bench_gpu.py --parts slow-tests --tests "nccl" --log gpu.log
+    python tests/benchmarks/bench_gpu.py --device cpu --parts steps --tasks mlp-bn mlp-dropout --nodes 16 256
 
-It is meant to take about ten minutes. The report names no host, user or folder.
+It runs from a clone, without installing topokit, and uses no network. The default parts are meant to take under eight
+minutes on 16 cores and one GPU. The report names no host, user or folder.
 
-One GPU is enough to check and time the Triton kernels (`gpu_codecs`), and for the tables of `bench_virtual` and
-`bench_mixing`. With several GPUs, a training step with topokit's hook and with gossip is then timed beside DDP and its
-hooks, and from four ranks on beside FSDP2, as in `bench_step`. The last table is the memory of a mixer, in models.
+The parts run one after another, so each has the GPU to itself. A part that reaches its time limit is ended, and shows
+what it has found so far. The exit status is 1 if a part has failed or was ended. A missed target is only reported.
 
-``--device emulated`` uses the emulated CUDA device of the tests and small sizes; its times mean nothing.
-``--device cpu`` runs only the benchmarks, and measures memory a second time with tensors laid out as on a GPU.
+--device emulated uses the emulated CUDA device of the tests and tiny sizes; its times mean nothing.
+--device cpu leaves out the parts that need a GPU.
 """
 
+# This file and `gpu_report` import only the standard library, so that they can name all missing packages.
 import argparse
-import getpass
+import json
 import os
-import platform
 import re
-import socket
+import signal
 import subprocess
 import sys
-import traceback
-from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import redirect_stdout
-from functools import partial
-from importlib.metadata import distributions
-from io import StringIO
+import time
+import tomllib
+from contextlib import suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from xml.etree import ElementTree
+from tempfile import TemporaryFile
+from typing import NamedTuple
 
-import bench_mixing
-import bench_virtual
-import gpu_codecs
-import torch
-from bench_step import ROOT, join, run_job, table
-from step_models import case_of
-from step_variants import SITES, Loss, Work, measure, variant_of, warmed_up
-
-from support.devices import build
-from support.devices.gpus import REAL_GPUS
-from support.gossip.ways import LABELS
-from support.processes.forked_commands import said_by
-from support.processes.ranks import run_ranks
-
-Memory = dict[str, dict[str, tuple[float, float]]]
-PACKAGES = ("topokit", "triton", "torchft", "transformers", "peft", "bitsandbytes", "lightning")
-WAYS = ("local", "ddp", "fp16", "powersgd", "hook", "hook-int4", "mix", "overlap", "overlap-int8")
-NO_CUDA = (
-    "this machine or this PyTorch ({version}) has no CUDA. If nvidia-smi shows a GPU, run `{python} -m pip uninstall "
-    "torch`, install the build that pytorch.org recommends for the driver's CUDA version with the same pip, and start "
-    "again. --device emulated and --device cpu run without a GPU"
-)
+from gpu_report import ROOT, anonymous, installed_version, last_lines
 
 
-def anonymous(text: str) -> str:
-    """Remove folders, addresses, and the names of this host and this user from a message."""
-    text = re.sub(r"(?<![\w.])/(?:[^/\s'\"]+/)+", ".../", text.replace(f"{ROOT}/", ""))
-    text = re.sub(r"\b\d{1,3}(\.\d{1,3}){3}\b|\[[\da-f]*(:[\da-f]*){2,}\]", "ADDRESS", text)
-    for name, stand_in in ((socket.gethostname(), "HOST"), (getpass.getuser(), "USER")):
-        text = re.sub(rf"\b{re.escape(name)}\b", stand_in, text)
-    return text
+class Part(NamedTuple):
+    function: str  # module:name. It takes the options, prints its results, and returns whether they are right.
+    limit: int  # in seconds
+    summary: str
+    is_default: bool = True
+    needs_gpu: bool = True
 
 
-def last_lines(message: str) -> str:
-    """Return the end of an error message or of a traceback, as a block of Markdown."""
-    return "\n".join(["```", *anonymous(message).strip().splitlines()[-12:], "```"])
+class Outcome(NamedTuple):
+    verdict: str
+    output: str
+    errors: str
 
 
-def print_machine(device: str) -> None:
-    versions = {package.name: package.version for package in distributions()}
-    print(f"- {platform.system()} on {platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}")
-    print(f"- torch {torch.__version__},", ", ".join(f"{name} {versions.get(name, 'missing')}" for name in PACKAGES))
-    if device == "emulated":
-        print("- **The CUDA devices are emulated on the CPU. No GPU has run, and the times mean nothing.**")
-    elif device != "cpu":
-        print(f"- CUDA {torch.version.cuda}, NCCL {'.'.join(map(str, torch.cuda.nccl.version()))}")
-        for gpu in map(torch.cuda.get_device_properties, range(REAL_GPUS)):
-            print(f"- {gpu.name}, {gpu.total_memory / 1e9:.0f} GB, compute capability {gpu.major}.{gpu.minor}")
+MACHINE = Part("gpu_machine:describe", 90, "the machine and its packages")
+PARTS = {
+    "kernels": Part("gpu_codecs:check", 90, "the bits and times of the Triton kernels", needs_gpu=False),
+    "tests": Part("gpu_tests:run_usual", 240, "the tests marked gpu, except the slow ones with several ranks"),
+    "algorithms": Part("gpu_algorithms:compare", 120, "each algorithm against the CPU, and resumed across devices"),
+    "readme": Part("gpu_readme:run_commands", 120, "README's commands, except its comparison", needs_gpu=False),
+    "memory": Part("gpu_ranks:measure_memory", 90, "the memory of the mixers", needs_gpu=False),
+    "steps": Part("gpu_steps:measure", 210, "a step of simulated nodes beside loops by hand", needs_gpu=False),
+    "algorithm-steps": Part("gpu_algorithms:measure", 90, "each algorithm's step beside D-SGD's", needs_gpu=False),
+    "comparison": Part("gpu_readme:time_comparison", 120, "README's comparison, also with --device cpu"),
+    "jobs": Part("gpu_jobs:measure", 120, "eight runs of LeNet-5 with --jobs all and with one job", needs_gpu=False),
+    "rounds": Part("gpu_rounds:measure", 90, "the kernels of a round beside those of fused AdamW"),
+    "ranks": Part("gpu_ranks:measure_steps", 600, "the hook and gossip beside DDP, on several GPUs", needs_gpu=False),
+    "slow-tests": Part("gpu_tests:run_slow", 480, "the other tests marked gpu", is_default=False),
+}
+TEST_PACKAGES = ["hypothesis", "packaging", "pytest", "pytest-timeout", "pytest-xdist"]
+GRACE_SECONDS = 15  # in which an interrupted part can print what it has found
+EMULATION_SLOWDOWN = 5  # of the limits. The emulated device is compiled at first use, and machines for it are small.
 
 
-def run_tests(expression: str) -> None:
-    """Run the tests that are marked `gpu`, and print their results. pytest's own output goes to stderr."""
-    with TemporaryDirectory() as folder:
-        results = Path(folder, "results.xml")
-        command = [sys.executable, "-m", "pytest", "tests/trainer", "-q", "--tb=no", "-m", "gpu", "-k", expression]
-        environment = os.environ | {"OMP_NUM_THREADS": "1"}
-        done = subprocess.run([*command, f"--junitxml={results}"], cwd=ROOT, env=environment, stdout=sys.__stderr__)
-        print_tests(ElementTree.parse(results).getroot())
-    if done.returncode:
-        raise RuntimeError(f"pytest has ended with status {done.returncode}")
+def missing_packages() -> list[str]:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    extras = project["optional-dependencies"]
+    requirements = [*project["dependencies"], *extras["train"], *extras["plot"], *TEST_PACKAGES]
+    names = [re.match(r"[\w-]+", requirement)[0] for requirement in requirements]
+    return [name for name in names if installed_version(name) is None]
 
 
-def print_tests(results: ElementTree.Element) -> None:
-    """Print the numbers of tests, the reasons for skipping, and each distinct failure with the tests that it ends."""
-    passed = 0
-    skipped: Counter[str] = Counter()
-    failed: dict[str, list[str]] = {}
-    for test in results.iter("testcase"):
-        outcome = test.find("*[@message]")
-        if outcome is None:
-            passed += 1
-        elif outcome.tag == "skipped":
-            skipped[outcome.attrib["message"]] += 1
-        else:
-            failed.setdefault(last_lines(outcome.attrib["message"]), []).append(test.attrib["name"])
-    print(f"{passed} passed, {sum(map(len, failed.values()))} failed, {skipped.total()} skipped\n")
-    for reason, count in skipped.items():
-        print(f"- {count} skipped: {anonymous(reason)}")
-    for message, names in failed.items():
-        print(f"\n`{'`, `'.join(names)}`\n{message}")
+def environment_of_parts(device: str) -> dict[str, str]:
+    """Return variables with which all processes import topokit from this clone."""
+    paths = [str(ROOT / folder) for folder in (".", "trainer", "cli", "tests", "tests/benchmarks")]
+    if "PYTHONPATH" in os.environ:
+        paths.append(os.environ["PYTHONPATH"])
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(paths), "PYTHONUNBUFFERED": "1"}
+    if device != "cuda":
+        environment["CUDA_VISIBLE_DEVICES"] = ""
+    return environment
 
 
-def print_table(benchmark: Callable[[list[str]], None], options: list[str], is_emulated: bool) -> None:
-    if is_emulated:
-        ((_, output, _),) = run_ranks(said_by, 1, benchmark, options, gpus=1, timeout=600)
-    else:
-        _, output, _ = said_by(benchmark, options)
-    print(f"```\n{output}```")
+def signal_group(process: subprocess.Popen, number: int) -> None:
+    with suppress(ProcessLookupError):  # all its processes have ended
+        os.killpg(process.pid, number)
 
 
-def print_kernels(device: str, turns: int, is_emulated: bool) -> None:
-    if is_emulated:
-        (rows,) = run_ranks(gpu_codecs.measure, 1, device, 64, turns, gpus=1, timeout=600)
-    else:
-        rows = gpu_codecs.measure(device, gpu_codecs.SIDE, turns)
-    print("| | Triton | same bits as a CPU | ms | ms without Triton |\n| --- | --- | --- | --- | --- |")
-    for row in rows:
-        answers = " | ".join("yes" if answer else "no" for answer in (row.is_fused, row.is_right))
-        print(f"| {row.name} | {answers} | {1e3 * row.seconds:.2f} | {1e3 * row.unfused_seconds:.2f} |")
-    for warning in (warning for row in rows for warning in row.warnings):
-        print(f"\n{anonymous(warning)}")
-    if not all(row.is_right and (row.is_fused or device == "cpu") for row in rows):
-        raise RuntimeError("a kernel cannot be used, or its results differ from the CPU's")
-
-
-def time_steps(kind: str, model: str, turns: int) -> dict[str, list[float]]:
-    """Measure the steps of one model, as a rank."""
-    work = Work(case_of(model), Loss(), join(kind))
-    variants = {LABELS[way]: warmed_up(variant_of(way, work)) for way in WAYS}
-    if torch.distributed.get_world_size() >= 4:
-        variants |= {name: warmed_up(make(work)) for name, make in SITES.items()}
-    return measure(variants, work.loss, 1 if kind == "cuda" and not REAL_GPUS else work.case.steps, turns)
-
-
-def measure_ranks(
-    kind: str, processes: int, models: Sequence[str], turns: int, values: int
-) -> tuple[dict[str, dict[str, list[float]]], Memory]:
-    """Give the seconds of steps by model and variant, and the memory of operations by where they are done."""
-    gpus = processes if kind == "cuda" else 0
-    steps = {
-        model: run_ranks(time_steps, processes, kind, model, turns, timeout=3600, gpus=gpus)[0] for model in models
-    }
-    places = {"on a GPU": True} if kind == "cuda" else {"on a CPU": False, "laid out as on a GPU": True}
-    memory = {
-        place: run_job(2, None, {"device": kind, "values": values, "as_gpu": as_gpu})
-        for place, as_gpu in places.items()
-    }
-    return steps, memory
-
-
-def print_ranks(kind: str, processes: int, models: Sequence[str], turns: int, values: int) -> None:
-    if processes < 2:
-        print("This part needs two GPUs or more.")
-        return
-    steps, memory = measure_ranks(kind, processes, models, turns, values)
-    for model, seconds in steps.items():
-        print(f"{model} on {processes} ranks\n", *table(seconds), "", sep="\n")
-    for place, operations in memory.items():
-        print(f"| models in memory, {place} | kept | for a moment |\n| --- | --- | --- |")
-        for name, (kept, peak) in operations.items():
-            print(f"| {name} | {kept:.1f} | {peak:.1f} |")
-        print()
-
-
-def parts_of(given: argparse.Namespace) -> dict[str, Callable[[], None]]:
-    """Return the functions that print the parts of the report, by heading."""
-    is_emulated = given.device == "emulated"
-    device = "cuda" if is_emulated else given.device
-    kind = torch.device(device).type
-    processes = given.processes or (1 << ((REAL_GPUS or 4).bit_length() - 1) if kind == "cuda" else 4)
-    if is_emulated:
-        turns, nodes, models, values = 1, ["4"], ["mlp-8"], 4_000_000
-    else:
-        turns, nodes, models, values = given.turns, given.nodes, ["mlp-4608", "transformer"], 50_000_000
-    common = ["--device", device, "--turns", str(turns), "--nodes", *nodes]
-    parts = {
-        "Tests": partial(run_tests, given.tests),
-        "Kernels": partial(print_kernels, device, turns, is_emulated),
-        "Virtual nodes": partial(print_table, bench_virtual.main, [*common, "--batches", "32"], is_emulated),
-        "Mixing": partial(print_table, bench_mixing.main, common, is_emulated),
-        "Ranks": partial(print_ranks, kind, processes, models, turns, values),
-    }
-    if is_emulated:
-        del parts["Mixing"]  # it needs CUDA's kernels for sparse matrices
-    if kind == "cpu":
-        del parts["Tests"]
-    return parts
-
-
-def require_device(device: str) -> None:
-    if device.startswith("cuda") and not torch.cuda.is_available():
-        sys.exit(f"--device {device}: " + NO_CUDA.format(version=torch.__version__, python=sys.executable))
-    if device == "emulated":
+def run_with_limit(command: list[str], environment: dict[str, str], limit: float) -> Outcome:
+    """Run a command in a process group of its own, and leave no process of that group behind."""
+    # Unlike pipes, files can be read to their end while a stray process still has them open.
+    with TemporaryFile("w+", errors="replace") as output, TemporaryFile("w+", errors="replace") as errors:
+        streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": errors}
+        process = subprocess.Popen(command, env=environment, process_group=0, **streams)
         try:
-            build.library()
-        except build.UnavailableError as error:
-            sys.exit(f"--device emulated: {error}")
+            verdict = "passed" if process.wait(limit) == 0 else "FAILED"
+        except subprocess.TimeoutExpired:
+            verdict = "ENDED at its time limit"
+            signal_group(process, signal.SIGINT)
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(GRACE_SECONDS)
+        finally:
+            signal_group(process, signal.SIGKILL)
+            process.wait()
+        output.seek(0)
+        errors.seek(0)
+        return Outcome(verdict, output.read(), errors.read())
+
+
+def run_part(name: str, part: Part, options: argparse.Namespace) -> bool:
+    """Run a part, print its section of the report, and return whether it has passed."""
+    limit = part.limit
+    if options.device == "emulated":
+        limit *= EMULATION_SLOWDOWN
+    if options.limit and part is not MACHINE:
+        limit = options.limit
+    command = [sys.executable, str(Path(__file__).with_name("gpu_part.py")), part.function, json.dumps(vars(options))]
+    start = time.monotonic()
+    outcome = run_with_limit(command, environment_of_parts(options.device), limit)
+    seconds = time.monotonic() - start
+
+    heading = f"### {name}: {outcome.verdict}, {seconds:.0f} s"
+    print(f"{heading}\n\n{anonymous(outcome.output).strip()}\n", flush=True)
+    has_passed = outcome.verdict == "passed"
+    if not has_passed and outcome.errors.strip():
+        print(f"{last_lines(outcome.errors)}\n", flush=True)
+    if options.log:
+        with open(options.log, "a", encoding="utf-8") as log:
+            print(heading, outcome.output, outcome.errors, sep="\n", file=log)
+    return has_passed
+
+
+def list_of_parts() -> str:
+    lines = ["parts, with their limits (* only if selected):"]
+    for name, part in PARTS.items():
+        label = name if part.is_default else f"{name} *"
+        lines.append(f"  {label:16}{part.limit:4} s  {part.summary}")
+    return "\n".join(lines)
+
+
+def parse_options(arguments: list[str] | None) -> argparse.Namespace:
+    formatter = argparse.RawDescriptionHelpFormatter
+    parser = argparse.ArgumentParser(description=__doc__, epilog=list_of_parts(), formatter_class=formatter)
+    parser.add_argument("--device", choices=["cuda", "emulated", "cpu"], default="cuda", help="default: %(default)s")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, metavar="PART", help="the parts to run, in this order")
+    parser.add_argument("--limit", type=float, metavar="SECONDS", help="for each part, instead of its own limit")
+    parser.add_argument("--log", metavar="FILE", help="append all output to it, with tracebacks, names and folders")
+    parser.add_argument("--tests", metavar="EXPRESSION", help="select tests, as pytest's -k does")
+    parser.add_argument("--algorithms", nargs="+", metavar="NAME", help="for algorithms and algorithm-steps")
+    parser.add_argument("--tasks", nargs="+", metavar="TASK", help="for steps (default: all of gpu_tasks.py)")
+    parser.add_argument("--nodes", nargs="+", type=int, help="for steps (default: 16 64)")
+    parser.add_argument("--gradients", default="auto", help="topokit's engine in steps (default: %(default)s)")
+    parser.add_argument("--processes", type=int, help="for ranks, a power of two (default: one per GPU)")
+    options = parser.parse_args(arguments)
+
+    possible = [name for name, part in PARTS.items() if options.device != "cpu" or not part.needs_gpu]
+    if options.parts is None:
+        options.parts = [name for name in possible if PARTS[name].is_default]
+    impossible = [name for name in options.parts if name not in possible]
+    if impossible:
+        parser.error(f"these parts need --device cuda or --device emulated: {', '.join(impossible)}")
+    return options
 
 
 def main(arguments: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--device", default="cuda", help="cuda, cuda:1 ..., emulated or cpu (%(default)s)")
-    parser.add_argument("--nodes", nargs="+", default=["16", "64", "256"], help="virtual nodes")
-    parser.add_argument("--turns", type=int, default=15)
-    parser.add_argument("--processes", type=int, help="ranks, a power of two (default: a GPU each, or 4 on the CPU)")
-    parser.add_argument("--tests", default="", metavar="EXPRESSION", help="select tests, as pytest's -k does")
-    given = parser.parse_args(arguments)
-    require_device(given.device)
-    status = 0
-    reports = []
-    for heading, part in {"Machine": partial(print_machine, given.device), **parts_of(given)}.items():
-        print(f"{heading} ...", file=sys.stderr, flush=True)
-        with redirect_stdout(StringIO()) as output:
-            try:
-                part()
-            except Exception:  # the other parts are still of use
-                print(f"\nThis part has failed:\n{last_lines(traceback.format_exc())}")
-                status = 1
-        reports.append(f"### {heading}\n\n{output.getvalue().strip()}\n")
-    print("\nPaste what follows into the bug tracker.\n", file=sys.stderr, flush=True)
-    print("## topokit on GPUs\n", *reports, sep="\n")
-    return status
+    options = parse_options(arguments)
+    missing = missing_packages()
+    if missing:
+        sys.exit(f"packages are missing; install them with: {sys.executable} -m pip install {' '.join(missing)}")
+
+    start = time.monotonic()
+    print("## topokit on GPUs\n", flush=True)
+    if not run_part("machine", MACHINE, options):
+        return 1
+    failed = []
+    for name in options.parts:
+        if not run_part(name, PARTS[name], options):
+            failed.append(name)
+    summary = f"These parts have not passed: {', '.join(failed)}." if failed else "All parts have passed."
+    print(f"{summary} The check took {time.monotonic() - start:.0f} s.")
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":
+    # A part has its own process group, so it would outlive this process unless `run_with_limit` can clean up.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
     sys.exit(main())

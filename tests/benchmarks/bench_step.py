@@ -62,6 +62,7 @@ from step_variants import (
     warmed_up,
 )
 
+from support.devices.gpus import use_device_of_rank
 from support.gossip.ways import peers_folder, use_peers
 from support.processes.ranks import run_ranks
 
@@ -79,12 +80,11 @@ def prepare(work: Work, names: Sequence[str]) -> dict[str, Variant]:
 
 
 def join(kind: str) -> torch.device:
-    """Join the ranks that torchrun has started, and give this one's device: with "cuda", a GPU for each."""
+    """Join the ranks that torchrun has started, and give this one's device: with "cuda", one of the GPUs."""
     if kind == "cpu":
         dist.init_process_group("gloo")
         return torch.device("cpu")
-    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
-    torch.cuda.set_device(device)
+    device = use_device_of_rank()
     dist.init_process_group("nccl", device_id=device)
     return device
 

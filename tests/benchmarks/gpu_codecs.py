@@ -1,11 +1,14 @@
 """Check each Triton kernel against the CPU on one device, and time it beside PyTorch's operations. Nothing is sent."""
 
+from argparse import Namespace
 from collections.abc import Callable
 from itertools import product
 from statistics import median
 from typing import NamedTuple
 
 import torch
+from gpu_machine import start_device
+from gpu_report import print_header, print_row
 from torch import Tensor
 
 from topokit import design
@@ -98,3 +101,19 @@ def measure(device: str, side: int, turns: int) -> list[Row]:
         is_right = torch.equal(found, expected) and torch.equal(unfused, expected)
         rows.append(Row(f"{name}, {side} x {side} {dtype}", is_fused, is_right, seconds, unfused_seconds, warnings))
     return rows
+
+
+def check(options: Namespace) -> bool:
+    """Print the table of kernels, as a part of `bench_gpu`."""
+    side, turns = (64, 1) if options.device == "emulated" else (SIDE, 15)
+    device = start_device(options.device)
+    rows = measure(device, side, turns)
+    print_header("", "Triton", "same bits as a CPU", "ms", "ms without Triton")
+    for row in rows:
+        answers = ["yes" if answer else "no" for answer in (row.is_fused, row.is_right)]
+        print_row(row.name, *answers, f"{1e3 * row.seconds:.2f}", f"{1e3 * row.unfused_seconds:.2f}")
+    for row in rows:
+        for warning in row.warnings:
+            print(f"\n{warning}")
+    uses_triton = all(row.is_fused for row in rows)
+    return all(row.is_right for row in rows) and (uses_triton or device == "cpu")

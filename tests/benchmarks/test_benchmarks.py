@@ -1,15 +1,26 @@
 """Benchmarks run at tiny sizes, and say what they need."""
 
+import fcntl
 import getpass
 import json
+import os
 import socket
+import subprocess
+import sys
 from importlib import import_module
 from xml.etree import ElementTree
 
 import bench_gpu
 import bench_virtual
+import gpu_loops
+import gpu_machine
+import gpu_ranks
+import gpu_readme
+import gpu_tests
 import pytest
 import torch
+from gpu_report import ROOT
+from gpu_tasks import TASKS
 from timing import emulated_hosts, show
 
 from support.devices.gpus import needs_emulator, require_devices
@@ -55,7 +66,68 @@ def test_what_a_benchmark_needs_is_said(monkeypatch):
         pass
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
     with pytest.raises(SystemExit, match=r"has no CUDA\. If nvidia-smi shows a GPU"):
-        bench_gpu.main([])
+        gpu_machine.require_device("cuda")
+
+
+def test_the_gpu_check_names_all_missing_packages_at_once():
+    without_packages = [sys.executable, "-S", "-E", bench_gpu.__file__]
+    process = subprocess.run(without_packages, capture_output=True, text=True)
+    assert (process.returncode, process.stdout) == (1, "")
+    assert {"numpy", "pydantic", "torch", "matplotlib", "pytest-xdist"} <= set(process.stderr.split())
+
+
+# The child locks a file for as long as it lives. Both processes ignore the interruption.
+STUBBORN_PART = """
+import fcntl, os, signal, sys, time
+signal.signal(signal.SIGINT, signal.SIG_IGN)
+lock = open(sys.argv[1], "w")
+fcntl.flock(lock, fcntl.LOCK_EX)
+if os.fork():
+    print("a first result", flush=True)
+    open(sys.argv[2], "w").close()
+time.sleep(1000)
+"""
+
+
+def test_a_part_at_its_time_limit_keeps_its_output_and_leaves_no_process(monkeypatch, tmp_path):
+    lock, started = tmp_path / "lock", tmp_path / "started"
+    os.mkfifo(started)
+
+    class StartedProcess(subprocess.Popen):
+        def __init__(self, *arguments, **options):
+            super().__init__(*arguments, **options)
+            started.read_text()  # so that the limit begins once both processes run
+
+    monkeypatch.setattr(subprocess, "Popen", StartedProcess)
+    monkeypatch.setattr(bench_gpu, "GRACE_SECONDS", 0)
+    command = [sys.executable, "-S", "-c", STUBBORN_PART, lock, started]
+    outcome = bench_gpu.run_with_limit(command, dict(os.environ), limit=0)
+    assert outcome == ("ENDED at its time limit", "a first result\n", "")
+    with open(lock) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)  # waits until the child has ended too
+
+
+def test_the_gpu_check_finds_every_command_of_the_readme():
+    page = (ROOT / "README.md").read_text(encoding="utf-8")
+    sessions = gpu_readme.sessions_in(page)
+    commands = [command for session in sessions for command in session]
+    assert len(commands) == sum(page.count(start) for start in ("\n$ topokit ", "\ntopokit ", "| `topokit "))
+    assert not any(command.endswith("\\") for command in commands)
+    assert sum(map(gpu_readme.is_comparison, sessions)) == 1
+
+
+@pytest.mark.parametrize("task", ["mlp", "mlp-bn"])
+def test_both_loops_by_hand_take_the_same_steps(task):
+    changes = []
+    for make_step in gpu_loops.ORDINARY_LOOPS.values():
+        nodes = gpu_loops.Nodes(TASKS[task], 4, "cpu")
+        start = nodes.rows.clone()
+        step = make_step(nodes)
+        for _ in range(3):
+            step()
+        changes.append(nodes.rows - start)
+    by_loop, by_vmap = changes
+    assert (by_loop - by_vmap).norm() < 1e-3 * by_vmap.norm()
 
 
 def test_the_gpu_report_groups_failures_and_names_no_host_user_or_folder(monkeypatch, capsys):
@@ -64,7 +136,8 @@ def test_the_gpu_report_groups_failures_and_names_no_host_user_or_folder(monkeyp
     failure = '<failure message="File /home/someone/env/torch/cuda.py: someone@tower cannot reach 10.0.0.7:80"/>'
     outcomes = {"a": "", "b": failure, "c": failure, "d": '<skipped message="needs 4 CUDA devices"/>'}
     tests = "".join(f'<testcase name="{name}">{outcome}</testcase>' for name, outcome in outcomes.items())
-    bench_gpu.print_tests(ElementTree.fromstring(f"<testsuite>{tests}</testsuite>"))
+    tests += '<testcase time="3.0"/>'  # an interrupted one
+    gpu_tests.print_results(ElementTree.fromstring(f"<testsuite>{tests}</testsuite>"))
     assert capsys.readouterr().out.splitlines() == [
         "1 passed, 2 failed, 1 skipped",
         "",
@@ -79,16 +152,19 @@ def test_the_gpu_report_groups_failures_and_names_no_host_user_or_folder(monkeyp
 
 @pytest.mark.slow
 @pytest.mark.dist
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(900)
 @needs_emulator
-def test_the_gpu_report_says_that_its_device_is_emulated(capsys):
+def test_the_gpu_check_runs_to_its_end_on_the_emulated_device(capsys):
     require_devices()
     status = bench_gpu.main(["--device", "emulated", "--processes", "2", "--tests", "keeps_the_rules_of_cuda"])
     report = capsys.readouterr().out
     assert status == 0, report
-    for part in ("devices are emulated", "1 passed, 0 failed", "### Virtual nodes", "| DDP |", "| `mix()` | 2.0 |"):
-        assert part in report
-    assert report.count("| yes | yes |") == 6
+    for name, part in bench_gpu.PARTS.items():
+        assert (f"### {name}: passed" in report) == part.is_default
+    for text in ("devices are emulated", "1 passed, 0 failed", "| mlp | 4 |", "| DDP |", "| `mix()` | 2.0 |"):
+        assert text in report
+    kernels = report.split("### ")[2]
+    assert kernels.count("| yes | yes |") == 6
     for way in ("PowerSGD", "hook, 4 bits", "gossip, 8 bits"):
         assert way in report
 
@@ -113,8 +189,9 @@ def test_few_large_nodes_need_at_most_ten_more_models():
 @pytest.mark.slow
 @pytest.mark.dist
 def test_ranks_measure_their_memory():
-    steps, memory = bench_gpu.measure_ranks("cpu", 2, ["mlp-8"], turns=1, values=4_000_000)
-    assert list(steps["mlp-8"]) == [bench_gpu.LABELS[way] for way in bench_gpu.WAYS]
+    steps = gpu_ranks.seconds_of_steps("cpu", 2, "mlp-8", turns=1)
+    assert list(steps) == [gpu_ranks.LABELS[way] for way in gpu_ranks.WAYS]
+    memory = gpu_ranks.memory_by_place("cpu", values=4_000_000)
     kept = {place: [models for models, _ in operations.values()] for place, operations in memory.items()}
     assert kept["on a CPU"] == pytest.approx([0, 0, 0, 0, 2], abs=0.3), "slow weights and momentum of outer steps"
     # A row, and what a peer sends. Outer steps receive in blocks, so they keep a row, slow weights and momentum.
