@@ -52,7 +52,10 @@ def nodes_on_the_device(config, algorithm, engine, factory):
     stacks = NodeStacks(model, rows, parameter_names_by_group(model, template), (), algorithm.copies(schedule))
     optimizer = StackedOptimizer(stacks, template, None)
     batches = NodeBatches(blobs().train, NODES, range(NODES), config.with_defaults(), META.device, torch.float64)
-    nodes = Nodes(stacks, engine(stacks, cross_entropy), optimizer, batches, schedule, META, config.clip)
+    gradients = LoopGradients(stacks, cross_entropy)
+    if engine is VmapGradients:
+        gradients = VmapGradients(gradients)
+    nodes = Nodes(stacks, gradients, optimizer, batches, schedule, META, config.clip)
     algorithm.check(schedule, optimizer)
     algorithm.place(nodes, 0)
     algorithm.prepare(nodes, 0)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import chain
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -330,25 +331,49 @@ def has_replaced_step(optimizer: Optimizer) -> bool:
     return not (wraps_original and hasattr(step, "_wrapped_by_lr_sched"))
 
 
-def parameter_setter(model: nn.Module, names: Sequence[str]) -> Callable[[Sequence[Tensor]], None]:
-    """Return a function that replaces the named parameters, and those tied to them, by any tensors.
+def tensor_setter(model: nn.Module, names: Sequence[str]) -> Callable[[Sequence[Tensor]], None]:
+    """Return a function that replaces the named parameters and buffers, and those tied to them, by any tensors.
 
     `functional_call` searches the model in every call, which takes longer than the forward pass of a small one.
     """
-    parameters = dict(model.named_parameters())
-    numbers = {id(parameters[name]): number for number, name in enumerate(names)}
-    tables: list[Any] = [module._parameters for module in model.modules()]
+    originals = {**dict(model.named_parameters()), **dict(model.named_buffers())}
+    numbers = {id(originals[name]): number for number, name in enumerate(names)}
+    tables: list[Any] = [table for module in model.modules() for table in (module._parameters, module._buffers)]
     places = []
     for table in tables:
-        for key, parameter in table.items():
-            if id(parameter) in numbers:
-                places.append((table, key, numbers[id(parameter)]))
+        for key, tensor in table.items():
+            if id(tensor) in numbers:
+                places.append((table, key, numbers[id(tensor)]))
 
-    def set_parameters(tensors: Sequence[Tensor]) -> None:
+    def set_tensors(tensors: Sequence[Tensor]) -> None:
         for table, key, number in places:
             table[key] = tensors[number]
 
-    return set_parameters
+    return set_tensors
+
+
+def transform_level() -> int | None:
+    """Return the number of the innermost transform of ``torch.func``, such as vmap, or None outside of them."""
+    level: int | None = torch._C._functorch.maybe_current_level()
+    return level
+
+
+def as_batched(tensor: Tensor, level: int) -> Tensor:
+    """Give each element of the vmap with this `transform_level` its own row of a tensor, without a copy."""
+    return torch._C._functorch._add_batch_dim(tensor, 0, level)
+
+
+@cache
+def without_function_dispatch(function: FunctionType) -> Callable[..., Any]:
+    """Return a function of ``torch.nn.functional`` that does not hand itself to a ``TorchFunctionMode``.
+
+    The mode then sees the calls inside the function.
+    """
+    checks = ("has_torch_function", "has_torch_function_unary", "has_torch_function_variadic")
+    names = function.__globals__ | dict.fromkeys(checks, lambda *_: False)
+    copy = FunctionType(function.__code__, names, function.__name__, function.__defaults__, function.__closure__)
+    copy.__kwdefaults__ = function.__kwdefaults__
+    return copy
 
 
 def register_load_pre_hook(module: nn.Module, hook: Callable[..., None]) -> RemovableHandle:

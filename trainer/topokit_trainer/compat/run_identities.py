@@ -1,4 +1,4 @@
-"""Give a run that topokit 0.17 or earlier has stored the record that ``identity.json`` holds today.
+"""Give a run that topokit 0.18 or earlier has stored the record that ``identity.json`` holds today.
 
 Up to 0.16, the settings and a fingerprint of the data were in each checkpoint, and the hashes of the code in
 config.json. The result leaves out whatever a version did not record, or hashed in another way.
@@ -44,13 +44,23 @@ def identity_of_old_run(
 
 
 def upgrade_identity(content: dict[str, Any]) -> dict[str, Any]:
-    """Return the content of an ``identity.json`` in today's form. Topokit 0.17 wrote version 1."""
+    """Return the content of an ``identity.json`` in today's form. Topokit 0.17 wrote version 1, and 0.18 version 2."""
+    if content.get("version") == 2:  # only its kept choices differ
+        return content | {"version": 3}
     if content.get("version") != 1:
         return content
     code = dict(content.get("code", {}))
     partition = code.pop(PARTITION_KEY, [None])[0]
     data = {part: {"checksums": checksums} for part, checksums in dict(content.get("data", {})).items()}
-    return content | {"version": 2, "code": code, "partition": partition, "data": data, "is_of_old_run": True}
+    return content | {"version": 3, "code": code, "partition": partition, "data": data, "is_of_old_run": True}
+
+
+def upgrade_kept_choices(content: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entry "kept" of an ``identity.json`` in today's form. Up to version 2, PyTorch drew all dropout."""
+    kept: dict[str, Any] = content["kept"]
+    if content.get("version") in (1, 2):
+        return kept | {"has_pytorch_masks": True}
+    return kept
 
 
 def spot_checksums(samples: Any, tensors_in: Callable[[Any], list[Any]]) -> Checksums:

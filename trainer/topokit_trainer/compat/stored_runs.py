@@ -103,6 +103,12 @@ def trained_frozen_norms(header: dict[str, Any]) -> bool:
     return header.get("version") == (3 if is_of_checkpoint else 1)
 
 
+def used_pytorch_masks(config: Mapping[str, Any]) -> bool:
+    """Return whether topokit 0.18 or earlier began the run with this config.json, so that PyTorch drew its dropout."""
+    numbers = re.findall(r"\d+", str(config.get("topokit_version", "")))
+    return [int(number) for number in numbers[:2]] <= [0, 18]
+
+
 def split_of_old_run(folder: Path, config: Mapping[str, Any], schedule: Schedule | None) -> dict[str, Any]:
     """Return the fields of `KeptChoices` on a run's split, if today's rules could give it another.
 

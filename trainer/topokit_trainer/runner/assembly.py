@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from itertools import chain
@@ -49,9 +49,11 @@ from topokit_trainer.runner.local.data import (
     with_workers,
 )
 from topokit_trainer.runner.local.data_checksums import data_records
+from topokit_trainer.runner.local.dropout import DropoutStreams
+from topokit_trainer.runner.local.engine_choice import EngineChoice
 from topokit_trainer.runner.local.forms import Signature, lacks_targets
 from topokit_trainer.runner.local.gpt import GPT
-from topokit_trainer.runner.local.gradient_engines import GradientEngine, choose_engine
+from topokit_trainer.runner.local.gradient_engines import GradientEngine
 from topokit_trainer.runner.local.losses import Loss, choose_loss, cross_entropy
 from topokit_trainer.runner.local.model_checksums import (
     ModelProbe,
@@ -230,7 +232,8 @@ def assemble(
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)
     groups = parameter_names_by_group(model, template)
-    if not kept_choices(config).trains_frozen_norms:
+    kept = kept_choices(config)
+    if not kept.trains_frozen_norms:
         copier.frozen_norms = frozen_layers(model, norms_in_evaluation, set(chain(*groups)))
     copier.set_training_mode(model)
     samples = Samples.of(readable.train)
@@ -267,16 +270,21 @@ def assemble(
     optimizer = _build_node_optimizer(stacks, template, make_optimizer, config, given)
     algorithm.check(schedule, optimizer)
 
+    nodes: Nodes | None = None
+
+    def keys_of_rows() -> Sequence[int]:
+        return local_nodes if nodes is None else nodes.keys  # the engines are timed before the nodes exist
+
     def random_key(row: int, step: int) -> int:
-        return keyed_seed(config.seed, "forward", nodes.keys[row], step)
+        return keyed_seed(config.seed, "forward", keys_of_rows()[row], step)
 
-    def engine_for(name: str) -> tuple[GradientEngine, str]:
-        return choose_engine(
-            name, stacks, loss, traits, first_batch, random_key, optimizer.needs_closure, config.autocast
-        )
-
-    engine = copier.generators.engine_to_resume(engine)
-    gradient_engine, reason = engine_for(engine or config.gradients)
+    streams = None
+    if not kept.has_pytorch_masks:
+        streams = DropoutStreams(config.seed, keys_of_rows, rows, world.device)
+    choice = EngineChoice(
+        stacks, loss, traits, first_batch, random_key, streams, optimizer.needs_closure, config.autocast
+    )
+    gradient_engine, reason = choice.adopt(engine) if engine else choice.choose(config.gradients)
     nodes = Nodes(
         stacks, gradient_engine, optimizer, batches, schedule, world, config.clip, _shared_memory_timeout(config, world)
     )
@@ -290,7 +298,7 @@ def assemble(
     names = _names_of_overrides(given, data=data.train, model=model, optimizer=template)
     step_bytes = stacks.rows * (sum(parameter.nbytes for parameter in model.parameters()) + traits.activation_bytes)
     return Assembly(
-        data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name, config, step_bytes
+        data, nodes, evaluator, choice.adopt, reason, notes, names, schedule, checksums, loss.name, config, step_bytes
     )
 
 

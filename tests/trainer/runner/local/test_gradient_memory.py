@@ -5,9 +5,10 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy, scaled_dot_product_attention
 
-from topokit_trainer.runner.local import gradient_engines
+from topokit_trainer.runner.local import engine_choice, vmap_check
 from topokit_trainer.runner.local.activations import ActivationSizes
-from topokit_trainer.runner.local.gradient_engines import LoopGradients, _time_engines, choose_engine
+from topokit_trainer.runner.local.engine_choice import EngineChoice, _time_engines
+from topokit_trainer.runner.local.gradient_engines import LoopGradients
 from topokit_trainer.runner.local.stacks import ModelTraits, NodeStacks
 
 NODES = 7
@@ -42,7 +43,9 @@ def batch(nodes=NODES):
 
 def choose(requested="auto"):
     stacks = NodeStacks(Wide(5, 3).double(), NODES, [["weight", "bias"]])
-    return choose_engine(requested, stacks, cross_entropy, ModelTraits(False, ()), batch(), lambda row, step: 0)[0]
+    return EngineChoice(stacks, cross_entropy, ModelTraits(False, ()), batch(), lambda row, step: 0).choose(requested)[
+        0
+    ]
 
 
 def assert_equals_the_loop(engine, rows=None):
@@ -56,7 +59,7 @@ def assert_equals_the_loop(engine, rows=None):
 
 @pytest.mark.parametrize(("fitting", "name"), [(1, "loop"), (3, "vmap")])
 def test_the_activations_limit_the_passes_and_the_trial(fitting, name, monkeypatch):
-    monkeypatch.setattr(gradient_engines, "MAX_CPU_ACTIVATION_BYTES", fitting * NODE_BYTES + NODE_BYTES // 2)
+    monkeypatch.setattr(vmap_check, "MAX_CPU_ACTIVATION_BYTES", fitting * NODE_BYTES + NODE_BYTES // 2)
     device = Device()
     with device:
         engine = choose()
@@ -67,7 +70,7 @@ def test_the_activations_limit_the_passes_and_the_trial(fitting, name, monkeypat
 @pytest.mark.parametrize("room", [1, 2])
 @pytest.mark.parametrize("requested", ["auto", "vmap"])  # a resumed run asks for what 'auto' has chosen
 def test_the_trial_and_the_timing_recover(room, requested, monkeypatch):
-    monkeypatch.setattr(gradient_engines, "_time_engines", _time_engines)
+    monkeypatch.setattr(engine_choice, "_time_engines", _time_engines)
     with Device(room):
         assert_equals_the_loop(choose(requested))
 

@@ -17,11 +17,12 @@ from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
 from topokit_trainer.runner.local import gradient_engines as engines
-from topokit_trainer.runner.local.gradient_engines import LoopGradients, VmapGradients, _time_engines, choose_engine
+from topokit_trainer.runner.local.engine_choice import EngineChoice, _time_engines
+from topokit_trainer.runner.local.gradient_engines import LoopGradients, VmapGradients
 from topokit_trainer.runner.local.models import cnn, lenet, mlp, resnet20
 from topokit_trainer.runner.local.stacks import NodeStacks, detect_model_traits
 
-from support.cases.problems import CLASSES, FEATURES, batch_norm, blobs, dropout, image_blobs, linear, settings
+from support.cases.problems import CLASSES, FEATURES, blobs, dropout, image_blobs, linear, settings
 from support.runner.baseline import Branching
 from support.runner.workers import final_parameters
 
@@ -156,7 +157,7 @@ def separate_models(stacks):
 
 def choose(wanted, stacks, batch, loss=cross_entropy, **options):
     traits = detect_model_traits(stacks.template, batch[0][0])
-    return choose_engine(wanted, stacks, loss, traits, batch, lambda row, step: 0, **options)
+    return EngineChoice(stacks, loss, traits, batch, lambda row, step: 0, **options).choose(wanted)
 
 
 @pytest.mark.parametrize(
@@ -168,7 +169,9 @@ def choose(wanted, stacks, batch, loss=cross_entropy, **options):
 def test_gradients_are_those_of_separate_models(make, shape, engine):
     stacks, (x, y) = problem(make, shape)
     stacks.gradients[0].fill_(7.0)  # what was there before does not matter
-    gradients = engine(stacks, cross_entropy)
+    gradients = LoopGradients(stacks, cross_entropy)
+    if engine is VmapGradients:
+        gradients = VmapGradients(gradients)
     losses = gradients(x, y, 0)
     if engine is VmapGradients:  # only this model falls back to PyTorch's rules
         needs_fallback = make is GroupNormOperator and torch.__version__ < "2.14"
@@ -210,14 +213,12 @@ def test_auto_picks_the_faster_engine_and_reports_it(monkeypatch):
     stacks, batch = problem(*MODELS["mlp"])
     before = stacks.stacks[0].detach().clone()
     monkeypatch.setattr(
-        "topokit_trainer.runner.local.gradient_engines._time_engines", _time_engines
+        "topokit_trainer.runner.local.engine_choice._time_engines", _time_engines
     )  # which other tests do without
     assert choose("auto", stacks, batch)[1].startswith("measured: vmap ")
     for faster in ("vmap", "loop"):
         seconds = {"vmap": 0.002, "loop": 0.002} | {faster: 0.001}
-        monkeypatch.setattr(
-            "topokit_trainer.runner.local.gradient_engines._time_engines", lambda *_, given=seconds: given
-        )
+        monkeypatch.setattr("topokit_trainer.runner.local.engine_choice._time_engines", lambda *_, given=seconds: given)
         engine, why = choose("auto", stacks, batch)
         assert engine.name == faster
         assert why == f"measured: vmap {1e3 * seconds['vmap']} ms, loop {1e3 * seconds['loop']} ms per step"
@@ -239,8 +240,6 @@ def loss_of_a_number(outputs, targets):
 @pytest.mark.parametrize(
     ("make", "loss", "reason"),
     [
-        (dropout, cross_entropy, "the model's forward pass draws random numbers"),
-        (batch_norm, cross_entropy, r"the model's forward pass changes the buffer 1\.running_mean"),
         (Branching, cross_entropy, "vmap does not support the model"),
         (Recurrent, cross_entropy, "vmap does not support the model"),
         (linear, loss_of_a_number, "vmap does not support the model"),
@@ -313,7 +312,7 @@ def test_vmap_in_several_passes_gives_the_gradients_of_the_loop(rows, monkeypatc
     count = len(rows or range(5))
     batch = torch.randn(count, 4, FEATURES, dtype=torch.float64), torch.randint(CLASSES, (count, 4))
     found = []
-    for engine in (VmapGradients(stacks, cross_entropy), LoopGradients(stacks, cross_entropy)):
+    for engine in (VmapGradients(LoopGradients(stacks, cross_entropy)), LoopGradients(stacks, cross_entropy)):
         stacks.gradients[0].fill_(7)
         losses = engine(*batch, 0) if rows is None else engine.some(rows, *batch, [0] * count)
         found.append((losses, stacks.gradients[0].clone()))

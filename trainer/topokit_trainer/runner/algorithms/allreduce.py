@@ -35,7 +35,8 @@ class DdpGradients(LoopGradients):
 
     def __init__(self, nodes: Nodes, step: int) -> None:
         assert isinstance(nodes.engine, LoopGradients)
-        super().__init__(nodes.stacks, nodes.engine.loss, nodes.engine.random_key, nodes.engine.autocast)
+        loop = nodes.engine
+        super().__init__(nodes.stacks, loop.loss, loop.random_key, loop.autocast, loop.streams)
         inputs, targets = nodes.batches(step)
         all_used_here = self._uses_all_parameters(inputs[0], targets[0])
         # A parameter may be unused on some ranks only, and all ranks must still wait for the same messages.
@@ -73,11 +74,8 @@ class DdpGradients(LoopGradients):
         if all_used_everywhere:
             # DDP rebuilds its buckets after the first backward pass, which changes the order of summation. Run that
             # pass now, so that a resumed run gives the same bits as an uninterrupted one.
-            buffers = {name: buffer.clone() for name, buffer in self.stacks.buffers.items()}
-            with restoring_buffers(module):
+            with self.stacks.restoring_buffers(), restoring_buffers(module):
                 self(inputs, targets, step)
-            for name, buffer in buffers.items():
-                self.stacks.buffers[name].copy_(buffer)
 
     def _uses_all_parameters(self, x: Tensor, y: Tensor) -> bool:
         """Return whether every batch is known to produce a gradient for every parameter."""

@@ -173,7 +173,7 @@ class TimedGossip(AsyncGossip):
     def _compute_gradients(self, nodes: Nodes, rows: list[int]) -> None:
         """Compute the gradients of `rows`. Those of the other rows are never used, and may change."""
         is_in_memory = isinstance(nodes.batches, NodeBatches) and nodes.batches.tensors is not None
-        is_stateless = isinstance(nodes.engine, VmapGradients)  # vmap takes no models with changing buffers
+        is_stateless = isinstance(nodes.engine, VmapGradients) and nodes.engine.is_stateless
         if not (is_in_memory and is_stateless and len(rows) >= MIN_SHARE_FOR_ALL_ROWS * len(self._local)):
             super()._compute_gradients(nodes, rows)
             return

@@ -40,7 +40,7 @@ from topokit_trainer.runner.folder.stored_run import (
     why_diverged,
 )
 
-VERSION = 2
+VERSION = 3
 MAX_LISTED_NAMES = 4
 SAME_DATA_ADVICE = "use the same files, give random splits a fixed seed, and sort sets and lists of files"
 SAME_MODEL_ADVICE = "load the same pretrained weights, and seed those that are random"

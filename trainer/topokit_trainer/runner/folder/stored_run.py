@@ -24,7 +24,13 @@ from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
 from topokit.text.files import parse_json, read_bytes
 from topokit.version import __version__
-from topokit_trainer.compat.stored_runs import counts_without_totals, split_of_old_run, trained_frozen_norms
+from topokit_trainer.compat.run_identities import upgrade_kept_choices
+from topokit_trainer.compat.stored_runs import (
+    counts_without_totals,
+    split_of_old_run,
+    trained_frozen_norms,
+    used_pytorch_masks,
+)
 from topokit_trainer.compat.stored_settings import defaults_of_old_run, version_of_run
 from topokit_trainer.runner.config.given_objects import links_path, load_partition
 from topokit_trainer.runner.config.option_values import PARTITIONS
@@ -99,12 +105,15 @@ class KeptChoices:
         Whether the test set has those classes too that no node trains on.
     trains_frozen_norms
         Whether frozen BatchNorm layers update their statistics, even if they arrive in evaluation mode.
+    has_pytorch_masks
+        Whether dropout draws from PyTorch's generator, even if the model could use `DropoutStreams`.
     """
 
     defaults: dict[str, Any] = field(default_factory=dict)
     partition_rows: list[int] | None = None
     tests_all_classes: bool = False
     trains_frozen_norms: bool = False
+    has_pytorch_masks: bool = False
 
 
 @dataclass(frozen=True)
@@ -296,7 +305,7 @@ class StoredRun:
             return KeptChoices()
         if identity := self.identity():
             try:
-                return KeptChoices(**identity["kept"])
+                return KeptChoices(**upgrade_kept_choices(identity))
             except (KeyError, TypeError) as error:
                 raise self.damaged_identity_error() from error
         header = self.newest_header()
@@ -304,7 +313,12 @@ class StoredRun:
         split = {}
         if settings.get("partition", "iid") not in PARTITIONS:
             split = split_of_old_run(self.folder, settings, self.intact_schedule())
-        return KeptChoices(defaults_of_old_run(settings), trains_frozen_norms=trained_frozen_norms(header), **split)
+        return KeptChoices(
+            defaults_of_old_run(settings),
+            trains_frozen_norms=trained_frozen_norms(header),
+            has_pytorch_masks=used_pytorch_masks(settings),
+            **split,
+        )
 
     def kept_label_counts(self, partition: bytes) -> LabelCounts | None:
         """Return the counts that the run began with, if it has not stored its split and today's rules could differ."""

@@ -40,7 +40,7 @@ def batched_mlp_forward(model: nn.Module, x: Tensor) -> Tensor:
         return cast(Tensor, model.forward(x))
     if x.ndim != 3:
         return batched_mlp_forward(model, x.reshape(len(x), -1, x.shape[-1])).reshape(*x.shape[:-1], -1)
-    outputs = torch.bmm(model.weight, x.mT).mT  # see `FastVmapLayersMode`
+    outputs = torch.bmm(model.weight, x.mT).mT  # see `VmapLayersMode`
     if model.bias is None:
         return outputs
     return outputs + model.bias.unsqueeze(1)

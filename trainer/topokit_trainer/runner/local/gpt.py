@@ -1,4 +1,4 @@
-"""A small character-level GPT-2. It has no dropout, so that it works with vmap."""
+"""A small character-level GPT-2. It has no dropout."""
 
 from __future__ import annotations
 

@@ -89,10 +89,6 @@ class HeldGenerators:
         if self.names:  # the function refers to the nodes, and such a cycle keeps a finished run in memory
             self._seed_of_step = seed_of_step
 
-    def engine_to_resume(self, stored: str) -> str:
-        """Return the gradient engine of a run that has used the engine `stored` so far, or "" for a new run."""
-        return "loop" if stored and self.drawn else stored
-
     def seeded_for_step(self, model: nn.Module, row: int, step: int) -> AbstractContextManager[None]:
         """Return the context for one node's forward and backward pass."""
         if self._seed_of_step is None:

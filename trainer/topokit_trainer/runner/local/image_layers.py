@@ -1,8 +1,9 @@
-"""Faster vmap rules for convolution, pooling and GroupNorm on a CPU.
+"""Faster vmap rules for convolution, pooling, GroupNorm and BatchNorm on a CPU.
 
 PyTorch's own rules put the nodes into the channels for a convolution, and into the batch for pooling and GroupNorm, so
 the activations are copied between layers. These rules keep the nodes in the channels, and the channels last in memory.
-That avoids the copies, and selects the vectorized kernels, which need many channels.
+That avoids the copies, and selects the vectorized kernels, which need many channels. The rule for BatchNorm after a
+linear layer also applies on a GPU.
 """
 
 from __future__ import annotations
@@ -38,8 +39,12 @@ class NodesAsChannels(torch.autograd.Function):
         if None in dims:  # for a frozen layer, PyTorch's rule is better: it puts the nodes into the batch
             return torch.vmap(partial(layer, 1), dims)(*tensors), 0
         x, *parameters = (tensor.movedim(dim, 0) for tensor, dim in zip(tensors, dims, strict=True))
+        parameters = [parameter.flatten(0, 1) for parameter in parameters]
+        if x.ndim == 3:  # BatchNorm of features; a linear layer has left each feature's batch contiguous
+            output = layer(nodes, x.mT.reshape(1, -1, x.shape[1]), *parameters)
+            return output.view(nodes, -1, x.shape[1]).mT, 0
         merged = x.permute(1, 3, 4, 0, 2).contiguous().flatten(3).permute(0, 3, 1, 2)
-        output = layer(nodes, merged, *(parameter.flatten(0, 1) for parameter in parameters))
+        output = layer(nodes, merged, *parameters)
         return torch.unflatten(output, 1, (nodes, -1)), 1
 
 
@@ -80,6 +85,25 @@ def _vmap_group_norm(
     return _apply_to_all_nodes(layer, x, weight, bias)
 
 
+def _vmap_batch_norm(
+    x: Tensor,
+    running_mean: Tensor | None,
+    running_var: Tensor | None,
+    weight: Tensor | None = None,
+    bias: Tensor | None = None,
+    **options: Any,
+) -> Tensor:
+    tensors = {"running_mean": running_mean, "running_var": running_var, "weight": weight, "bias": bias}
+    names = [name for name, tensor in tensors.items() if tensor is not None]
+
+    def layer(nodes: int, x: Tensor, *given: Tensor) -> Tensor:
+        # The nodes' statistics are contiguous rows, so these are views of them, which the layer updates in place.
+        arguments: dict[str, Any] = dict.fromkeys(tensors) | dict(zip(names, given, strict=True))
+        return functional.batch_norm(x, **arguments, **options)
+
+    return _apply_to_all_nodes(layer, x, *tensors.values())
+
+
 def _view_or_copy(x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
     """Return a view, or a copy if the layout that these rules chose has no such view, as in ``x.view(len(x), -1)``."""
     try:
@@ -91,6 +115,7 @@ def _view_or_copy(x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
 _VMAP_RULES: dict[Any, Callable[..., Tensor]] = {
     functional.conv2d: _vmap_conv2d,
     functional.group_norm: _vmap_group_norm,
+    functional.batch_norm: _vmap_batch_norm,
     functional.max_pool2d: partial(_vmap_pool, functional.max_pool2d),
     functional.avg_pool2d: partial(_vmap_pool, functional.avg_pool2d),
     functional.adaptive_avg_pool2d: partial(_vmap_pool, functional.adaptive_avg_pool2d),
@@ -103,6 +128,8 @@ def faster_vmap_rule(func: Any, args: tuple[Any, ...]) -> Any:
         return _view_or_copy
     if func is Tensor.view_as:
         return Tensor.reshape_as
+    if func is functional.batch_norm and args[0].ndim == 2:
+        return _vmap_batch_norm
     if func in _VMAP_RULES and args and args[0].ndim == 4 and args[0].device.type == "cpu":
         return _VMAP_RULES[func]
     return func

@@ -10,6 +10,7 @@ go with their module's attributes; see `common.parameters.buffers`.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain, product
 from operator import attrgetter
@@ -40,7 +41,7 @@ from topokit_trainer.common.parameters.untrained import (
     warn_state_may_not_fit_mean,
 )
 from topokit_trainer.common.seeding import CPU, generator_states, has_drawn, seeded_global_rngs
-from topokit_trainer.common.torch_private import persistent_buffers
+from topokit_trainer.common.torch_private import copy_each_, persistent_buffers
 from topokit_trainer.runner.local.activations import ActivationSizes
 from topokit_trainer.runner.local.calls import call_model, clone_tensors
 from topokit_trainer.runner.local.copies import ModelCopier
@@ -264,6 +265,15 @@ class NodeStacks:
     def all_gradients(self) -> list[Tensor]:
         """The gradient stacks, in the order of `all_stacks`."""
         return [stack.grad for stack in self.all_stacks if stack.grad is not None]
+
+    @contextmanager
+    def restoring_buffers(self) -> Iterator[None]:
+        """Undo the block's changes of `buffers`, for passes that are no part of the training."""
+        saved = [rows.clone() for rows in self.buffers.values()]
+        try:
+            yield
+        finally:
+            copy_each_(list(self.buffers.values()), saved)
 
     def occupy(self, rows: int) -> None:
         """Use only the first `rows` rows, at most the initial number. The unused rows stay allocated."""

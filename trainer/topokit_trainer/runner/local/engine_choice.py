@@ -1,0 +1,185 @@
+"""Choose the gradient engine for ``--gradients``: rule out those that would be wrong, and time the others."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property, partial
+
+from topokit.errors import InputError
+from topokit_trainer.common.logger import logger
+from topokit_trainer.common.timing import synchronized_time
+from topokit_trainer.runner.local.activations import ActivationSizes, is_out_of_memory
+from topokit_trainer.runner.local.calls import Batch, clone_tensors
+from topokit_trainer.runner.local.dropout import DropoutStreams
+from topokit_trainer.runner.local.gradient_engines import (
+    CompiledGradients,
+    GradientEngine,
+    LoopGradients,
+    PassLimits,
+    VmapGradients,
+)
+from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks
+from topokit_trainer.runner.local.vmap_check import (
+    measure_activations,
+    pass_limits,
+    why_draws_need_own_passes,
+    why_nodes_need_own_passes,
+    why_vmap_fails,
+)
+
+CLEAR_LEAD_FACTOR = 3.0  # an engine that is this much faster needs no further timing, which short runs would feel
+MAX_TIMED_LOOP_ROWS = 16  # the loop's time is proportional to its nodes
+OUT_OF_MEMORY = "vmap ran out of memory"
+BITSANDBYTES = "bitsandbytes does not support vmap"
+
+
+@dataclass
+class EngineChoice:
+    """The engines that can compute the gradients of `stacks`.
+
+    Attributes
+    ----------
+    batch : tuple
+        The first batches of all rows.
+    random_key : callable
+        Maps a row and a step to the seed of the global generators.
+    streams : DropoutStreams, optional
+        A model with dropout uses them in every engine, if vmap supports it. Otherwise it keeps PyTorch's masks.
+    closures : bool
+        Whether the optimizer evaluates the loss itself, as LBFGS does.
+    """
+
+    stacks: NodeStacks
+    loss: LossFunction
+    traits: ModelTraits
+    batch: Batch
+    random_key: Callable[[int, int], int]
+    streams: DropoutStreams | None = None
+    closures: bool = False
+    autocast: bool = False
+
+    def choose(self, requested: str) -> tuple[GradientEngine, str]:
+        """Return the engine for a value of ``--gradients``, and the reason for that choice."""
+        if requested == "auto":
+            return self._fastest()
+        obstacle = self._obstacle_of(requested)
+        if obstacle not in (None, OUT_OF_MEMORY, BITSANDBYTES):
+            raise InputError(f"--gradients {requested} does not work with this model: {obstacle}; use 'loop' or 'auto'")
+        return self.adopt(requested)
+
+    def adopt(self, name: str) -> tuple[GradientEngine, str]:
+        """Return the engine that a stored run or another rank has chosen, or the loop if that one cannot be used."""
+        if obstacle := self._obstacle_of(name):
+            logger.info(f"note: computing the gradients of one node at a time, because {obstacle}")
+            return self._loop, f"one node at a time, because {obstacle}"
+        if name == "loop":
+            return self._loop, "asked for"
+        engine_class = CompiledGradients if name == "compiled" else VmapGradients
+        return engine_class(self._loop, self._limits), "asked for"
+
+    def _obstacle_of(self, name: str) -> str | None:
+        if name == "loop":
+            return None
+        if name == "compiled" and (self.traits.random or self.stacks.buffers):
+            return "it draws random numbers, or changes buffers"
+        return self._vmap_obstacle
+
+    def _fastest(self) -> tuple[GradientEngine, str]:
+        if self.stacks.rows == 1:
+            return self._loop, "one node on this rank"
+        if obstacle := self._known_obstacle or self._why_too_large() or self._vmap_obstacle:
+            return self._loop, f"one node at a time, because {obstacle}"
+        vmapped = VmapGradients(self._loop, self._limits)
+        engine, reason = self._faster_of(vmapped, self._loop)
+        if vmapped.failure:
+            return self._loop, f"one node at a time, because {vmapped.failure}"
+        return engine, reason
+
+    def _why_too_large(self) -> str | None:
+        """Return why `auto` spares a model the trial of vmap, which would need more memory than its training."""
+        if self._limits.nodes == 1:
+            return "the activations of several would need much more memory"
+        return None
+
+    def _faster_of(self, vmapped: GradientEngine, looped: GradientEngine) -> tuple[GradientEngine, str]:
+        """Time both engines on the first batches. The buffers and the batches stay as they are."""
+        rows = self.stacks.rows
+        timed_rows = min(rows, MAX_TIMED_LOOP_ROWS)
+        inputs, targets = clone_tensors(self.batch)
+        part = inputs[:timed_rows], targets[:timed_rows]
+        steps = {
+            "vmap": partial(vmapped, inputs, targets, 0),
+            "loop": partial(looped.some, range(timed_rows), *part, [0] * timed_rows),
+        }
+        with self.stacks.restoring_buffers():
+            seconds = _time_engines(steps, {"vmap": 1, "loop": rows / timed_rows})
+        for gradient in self.stacks.all_gradients:
+            gradient.zero_()
+        fastest = vmapped if seconds["vmap"] < seconds["loop"] else looped
+        return fastest, f"measured: vmap {1e3 * seconds['vmap']:.1f} ms, loop {1e3 * seconds['loop']:.1f} ms per step"
+
+    @cached_property
+    def _loop(self) -> LoopGradients:
+        if not self.traits.random:
+            return self._plain_loop
+        # The masks must not depend on the engine or on the number of processes, so even a single node tries vmap.
+        streams = None if self._vmap_obstacle else self.streams
+        return LoopGradients(self.stacks, self.loss, self.random_key, self.autocast, streams)
+
+    @cached_property
+    def _plain_loop(self) -> LoopGradients:
+        return LoopGradients(self.stacks, self.loss, None, self.autocast)
+
+    @cached_property
+    def _activations(self) -> tuple[ActivationSizes, bool]:
+        return measure_activations(self._plain_loop, self.batch)
+
+    @cached_property
+    def _limits(self) -> PassLimits:
+        return pass_limits(self.stacks, *self._activations)
+
+    @cached_property
+    def _known_obstacle(self) -> str | None:
+        """Why vmap cannot be used, as far as that is known without trying it."""
+        # Under vmap, its layers skip their own backward pass, and PyTorch warns that the gradients may be wrong.
+        if any(type(p).__module__.startswith("bitsandbytes.") for p in self.stacks.template.parameters()):
+            return BITSANDBYTES
+        if obstacle := why_nodes_need_own_passes(self.stacks, self.traits, self.batch, self.closures):
+            return obstacle
+        if self.traits.random and self.streams is None:
+            return "the run keeps the random numbers with which it began"
+        sizes, _ = self._activations
+        if self.traits.random:
+            return why_draws_need_own_passes(self._plain_loop, self.batch, sizes)
+        return None
+
+    @cached_property
+    def _vmap_obstacle(self) -> str | None:
+        if self._known_obstacle:
+            return self._known_obstacle
+        try:
+            return why_vmap_fails(self._plain_loop, self.batch, self._limits, has_dropout=self.traits.random)
+        except (RuntimeError, MemoryError) as error:
+            if not is_out_of_memory(error):
+                raise
+            return OUT_OF_MEMORY
+
+
+def _time_engines(steps: Mapping[str, Callable[[], object]], factors: Mapping[str, float]) -> dict[str, float]:
+    """Time each step two to five times. Return its minimum in seconds times its factor; noise only adds time."""
+    times: dict[str, list[float]] = {name: [] for name in steps}
+    started = time.perf_counter()
+    for turn in range(5):
+        if turn >= 2:
+            fastest, *others = sorted(map(min, times.values()))
+            is_decided = all(seconds > CLEAR_LEAD_FACTOR * fastest for seconds in others)
+            if is_decided or time.perf_counter() - started > 3.0:  # seconds
+                break
+        for name, step in steps.items():
+            step()  # warm up the caches and allocate memory
+            before = synchronized_time()
+            step()
+            times[name].append(factors[name] * (synchronized_time() - before))
+    return {name: min(seconds) for name, seconds in times.items()}

@@ -1,0 +1,200 @@
+"""Find out whether vmap computes a model's gradients as the loop does, and how many nodes fit into one pass."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from topokit_trainer.common.parameters.untrained import Kind
+from topokit_trainer.common.precision import full_precision, tf32
+from topokit_trainer.common.seeding import generator_states, has_drawn, seeded_global_rngs
+from topokit_trainer.runner.local.activations import ActivationSizes, is_out_of_memory
+from topokit_trainer.runner.local.calls import Batch, clone_tensors, map_leaves, run_forward, stack_batches, tensors_in
+from topokit_trainer.runner.local.dropout import DropoutMode, DropoutStreams
+from topokit_trainer.runner.local.gradient_engines import (
+    MAX_VALUES_PER_PASS,
+    LoopGradients,
+    PassLimits,
+    SelectedRows,
+    VmapGradients,
+    describe_vmap_error,
+)
+from topokit_trainer.runner.local.stacks import ModelTraits, NodeStacks
+
+# The activations of one pass. The limit is low on a CPU, where the system may end a process without an error.
+MAX_CPU_ACTIVATION_BYTES = 1 << 27
+MAX_SHARE_OF_GPU_MEMORY = 1 / 8  # it leaves room for evaluations, and for other runs on the same GPU
+# A node's weights and activations. Larger models gain nothing from vmap, and need the fused kernels of attention.
+MAX_BYTES_FOR_BATCHED_DROPOUT = 1 << 28
+MAX_TRIAL_ROWS = 16
+DIFFERENT_GRADIENTS = "vmap computes different gradients than the plain model"
+
+
+def measure_activations(loop: LoopGradients, batch: Batch) -> tuple[ActivationSizes, bool]:
+    """Run one node's forward pass. Return the sizes of its tensors, and whether it has changed its batch."""
+    original = batch[0][0], batch[1][0]
+    inputs, targets = clone_tensors(original)
+    model = loop.stacks.copier.independent_copy()
+    device = loop.stacks.stacks[0].device
+    sizes = ActivationSizes()
+    with torch.no_grad(), seeded_global_rngs(0, device):
+        sizes.record(lambda: loop.loss(run_forward(model, inputs, device, loop.autocast), targets))
+    pairs = zip(tensors_in(original), tensors_in((inputs, targets)), strict=True)
+    return sizes, not all(old.layout == torch.strided and old.equal(new) for old, new in pairs)
+
+
+def pass_limits(stacks: NodeStacks, sizes: ActivationSizes, changes_batch: bool) -> PassLimits:
+    """Return the limits of a pass, given the result of `measure_activations`."""
+    device = stacks.stacks[0].device
+    node_bytes = sizes.peak_bytes(with_gradients=True)
+    if device.type == "cpu":
+        node_bytes += 2 * sizes.fused_scores  # the math backend holds them before and after the softmax
+        budget = MAX_CPU_ACTIVATION_BYTES
+    else:
+        node_bytes += stacks.bytes_per_node  # autograd returns a second copy of the gradients
+        budget = int(MAX_SHARE_OF_GPU_MEMORY * torch.cuda.get_device_properties(device).total_memory)
+    return PassLimits(max(1, budget // max(node_bytes, 1)), changes_batch)
+
+
+def why_nodes_need_own_passes(stacks: NodeStacks, traits: ModelTraits, batch: Batch, closures: bool) -> str | None:
+    """Return what rules out computing several nodes together, as far as that is known without a trial."""
+    if closures:
+        return "the optimizer evaluates the loss itself"
+    for name in traits.changing_buffers:
+        if stacks.kinds.get(name) is not Kind.STATISTIC:
+            return f"the model's forward pass changes the buffer {name}"
+    if stacks.copier.has_gradient_hooks or any(p.is_complex() for p in stacks.template.parameters()):
+        return "the model's parameters are complex, or have hooks"
+    if isinstance(stacks.template, torch.jit.ScriptModule | nn.DataParallel):
+        return "vmap does not support TorchScript or DataParallel"
+    inputs, _ = stack_batches([(batch[0][0], batch[1][0])])
+    if isinstance(inputs, list):
+        return "the model's arguments and targets are not all tensors"
+    return None
+
+
+def why_draws_need_own_passes(loop: LoopGradients, batch: Batch, sizes: ActivationSizes) -> str | None:
+    """Return why a model that draws random numbers cannot take all of them from `DropoutStreams`, or None."""
+    stacks = loop.stacks
+    if stacks.bytes_per_node + sizes.total + sizes.fused_scores > MAX_BYTES_FOR_BATCHED_DROPOUT:
+        return "the model's forward pass draws random numbers, and the model is too large for batched dropout"
+    model = stacks.copier.independent_copy()
+    device = stacks.stacks[0].device
+
+    def forward() -> None:
+        inputs, targets = clone_tensors((batch[0][0], batch[1][0]))
+        with DropoutMode(torch.zeros(1, dtype=torch.int64, device=device)):
+            loop.loss(run_forward(model, inputs, device, loop.autocast), targets)
+
+    with seeded_global_rngs(0, device), torch.no_grad(), torch.compiler.set_stance("force_eager"):
+        states = generator_states(device)
+        forward()
+        draws_more = has_drawn(states, forward, device)
+    if draws_more or stacks.copier.generators.drawn:
+        return "the model's forward pass draws random numbers other than dropout's, which need a seed per node"
+    return None
+
+
+def why_vmap_fails(loop: LoopGradients, batch: Batch, limits: PassLimits, has_dropout: bool) -> str | None:
+    """Compare vmap with the loop on the batches of all nodes. Return why it cannot be used, or None."""
+    stacks = loop.stacks
+    device = stacks.stacks[0].device
+    values_per_node = sum(stack.shape[1] for stack in stacks.all_stacks)
+    rows = max(2, min(len(batch[1]), limits.nodes, MAX_TRIAL_ROWS, MAX_VALUES_PER_PASS // values_per_node))
+    # The engines use different kernels, whose results differ by several percent with TF32.
+    convolutions: AbstractContextManager[Any] = nullcontext()
+    if device.type == "cuda":
+        convolutions = tf32(torch.backends.cudnn, is_allowed=False)
+    with full_precision(), convolutions, seeded_global_rngs(0, device):
+        try:
+            trial = _Trial(loop, rows, limits, has_dropout)
+            parts = list(_parts_of(batch, rows))
+            trial.run_vmap(parts[0])  # state that a model carries to its next call shows only then
+            doubtful = [part for part in parts if not trial.engines_agree(part)]
+        except (RuntimeError, ValueError) as error:
+            if is_out_of_memory(error):
+                raise
+            return describe_vmap_error(error)
+        del trial  # the next one needs its memory
+        if doubtful and not _agree_in_float64(loop, rows, limits, has_dropout, doubtful):
+            return DIFFERENT_GRADIENTS
+    return None
+
+
+def _agree_in_float64(
+    loop: LoopGradients, rows: int, limits: PassLimits, has_dropout: bool, parts: Iterable[Batch]
+) -> bool:
+    """Repeat a comparison without the rounding errors that ReLU, pooling and normalization can magnify."""
+
+    def widen(leaf: Tensor) -> Tensor:
+        return leaf.double() if leaf.is_floating_point() else leaf
+
+    with suppress(RuntimeError, ValueError):  # the model or its loss does not work in float64
+        trial = _Trial(loop, rows, limits, has_dropout, in_float64=True)
+        return all(trial.engines_agree(map_leaves(widen, part)) for part in parts)
+    return False
+
+
+def _parts_of(batch: Batch, rows: int) -> Iterator[Batch]:
+    """Yield the nodes' batches in stacks of `rows`. Nodes are repeated to fill the last one."""
+    count = len(batch[1])
+    for first in range(0, count, rows):
+        nodes = [(first + row) % count for row in range(rows)]
+        part = stack_batches([(batch[0][node], batch[1][node]) for node in nodes])
+        if isinstance(part[0], list):  # the shapes differ between the nodes
+            part = stack_batches([(batch[0][first], batch[1][first])] * rows)
+        yield part
+
+
+class _Trial:
+    """Both engines on copies of the model. Each row has other parameters, so that a mix-up between nodes shows."""
+
+    def __init__(
+        self, loop: LoopGradients, rows: int, limits: PassLimits, has_dropout: bool, in_float64: bool = False
+    ) -> None:
+        copier = loop.stacks.copier.for_trial()
+        if in_float64:
+            copier.template.double()
+        self._stacks = NodeStacks(copier.template, rows, loop.stacks.groups, list(loop.stacks.buffers), copier=copier)
+        device = self._stacks.stacks[0].device
+        for stack in self._stacks.stacks:
+            stack.detach().mul_(torch.linspace(1, 1.1, rows, dtype=stack.dtype, device=device).unsqueeze(1))
+        streams = None
+        if has_dropout:
+            streams = DropoutStreams(0, lambda: range(rows), rows, device)
+            streams.begin(range(rows), 0)
+        self._loop = LoopGradients(self._stacks, loop.loss, None, loop.autocast, streams)
+        self._vmap = VmapGradients(self._loop, limits)
+
+    def run_vmap(self, part: Batch) -> None:
+        """Compute the gradients with vmap, and leave the buffers as they were."""
+        with self._stacks.restoring_buffers():
+            self._vmap.compute_in_passes(SelectedRows.first(self._stacks.rows), *clone_tensors(part))
+
+    def engines_agree(self, part: Batch) -> bool:
+        """Return whether both engines give the same gradients and buffers, up to rounding."""
+        stacks = self._stacks
+        results = [*stacks.gradients, *stacks.buffers.values()]
+        with stacks.restoring_buffers():
+            self._vmap.compute_in_passes(SelectedRows.first(stacks.rows), *clone_tensors(part))
+            vmapped = [x.clone() for x in results]
+        with stacks.restoring_buffers():
+            inputs, targets = clone_tensors(part)
+            self._loop(inputs, targets, 0)
+            return agree_up_to_rounding(vmapped, results, self._loop.autocast)
+
+
+def agree_up_to_rounding(copies: Iterable[Tensor], expected: Iterable[Tensor], autocast: bool) -> bool:
+    """Return whether tensors are close, relative to the largest value of each. This overwrites the `copies`."""
+    answers = []
+    for found, wanted in zip(copies, expected, strict=True):
+        is_half_precision = autocast or wanted.dtype in (torch.bfloat16, torch.float16)
+        tolerance = 0.05 if is_half_precision else 1e-3
+        difference = found.sub_(wanted).abs_().max()  # in place, because each copy is as large as several models
+        largest = torch.maximum(wanted.max(), -wanted.min())
+        answers.append(difference <= tolerance * largest + 1e-12)
+    return bool(torch.stack(answers).all())

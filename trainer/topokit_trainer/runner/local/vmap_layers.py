@@ -1,0 +1,77 @@
+"""The layers that vmap would compute wrongly or slowly by PyTorch's own rules."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.nn.functional import embedding, linear, scaled_dot_product_attention
+from torch.overrides import TorchFunctionMode
+
+from topokit_trainer.runner.local.image_layers import faster_vmap_rule
+
+INDEX_OUT_OF_RANGE = 2**62
+
+
+class VmapLayersMode(TorchFunctionMode):
+    """Replaces some of PyTorch's vmap rules.
+
+    A linear layer is computed as (W xᵀ)ᵀ, so that the gradient of W comes out in the layout of W. PyTorch's own form
+    returns that gradient transposed, and copying it into the gradient stack takes a third of a step of 64 small models.
+    On a CPU, attention uses the math backend, because vmap would run the fused kernel node by node. With `image_rules`,
+    the layers of convolutional networks use the rules of `image_layers`.
+    """
+
+    def __init__(self, image_rules: bool) -> None:
+        super().__init__()
+        self.image_rules = image_rules
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if func is linear and not kwargs and args[0].ndim == 2:
+            inputs, weight, *bias = args
+            outputs = (weight @ inputs.mT).mT
+            if bias and bias[0] is not None:
+                return outputs + bias[0]
+            return outputs
+        if func is scaled_dot_product_attention and args[0].device.type == "cpu":
+            with sdpa_kernel(SDPBackend.MATH):
+                return func(*args, **(kwargs or {}))
+        if func is embedding:
+            func = _embedding
+        elif func is torch.embedding:
+            func = _embedding_operator
+        elif self.image_rules:
+            func = faster_vmap_rule(func, args)
+        return func(*args, **(kwargs or {}))
+
+
+def _embedding(
+    input: Tensor,
+    weight: Tensor,
+    padding_idx: int | None = None,
+    max_norm: float | None = None,
+    norm_type: float = 2.0,
+    scale_grad_by_freq: bool = False,
+    sparse: bool = False,
+) -> Tensor:
+    if max_norm is not None:
+        raise NotImplementedError("an embedding with max_norm changes its weights in the forward pass")
+    padding_row = -1 if padding_idx is None else padding_idx % len(weight)
+    return _embedding_operator(weight, input, padding_row, scale_grad_by_freq, sparse)
+
+
+def _embedding_operator(
+    weight: Tensor, indices: Tensor, padding_idx: int = -1, scale_grad_by_freq: bool = False, sparse: bool = False
+) -> Tensor:
+    """Look up rows. PyTorch's rule joins the nodes' tables, and then knows only the first node's padding row."""
+    # An index beyond a node's table would select a row of the next node, instead of raising an error.
+    is_valid = (indices >= 0) & (indices < len(weight))
+    checked = torch.where(is_valid, indices.long(), INDEX_OUT_OF_RANGE)
+    rows = torch.embedding(weight, checked, -1, scale_grad_by_freq, sparse=False)  # the gradient stacks are dense
+    if padding_idx < 0:
+        return rows
+    return torch.where((indices == padding_idx).unsqueeze(-1), rows.detach(), rows)
