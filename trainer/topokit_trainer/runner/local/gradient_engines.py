@@ -29,6 +29,7 @@ from topokit_trainer.common.torch_private import (
     copy_each_,
     has_global_module_hooks,
     tensor_setter,
+    version_of,
     without_vmap_fallback_warnings,
 )
 from topokit_trainer.runner.local.activations import is_out_of_memory
@@ -293,6 +294,9 @@ class VmapGradients:
         if isinstance(rows.on_device, Tensor):  # the pass has updated copies
             for all_rows, updated in zip(self._buffers, buffers, strict=True):
                 all_rows[rows.on_device] = updated
+            for all_rows, leaf in zip(self._leaves, leaves, strict=True):
+                if version_of(leaf):  # a forward pass may constrain its weights in place
+                    all_rows.detach()[rows.on_device] = leaf.detach()
         self.stacks.is_used[rows.on_host] = [gradient is not None for gradient in gradients]
         return losses.detach()
 
