@@ -20,7 +20,7 @@ def _masks_of_streams(masks, starts, size, position, threshold, scale):
     blocks = tl.cdiv(size, BLOCK_VALUES)
     row = program // blocks
     index = program % blocks * BLOCK_VALUES + tl.arange(0, BLOCK_VALUES)
-    number = (position + 1 + (index >> 2)).to(tl.uint64)
+    number = ((index >> 2) + 1 + position).to(tl.uint64)
     word = tl.load(starts + row).to(tl.uint64) + number * 0x9E3779B97F4A7C15
     word = (word ^ (word >> 30)) * 0xBF58476D1CE4E5B9
     word = (word ^ (word >> 27)) * 0x94D049BB133111EB
