@@ -61,3 +61,11 @@ def round_all_dtypes(kernels, device):
         form = Int8Rounding(x, [])
         form._gpu_kernels = kernels
         form.mix_(random_plan(len(x), 0), x, None, form.encode(x))
+
+
+def draw_masks_of_all_dtypes(kernels, device):
+    """Launch the kernel of dropout, also with the size 1, which Triton turns into a constant."""
+    starts = torch.zeros(2, dtype=torch.int64, device=device)
+    for dtype in DTYPES:
+        for position, size in ((0, 1), (2**33, 2051)):
+            kernels.fill_masks(torch.empty(2, size, dtype=dtype, device=device), starts, position, 1, 1.5)

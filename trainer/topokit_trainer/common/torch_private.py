@@ -358,6 +358,17 @@ def transform_level() -> int | None:
     return level
 
 
+def may_be_recomputed() -> bool:
+    """Return whether a backward pass may run the present code again, as both kinds of activation checkpointing do."""
+    if not torch._C._is_fwd_grad_enabled():  # unlike `no_grad`, the forward pass of an autograd.Function turns it off
+        return True
+    try:
+        with torch.autograd.graph.disable_saved_tensors_hooks("hooks are in use"):  # it raises if there are any
+            return False
+    except RuntimeError:
+        return True
+
+
 def as_batched(tensor: Tensor, level: int) -> Tensor:
     """Give each element of the vmap with this `transform_level` its own row of a tensor, without a copy."""
     return torch._C._functorch._add_batch_dim(tensor, 0, level)

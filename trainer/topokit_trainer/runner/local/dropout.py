@@ -10,7 +10,7 @@ Each value takes 16 bits of the stream, so probabilities are rounded to multiple
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import cache
 from math import ceil, inf, prod, sqrt
 from types import ModuleType
 from typing import Any, NamedTuple, TypeVar
@@ -25,7 +25,12 @@ from torch.overrides import TorchFunctionMode
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.fused import load_verified_kernels
 from topokit_trainer.common.seeding import keyed_seed
-from topokit_trainer.common.torch_private import as_batched, transform_level, without_function_dispatch
+from topokit_trainer.common.torch_private import (
+    as_batched,
+    may_be_recomputed,
+    transform_level,
+    without_function_dispatch,
+)
 
 Words = TypeVar("Words", Tensor, NDArray[np.int64])
 
@@ -84,6 +89,11 @@ class MaskRequest(NamedTuple):
     dropped: int
     scale: float  # of the values that are kept
 
+    @property
+    def end(self) -> int:
+        """The position of the first word that these values leave unused."""
+        return self.position + ceil(self.size / VALUES_PER_WORD)
+
 
 def draw_masks(starts: Tensor, request: MaskRequest, dtype: torch.dtype) -> Tensor:
     """Return one row of zeros and ``request.scale`` for each stream.
@@ -100,20 +110,27 @@ def draw_masks(starts: Tensor, request: MaskRequest, dtype: torch.dtype) -> Tens
 def _draw_masks_with(kernels: ModuleType | None, starts: Tensor, request: MaskRequest, dtype: torch.dtype) -> Tensor:
     threshold = request.dropped - LEVELS // 2  # the values are signed
     scale = float(np.float32(request.scale))  # as Triton gets it
+    if starts.is_cpu:
+        is_kept = _kept_on_host(starts.numpy(), request, threshold)
+        return torch.from_numpy(is_kept.view(np.uint8)).to(dtype).mul_(scale)  # bytes convert faster than booleans
     masks = torch.empty(len(starts), request.size, dtype=dtype, device=starts.device)
     if kernels is not None and kernels.fill_masks(masks, starts, request.position, threshold, scale):
         return masks
-    count = ceil(request.size / VALUES_PER_WORD)
-    offsets = torch.arange(request.position + 1, request.position + count + 1, device=starts.device).mul_(INCREMENT)
-    rows_per_block = len(starts)
-    if starts.is_cpu:
-        rows_per_block = max(1, MAX_CPU_BLOCK_WORDS // count)
+    offsets = torch.arange(request.position + 1, request.end + 1, device=starts.device).mul_(INCREMENT)
+    values = _scramble_(starts[:, None] + offsets).view(torch.int16)
+    return masks.copy_(values[:, : request.size].ge_(threshold)).mul_(scale)
+
+
+def _kept_on_host(starts: NDArray[np.int64], request: MaskRequest, threshold: int) -> NDArray[np.bool_]:
+    """Return which values are kept. NumPy's operations have far less overhead than PyTorch's, which the loop feels."""
+    offsets = np.arange(request.position + 1, request.end + 1, dtype=np.int64) * INCREMENT
+    is_kept = np.empty((len(starts), request.size), dtype=np.bool_)
+    rows_per_block = max(1, MAX_CPU_BLOCK_WORDS // len(offsets))
     for first in range(0, len(starts), rows_per_block):
         rows = slice(first, first + rows_per_block)
-        values = _scramble_(starts[rows, None] + offsets).view(torch.int16)
-        is_kept = values[:, : request.size].ge_(threshold)
-        masks[rows].copy_(is_kept).mul_(scale)
-    return masks
+        values = _scramble_(starts[rows, None] + offsets).view(np.int16)
+        np.greater_equal(values[:, : request.size], threshold, out=is_kept[rows])
+    return is_kept
 
 
 def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
@@ -169,20 +186,20 @@ class DropoutMode(TorchFunctionMode):
         self._starts = starts
         self._position = 0
         self._level = transform_level()
-        self._rules: dict[Any, Callable[..., Any]] = {
-            operator: partial(self._dropout, operator, variant) for operator, variant in _dropout_variants().items()
-        }
-        self._rules[functional.scaled_dot_product_attention] = self._attention
+        self._variants = _dropout_variants()
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        is_relevant = func in self._rules or func in CALLERS_OF_DROPOUT
+        is_attention = func is functional.scaled_dot_product_attention
+        is_relevant = is_attention or func in self._variants or func in CALLERS_OF_DROPOUT
         if not is_relevant or not self._can_replace(types):
             return func(*args, **kwargs)
-        if func in self._rules:
-            return self._rules[func](*args, **kwargs)
+        if is_attention:
+            return self._attention(*args, **kwargs)
+        if func in self._variants:
+            return self._dropout(func, *args, **kwargs)
         with self:
             return without_function_dispatch(func)(*args, **kwargs)
 
@@ -190,25 +207,28 @@ class DropoutMode(TorchFunctionMode):
         """Return False in compiled code, inside the model's own vmap, and for subclasses with their own operators."""
         if torch.compiler.is_compiling():
             return False
+        if may_be_recomputed():  # that happens outside this mode, and repeats only the masks of PyTorch's generator
+            return False
         return transform_level() == self._level and all(kind is Tensor for kind in types)
 
     def _next_mask(self, shape: Sequence[int], dropped: int, scale: float, dtype: torch.dtype) -> Tensor:
         request = MaskRequest(self._position, prod(shape), dropped, scale)
-        self._position += ceil(request.size / VALUES_PER_WORD)
-        masks = draw_masks(self._starts, request, dtype).view(len(self._starts), *shape)
+        self._position = request.end
+        masks = draw_masks(self._starts, request, dtype)
         if self._level is None:
-            return masks[0]
-        return as_batched(masks, self._level)
+            return masks.view(shape)
+        return as_batched(masks.view(len(self._starts), *shape), self._level)
 
-    def _dropout(self, operator: Any, variant: _Variant, input: Tensor, p: float, train: bool) -> Tensor:
+    def _dropout(self, operator: Any, input: Tensor, p: float, train: bool) -> Tensor:
         is_plain = input.is_floating_point() and input.layout == torch.strided and not input.is_nested
         if not (train and 0 < p < 1 and is_plain and input.numel() and input.device == self._starts.device):
             unchanged: Tensor = operator(input, p, train)
             return unchanged
+        variant = self._variants[operator]
         shape = list(input.shape)
         if variant.drops_channels:
             shape[2:] = [1] * (input.ndim - 2)
-        dropped = min(round(p * LEVELS), LEVELS - 1)
+        dropped = min(round(float(p) * LEVELS), LEVELS - 1)  # PyTorch also accepts a tensor
         p = dropped / LEVELS  # the mean then stays exactly the same
         scale = 1 / (1 - p)
         if variant.is_alpha:
@@ -230,7 +250,8 @@ class DropoutMode(TorchFunctionMode):
         **options: Any,
     ) -> Tensor:
         """Compute attention step by step, because the fused kernels draw their own masks."""
-        if not dropout_p or (is_causal and attn_mask is not None):  # most backends refuse the latter
+        has_two_masks = is_causal and attn_mask is not None  # most backends refuse that
+        if not dropout_p or has_two_masks or query.is_nested:
             return functional.scaled_dot_product_attention(
                 query, key, value, attn_mask, dropout_p, is_causal, **options
             )
@@ -240,6 +261,8 @@ class DropoutMode(TorchFunctionMode):
         scale = options.get("scale")
         if scale is None:
             scale = 1 / sqrt(query.size(-1))
+        if query.dtype == torch.float16:  # the scores could overflow, so PyTorch widens them too
+            query, key = query.float(), key.float()
         scores = (query * scale) @ key.mT
         sees_nothing = None
         if is_causal:
@@ -249,7 +272,7 @@ class DropoutMode(TorchFunctionMode):
                 attn_mask = torch.where(attn_mask, 0.0, -inf).to(scores.dtype)
             sees_nothing = (attn_mask == -inf).all(-1, keepdim=True)  # PyTorch returns zeros for these queries
             scores = scores + attn_mask.masked_fill(sees_nothing, 0)
-        weights = self._rules[torch.dropout](scores.softmax(-1), dropout_p, True)
+        weights = self._dropout(torch.dropout, scores.softmax(-1), dropout_p, True)
         output: Tensor = weights.to(value.dtype) @ value
         if sees_nothing is not None:
             output = output.masked_fill(sees_nothing, 0)
