@@ -7,12 +7,14 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.nn.functional import embedding, linear, scaled_dot_product_attention
+from torch.nn.functional import embedding, embedding_bag, linear, scaled_dot_product_attention
 from torch.overrides import TorchFunctionMode
 
 from topokit_trainer.runner.local.image_layers import faster_vmap_rule
 
 INDEX_OUT_OF_RANGE = 2**62
+LINEAR_CROSS_ENTROPY = getattr(torch.nn.functional, "linear_cross_entropy", None)  # older versions lack it
+CHANGES_WEIGHTS = "an embedding with max_norm changes its weights in the forward pass"
 
 
 class VmapLayersMode(TorchFunctionMode):
@@ -37,9 +39,13 @@ class VmapLayersMode(TorchFunctionMode):
             if bias and bias[0] is not None:
                 return outputs + bias[0]
             return outputs
-        if func is scaled_dot_product_attention and args[0].device.type == "cpu":
+        if func is scaled_dot_product_attention and args and args[0].device.type == "cpu":
             with sdpa_kernel(SDPBackend.MATH):
                 return func(*args, **(kwargs or {}))
+        if func is embedding_bag and kwargs and kwargs.get("max_norm") is not None:
+            raise NotImplementedError(CHANGES_WEIGHTS)
+        if func is LINEAR_CROSS_ENTROPY and kwargs and kwargs.get("options") is not None:
+            raise NotImplementedError("linear_cross_entropy with options would give no gradient")
         if func is embedding:
             func = _embedding
         elif func is torch.embedding:
@@ -59,7 +65,7 @@ def _embedding(
     sparse: bool = False,
 ) -> Tensor:
     if max_norm is not None:
-        raise NotImplementedError("an embedding with max_norm changes its weights in the forward pass")
+        raise NotImplementedError(CHANGES_WEIGHTS)
     padding_row = -1 if padding_idx is None else padding_idx % len(weight)
     return _embedding_operator(weight, input, padding_row, scale_grad_by_freq, sparse)
 
