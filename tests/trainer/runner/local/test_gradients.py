@@ -17,6 +17,7 @@ from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
 from topokit_trainer.runner.local import gradient_engines as engines
+from topokit_trainer.runner.local import vmap_check
 from topokit_trainer.runner.local.engine_choice import EngineChoice, _time_engines
 from topokit_trainer.runner.local.gradient_engines import LoopGradients, VmapGradients
 from topokit_trainer.runner.local.models import cnn, lenet, mlp, resnet20
@@ -256,6 +257,21 @@ def test_models_that_vmap_does_not_support_are_looped_or_refused(make, loss, rea
     assert choose("loop", stacks, batch, loss)[1] == "asked for"
 
 
+class HalfInList(InList):
+    """vmap misses a part of the gradient, but only for large inputs."""
+
+    def forward(self, x):
+        return x.clamp(max=10) @ self.weight + (x > 10).to(x.dtype) @ self.weights[0]
+
+
+@pytest.mark.parametrize("node", [1, vmap_check.MAX_TRIAL_ROWS + 1])
+def test_the_check_notices_a_fault_that_only_a_later_node_shows(node):
+    stacks, (x, y) = problem(HalfInList, rows=vmap_check.MAX_TRIAL_ROWS + 2)
+    assert choose("auto", stacks, (x, y))[0].name == "vmap"
+    x[node, :, 0] = 11
+    assert choose("auto", stacks, (x, y))[1].endswith(vmap_check.DIFFERENT_GRADIENTS)
+
+
 def test_an_optimizer_with_closures_is_looped():
     stacks, batch = problem(*MODELS["mlp"])
     engine, why = choose("auto", stacks, batch, closures=True)
@@ -328,7 +344,7 @@ def test_the_trial_of_vmap_frees_its_nodes_without_the_garbage_collector(monkeyp
     trials = []
     stacks, batch = problem(Partial, (FEATURES,))
     choose("vmap", stacks, batch)  # PyTorch's imports on first use leave cycles that hold their callers' frames
-    monkeypatch.setattr(engines, "NodeStacks", recorded_stacks)
+    monkeypatch.setattr(vmap_check, "NodeStacks", recorded_stacks)
     gc.disable()
     try:
         choose("vmap", stacks, batch)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
@@ -85,18 +85,41 @@ def why_draws_need_own_passes(loop: LoopGradients, batch: Batch, sizes: Activati
     model = stacks.copier.independent_copy()
     device = stacks.stacks[0].device
 
-    def forward() -> None:
+    def forward(masks: AbstractContextManager[Any]) -> None:
         inputs, targets = clone_tensors((batch[0][0], batch[1][0]))
-        with DropoutMode(torch.zeros(1, dtype=torch.int64, device=device)):
+        with masks:
             loop.loss(run_forward(model, inputs, device, loop.autocast), targets)
+
+    def forward_with_streams() -> None:
+        forward(DropoutMode(torch.zeros(1, dtype=torch.int64, device=device)))
 
     with seeded_global_rngs(0, device), torch.no_grad(), torch.compiler.set_stance("force_eager"):
         states = generator_states(device)
-        forward()
-        draws_more = has_drawn(states, forward, device)
-    if draws_more or stacks.copier.generators.drawn:
-        return "the model's forward pass draws random numbers other than dropout's, which need a seed per node"
+        forward_with_streams()
+        if has_drawn(states, forward_with_streams, device) or stacks.copier.generators.drawn:
+            return "the model's forward pass draws random numbers other than dropout's, which need a seed per node"
+        watch = _RewindWatch(device)
+        forward(watch)
+    if watch.is_rewound:
+        return "the model's forward pass sets the state of PyTorch's generator, which decides its dropout masks"
     return None
+
+
+class _RewindWatch(DropoutMode):
+    """Notices a model that resets PyTorch's generator to repeat its masks, as with ``fork_rng``. Streams cannot."""
+
+    def __init__(self, device: torch.device) -> None:
+        super().__init__(torch.zeros(1, dtype=torch.int64, device=device))
+        self.is_rewound = False
+        self._device = device
+        self._own_generator = torch.Generator(device).manual_seed(torch.initial_seed())
+
+    def _next_mask(self, shape: Sequence[int], dropped: int, scale: float, dtype: torch.dtype) -> Tensor:
+        # Both generators have the same seed, so they stay in step unless the model sets the global one.
+        found = torch.rand(2, device=self._device)
+        expected = torch.rand(2, device=self._device, generator=self._own_generator)
+        self.is_rewound |= not found.equal(expected)
+        return super()._next_mask(shape, dropped, scale, dtype)
 
 
 def why_vmap_fails(loop: LoopGradients, batch: Batch, limits: PassLimits, has_dropout: bool) -> str | None:
@@ -115,7 +138,7 @@ def why_vmap_fails(loop: LoopGradients, batch: Batch, limits: PassLimits, has_dr
             parts = list(_parts_of(batch, rows))
             trial.run_vmap(parts[0])  # state that a model carries to its next call shows only then
             doubtful = [part for part in parts if not trial.engines_agree(part)]
-        except (RuntimeError, ValueError) as error:
+        except Exception as error:  # a model may reject vmap's tensors in any way; its own errors recur in the loop
             if is_out_of_memory(error):
                 raise
             return describe_vmap_error(error)
@@ -133,7 +156,7 @@ def _agree_in_float64(
     def widen(leaf: Tensor) -> Tensor:
         return leaf.double() if leaf.is_floating_point() else leaf
 
-    with suppress(RuntimeError, ValueError):  # the model or its loss does not work in float64
+    with suppress(Exception):  # the model or its loss does not work in float64
         trial = _Trial(loop, rows, limits, has_dropout, in_float64=True)
         return all(trial.engines_agree(map_leaves(widen, part)) for part in parts)
     return False
