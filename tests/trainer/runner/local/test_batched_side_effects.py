@@ -113,6 +113,14 @@ def test_the_trial_and_the_timing_leave_the_buffers_alone(monkeypatch):
         assert torch.equal(stacks.template.get_buffer(name), initial)
 
 
+def test_a_large_model_on_a_cpu_is_not_timed_and_keeps_its_masks(monkeypatch):
+    monkeypatch.setattr(engine_choice, "MAX_VALUES_PER_PASS", 10)
+    monkeypatch.delattr(engine_choice, "_time_engines")
+    trainer = trainer_of(gradients="auto")
+    assert trainer.run().engine.endswith("gains nothing from vmap on a CPU)")
+    assert_same(state_of(trainer), final_state(gradients="vmap"))
+
+
 @pytest.mark.parametrize("failing_calls", [{1}, {1, 3}])  # after the second failure, the loop takes over
 def test_a_pass_that_is_repeated_for_lack_of_memory_counts_once(failing_calls, monkeypatch):
     def compute_and_fail(*arguments):

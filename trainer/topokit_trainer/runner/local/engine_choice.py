@@ -14,6 +14,7 @@ from topokit_trainer.runner.local.activations import ActivationSizes, is_out_of_
 from topokit_trainer.runner.local.calls import Batch, clone_tensors
 from topokit_trainer.runner.local.dropout import DropoutStreams
 from topokit_trainer.runner.local.gradient_engines import (
+    MAX_VALUES_PER_PASS,
     CompiledGradients,
     GradientEngine,
     LoopGradients,
@@ -101,6 +102,11 @@ class EngineChoice:
         """Return why `auto` spares a model the trial of vmap, which would need more memory than its training."""
         if self._limits.nodes == 1:
             return "the activations of several would need much more memory"
+        # For a ResNet-18 on a CPU, vmap is several times slower, and finding that out takes as long as 25 steps.
+        has_side_effects = self.traits.random or bool(self.stacks.buffers)
+        is_large = sum(stack.shape[1] for stack in self.stacks.all_stacks) > MAX_VALUES_PER_PASS
+        if has_side_effects and is_large and self.stacks.stacks[0].is_cpu:
+            return "a model of this size gains nothing from vmap on a CPU"
         return None
 
     def _faster_of(self, vmapped: GradientEngine, looped: GradientEngine) -> tuple[GradientEngine, str]:
