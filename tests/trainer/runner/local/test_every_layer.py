@@ -133,6 +133,14 @@ def error_of_vmap(name, options, rows, nodes_per_pass):
     return None
 
 
+def layer_cases():
+    """Yield the layers that this version of PyTorch has. Those that only repeat or combine others are slow."""
+    for name in LAYERS:
+        is_slow = name.endswith("3d") or name.startswith(("Transformer", "Sync"))
+        if hasattr(nn, name):
+            yield pytest.param(name, marks=[pytest.mark.slow] if is_slow and name != "TransformerEncoderLayer" else [])
+
+
 @pytest.mark.parametrize(
     ("rows", "nodes_per_pass"),
     [
@@ -141,7 +149,7 @@ def error_of_vmap(name, options, rows, nodes_per_pass):
         pytest.param([0, 1, 2, 3], 2, id="two passes", marks=pytest.mark.slow),
     ],
 )
-@pytest.mark.parametrize("name", [name for name in LAYERS if hasattr(nn, name)])
+@pytest.mark.parametrize("name", list(layer_cases()))
 @pytest.mark.filterwarnings("ignore:enable_nested_tensor is True")
 def test_vmap_agrees_with_separate_models_or_raises(name, rows, nodes_per_pass):
     known = options_of(name) | {"inputs", "training", "frozen"}
