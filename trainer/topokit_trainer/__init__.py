@@ -10,11 +10,12 @@
 - Checkpoints omit a dataset's own generator, and a module's plain attributes unless its non-persistent buffers change.
   Runs that change these do not resume exactly.
 - The generators of PyTorch, NumPy and ``random`` that a model holds are seeded for each node and step, and restored
-  afterwards. A model that draws from one runs one node at a time; if it begins to draw only in a later step, pass
-  ``gradients="loop"``. A generator that ``forward`` creates or seeds, or finds in a global variable, is left alone.
+  afterwards. A model that draws from one runs one node at a time, from the step in which it begins to draw. A generator
+  that ``forward`` creates or seeds, or finds in a global variable, is left alone.
+- vmap runs one copy of the model for all nodes. If ``forward`` counts its calls in a plain attribute, pass
+  ``gradients="loop"``.
 - A BatchNorm layer stays in evaluation mode if your function returns it in that mode, and it is not trained.
-- LBFGS, Muon, Adafactor, and models with BatchNorm, dropout or the layers of bitsandbytes run one node at a time, which
-  is slower.
+- LBFGS, Muon, Adafactor, and models with the layers of bitsandbytes run one node at a time, which is slower.
 
 **Surviving a failed rank on several machines**
 

@@ -171,7 +171,7 @@ def first_layers_on_the_cpu():
     model, data = model_on_two_devices("cpu", "cuda")
     if dist.get_backend() == "nccl":
         message = error_of(GossipMixer, model, "ring")
-        yield Check(f"the refusal {message!r} names a backend for the CPU", "cpu:gloo" in message)
+        yield Check(f"the refusal {message!r} names both backends", "cpu:gloo,cuda:nccl" in message)
     else:
         yield from train_and_mix(model, "ring", data).compare_with_matrices()
 

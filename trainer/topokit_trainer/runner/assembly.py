@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import partial
@@ -270,10 +271,10 @@ def assemble(
     optimizer = _build_node_optimizer(stacks, template, make_optimizer, config, given)
     algorithm.check(schedule, optimizer)
 
-    nodes: Nodes | None = None
+    weak_nodes: Nodes | None = None  # a cycle through the engine would keep a finished run in memory
 
     def keys_of_rows() -> Sequence[int]:
-        return local_nodes if nodes is None else nodes.keys  # the engines are timed before the nodes exist
+        return local_nodes if weak_nodes is None else weak_nodes.keys  # the engines are timed before the nodes exist
 
     def random_key(row: int, step: int) -> int:
         return keyed_seed(config.seed, "forward", keys_of_rows()[row], step)
@@ -288,6 +289,7 @@ def assemble(
     nodes = Nodes(
         stacks, gradient_engine, optimizer, batches, schedule, world, config.clip, _shared_memory_timeout(config, world)
     )
+    weak_nodes = weakref.proxy(nodes)
     copier.generators.start(random_key)
     notes += set_loss_factors(nodes, loss_factors(config, split.shares), config)
     evaluator = _build_evaluator(nodes, loss, split, config, given, is_random=traits.random)

@@ -152,8 +152,8 @@ class LockstepSetup:
         if config.algorithm not in ASYNCHRONOUS:  # asynchronous algorithms apply the speeds to their clock
             nodes.pace = slowdown_for_rank(config, self.schedule.nodes, self.world)
         reason = self.assembly.reason
-        if saved:  # only a model's own generators make a run change its engine
-            reason = "as before" if saved.engine == nodes.engine.name else "for the generators that the model holds"
+        if saved and saved.engine == nodes.engine.name:
+            reason = "as before"
         self.engine_reason = f"{nodes.engine.name} ({reason})"
         self.progress.engine = nodes.engine.name
         self.algorithm.place(nodes, self.progress.step)

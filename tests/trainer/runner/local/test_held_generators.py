@@ -1,7 +1,9 @@
 """Each node draws its own numbers from the generators that a model holds."""
 
 import copy
+import gc
 import random
+import weakref
 from collections import deque
 from dataclasses import dataclass
 from functools import partial
@@ -16,7 +18,7 @@ from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.runner.local import model_trial
+from topokit_trainer.runner.local import gradient_engines, model_trial
 from topokit_trainer.runner.local.held_generators import find_generators
 
 from support.cases import held_generators
@@ -218,20 +220,53 @@ def test_a_model_may_return_to_its_initial_seed():
     assert distinct_gradients(partial(Rewinds, "torch")) == 1
 
 
-class WarmsUp(Noisy):
-    calls = 0
+def drawing_on_demand(kind, demands):
+    """Return a model that draws once for each entry of `demands`, which all its copies share."""
 
-    def noise(self):
-        self.calls += self.training
-        return draw(self.generator) if self.calls > 3 else 0
+    class DrawsOnDemand(Noisy):
+        def noise(self):
+            if not demands:
+                return 0
+            demands.pop()
+            return torch.randn(()) if kind == "global" else draw(self.generator)
+
+    return DrawsOnDemand if kind == "global" else partial(DrawsOnDemand, kind)
 
 
-@pytest.mark.parametrize("kind", ["torch", "Generator"])
-def test_a_later_draw_stops_vmap_and_the_advice_works(kind):
-    run = partial(trained, partial(WarmsUp, kind), steps=8)
-    with pytest.raises(InputError, match=r"generator model\.generator; start the run again with --gradients loop"):
-        run(gradients="vmap")
-    assert len(set(final_parameters(run(gradients="loop"))[:, 0])) == NODES
+@pytest.mark.parametrize("kind", [*KINDS, "global"])
+def test_a_later_draw_continues_in_the_loop_with_the_noise_of_each_node_and_step(kind, monkeypatch):
+    notes = []
+    monkeypatch.setattr(gradient_engines.logger, "info", notes.append)
+    demands = []
+    first, again = (held_generators.trainer_of(drawing_on_demand(kind, demands), RING, gradients="vmap") for _ in "ab")
+    assert len(set(gradients_of_step(first, 0))) == 1
+    demands += [None] * 100
+    state = torch.get_rng_state()
+    steps = [gradients_of_step(first, step) for step in (1, 2)]
+    assert "".join(notes).count("one node at a time, because the model has begun to draw random numbers") == 1
+    assert len(set(np.ravel(steps))) == 2 * NODES
+    assert gradients_of_step(again, 2) == steps[1]
+    assert torch.get_rng_state().equal(state)
+
+
+@pytest.mark.parametrize("kind", ["Generator", "global"])
+def test_vmap_gives_up_at_a_draw_that_does_not_recur_at_once(kind):
+    demands = []
+    trainer = held_generators.trainer_of(drawing_on_demand(kind, demands), RING, gradients="vmap")
+    demands.append(None)
+    gradients_of_step(trainer, 0)
+    assert "has begun to draw" in trainer.nodes.engine.failure
+
+
+@pytest.mark.parametrize(("model", "engine"), [(partial(nn.Linear, 3, 1), "vmap"), (Noisy, "loop")])
+def test_the_seeding_keeps_no_nodes_in_memory(model, engine):
+    trained(model, gradients=engine)  # the imports of a first run leave cycles
+    gc.disable()
+    try:
+        nodes = weakref.ref(trained(model, gradients=engine).nodes)
+        assert nodes() is None
+    finally:
+        gc.enable()
 
 
 def test_a_run_whose_nodes_have_shared_their_noise_under_vmap_continues(tmp_path, monkeypatch):
@@ -245,6 +280,7 @@ def test_a_run_whose_nodes_have_shared_their_noise_under_vmap_continues(tmp_path
         assert run(steps=2).nodes.engine.name == "vmap"
     resumed = run(steps=4)
     assert (resumed.nodes.engine.name, resumed.progress.step) == ("loop", 4)
+    assert "because the model's forward pass draws" in resumed._setup.engine_reason
     assert len(set(final_parameters(resumed)[:, 0])) == NODES
 
 

@@ -20,6 +20,7 @@ from topokit_trainer.runner.local.gradient_engines import (
     LoopGradients,
     PassLimits,
     VmapGradients,
+    describe_vmap_error,
 )
 from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks
 from topokit_trainer.runner.local.vmap_check import (
@@ -78,12 +79,12 @@ class EngineChoice:
         if name == "loop":
             return self._loop, "asked for"
         engine_class = CompiledGradients if name == "compiled" else VmapGradients
-        return engine_class(self._loop, self._limits), "asked for"
+        return engine_class(self._loop, self._limits, self.random_key), "asked for"
 
     def _obstacle_of(self, name: str) -> str | None:
         if name == "loop":
             return None
-        if name == "compiled" and (self.traits.random or self.stacks.buffers):
+        if name == "compiled" and (self.traits.random or self.traits.changing_buffers):
             return "it draws random numbers, or changes buffers"
         return self._vmap_obstacle
 
@@ -92,7 +93,7 @@ class EngineChoice:
             return self._loop, "one node on this rank"
         if obstacle := self._known_obstacle or self._why_too_large() or self._vmap_obstacle:
             return self._loop, f"one node at a time, because {obstacle}"
-        vmapped = VmapGradients(self._loop, self._limits)
+        vmapped = VmapGradients(self._loop, self._limits, self.random_key)
         engine, reason = self._faster_of(vmapped, self._loop)
         if vmapped.failure:
             return self._loop, f"one node at a time, because {vmapped.failure}"
@@ -167,10 +168,8 @@ class EngineChoice:
             return self._known_obstacle
         try:
             return why_vmap_fails(self._plain_loop, self.batch, self._limits, has_dropout=self.traits.random)
-        except (RuntimeError, MemoryError) as error:
-            if not is_out_of_memory(error):
-                raise
-            return OUT_OF_MEMORY
+        except Exception as error:  # such as a failed assertion; an error of the model itself recurs in the loop
+            return OUT_OF_MEMORY if is_out_of_memory(error) else describe_vmap_error(error)
 
 
 def _time_engines(steps: Mapping[str, Callable[[], object]], factors: Mapping[str, float]) -> dict[str, float]:

@@ -36,6 +36,7 @@ from topokit_trainer.runner.local.activations import is_out_of_memory
 from topokit_trainer.runner.local.calls import ModelArguments, clone_tensors, run_forward
 from topokit_trainer.runner.local.dense import batched_mlp_forward, is_plain_mlp
 from topokit_trainer.runner.local.dropout import DropoutMode, DropoutStreams
+from topokit_trainer.runner.local.held_generators import is_refused_draw
 from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
 from topokit_trainer.runner.local.vmap_layers import VmapLayersMode
 
@@ -162,15 +163,19 @@ class VmapGradients:
     """Compute the gradients of many nodes at once: a vmapped forward pass, and a backward pass of the summed losses.
 
     It uses the model, the loss and the dropout streams of `loop`, which takes over wherever vmap cannot be used.
+    If the model begins to draw random numbers in a later step, `random_key` seeds the loop's passes from then on.
     """
 
     name = "vmap"
 
-    def __init__(self, loop: LoopGradients, limits: PassLimits | None = None) -> None:
+    def __init__(
+        self, loop: LoopGradients, limits: PassLimits | None = None, random_key: Callable[[int, int], int] | None = None
+    ) -> None:
         stacks = loop.stacks
         self.stacks = stacks
         self.loop = loop
         self.failure: str | None = None  # why the loop has taken over for good
+        self._random_key = random_key
         self._limits = limits or PassLimits(stacks.rows, changes_batch=False)
         self._fitting_nodes: int | None = None  # set once a pass has run out of memory
         self._device = stacks.stacks[0].device
@@ -235,6 +240,8 @@ class VmapGradients:
             return self.compute_in_passes(rows, inputs, targets)
         except (RuntimeError, MemoryError) as error:  # an error of the model itself recurs in the loop
             self.failure = describe_vmap_error(error)
+            if is_refused_draw(error):
+                self.loop.random_key = self._random_key
         logger.info(f"note: computing the gradients of one node at a time, because {self.failure}")
         return None
 
@@ -250,7 +257,7 @@ class VmapGradients:
                 if is_out_of_memory(error) and size > 2:
                     self._fitting_nodes = ceil(size / 2)
                     logger.info(f"note: vmap ran out of memory; computing gradients {self._fitting_nodes} at a time")
-                elif not is_out_of_memory(error) and self._layers.image_rules:
+                elif self._layers.image_rules and not (is_out_of_memory(error) or is_refused_draw(error)):
                     self._layers.image_rules = False  # some of PyTorch's vmap rules reject channels-last inputs
                 else:
                     raise
@@ -324,6 +331,8 @@ def describe_vmap_error(error: Exception) -> str:
     """Return why vmap cannot be used, given its error."""
     if is_out_of_memory(error):
         return "vmap ran out of memory"
+    if is_refused_draw(error):
+        return "the model has begun to draw random numbers, which need a seed per node"
     return f"vmap does not support the model or its loss ({first_sentence(error)})"
 
 

@@ -23,7 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from topokit.errors import InputError, join_with_and
+from topokit.errors import join_with_and
 from topokit_trainer.common.seeding import keyed_seed, seeded_global_rngs
 from topokit_trainer.common.torch_private import gradient_hooks
 
@@ -34,6 +34,10 @@ TrainingPass = Callable[[nn.Module], Tensor]
 
 # Classes and Python modules are not copied with a model, and lead to everything else in the process.
 UNSEARCHED_TYPES = (str, bytes, int, float, type(None), type, ModuleType, random.SystemRandom)
+
+
+class SharedDrawError(RuntimeError):
+    """A pass for several nodes has drawn from a generator that the model holds."""
 
 
 class HeldGenerators:
@@ -86,7 +90,7 @@ class HeldGenerators:
 
     def start(self, seed_of_step: Callable[[int, int], int]) -> None:
         """Seed the steps from now on. `seed_of_step` maps a row and a step to the seed of that pass."""
-        if self.names:  # the function refers to the nodes, and such a cycle keeps a finished run in memory
+        if self.names:  # computing a seed takes time in each pass
             self._seed_of_step = seed_of_step
 
     def seeded_for_step(self, model: nn.Module, row: int, step: int) -> AbstractContextManager[None]:
@@ -144,23 +148,14 @@ def _drawn_and_idle_generators(
 @contextmanager
 def _refusing_draws(generators: Mapping[str, Generator]) -> Iterator[None]:
     before = _states(generators)
-    try:
-        yield
-    except RuntimeError as error:
-        # vmap stops at a draw from a generator of PyTorch, before that changes its state.
-        of_torch = [name for name, generator in generators.items() if isinstance(generator, torch.Generator)]
-        if of_torch and "randomness" in str(error):
-            raise _late_draw_error(of_torch) from error
-        raise
+    yield
     if changed := _changed_since(before, generators):
-        raise _late_draw_error(changed)
+        raise SharedDrawError(f"several nodes have drawn the same numbers from {join_with_and(changed, most=4)}")
 
 
-def _late_draw_error(names: list[str]) -> InputError:
-    return InputError(
-        f"the model has begun to draw random numbers, and vmap cannot give each node its own from the generator "
-        f"{join_with_and(names, most=4)}; start the run again with --gradients loop"
-    )
+def is_refused_draw(error: Exception) -> bool:
+    """Return whether a pass of vmap has failed because it drew numbers. vmap itself refuses PyTorch's generators."""
+    return isinstance(error, SharedDrawError) or "randomness error mode" in str(error)
 
 
 # Finding generators
