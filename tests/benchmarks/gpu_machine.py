@@ -15,8 +15,8 @@ from support.devices import build, emulated_cuda
 OPTIONAL_PACKAGES = ("triton", "torchft", "transformers", "trl", "peft", "bitsandbytes", "lightning")
 CORES = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count()
 NO_CUDA = (
-    "this machine or this PyTorch ({version}) has no CUDA. If nvidia-smi shows a GPU, run `{python} -m pip uninstall "
-    "torch`, install the build that pytorch.org recommends for the driver's CUDA version with the same pip, and start "
+    "this machine or this PyTorch ({version}) has no CUDA. If nvidia-smi shows a GPU, uninstall torch from this "
+    "environment, install the build that pytorch.org recommends for the driver's CUDA version, and start "
     "again. --device emulated and --device cpu run without a GPU"
 )
 
@@ -31,7 +31,7 @@ def start_device(device: str) -> str:
 
 def require_device(device: str) -> None:
     if device == "cuda" and not torch.cuda.is_available():
-        sys.exit("--device cuda: " + NO_CUDA.format(version=torch.__version__, python=sys.executable))
+        sys.exit("--device cuda: " + NO_CUDA.format(version=torch.__version__))
     if device == "emulated":
         try:
             build.library()

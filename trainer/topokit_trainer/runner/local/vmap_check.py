@@ -31,6 +31,7 @@ MAX_SHARE_OF_GPU_MEMORY = 1 / 8  # it leaves room for evaluations, and for other
 # A node's weights and activations. Larger models gain nothing from vmap, and need the fused kernels of attention.
 MAX_BYTES_FOR_BATCHED_DROPOUT = 1 << 28
 MAX_TRIAL_ROWS = 16
+BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
 DIFFERENT_GRADIENTS = "vmap computes different gradients than the plain model"
 
 
@@ -67,6 +68,9 @@ def why_nodes_need_own_passes(stacks: NodeStacks, traits: ModelTraits, batch: Ba
     for name in traits.changing_buffers:
         if stacks.kinds.get(name) is not Kind.STATISTIC:
             return f"the model's forward pass changes the buffer {name}"
+    for name, layer in stacks.template.named_modules():
+        if isinstance(layer, BATCH_NORMS) and layer.momentum is None and f"{name}.running_mean" in stacks.buffers:
+            return f"vmap does not support BatchNorm with momentum=None, as in the layer {name}"
     if stacks.copier.has_gradient_hooks or any(p.is_complex() for p in stacks.template.parameters()):
         return "the model's parameters are complex, or have hooks"
     if isinstance(stacks.template, torch.jit.ScriptModule | nn.DataParallel):
@@ -97,7 +101,7 @@ def why_draws_need_own_passes(loop: LoopGradients, batch: Batch, sizes: Activati
         states = generator_states(device)
         forward_with_streams()
         if has_drawn(states, forward_with_streams, device) or stacks.copier.generators.drawn:
-            return "the model's forward pass draws random numbers other than dropout's, which need a seed per node"
+            return "the model's forward pass draws random numbers outside of dropout layers and attention"
         watch = _RewindWatch(device)
         forward(watch)
     if watch.is_rewound:
