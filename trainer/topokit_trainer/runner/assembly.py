@@ -285,7 +285,9 @@ def assemble(
     choice = EngineChoice(
         stacks, loss, traits, first_batch, random_key, streams, optimizer.needs_closure, config.autocast
     )
+    choice.keeps_streams = kept.has_pytorch_masks is False
     gradient_engine, reason = choice.adopt(engine) if engine else choice.choose(config.gradients)
+    checksums.has_pytorch_masks = not choice.uses_streams
     nodes = Nodes(
         stacks, gradient_engine, optimizer, batches, schedule, world, config.clip, _shared_memory_timeout(config, world)
     )

@@ -2,9 +2,12 @@
 
 import copy
 import os
+import random
 import subprocess
 import sys
+import warnings
 
+import numpy as np
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
@@ -20,6 +23,7 @@ from support.cases import random_models as models
 from support.cases.problems import blobs, settings
 from support.processes.ranks import run_ranks
 from support.released.commits import ROOT, code_of, import_paths
+from support.runner.breaking import break_off
 from support.runner.workers import train_all
 
 LAST_WITHOUT_STREAMS = "3d2b8e54"  # 0.18.0
@@ -169,20 +173,63 @@ def test_other_models_keep_the_loop_and_the_results_of_plain_pytorch(model):
         assert_same(rows[1], plain.get_buffer(name))
 
 
-def test_a_model_that_draws_other_numbers_later_goes_on_in_the_loop():
-    class NoisyLater(models.NormTwice):
-        is_noisy = False
+class ChangesLater(models.NormTwice):
+    late_term = None
 
-        def middle(self, x):
-            x = super().middle(x)
-            return x + torch.randn_like(x) if self.is_noisy else x
+    def middle(self, x):
+        x = super().middle(x)
+        return x if ChangesLater.late_term is None else x + ChangesLater.late_term(x)
 
-    trainers = [trainer_of(NoisyLater, gradients=engine) for engine in ("vmap", "loop")]
-    NoisyLater.is_noisy = True
+
+def value_or_own_error(x):
+    try:
+        return x.mean().item()
+    except RuntimeError as error:
+        raise ValueError("no value") from error
+
+
+@pytest.mark.parametrize(
+    "term",
+    [torch.randn_like, lambda x: np.random.rand(), lambda x: random.random(), value_or_own_error],  # noqa: NPY002
+    ids=["torch", "numpy", "random", "error"],
+)
+def test_a_model_that_vmap_no_longer_supports_goes_on_in_the_loop(term, monkeypatch):
+    trainers = [trainer_of(ChangesLater, gradients=engine) for engine in ("vmap", "loop")]
+    monkeypatch.setattr(ChangesLater, "late_term", term)
     for trainer in trainers:
         trainer.run()
-    assert "random" in trainers[0].nodes.engine.failure
+    assert trainers[0].nodes.engine.failure
     assert_same(*map(state_of, trainers))
+
+
+@pytest.mark.parametrize("terms", [(None, torch.randn_like), (torch.randn_like, None)])
+def test_a_resumed_run_keeps_its_masks_whatever_its_model_does_by_then(terms, tmp_path, monkeypatch):
+    def change_model(step):
+        if step == 2:
+            ChangesLater.late_term = terms[1]
+
+    monkeypatch.setattr(ChangesLater, "late_term", terms[0])
+    options = {"out": tmp_path, "checkpoint_every": 1, "resume_anyway": True}
+    whole, broken = trainer_of(ChangesLater), trainer_of(ChangesLater, **options)
+    whole.on_step = change_model
+    whole.run()
+    ChangesLater.late_term = terms[0]
+    break_off(broken, 2)
+    change_model(2)
+    with warnings.catch_warnings(action="ignore"):  # that the model's results have changed
+        resumed = trainer_of(ChangesLater, **options)
+    resumed.run()
+    assert_same(state_of(resumed), state_of(whole))
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+def test_a_model_that_seeds_its_own_masks_keeps_the_loop(seed):
+    class Seeded(models.NormTwice):
+        def middle(self, x):
+            torch.manual_seed(seed)
+            return torch.dropout(x, 0.5, self.training)
+
+    assert trainer_of(Seeded, gradients="auto").nodes.engine.streams is None
 
 
 OLD_RUN = """

@@ -110,6 +110,7 @@ class DataAndModel:
     split: Split | None = None
     batches_per_epoch: int | None = None
     batch_size: int | None = None
+    has_pytorch_masks: bool | None = None  # see `KeptChoices`
     unused_buffers: Callable[[Collection[str]], set[str]] = lambda names: set()
 
 
@@ -169,7 +170,8 @@ class IdentityCheck:
 
     def content(self) -> dict[str, Any]:
         """Return what the run's folder stores."""
-        content = {"version": VERSION, **asdict(self.identity), "kept": asdict(self._kept)}
+        kept = asdict(self._kept) | {"has_pytorch_masks": self._built.has_pytorch_masks}
+        content = {"version": VERSION, **asdict(self.identity), "kept": kept}
         del content["is_of_old_run"]
         return content
 

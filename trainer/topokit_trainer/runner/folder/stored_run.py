@@ -106,14 +106,14 @@ class KeptChoices:
     trains_frozen_norms
         Whether frozen BatchNorm layers update their statistics, even if they arrive in evaluation mode.
     has_pytorch_masks
-        Whether dropout draws from PyTorch's generator, even if the model could use `DropoutStreams`.
+        Whether dropout draws from PyTorch's generator, instead of `DropoutStreams`. With None, the model decides.
     """
 
     defaults: dict[str, Any] = field(default_factory=dict)
     partition_rows: list[int] | None = None
     tests_all_classes: bool = False
     trains_frozen_norms: bool = False
-    has_pytorch_masks: bool = False
+    has_pytorch_masks: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -316,7 +316,7 @@ class StoredRun:
         return KeptChoices(
             defaults_of_old_run(settings),
             trains_frozen_norms=trained_frozen_norms(header),
-            has_pytorch_masks=used_pytorch_masks(settings),
+            has_pytorch_masks=used_pytorch_masks(settings) or None,
             **split,
         )
 

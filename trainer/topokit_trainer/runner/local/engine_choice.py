@@ -51,6 +51,8 @@ class EngineChoice:
         A model with dropout uses them in every engine, if vmap supports it. Otherwise it keeps PyTorch's masks.
     closures : bool
         Whether the optimizer evaluates the loss itself, as LBFGS does.
+    keeps_streams : bool
+        Whether the run has begun with the `streams`, and so uses them even if vmap no longer supports its model.
     """
 
     stacks: NodeStacks
@@ -61,6 +63,7 @@ class EngineChoice:
     streams: DropoutStreams | None = None
     closures: bool = False
     autocast: bool = False
+    keeps_streams: bool = False
 
     def choose(self, requested: str) -> tuple[GradientEngine, str]:
         """Return the engine for a value of ``--gradients``, and the reason for that choice."""
@@ -127,12 +130,17 @@ class EngineChoice:
         fastest = vmapped if seconds["vmap"] < seconds["loop"] else looped
         return fastest, f"measured: vmap {1e3 * seconds['vmap']:.1f} ms, loop {1e3 * seconds['loop']:.1f} ms per step"
 
+    @property
+    def uses_streams(self) -> bool:
+        """Whether dropout takes its masks from the `streams`."""
+        # The masks must not depend on the engine or on the number of processes, so even a single node tries vmap.
+        return self.keeps_streams or (self.traits.random and not self._vmap_obstacle)
+
     @cached_property
     def _loop(self) -> LoopGradients:
-        if not self.traits.random:
+        if not (self.traits.random or self.uses_streams):
             return self._plain_loop
-        # The masks must not depend on the engine or on the number of processes, so even a single node tries vmap.
-        streams = None if self._vmap_obstacle else self.streams
+        streams = self.streams if self.uses_streams else None
         return LoopGradients(self.stacks, self.loss, self.random_key, self.autocast, streams)
 
     @cached_property
@@ -156,7 +164,7 @@ class EngineChoice:
         if obstacle := why_nodes_need_own_passes(self.stacks, self.traits, self.batch, self.closures):
             return obstacle
         if self.traits.random and self.streams is None:
-            return "the run keeps the random numbers with which it began"
+            return "the model's forward pass draws random numbers, and the run has begun with PyTorch's own"
         sizes, _ = self._activations
         if self.traits.random:
             return why_draws_need_own_passes(self._plain_loop, self.batch, sizes)

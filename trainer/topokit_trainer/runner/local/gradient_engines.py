@@ -20,10 +20,10 @@ import torch
 from torch import Tensor, nn
 from torch.func import vmap
 
-from topokit.errors import InputError
+from topokit.errors import InputError, TopokitError
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.logger import logger
-from topokit_trainer.common.seeding import seeded_global_rngs
+from topokit_trainer.common.seeding import generator_states, has_drawn, seeded_global_rngs
 from topokit_trainer.common.torch_private import (
     compile_error_class,
     copy_each_,
@@ -36,7 +36,7 @@ from topokit_trainer.runner.local.activations import is_out_of_memory
 from topokit_trainer.runner.local.calls import ModelArguments, clone_tensors, run_forward
 from topokit_trainer.runner.local.dense import batched_mlp_forward, is_plain_mlp
 from topokit_trainer.runner.local.dropout import DropoutMode, DropoutStreams
-from topokit_trainer.runner.local.held_generators import is_refused_draw
+from topokit_trainer.runner.local.held_generators import SharedDrawError, is_refused_draw
 from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
 from topokit_trainer.runner.local.vmap_layers import VmapLayersMode
 
@@ -237,13 +237,31 @@ class VmapGradients:
         if isinstance(inputs, list) or self.failure:
             return None
         try:
-            return self.compute_in_passes(rows, inputs, targets)
-        except (RuntimeError, MemoryError) as error:  # an error of the model itself recurs in the loop
+            if self.loop.streams is None:
+                return self.compute_in_passes(rows, inputs, targets)
+            return self._compute_without_other_draws(rows, inputs, targets)
+        except TopokitError:
+            raise
+        except Exception as error:  # an error of the model itself recurs in the loop
+            copy_each_(self._buffers, self._saved_buffers)
             self.failure = describe_vmap_error(error)
             if is_refused_draw(error):
                 self.loop.random_key = self._random_key
         logger.info(f"note: computing the gradients of one node at a time, because {self.failure}")
         return None
+
+    def _compute_without_other_draws(self, rows: SelectedRows, inputs: Any, targets: Tensor) -> Tensor:
+        """Raise an error if a model with dropout has begun to draw from NumPy or ``random``, which vmap cannot see."""
+
+        def repeat() -> None:
+            copy_each_(self._buffers, self._saved_buffers)
+            self.compute_in_passes(rows, inputs, targets)
+
+        states = generator_states()
+        losses = self.compute_in_passes(rows, inputs, targets)
+        if has_drawn(states, repeat):
+            raise SharedDrawError("several nodes have drawn the same numbers from a global generator")
+        return losses
 
     def compute_in_passes(self, rows: SelectedRows, inputs: Any, targets: Tensor) -> Tensor:
         """Return the losses of stacked batches, and store their gradients. An error leaves the buffers unchanged."""

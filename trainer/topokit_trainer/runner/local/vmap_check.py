@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.common.precision import full_precision, tf32
-from topokit_trainer.common.seeding import generator_states, has_drawn, seeded_global_rngs
+from topokit_trainer.common.seeding import generator_states, has_drawn, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.local.activations import ActivationSizes, is_out_of_memory
 from topokit_trainer.runner.local.calls import Batch, clone_tensors, map_leaves, run_forward, stack_batches, tensors_in
 from topokit_trainer.runner.local.dropout import DropoutMode, DropoutStreams
@@ -97,7 +97,8 @@ def why_draws_need_own_passes(loop: LoopGradients, batch: Batch, sizes: Activati
     def forward_with_streams() -> None:
         forward(DropoutMode(torch.zeros(1, dtype=torch.int64, device=device)))
 
-    with seeded_global_rngs(0, device), torch.no_grad(), torch.compiler.set_stance("force_eager"):
+    seed = keyed_seed(0, "trial of dropout")  # a model that sets a seed itself does not choose this one
+    with seeded_global_rngs(seed, device), torch.no_grad(), torch.compiler.set_stance("force_eager"):
         states = generator_states(device)
         forward_with_streams()
         if has_drawn(states, forward_with_streams, device) or stacks.copier.generators.drawn:
