@@ -52,7 +52,6 @@ class DropoutStreams:
     Attributes
     ----------
     starts : Tensor of int64, shape (rows,)
-        It stays at one address, so that a CUDA graph can read it.
     """
 
     def __init__(self, seed: int, keys: Callable[[], Sequence[int]], rows: int, device: torch.device) -> None:

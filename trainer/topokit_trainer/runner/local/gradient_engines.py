@@ -40,7 +40,7 @@ from topokit_trainer.runner.local.held_generators import SharedDrawError, is_ref
 from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
 from topokit_trainer.runner.local.vmap_layers import VmapLayersMode
 
-# Autograd returns a second copy of the gradients. Above this many values, vmap on a CPU takes the nodes in parts.
+# Autograd returns a second copy of the gradients. Above this many values, vmap therefore takes the nodes in parts.
 MAX_VALUES_PER_PASS = 1 << 23
 MAX_PASSES = 8
 
@@ -268,7 +268,7 @@ class VmapGradients:
         copy_each_(self._saved_buffers, self._buffers)
         while True:
             try:
-                return self.run_passes(rows, inputs, targets)
+                return self._run_passes(rows, inputs, targets)
             except (RuntimeError, MemoryError) as error:
                 size = self._fitting_nodes or self._nodes_per_pass(len(targets))
                 copy_each_(self._buffers, self._saved_buffers)
@@ -280,8 +280,8 @@ class VmapGradients:
                 else:
                     raise
 
-    def run_passes(self, rows: SelectedRows, inputs: Any, targets: Tensor) -> Tensor:
-        """Like `compute_in_passes`, but do not recover from errors."""
+    def _run_passes(self, rows: SelectedRows, inputs: Any, targets: Tensor) -> Tensor:
+        """Compute the gradients in as few passes as the limits allow."""
         count = targets.shape[0]
         size = self._fitting_nodes or self._nodes_per_pass(count)
         if size >= count:
@@ -293,11 +293,9 @@ class VmapGradients:
         return torch.cat(losses)
 
     def _nodes_per_pass(self, count: int) -> int:
-        passes = ceil(count / self._limits.nodes)
-        if self._device.type == "cpu":  # a GPU's limit includes the gradients
-            passes_for_gradients = min(ceil(count * self._values_per_node / MAX_VALUES_PER_PASS), MAX_PASSES)
-            passes = max(passes, passes_for_gradients)
-        return ceil(count / max(passes, 1))
+        passes_for_gradients = min(ceil(count * self._values_per_node / MAX_VALUES_PER_PASS), MAX_PASSES)
+        passes_for_activations = ceil(count / self._limits.nodes)
+        return ceil(count / max(passes_for_gradients, passes_for_activations, 1))
 
     def _run_pass(self, rows: SelectedRows, inputs: Any, targets: Tensor) -> Tensor:
         if self._limits.changes_batch:  # a pass that fails is repeated

@@ -25,9 +25,9 @@ from topokit_trainer.runner.local.gradient_engines import (
 )
 from topokit_trainer.runner.local.stacks import ModelTraits, NodeStacks
 
-# The activations of one pass. The limit is low on a CPU, where the system may end a process without an error.
+# The activations of one pass. The limit is lower on a CPU, where the system may end a process without an error.
 MAX_CPU_ACTIVATION_BYTES = 1 << 27
-MAX_SHARE_OF_GPU_MEMORY = 1 / 8  # it leaves room for evaluations, and for other runs on the same GPU
+MAX_GPU_ACTIVATION_BYTES = 1 << 31
 # A node's weights and activations. Larger models gain nothing from vmap, and need the fused kernels of attention.
 MAX_BYTES_FOR_BATCHED_DROPOUT = 1 << 28
 MAX_TRIAL_ROWS = 16
@@ -56,8 +56,7 @@ def pass_limits(stacks: NodeStacks, sizes: ActivationSizes, changes_batch: bool)
         node_bytes += 2 * sizes.fused_scores  # the math backend holds them before and after the softmax
         budget = MAX_CPU_ACTIVATION_BYTES
     else:
-        node_bytes += stacks.bytes_per_node  # autograd returns a second copy of the gradients
-        budget = int(MAX_SHARE_OF_GPU_MEMORY * torch.cuda.get_device_properties(device).total_memory)
+        budget = MAX_GPU_ACTIVATION_BYTES
     return PassLimits(max(1, budget // max(node_bytes, 1)), changes_batch)
 
 
