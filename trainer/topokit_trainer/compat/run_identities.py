@@ -55,14 +55,6 @@ def upgrade_identity(content: dict[str, Any]) -> dict[str, Any]:
     return content | {"version": 3, "code": code, "partition": partition, "data": data, "is_of_old_run": True}
 
 
-def upgrade_kept_choices(content: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the entry "kept" of an ``identity.json`` in today's form. Up to version 2, PyTorch drew all dropout."""
-    kept: dict[str, Any] = content["kept"]
-    if content.get("version") in (1, 2):
-        return kept | {"has_pytorch_masks": True}
-    return kept
-
-
 def spot_checksums(samples: Any, tensors_in: Callable[[Any], list[Any]]) -> Checksums:
     """Return what these versions recorded of 32 of the `Samples`, so that their first resumption still has a check."""
     indices = samples.spot_check_indices(SPOT_CHECKED_SAMPLES)

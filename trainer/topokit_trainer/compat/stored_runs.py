@@ -103,6 +103,14 @@ def trained_frozen_norms(header: dict[str, Any]) -> bool:
     return header.get("version") == (3 if is_of_checkpoint else 1)
 
 
+def upgrade_kept_choices(content: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entry "kept" of an ``identity.json`` in today's form. Up to version 2, PyTorch drew all dropout."""
+    kept: dict[str, Any] = content["kept"]
+    if content.get("version") in (1, 2):
+        return kept | {"has_pytorch_masks": True}
+    return kept
+
+
 def used_pytorch_masks(config: Mapping[str, Any]) -> bool:
     """Return whether topokit 0.18 or earlier began the run with this config.json, so that PyTorch drew its dropout."""
     numbers = re.findall(r"\d+", str(config.get("topokit_version", "")))

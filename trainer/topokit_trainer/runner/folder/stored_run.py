@@ -24,11 +24,11 @@ from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
 from topokit.text.files import parse_json, read_bytes
 from topokit.version import __version__
-from topokit_trainer.compat.run_identities import upgrade_kept_choices
 from topokit_trainer.compat.stored_runs import (
     counts_without_totals,
     split_of_old_run,
     trained_frozen_norms,
+    upgrade_kept_choices,
     used_pytorch_masks,
 )
 from topokit_trainer.compat.stored_settings import defaults_of_old_run, version_of_run
