@@ -169,7 +169,8 @@ oldest: .venv-oldest/ready
 
 # Runs the tests that depend most on PyTorch with the newest version that pip finds. On Linux, that takes several gigabytes.
 NEAR_TORCH := $(addprefix tests/trainer/,gossip mixer ddp common/ranks common/transport common/test_torch_private.py \
-	elastic/site runner/ranks runner/local/test_gradients.py runner/algorithms/test_allreduce.py runner/problems)
+	elastic/site runner/ranks runner/algorithms/test_allreduce.py runner/problems \
+	runner/local/test_gradients.py runner/local/test_every_layer.py runner/local/test_batched_side_effects.py)
 newest: .venv-newest/ready
 	.venv-newest/bin/python -m pip install --quiet --no-compile --upgrade torch
 	@if test -d $(call packages,.venv-newest)/torch; then \

@@ -61,7 +61,7 @@ class Reentrant(Checkpointed):
 
 class CompiledPart(Around):
     def middle(self, x):
-        return torch.compile(functional.dropout, backend="eager")(x, 0.5, self.training)
+        return torch.compile(lambda x: functional.dropout(x, 0.5, self.training), backend="eager")(x)
 
 
 class RepeatsMasks(Around):
