@@ -26,9 +26,9 @@ from topokit_cli.commands.train.race_result import RaceResult
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED
 from topokit_trainer import TrainConfig, compare_runs, plot_runs, sweep
 from topokit_trainer.runner.config.file import settings_to_toml
-from topokit_trainer.runner.record.run_record import Record
-from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.sweeps.training import SweepObserver, train_sweep
+from topokit_trainer.runner.tables.run_record import Record
+from topokit_trainer.runner.tables.runs import Runs
 
 from support.commands.quick_commands import leave_unpainted
 

@@ -90,6 +90,9 @@ MOVED_MODULES = {
     "topokit_trainer.runner.given_network": "topokit_trainer.runner.config.given_objects",
     "topokit_trainer.runner.given_partition": "topokit_trainer.runner.config.given_objects",
     "topokit_trainer.runner.given_objects": "topokit_trainer.runner.config.given_objects",
+    "topokit_trainer.runner.record.comparison": "topokit_trainer.runner.tables.comparison",
+    "topokit_trainer.runner.record.run_record": "topokit_trainer.runner.tables.run_record",
+    "topokit_trainer.runner.record.runs": "topokit_trainer.runner.tables.runs",
     "topokit_trainer.runner.settings": "topokit_trainer.runner.config.settings",
     "topokit_trainer.search": "topokit_trainer.runner.search",
 }

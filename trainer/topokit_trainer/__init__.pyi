@@ -5,11 +5,11 @@ from .runner.config.train_config import TrainConfig as TrainConfig
 from .runner.local.data import Data as Data
 from .runner.loop import Trainer as Trainer
 from .runner.problems.problem import Problem as Problem
-from .runner.record.comparison import SweepResult as SweepResult
-from .runner.record.comparison import compare_runs as compare_runs
-from .runner.record.plots import plot_runs as plot_runs
-from .runner.record.predicted import with_predicted_seconds as with_predicted_seconds
-from .runner.record.runs import Runs as Runs
 from .runner.record.telemetry import RunResult as RunResult
 from .runner.sweeps.api import sweep as sweep
+from .runner.tables.comparison import SweepResult as SweepResult
+from .runner.tables.comparison import compare_runs as compare_runs
+from .runner.tables.plots import plot_runs as plot_runs
+from .runner.tables.predicted import with_predicted_seconds as with_predicted_seconds
+from .runner.tables.runs import Runs as Runs
 from .runner.train import train as train

@@ -62,8 +62,8 @@ def compare_runs(
     For the seconds that a network would need, pass --step-time, and --bandwidth or --links. To plot against them, add
     --against predicted.
     """
-    from topokit_trainer.runner.record.run_record import read_runs
-    from topokit_trainer.runner.record.runs import Runs
+    from topokit_trainer.runner.tables.run_record import read_runs
+    from topokit_trainer.runner.tables.runs import Runs
 
     plot_options = {"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim}
     for name, passed in plot_options.items():
@@ -89,7 +89,7 @@ def compare_runs(
         if form.on_terminal:
             out.advise("Plot the curves", f"{out.command} --plot curves.png")
         return
-    from topokit_trainer.runner.record.plots import plot_runs, plot_single_run
+    from topokit_trainer.runner.tables.plots import plot_runs, plot_single_run
 
     if len(table.records) == 1 and against == "step" and not (metrics or figure_width):
         figure = plot_single_run(next(iter(table.labels.values())), table.records[0].rows)

@@ -24,8 +24,8 @@ from topokit_trainer.runner.record.criteria import (
 )
 
 if TYPE_CHECKING:
-    from topokit_trainer.runner.record.run_record import Record
-    from topokit_trainer.runner.record.runs import Runs
+    from topokit_trainer.runner.tables.run_record import Record
+    from topokit_trainer.runner.tables.runs import Runs
 
 TARGET_MISSED_MESSAGE = "No run reached its target; raise --steps, or pass a target that is easier to reach."
 REPEATED_ROWS_MESSAGE = "An all-reduce uses no topology, so its rows for different topologies repeat the same run."

@@ -99,7 +99,7 @@ def store_code_hashes():
         original = sys.modules["__main__"]
         sys.modules["__main__"] = script
         exec(code, vars(script))
-        hashes = UserCodeHashes(TrainConfig(), {"loss": script.f}, hashes_model=True)
+        hashes = UserCodeHashes(TrainConfig(), {"loss": script.f})
         records[__version__][code] = {"python": hashes.python, "code": hashes.checksums}
         sys.modules["__main__"] = original
     CODE_HASHES.write_text(json.dumps(records, indent=1) + "\n")

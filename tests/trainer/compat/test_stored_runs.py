@@ -13,10 +13,12 @@ from topokit import __version__, design
 from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import TrainConfig, Trainer, compare_runs, sweep, train
+from topokit_trainer.runner.folder.split import kept_split
+from topokit_trainer.runner.folder.stored_run import StoredRun
 from topokit_trainer.runner.local.data import digits, labels_of
 from topokit_trainer.runner.local.own_split import split_by_partition_file
-from topokit_trainer.runner.record.run_record import Record
-from topokit_trainer.runner.record.runs import Runs
+from topokit_trainer.runner.tables.run_record import Record
+from topokit_trainer.runner.tables.runs import Runs
 
 from support.released import runs
 from support.released.older import as_older_release
@@ -55,7 +57,9 @@ def test_the_nodes_keep_their_samples_and_their_test_set(tmp_path, rules, firsts
     as_older_release(tmp_path, rules)
     for steps in (2, 3):  # the second start reads what the first has converted
         trainer = Trainer(ring, configure(steps=steps))
-        shares, _ = split_by_partition_file(digits(), ring, trainer.config)
+        shares, _ = split_by_partition_file(
+            digits(), ring, trainer.config, kept_split(trainer.config, StoredRun(trainer.config.out))
+        )
         assert [labels[share[0]] for share in shares] == firsts
         assert len(np.unique(labels_of(trainer.evaluator.dataset))) == classes
         trainer.run()

@@ -34,7 +34,7 @@ from topokit_trainer.runner.config.train_config import (
 from topokit_trainer.runner.folder.stored_run import read_metrics
 from topokit_trainer.runner.launch.command import main as rank_main
 from topokit_trainer.runner.launch.command import main as run_rank
-from topokit_trainer.runner.record import plots
+from topokit_trainer.runner.tables import plots
 
 from support.processes.launched import python
 

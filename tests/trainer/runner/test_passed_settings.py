@@ -16,7 +16,7 @@ from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.config.file import read_settings
 from topokit_trainer.runner.config.train_config import CONDITIONS, DEFAULTS, changed_settings
 from topokit_trainer.runner.defaults import with_run_defaults
-from topokit_trainer.runner.record.run_record import Record, read_record
+from topokit_trainer.runner.tables.run_record import Record, read_record
 
 from support.cases.problems import blobs, linear
 

@@ -14,7 +14,7 @@ from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import Problem, TrainConfig, compare_runs, sweep, train
 from topokit_trainer.runner.algorithms import Algorithm
-from topokit_trainer.runner.record.plots import plot_single_run
+from topokit_trainer.runner.tables.plots import plot_single_run
 
 from support.cases.problems import blobs, dropout, linear, settings
 from support.processes.ranks import run_ranks
@@ -249,7 +249,7 @@ def test_a_script_of_twenty_lines_plots_twelve_curves(tmp_path, monkeypatch):
 def sweep_with_split(tmp_path, monkeypatch, capsys):
     """Run a sweep over seeds whose split is a file, and return its exit status and its notes."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("topokit_trainer.runner.record.plots.plot_run", lambda *_: None)
+    monkeypatch.setattr("topokit_trainer.runner.tables.plots.plot_run", lambda *_: None)
     Path("split.csv").write_text("node,0,1\n0,40,10\n1,10,40\n2,25,25\n")
 
     def run(seeds):

@@ -20,7 +20,7 @@ from topokit_trainer.runner.folder.function_record import (
     schedule_of_record,
 )
 from topokit_trainer.runner.folder.stored_run import StoredRun
-from topokit_trainer.runner.record.predicted import with_predicted_seconds
+from topokit_trainer.runner.tables.predicted import with_predicted_seconds
 
 from support.processes.ranks import run_ranks
 from support.random_functions import pairs

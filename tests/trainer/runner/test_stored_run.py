@@ -7,8 +7,9 @@ import pytest
 import topokit
 from topokit import design
 from topokit.errors import InputError
+from topokit_trainer.runner.config.kept import KeptChoices
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.stored_run import KeptChoices, StoredRun
+from topokit_trainer.runner.folder.stored_run import StoredRun
 from topokit_trainer.runner.folder.writer import RunFolder
 
 RING = design("ring", 3)

@@ -6,8 +6,11 @@ config.json. The result leaves out whatever a version did not record, or hashed 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -21,6 +24,63 @@ TODAYS_HASH_SCHEME = 3  # topokit 0.13 introduced it, and marked it with "--name
 PARTITION_KEY = "--partition"  # the hash of that file was among those of the code
 SPOT_CHECKED_SAMPLES = 32
 RECORD_KEYS = ("--python", "--scheme", "--names", "--floats")  # the entries among the hashes that are none
+
+
+@dataclass(frozen=True)
+class EarlierRecord:
+    """What the stored form of an identity means for a comparison with it. The default stands for today's form.
+
+    Version 2 lacks the code of the model, the loss and the data. Version 1 has that of the model and the loss, but not
+    their results, and not which parts of the data are random. Its run has stored no split.
+    """
+
+    version: int | None = None
+
+    @property
+    def parts_without_code(self) -> tuple[str, ...]:
+        """The parts whose code was not recorded."""
+        return {1: ("data",), 2: ("data", "model", "loss")}.get(self.version or 0, ())
+
+    @property
+    def has_all_options(self) -> bool:
+        """Whether the hashes include those attributes of an object such as ``args`` that no code names."""
+        return self.version is not None
+
+    @property
+    def has_results(self) -> bool:
+        """Whether the model's results and the random parts of the data were recorded."""
+        return self.version != 1
+
+    @property
+    def can_be_completed(self) -> bool:
+        """Whether a finished run should get today's record, to which its later starts are then compared."""
+        return self.version == 2
+
+    def uncomparable_parts(self, parts_with_omegaconf: list[str]) -> list[str]:
+        """Return the parts that were hashed in another way."""
+        return parts_with_omegaconf if self.version == 1 else []
+
+    def data_checksums(self, samples: Any, tensors_in: Callable[[Any], list[Any]]) -> Checksums:
+        """Return the checksums of some `Samples` that only this form has."""
+        return _spot_checksums(samples, tensors_in) if self.version == 1 else {}
+
+    def file_behind_header(self, stored_partition: str, origin: str | None) -> str | None:
+        """Return the partition's file, if the run began with it, and ``--header`` now says how the run has read it."""
+        if self.version == 1 and origin and Path(origin) == Path(stored_partition):
+            return origin
+        return None
+
+
+def describe_other_split(last_row: Mapping[str, Any], batches_per_epoch: int, folder: Path) -> tuple[str, str] | None:
+    """Return a difference and its remedy, if the epochs of a run without a stored split show that it had another."""
+    if not last_row.get("epoch") or math.isclose(last_row["step"] / last_row["epoch"], batches_per_epoch):
+        return None
+    return (
+        f"the run in {folder} took another number of samples from its --partition, because its version of topokit "
+        "read that file by other rules",
+        "if the file is a table, give the roles that its columns had, as in --header node,count,count,-, where - "
+        "leaves out a column",
+    )
 
 
 def identity_of_old_run(
@@ -45,17 +105,17 @@ def identity_of_old_run(
 
 def upgrade_identity(content: dict[str, Any]) -> dict[str, Any]:
     """Return the content of an ``identity.json`` in today's form. Topokit 0.17 wrote version 1, and 0.18 version 2."""
-    if content.get("version") == 2:  # only its kept choices differ
-        return content | {"version": 3}
+    if content.get("version") == 2:
+        return content | {"version": 3, "earlier": EarlierRecord(2)}
     if content.get("version") != 1:
         return content
     code = dict(content.get("code", {}))
     partition = code.pop(PARTITION_KEY, [None])[0]
     data = {part: {"checksums": checksums} for part, checksums in dict(content.get("data", {})).items()}
-    return content | {"version": 3, "code": code, "partition": partition, "data": data, "is_of_old_run": True}
+    return content | {"version": 3, "code": code, "partition": partition, "data": data, "earlier": EarlierRecord(1)}
 
 
-def spot_checksums(samples: Any, tensors_in: Callable[[Any], list[Any]]) -> Checksums:
+def _spot_checksums(samples: Any, tensors_in: Callable[[Any], list[Any]]) -> Checksums:
     """Return what these versions recorded of 32 of the `Samples`, so that their first resumption still has a check."""
     indices = samples.spot_check_indices(SPOT_CHECKED_SAMPLES)
     sums_of = partial(_spot_sums, tensors_in)

@@ -25,6 +25,7 @@ from topokit.skew.counts import counts_of_csv, read_label_counts
 from topokit.skew.partitions import SampleLists, partition_of_json, read_partition
 from topokit.text.columns import is_index_sequence
 from topokit.text.files import decode_text, read_bytes, read_json
+from topokit_trainer.compat.stored_settings import release_of
 
 # They selected the arithmetic and the trees of a release, and identified the data.
 FORMER_PROGRESS_KEYS = ("arithmetic", "unscaled", "link_groups", "data")
@@ -113,8 +114,7 @@ def upgrade_kept_choices(content: Mapping[str, Any]) -> dict[str, Any]:
 
 def used_pytorch_masks(config: Mapping[str, Any]) -> bool:
     """Return whether topokit 0.18 or earlier began the run with this config.json, so that PyTorch drew its dropout."""
-    numbers = re.findall(r"\d+", str(config.get("topokit_version", "")))
-    return [int(number) for number in numbers[:2]] <= [0, 18]
+    return release_of(str(config.get("topokit_version", ""))) <= [0, 18]
 
 
 def split_of_old_run(folder: Path, config: Mapping[str, Any], schedule: Schedule | None) -> dict[str, Any]:

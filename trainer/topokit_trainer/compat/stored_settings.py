@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -33,6 +34,11 @@ def without_unused_slowmo_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
 def version_of_run(stored: Mapping[str, Any]) -> str:
     """Return the version that a run's config.json records. Those up to topokit 0.11 recorded none."""
     return str(stored.get("topokit_version", "0.11 or earlier"))
+
+
+def release_of(version: str) -> list[int]:
+    """Return the first two numbers of a version, by which releases can be compared."""
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]
 
 
 def defaults_of_old_run(stored: Mapping[str, Any]) -> dict[str, Any]:

@@ -31,11 +31,14 @@ from topokit_trainer.common.torch_private import (
 from topokit_trainer.compat.stored_runs import averaged_local_layers
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.checks import check_failures, require_known_optimum
+from topokit_trainer.runner.config.data_records import DataRecord, StoredReading
+from topokit_trainer.runner.config.kept import KeptSplit, Split
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
-from topokit_trainer.runner.folder.identity import DataAndModel, DataRecord, StoredReading
-from topokit_trainer.runner.folder.split import Split
+from topokit_trainer.runner.folder.identity import DataAndModel
+from topokit_trainer.runner.folder.once import shared_readings
+from topokit_trainer.runner.folder.split import kept_split
 from topokit_trainer.runner.folder.stored_run import StoredRun, kept_choices
 from topokit_trainer.runner.for_data import design_schedule_for_data
 from topokit_trainer.runner.local.copies import ModelCopier
@@ -192,17 +195,18 @@ def assemble(
     engine: str = "",
     *,
     continues_run: bool = True,
+    stored: StoredRun | None = None,
     reading: StoredReading = StoredReading(),  # noqa: B008  # it is immutable
 ) -> Assembly:
     """Build this rank's nodes, without communicating with other ranks.
 
     Pass `engine`, the name of a gradient engine, to override ``config.gradients``, as a resumed run does. Pass
-    ``continues_run=False`` if the nodes are only measured, so that they need no checksums. `reading` says how
-    the stored run has read its data.
+    ``continues_run=False`` if the nodes are only measured, so that they need no checksums. `stored` is the run that
+    they continue, and `reading` says how it has read its data.
     """
     config = with_problem(config, given.problem)
     if config.problem:
-        return _assemble_problem(schedule, config.with_defaults(), world, given, algorithm)
+        return _assemble_problem(schedule, config.with_defaults(), world, given, algorithm, stored)
     require_known_optimum(config)
 
     # Load the data, and split it among the nodes.
@@ -220,10 +224,10 @@ def assemble(
     model = create_model()
     norms_in_evaluation = norms_in_evaluation_mode(model)
     readable = _adapt_data_to_model(readable, model)
-    split, notes = _split_data(readable, schedule, config, is_built_in=given.data is None)
+    split, notes = _split_data(readable, schedule, config, kept_split(config, stored), is_built_in=given.data is None)
     batches = NodeBatches(split.train, schedule.nodes, local_nodes, config, world.device, dtype, split.shares)
     notes += check_failures(schedule, config)
-    schedule = design_schedule_for_data(schedule, split.train, config, split.shares)
+    schedule = design_schedule_for_data(schedule, split.train, config, split.shares, stored)
     _warn_of_placement(schedule, world)
     rows = algorithm.capacity(schedule, local_nodes)
     first_batch = batches.of(local_nodes[:rows], [0] * rows)
@@ -233,7 +237,7 @@ def assemble(
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)
     groups = parameter_names_by_group(model, template)
-    kept = kept_choices(config)
+    kept = kept_choices(stored)
     if not kept.trains_frozen_norms:
         copier.frozen_norms = frozen_layers(model, norms_in_evaluation, set(chain(*groups)))
     copier.set_training_mode(model)
@@ -250,7 +254,9 @@ def assemble(
     if getattr(algorithm.activity, "__func__", None) is Algorithm.activity:  # a wrapper forwards the method
         checksums.batches_per_epoch = batches.batches_per_epoch
     if continues_run and (config.out or world.size > 1):
-        checksums.data = data_records(readable, _source_of_data(config, given), reading, for_ranks=world.size > 1)
+        source = _source_of_data(config, given)
+        checksums.data = data_records(readable, source, reading, shared_readings(), for_ranks=world.size > 1)
+        checksums.has_fixed_data = not data.is_drawn
     if continues_run and config.out:
         loss_module = requested_loss if isinstance(requested_loss, nn.Module) else None
         probe = ModelProbe(copier, loss, loss_module, traits.statistics, config, world.device).with_copy_of_loss()
@@ -265,7 +271,7 @@ def assemble(
         copies,
         copier,
     )
-    stacks, notes_on_local = _build_stacks_with_local_layers(stacks_without, model, config, world.size)
+    stacks, notes_on_local = _build_stacks_with_local_layers(stacks_without, model, config, world.size, stored)
     if continues_run and config.out:
         stacks.watch_late_tensors()
     optimizer = _build_node_optimizer(stacks, template, make_optimizer, config, given)
@@ -337,7 +343,7 @@ class _SplitData(NamedTuple):
 
 
 def _split_data(
-    data: Data, schedule: Schedule, config: TrainConfig, *, is_built_in: bool
+    data: Data, schedule: Schedule, config: TrainConfig, kept: KeptSplit, *, is_built_in: bool
 ) -> tuple[_SplitData, list[str]]:
     """Hold out the validation samples, and read the user's partition. Also return notes."""
     held_out = split_validation(data) if config.validate else data
@@ -346,10 +352,10 @@ def _split_data(
     validation = held_out.test
     if config.partition in PARTITIONS:
         return _SplitData(train, test, validation, None), []
-    split, notes = read_split(data, schedule, config, is_built_in)
+    split, notes = read_split(data, schedule, config, kept, is_built_in)
     shares, notes_on_sizes = training_shares(split, data, config)
     notes += notes_on_sizes
-    if is_built_in and tests_only_trained_classes(config):
+    if is_built_in and tests_only_trained_classes(config, kept):
         (test, validation), notes_on_classes = restrict_to_trained_classes([test, validation], train, shares)
         notes += notes_on_classes
     return _SplitData(train, test, validation, shares, split), notes
@@ -376,12 +382,17 @@ def _build_evaluator(
 
 
 def _assemble_problem(
-    schedule: Schedule, config: TrainConfig, world: World, given: Overrides, algorithm: Algorithm
+    schedule: Schedule,
+    config: TrainConfig,
+    world: World,
+    given: Overrides,
+    algorithm: Algorithm,
+    stored: StoredRun | None,
 ) -> Assembly:
     """Build nodes whose gradients come from a problem."""
     if given.data is not None or given.model is not None or given.loss is not cross_entropy:
         raise InputError("a problem replaces data, model and loss; pass either the problem or those")
-    problem, notes = load_problem(config, schedule, given.problem)
+    problem, notes = load_problem(config, schedule, given.problem, stored)
     notes = notes + check_failures(schedule, config)
     _warn_of_placement(schedule, world)
     local_nodes = world.local_nodes(schedule.nodes)
@@ -420,7 +431,11 @@ def _assemble_problem(
 
 
 def _build_stacks_with_local_layers(
-    stacks_without: Callable[[Collection[str]], NodeStacks], model: nn.Module, config: TrainConfig, ranks: int
+    stacks_without: Callable[[Collection[str]], NodeStacks],
+    model: nn.Module,
+    config: TrainConfig,
+    ranks: int,
+    stored: StoredRun | None,
 ) -> tuple[NodeStacks, list[str]]:
     """Return stacks that do not share the tensors that the model lists as rank-local, as in the mixer, and notes."""
     ignored = tensors_ignored_by_ddp(model)
@@ -429,7 +444,6 @@ def _build_stacks_with_local_layers(
     stacks = stacks_without(names)
     listed_names = set(names_ignored_by_ddp(model))
     modules = sorted(listed_names.intersection(dict(model.named_modules())))
-    stored = StoredRun.to_resume(config.out, config.overwrite)
     stored_metrics = stored.metrics() if stored else []
     if modules and not stored_metrics:  # a stored run goes on averaging them
         raise InputError(

@@ -14,7 +14,8 @@ from topokit_trainer.runner.checks import resolve_auto_algorithm, resolve_timed_
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.problem_specs import PROBLEM_SETTINGS, parse_problem
 from topokit_trainer.runner.config.train_config import DEFAULTS, TrainConfig
-from topokit_trainer.runner.folder.stored_run import kept_choices
+from topokit_trainer.runner.folder.split import kept_split
+from topokit_trainer.runner.folder.stored_run import StoredRun, kept_choices
 from topokit_trainer.runner.local.data import digits, split_validation
 from topokit_trainer.runner.local.own_split import largest_share_size
 from topokit_trainer.runner.local.samples import Samples
@@ -30,11 +31,12 @@ _cached_digits = cache(digits)  # a sweep asks several times for each run
 
 
 def with_run_defaults(
-    config: TrainConfig, schedule: Schedule, parts: Mapping[str, Any]
+    config: TrainConfig, schedule: Schedule, parts: Mapping[str, Any], stored: StoredRun | None = None
 ) -> tuple[TrainConfig, list[str]]:
     """Return the settings as a run uses and stores them, and notes. `parts` are the objects that a script has passed.
 
-    Only the batch size for the user's own data stays None, until `assemble` has seen whether it is a DataLoader.
+    `stored` is the run that they continue, if any. Only the batch size for the user's own data stays None, until
+    `assemble` has seen whether it is a DataLoader.
 
     Examples
     --------
@@ -46,13 +48,13 @@ def with_run_defaults(
     config = config.with_defaults("partition", "alpha", "dtype")
     config = resolve_auto_algorithm(config, schedule)
     config = resolve_timed_clock(config, schedule)
-    config = with_validation_for_teams(config, schedule)
-    config, notes_on_rate = with_default_lr(config, schedule, parts.get("optimizer"))
-    config, notes_on_batch = with_default_batch(config, schedule, parts.get("data"))
+    config = with_validation_for_teams(config, schedule, stored)
+    config, notes_on_rate = with_default_lr(config, schedule, parts.get("optimizer"), stored)
+    config, notes_on_batch = with_default_batch(config, schedule, parts.get("data"), stored)
     return config, notes_on_rate + notes_on_batch
 
 
-def with_validation_for_teams(config: TrainConfig, schedule: Schedule) -> TrainConfig:
+def with_validation_for_teams(config: TrainConfig, schedule: Schedule, stored: StoredRun | None = None) -> TrainConfig:
     """Return the settings with `validate`, if the validation loss must choose the best of TELEPORTATION's teams.
 
     A problem has no test set, and the user defines ``--target-loss`` on the test set.
@@ -66,10 +68,12 @@ def with_validation_for_teams(config: TrainConfig, schedule: Schedule) -> TrainC
     has_teams = isinstance(schedule.rule, Teleport) and len(schedule.rule.teams) > 1
     if not has_teams or config.problem or config.target_loss is not None:
         return config
-    return replace(config, validate=config.validate or kept_choices(config).defaults.get("validate", True))
+    return replace(config, validate=config.validate or kept_choices(stored).defaults.get("validate", True))
 
 
-def with_default_lr(config: TrainConfig, schedule: Schedule, optimizer: object = None) -> tuple[TrainConfig, list[str]]:
+def with_default_lr(
+    config: TrainConfig, schedule: Schedule, optimizer: object = None, stored: StoredRun | None = None
+) -> tuple[TrainConfig, list[str]]:
     """Return the settings with the rate that the run uses, and notes. A rate that was passed never changes.
 
     `optimizer` is the script's own, if it has passed one. That has its own rate.
@@ -84,7 +88,7 @@ def with_default_lr(config: TrainConfig, schedule: Schedule, optimizer: object =
     # The steps of Adam do not grow with the curvature.
     if not config.has_default_lr or not is_built_in or config.optimizer != "sgd" or optimizer:
         return config.with_defaults("lr"), []
-    curvature = _problem_curvature(config, schedule)
+    curvature = _problem_curvature(config, schedule, stored)
     if DEFAULTS["lr"] * curvature <= MAX_LR_TIMES_CURVATURE:
         return config.with_defaults("lr"), []
     rate = _round_down_to_1_2_5(MAX_LR_TIMES_CURVATURE / curvature)
@@ -94,12 +98,12 @@ def with_default_lr(config: TrainConfig, schedule: Schedule, optimizer: object =
     return replace(config, lr=rate), [note]
 
 
-def _problem_curvature(config: TrainConfig, schedule: Schedule) -> float:
+def _problem_curvature(config: TrainConfig, schedule: Schedule, stored: StoredRun | None) -> float:
     """Return the curvature for seed 0, so that all seeds share one rate, and thus one row of a table."""
     config = replace(config, seed=0).with_defaults()
-    key = problem_cache_key(config, schedule)
+    key = problem_cache_key(config, schedule, kept_split(config, stored))
     if key not in _CURVATURE_CACHE:
-        problem, _ = load_problem(config, schedule)
+        problem, _ = load_problem(config, schedule, stored=stored)
         assert isinstance(problem, Linear | Quadratic)
         _CURVATURE_CACHE[key] = problem.curvature()
     return _CURVATURE_CACHE[key]
@@ -113,7 +117,9 @@ def _round_down_to_1_2_5(rate: float) -> float:
     return max(candidate for candidate in candidates if candidate <= rate)
 
 
-def with_default_batch(config: TrainConfig, schedule: Schedule, data: object = None) -> tuple[TrainConfig, list[str]]:
+def with_default_batch(
+    config: TrainConfig, schedule: Schedule, data: object = None, stored: StoredRun | None = None
+) -> tuple[TrainConfig, list[str]]:
     """Return the settings with the batch size that the run uses, and notes. Only the default size changes.
 
     `data` is the script's own, if it has passed any. The size is the same for all seeds.
@@ -136,7 +142,7 @@ def with_default_batch(config: TrainConfig, schedule: Schedule, data: object = N
             dataset = split_validation(dataset)
         share = len(Samples.of(dataset.train)) // schedule.nodes
     else:
-        share = largest_share_size(_cached_digits(), schedule, config)
+        share = largest_share_size(_cached_digits(), schedule, config, kept_split(config, stored))
     if not 0 < share < config.batch_size:
         return config, []
     note = f"the default --batch-size is {share}, because no node has more samples of the built-in digits"

@@ -36,7 +36,11 @@ def label_counts(
 
 
 def design_schedule_for_data(
-    schedule: Schedule, dataset: Dataset[Any], config: TrainConfig, shares: Sequence[IntArray] | None = None
+    schedule: Schedule,
+    dataset: Dataset[Any],
+    config: TrainConfig,
+    shares: Sequence[IntArray] | None = None,
+    stored: StoredRun | None = None,
 ) -> Schedule:
     """Return the schedule that a run mixes with. Several ranks then call `adopt_design_of_rank_0`."""
     if config.for_data == "no":
@@ -47,7 +51,7 @@ def design_schedule_for_data(
         counts = label_counts(dataset, schedule.nodes, config, shares)
         key = hashlib.sha256(f"{config.for_data} {schedule.content_hash} {counts.tolist()}".encode()).hexdigest()
         designed = (
-            _load_designed_schedule(config, key)
+            _load_designed_schedule(stored, key)
             or _SCHEDULE_CACHE.get(key)
             or _design_for_label_counts(schedule, counts, config.for_data)
         )
@@ -69,9 +73,8 @@ def adopt_design_of_rank_0(designed: Schedule, world: World) -> bool:
     return True
 
 
-def _load_designed_schedule(config: TrainConfig, key: str) -> Schedule | None:
+def _load_designed_schedule(stored: StoredRun | None, key: str) -> Schedule | None:
     """Return the schedule that this run has used so far, so that it resumes with it on any machine and version."""
-    stored = StoredRun.to_resume(config.out, config.overwrite)
     if stored is None:
         return None
     with suppress(InputError):  # a damaged schedule is designed again

@@ -16,12 +16,12 @@ from topokit_trainer.runner.folder.stored_run import StoredRun
 from topokit_trainer.runner.nodes import Nodes
 
 
-def refuse_weighted_optimum(schedule: Schedule, config: TrainConfig) -> None:
+def refuse_weighted_optimum(schedule: Schedule, config: TrainConfig, stored: StoredRun | None) -> None:
     """Raise `InputError` if the weights would lead to another optimum, unless the user has named the algorithm."""
     if config.algorithm != "auto":
         return
     rounds_per_step = resolve_auto_algorithm(config, schedule).rounds_per_step
-    if not favours_some_nodes(schedule.rule, rounds_per_step) or _continues_stored_run(config):
+    if not favours_some_nodes(schedule.rule, rounds_per_step) or (stored is not None and stored.has_progress):
         return
     override = "To train with them anyway, pass --algorithm dsgd"
     if why := why_mean_changes(schedule.rule.without_failures, rounds_per_step, ROUNDS_OPTION_TEMPLATE):
@@ -53,7 +53,7 @@ def refuse_diverging_steps(nodes: Nodes, config: TrainConfig) -> None:
         nesterov=uses_nesterov(nodes.optimizer.optimizer),
         overlapped=is_overlapped,
     )
-    if why and not _continues_stored_run(config):
+    if why:
         raise InputError(why)
 
 
@@ -65,8 +65,3 @@ def _mixes_with_whole_weights(config: TrainConfig) -> bool:
     # Compression and the drift correction choose a stable fraction of the weights, and RelaySGD ignores them.
     has_consensus_step = "consensus_step" in facts.options
     return not (has_consensus_step or config.correct_drift or config.algorithm == "relay-sgd")
-
-
-def _continues_stored_run(config: TrainConfig) -> bool:
-    stored = StoredRun.to_resume(config.out, config.overwrite)
-    return stored is not None and stored.has_progress

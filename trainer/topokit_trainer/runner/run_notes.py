@@ -18,8 +18,8 @@ from topokit_trainer.runner.config.catalog import ALGORITHMS, ANY_SCHEDULE
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.record.criteria import PROBLEM_METRICS, describe_growth, find_exploded_metric
-from topokit_trainer.runner.record.run_record import notes_on_choice_by_test_set
 from topokit_trainer.runner.record.telemetry import Metrics
+from topokit_trainer.runner.tables.run_record import notes_on_choice_by_test_set
 
 DIVERGING_LOSS_FACTOR = 2  # a loss of this many times the initial one counts as diverging
 OPTIMUM_TOLERANCE = 1e-12  # a problem's metric that starts below this is at its optimum, so any noise multiplies it

@@ -46,47 +46,65 @@ class AgreedRun(NamedTuple):
     world: World
     has_given_links: bool
     notes: list[str]
+    stored: StoredRun | None  # the run that it continues
 
 
 def agree_on_run(
     schedule: Schedule, config: TrainConfig, world: World, given: Overrides, exchange: ScheduleExchange
 ) -> AgreedRun:
     """Take the schedule and the defaults that a stored run keeps, and assign the nodes. All ranks must call this."""
-    kept = schedule_to_resume(schedule, config)
-    config = with_kept_defaults(config)
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    kept = schedule_to_resume(schedule, stored)
+    config = with_kept_defaults(config, stored)
     notes = notes_on_kept_schedule(kept, schedule)
     schedule, claims = exchange(kept, Claim.of(kept, config.node))
-    refuse_weighted_optimum(schedule, config)
+    refuse_weighted_optimum(schedule, config, stored)
     config = resolve_auto_algorithm(with_problem(config, given.problem), schedule)
     world, assignment_note = assign_nodes_to_ranks(world, schedule, claims)
     if assignment_note:
         notes.append(assignment_note)
-    return AgreedRun(schedule, config, world, any(claim.has_given_links for claim in claims), notes)
+    return AgreedRun(schedule, config, world, any(claim.has_given_links for claim in claims), notes, stored)
 
 
 class RunSetup:
     """A rank's settings, identity and algorithm, from which it builds its nodes. Nothing here communicates.
 
-    Set `writes` on the rank that writes to the run's folder.
+    `stored` is the run that they continue, if any. Set `writes` on the rank that writes to the run's folder.
     """
 
     def __init__(
-        self, schedule: Schedule, config: TrainConfig, world: World, given: Overrides, *, writes: bool
+        self,
+        schedule: Schedule,
+        config: TrainConfig,
+        world: World,
+        given: Overrides,
+        stored: StoredRun | None,
+        *,
+        writes: bool,
     ) -> None:
-        self.config, self._notes_on_defaults = with_run_defaults(config, schedule, vars(given))
-        self.identity = IdentityCheck(self.config, schedule, given.passed(), writes=writes)
+        self.config, self._notes_on_defaults = with_run_defaults(config, schedule, vars(given), stored)
+        self.identity = IdentityCheck(self.config, schedule, given.passed(), stored, writes=writes)
         self.algorithm = make_algorithm(self.config)
         self._schedule = schedule
         self._world = world
         self._given = given
+        self._stored = stored
 
     def build_nodes(self, engine: str = "") -> Assembly:
         """Load the data and the model, and add them to the identity. `engine` overrides ``config.gradients``."""
         reading = self.identity.stored_reading
         assembly = assemble(
-            self._schedule, self.config, self._world, self._given, self.algorithm, engine, reading=reading
+            self._schedule,
+            self.config,
+            self._world,
+            self._given,
+            self.algorithm,
+            engine,
+            stored=self._stored,
+            reading=reading,
         )
-        refuse_diverging_steps(assembly.nodes, assembly.config)
+        if self._stored is None or not self._stored.has_progress:  # a run that has begun may continue
+            refuse_diverging_steps(assembly.nodes, assembly.config)
         assembly.notes.extend(self._notes_on_defaults)
         self.identity.complete(assembly.checksums)
         return assembly
@@ -111,6 +129,7 @@ class LockstepSetup:
         agreed = agree_on_run(schedule, config, world, given, partial(_agree_in_process_group, world))
         self.schedule = agreed.schedule
         self.world = agreed.world
+        self._stored = agreed.stored
         with self.world.raising_on_all_ranks():
             if agreed.config.on_failure == "reweight":
                 require_recoverable(agreed.config, self.world)
@@ -131,11 +150,11 @@ class LockstepSetup:
         """Build the nodes and the algorithm, unless the folder holds another run."""
         # Nothing here may wait for another rank: if this rank fails, `World.raising_on_all_ranks` must be able to tell
         # the others.
-        setup = RunSetup(self.schedule, config, self.world, given, writes=self.world.process == 0)
+        stored = self._stored
+        setup = RunSetup(self.schedule, config, self.world, given, stored, writes=self.world.process == 0)
         config = setup.config
         self.identity = setup.identity
         self.algorithm = setup.algorithm
-        stored = StoredRun.to_resume(config.out, config.overwrite)
         self.checkpoints = self._make_checkpoints(config, stored)
         saved = None
         if self.checkpoints and stored:

@@ -43,8 +43,8 @@ from topokit_trainer.runner.folder.stored_run import (
 )
 from topokit_trainer.runner.folder.writer import write_json
 from topokit_trainer.runner.loop import Trainer
-from topokit_trainer.runner.record.run_record import split_metrics_by_team, team_sizes
 from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key
+from topokit_trainer.runner.tables.run_record import split_metrics_by_team, team_sizes
 
 RunTrainer = Callable[[Mapping[str, tuple[Schedule, TrainConfig]]], dict[str, list[Metrics]]]
 
@@ -301,7 +301,7 @@ def search_active(
         if config.out:
             _check_folder(config.out, plan, world)
         if config.out and not config.validate:  # a stored search keeps the data of its first run
-            first_run = replace(config, out=StoredRun(config.out).first_run_of_search().folder)
+            first_run = StoredRun.to_resume(StoredRun(config.out).first_run_of_search().folder, config.overwrite)
             settings = replace(settings, validate=kept_choices(first_run).defaults.get("validate", settings.validate))
     configs = {name: replace(settings, out=config.out and config.out / name) for name in plan.runs}
     metrics: dict[str, list[Metrics]] = {}

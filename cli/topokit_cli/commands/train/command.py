@@ -58,7 +58,7 @@ from topokit_trainer.runner.sweeps.shards import parse_shard
 
 if TYPE_CHECKING:
     from topokit.network import Network
-    from topokit_trainer.runner.record.runs import Runs
+    from topokit_trainer.runner.tables.runs import Runs
 
 BOOLEAN_SETTINGS = [name for name, kind in SETTING_TYPES.items() if kind is bool and name not in UNSWEPT_OPTIONS]
 # The key under which the command's context stores the settings file's contents.
@@ -259,7 +259,7 @@ def _with_timing(
     runs: Sequence[SweepRun], timing: TimingOptions, networks: Mapping[int, Network | None], processes: int
 ) -> list[SweepRun]:
     """Give the step time and the network to the runs that need them. Refuse a run whose seconds cannot be predicted."""
-    from topokit_trainer.runner.record.predicted import require_predictable_seconds
+    from topokit_trainer.runner.tables.predicted import require_predictable_seconds
 
     links = {nodes: as_links(network) for nodes, network in networks.items()}
     timed_runs = []
@@ -313,7 +313,7 @@ def _train_one(
 ) -> None:
     from topokit_trainer.runner.checks import check_settings
     from topokit_trainer.runner.folder.stored_run import NEW_RUN_ADVICE, why_diverged
-    from topokit_trainer.runner.record.runs import Runs
+    from topokit_trainer.runner.tables.runs import Runs
 
     shard = parse_shard(launch.shard)
     if shard is not None and not shard.owns(0):

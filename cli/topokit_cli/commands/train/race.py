@@ -31,7 +31,7 @@ from topokit_trainer.runner.sweeps.planning import (
 
 if TYPE_CHECKING:
     from topokit.schedule import Schedule
-    from topokit_trainer.runner.record.runs import Runs
+    from topokit_trainer.runner.tables.runs import Runs
 
 PATH_SETTINGS = ("schedule", "label_counts", "link_failures", "links", "plot", "partition", "data_path", "out")
 DEFAULT_SEEDS = [0, 1, 2]  # their spread tells a lead from noise

@@ -22,8 +22,8 @@ from topokit_trainer.runner.record.criteria import (
 )
 
 if TYPE_CHECKING:
-    from topokit_trainer.runner.record.run_record import Record
-    from topokit_trainer.runner.record.runs import Runs
+    from topokit_trainer.runner.tables.run_record import Record
+    from topokit_trainer.runner.tables.runs import Runs
 
 TIME_TO_TARGET_METRICS = (SECONDS_TO_TARGET, STEPS_TO_TARGET)
 # Of other metrics, it is unknown whether lower is better.

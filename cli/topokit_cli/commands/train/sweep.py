@@ -67,7 +67,7 @@ def plan_runs(
     """Return the runs of a command. A single run writes directly into ``--out``."""
     runs = expand_to_runs(methods, schedules or CommandSchedules(note), note, plotted=plotted)
     if is_single_run(runs):
-        return [runs[0].with_schedule_of_seed()]
+        return [runs[0].as_single_run()]
     return place_in_sweep_folders(runs, note)
 
 

@@ -21,10 +21,10 @@ from topokit_cli.printing.runs import RunsResult, print_notes
 from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.jobs.job import train_job
 from topokit_trainer.runner.jobs.workers import parse_jobs
-from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.sweeps.planning import SweepRun
 from topokit_trainer.runner.sweeps.shards import parse_shard
 from topokit_trainer.runner.sweeps.training import train_sweep
+from topokit_trainer.runner.tables.runs import Runs
 
 
 def run_sweep(

@@ -29,7 +29,7 @@ from topokit_trainer.runner.sweeps.progress import SweepProgress
 from topokit_trainer.runner.sweeps.training import RunState, SweepObserver
 
 if TYPE_CHECKING:
-    from topokit_trainer.runner.record.runs import Runs
+    from topokit_trainer.runner.tables.runs import Runs
 
 MAX_PLOTTED_ROWS = 24
 PLOT_TITLE = "The learning curves of a topokit sweep"  # in the metadata, by which topokit knows its own plot.png
@@ -173,6 +173,6 @@ def plot_sweep_in_folder(table: Runs, folder: Path) -> None:
 
 def _draw_curves(table: Runs) -> bytes:
     from topokit.pictures.style import figure_bytes
-    from topokit_trainer.runner.record.plots import plot_runs
+    from topokit_trainer.runner.tables.plots import plot_runs
 
     return figure_bytes(plot_runs(table), "png", title=PLOT_TITLE)

@@ -15,7 +15,9 @@ from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble
 from topokit_trainer.runner.asynchronous.recorder import Recorder, merge_rank_logs
 from topokit_trainer.runner.asynchronous.snapshots import Snapshots
-from topokit_trainer.runner.folder.identity import DataAndModel, DataRecord, IdentityCheck
+from topokit_trainer.runner.config.data_records import DataRecord
+from topokit_trainer.runner.folder.identity import DataAndModel, IdentityCheck
+from topokit_trainer.runner.folder.stored_run import StoredRun
 
 
 def snapshot(rank, step, x=0.0, **other):
@@ -117,7 +119,9 @@ def test_a_rank_with_other_data_or_files_is_refused(tmp_path):
         file.write_text(json.dumps(indices))
         config = TrainConfig(algorithm="async-gossip", partition=str(file), out=tmp_path / "run", **changes)
         schedule = as_schedule(topology, 4)
-        identity = IdentityCheck(config, schedule, {}, writes=rank == 0)
+        identity = IdentityCheck(
+            config, schedule, {}, StoredRun.to_resume(config.out, config.overwrite), writes=rank == 0
+        )
         identity.complete(DataAndModel({"training data": DataRecord({"its size": Checksum(str(samples))})}))
         return Recorder(schedule, config, config.out, None, epoch=10).open(store, rank, "loop", {}, identity)
 

@@ -120,7 +120,7 @@ def train_in(cell, steps=1):
 
 
 def hashes_of(loss):
-    return UserCodeHashes(TrainConfig(), {"loss": loss}, hashes_model=True)
+    return UserCodeHashes(TrainConfig(), {"loss": loss})
 
 
 def changes(now, stored):

@@ -10,6 +10,7 @@ from topokit import InputError, design
 from topokit_trainer import TrainConfig, Trainer, sweep, train
 from topokit_trainer.runner.config.train_config import arguments_from_config, config_from_arguments
 from topokit_trainer.runner.defaults import with_default_batch
+from topokit_trainer.runner.folder.split import kept_split
 from topokit_trainer.runner.local.data import digits, labels_of, split_validation
 from topokit_trainer.runner.local.own_split import split_by_partition_file
 
@@ -41,7 +42,7 @@ def test_a_run_with_a_lowered_batch_says_so_and_resumes(tmp_path):
 def test_each_of_many_nodes_gets_samples_of_its_own_classes():
     schedule, counts = design("ring", 300), {node: {0: 0, 1: 0} | {node % 2: 50} for node in range(300)}
     config, _ = with_default_batch(TrainConfig(partition=counts, validate=True), schedule)
-    shares, _ = split_by_partition_file(digits(), schedule, config, is_built_in=True)
+    shares, _ = split_by_partition_file(digits(), schedule, config, kept_split(config), is_built_in=True)
     labels = labels_of(split_validation(digits()).train)
     assert [set(labels[share]) for share in shares] == [{node % 2} for node in range(300)]
 

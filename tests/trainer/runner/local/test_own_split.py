@@ -17,6 +17,7 @@ from topokit.learned import place_for_data
 from topokit.skew.partitions import partition_of_json
 from topokit_trainer import Trainer
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.split import kept_split
 from topokit_trainer.runner.local import own_split
 from topokit_trainer.runner.local.data import Data, NodeBatches, split_validation
 from topokit_trainer.runner.local.own_split import split_by_partition_file
@@ -52,7 +53,8 @@ def written(tmp_path, content):
 
 def split_of(tmp_path, content, schedule=RING, data=DATA, **changes):
     """Return each node's samples by their index in the whole training set, and the notes."""
-    shares, notes = split_by_partition_file(data, schedule, settings(partition=written(tmp_path, content), **changes))
+    config = settings(partition=written(tmp_path, content), **changes)
+    shares, notes = split_by_partition_file(data, schedule, config, kept_split(config))
     train = split_validation(data).train if changes.get("validate") else data.train
     return [train.tensors[0][share, 0].long().tolist() for share in shares], "\n".join(notes)
 
@@ -219,7 +221,8 @@ def test_a_run_resumes_only_with_the_same_file(tmp_path):
 
 
 def given_split(partition):
-    return [share.tolist() for share in split_by_partition_file(DATA, RING, settings(partition=partition)).shares]
+    config = settings(partition=partition)
+    return [share.tolist() for share in split_by_partition_file(DATA, RING, config, kept_split(config)).shares]
 
 
 def test_a_script_passes_indices_without_a_file():

@@ -7,13 +7,13 @@ import pytest
 
 from topokit.errors import InputError
 from topokit_trainer import sweep, train
-from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.schedules import ScheduleCache
 from topokit_trainer.runner.sweeps import progress
 from topokit_trainer.runner.sweeps.planning import expand_to_runs, merge_methods, place_in_sweep_folders
 from topokit_trainer.runner.sweeps.rates import rate_at
 from topokit_trainer.runner.sweeps.shards import Shard, parse_shard
 from topokit_trainer.runner.sweeps.training import SweepObserver, train_sweep
+from topokit_trainer.runner.tables.runs import Runs
 
 CHANCE = 2.3
 

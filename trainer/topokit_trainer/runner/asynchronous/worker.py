@@ -79,7 +79,7 @@ class AsyncWorker:
         agreed = agree_on_run(schedule, config, world, given, partial(_agree_through_store, world))
         schedule = agreed.schedule
         world = agreed.world
-        setup = RunSetup(schedule, agreed.config, world, given, writes=world.rank == 0)
+        setup = RunSetup(schedule, agreed.config, world, given, agreed.stored, writes=world.rank == 0)
         config = setup.config
         algorithm = cast(AsyncGossip, setup.algorithm)
         assembly = self._assembly = setup.build_nodes()

@@ -47,7 +47,11 @@ class RunSettings:
     steps: int = option(200, "number of gradient steps per node", at_least=1, group="Run")
     seed: int = option(0, "seed for the model, data split, batches, noise and schedule", at_least=0)
     out: Path | None = option(None, "folder for metrics, checkpoints and the model", changeable=True)
-    overwrite: bool = option(False, "replace the run in --out instead of resuming it", changeable=True)
+    overwrite: bool = option(
+        False,
+        "replace the run in --out instead of resuming it; a sweep first deletes all runs of its rows",
+        changeable=True,
+    )
     resume_anyway: bool = option(
         False, "resume the run in --out although its code, data or initial model has changed", changeable=True
     )

@@ -1,6 +1,6 @@
-"""Hashes of the user's code that acts later in a run, such as an algorithm, an optimizer or ``evaluate``.
+"""Hashes of the user's code, such as a model, a loss, an algorithm or ``evaluate``, with the values that it reads.
 
-The data, the model and the loss can be tried before the run, and are judged by what they return instead.
+The code of the data is hashed only if its samples cannot be compared.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
@@ -19,13 +20,15 @@ from topokit.errors import InputError, join_with_and
 from topokit_trainer.common.checksums import Checksum, Checksums, differing_names, float_sums
 from topokit_trainer.common.seeding import import_with_fixed_seed
 from topokit_trainer.common.specs import name_of_function
+from topokit_trainer.compat.run_identities import EarlierRecord
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.object_hashes import INITIAL_WEIGHTS_KEY, ObjectHashes, is_library
+from topokit_trainer.runner.folder.once import shared_readings
 from topokit_trainer.runner.folder.split import hash_of_file
 
 # The checksums have the hash of each module's file under its name, and those of objects under "part: name".
 IMPORTABLE_SETTINGS = ("algorithm", "problem", "data", "model", "loss")  # in the order in which a new run imports them
-MODEL_PARTS = ("model", "loss")
+LATE_IMPORTS_KEY = "imports: the files"
 CALLBACK_NAMES = ("on_evaluation", "on_step", "report")  # they do not affect the results
 # By module. A file may be edited while a sweep runs the old code.
 _MODULE_HASH_CACHE: dict[str, _LoadedModule] = {}
@@ -40,52 +43,79 @@ class _LoadedModule(NamedTuple):
     digest: str
 
 
+class _Part(NamedTuple):
+    """The hashes of a part. `with_all_options` includes those attributes of ``args`` that no code names."""
+
+    hashes: ObjectHashes
+    with_all_options: ObjectHashes
+
+
+class _HashedParts(NamedTuple):
+    """Some parts by name, and the checksums of their two kinds of hashes."""
+
+    parts: dict[str, _Part]
+    checksums: Checksums
+    with_all_options: Checksums
+
+
 class UserCodeHashes:
     """The user's code at the start of a run: what the settings name, and the `parts` that a script passes.
-
-    Set `hashes_model` for a stored run that has recorded the code of its model and loss, instead of their results.
 
     Attributes
     ----------
     checksums : dict
-        Those of the modules' files and, with `hashes_objects`, those of the objects.
+        Those of the modules' files and, with `hashes_objects`, those of the objects. The data is not among them.
     python : str
         The version of Python whose bytecode was hashed.
     passed_parts : dict
-        Those of `parts` that are the user's objects, and affect the results.
+        Those of `parts` that are the user's objects and affect the results, except for the data.
     """
 
-    def __init__(
-        self, config: TrainConfig, parts: Mapping[str, Any], *, hashes_objects: bool = True, hashes_model: bool = False
-    ) -> None:
+    def __init__(self, config: TrainConfig, parts: Mapping[str, Any], *, hashes_objects: bool = True) -> None:
         self._config = config
-        self._hashes_objects = hashes_objects
-        self._unhashed = {"data"} if hashes_model else {"data", *MODEL_PARTS}
-        imported = _import_configured_objects(config)  # all ranks import them in the same order
-        self._imported_objects = {part: value for part, value in imported.items() if part not in self._unhashed}
+        self._imported_objects = _import_configured_objects(config)  # all ranks import them in the same order
         self.passed_parts = {
-            part: value
-            for part, value in parts.items()
-            if part not in (*CALLBACK_NAMES, *self._unhashed) and _is_user_object(value)
+            part: value for part, value in parts.items() if part not in CALLBACK_NAMES and _is_user_object(value)
         }
+        self._data = self.passed_parts.pop("data", self._imported_objects.pop("data", None))
         self.python = f"{sys.version_info.major}.{sys.version_info.minor}"
+        self._watched: list[tuple[dict[str, Any], _HashedParts]] = []
+        hashed = self._hash_and_watch(self._imported_objects | self.passed_parts if hashes_objects else {})
+        self._objects = {name: part.hashes for name, part in hashed.parts.items()}
         files: dict[str, str] = {}
         for value in self._imported_objects.values():
             _add_module_hashes(value, files)
-        self._objects = self._hash_objects()
-        for hashes in self._objects.values():
-            files = _hash_module_files(hashes.imported) | files
-        self.checksums = {name: Checksum(digest) for name, digest in files.items()}
-        for part, hashes in self._objects.items():
-            self.checksums |= _checksums_of_part(part, hashes)
+        # The hashes of the objects cover what is loaded, but not a module that a function imports when it is called.
+        self._late_files = _hash_module_files({name for hashes in self._objects.values() for name in hashes.imported})
+        others = {name: Checksum(digest) for name, digest in (self._late_files | files).items()}
+        if self._late_files:  # tables compare only the names of parts, if the version of Python is the same
+            others[LATE_IMPORTS_KEY] = Checksum(" ".join(sorted(self._late_files.values())))
         if "scheduler" in self._objects and self._objects["scheduler"].reads_config:
-            self.checksums["scheduler: the steps in its TrainConfig"] = Checksum(str(config.steps))
+            others["scheduler: the steps in its TrainConfig"] = Checksum(str(config.steps))
+        self.checksums = others | hashed.checksums
+        self._with_all_options = others | hashed.with_all_options
 
-    def _hash_objects(self) -> dict[str, ObjectHashes]:
-        if not self._hashes_objects:
-            return {}
-        objects = self._imported_objects | self.passed_parts
-        return {part: ObjectHashes(value) for part, value in objects.items()}
+    def checksums_of_data(self) -> Checksums:
+        """Hash the user's datasets, or the function that returns them. The states of their generators do not count."""
+        return self._hash_and_watch({"data": self._data}).checksums
+
+    def _hash_and_watch(self, objects: dict[str, Any]) -> _HashedParts:
+        """Hash some parts once in a command, which keeps them alive. `ignoring_own_changes` then watches them."""
+        readings = shared_readings()
+        key = "code", *((part, id(value)) for part, value in objects.items())
+        if key not in readings:
+            parts = _hash_parts(objects)
+            named: Checksums = {}
+            with_all_options: Checksums = {}
+            for name, part in parts.items():
+                checksums = _checksums_of_part(name, part.hashes)
+                named |= checksums
+                is_same = part.with_all_options is part.hashes
+                with_all_options |= checksums if is_same else _checksums_of_part(name, part.with_all_options)
+            readings[key] = _HashedParts(parts, named, with_all_options)
+        hashed: _HashedParts = readings[key]
+        self._watched.append((objects, hashed))
+        return hashed
 
     @contextmanager
     def ignoring_own_changes(self) -> Iterator[None]:
@@ -93,34 +123,40 @@ class UserCodeHashes:
         try:
             yield
         finally:
-            self._remember_changes_by_run()
+            for objects, before in self._watched:
+                for name, part in _hash_parts(objects).items():
+                    _remember_changes_by_run(name, part.with_all_options, before.with_all_options)
+                    _remember_changes_by_run(name, part.hashes, before.checksums)
 
-    def _remember_changes_by_run(self) -> None:
-        for part, hashes in self._hash_objects().items():
-            for name, (digest, identity) in hashes.by_name.items():
-                before = self.checksums.get(f"{part}: {name}")
-                if before is not None and before.digest != digest:
-                    _CHECKSUMS_BEFORE_RUNS[name, identity, digest] = before
-
-    def changed_names(self, stored: Checksums, stored_python: str | None) -> list[str]:
+    def changed_names(
+        self,
+        stored: Checksums,
+        stored_python: str | None,
+        earlier: EarlierRecord = EarlierRecord(),  # noqa: B008  # it is immutable
+    ) -> list[str]:
         """Return the names of the checksums that differ from the `stored` ones. Changed files hide other changes."""
-        own_parts = _parts_in(self.checksums)
-        stored_parts = _parts_in(stored) - {f"{part}: " for part in self._unhashed}
+        own = self.checksums
+        if earlier.has_all_options:
+            own = {name: checksum for name, checksum in self._with_all_options.items() if name in own}
+        unrecorded = {f"{part}: " for part in earlier.parts_without_code}
+        own_parts = _parts_in(own) - unrecorded
+        stored_parts = _parts_in(stored) - unrecorded
         other_parts = stored_parts - own_parts
         if stored_python is not None:
             other_parts |= own_parts - stored_parts
         if other_parts:
             return sorted(other_parts)
         # A name that only one side has shows in the hash of the code that reads it.
-        differing = differing_names(self.checksums, stored)
-        changed = [name for name in differing if stored[name].digest]  # an old record may have none
-        changed = [name for name in changed if not _has_gained_metrics(name, self.checksums, stored)]
-        if files := [name for name in changed if ": " not in name]:
-            return files
-        if stored_python == self.python:
-            return changed
+        changed = [name for name in differing_names(own, stored) if stored[name].digest]  # an old record may have none
+        changed = [name for name in changed if name != LATE_IMPORTS_KEY and not _has_gained_metrics(name, own, stored)]
+        uncomparable = tuple(f"{part}: " for part in earlier.uncomparable_parts(self.parts_with_omegaconf))
+        objects = [name for name in changed if ": " in name and not name.startswith(uncomparable)]
+        files = [name for name in changed if ": " not in name]
+        if stored_python == self.python and not uncomparable:  # a file may also hold the code of other runs
+            return [name for name in files if name in self._late_files] or objects
         # Bytecode differs between versions of Python, whereas files do not.
-        return [name for name in changed if not self._is_covered_by_file_hash(name.partition(":")[0])]
+        is_same_python = stored_python == self.python
+        return files or [name for name in objects if is_same_python or not self._is_covered_by_file_hash(name)]
 
     @property
     def parts_with_omegaconf(self) -> list[str]:
@@ -135,7 +171,7 @@ class UserCodeHashes:
 
     def describe_change(self, changed: list[str], folder: Path, stored_python: str | None) -> tuple[str, str]:
         """Say which code has changed since the run in `folder`, and how to get the same code again."""
-        names = _format_changed_names(changed)
+        names = format_changed_names(changed)
         if not self.checksums.keys() >= set(changed):
             return f"{folder} holds a run with your own {names}", "pass that again"
         difference = f"the code of {names} changed since the run in {folder}"
@@ -154,11 +190,32 @@ class UserCodeHashes:
             return difference, "load the same pretrained weights, and seed those that are random"
         return difference, "restore that code"
 
-    def _is_covered_by_file_hash(self, part: str) -> bool:
-        """Return whether the hashes of files cover a part."""
+    def _is_covered_by_file_hash(self, name: str) -> bool:
+        """Return whether the hashes of files cover a part, or one of its checksums."""
+        part = name.partition(":")[0]
         if part in self.passed_parts or "#" in getattr(self._config, part):  # see `import_path_of`
             return False
         return getattr(self._imported_objects[part], "__module__", None) != "__main__"
+
+
+def _hash_parts(objects: Mapping[str, Any]) -> dict[str, _Part]:
+    """Hash each part, and then again without the options that the code, which is known by then, does not name."""
+    hashers = {name: partial(ObjectHashes, value, counts_generators=name != "data") for name, value in objects.items()}
+    first = {name: hash_part() for name, hash_part in hashers.items()}
+    parts = {}
+    for name, hashes in first.items():
+        parts[name] = _Part(hashes, hashes)
+        if hashes.has_options:
+            named = hashes.names.joined_with(other.names for other in first.values())
+            parts[name] = _Part(hashers[name](named), hashes)
+    return parts
+
+
+def _remember_changes_by_run(part: str, now: ObjectHashes, before: Checksums) -> None:
+    for name, (digest, identity) in now.by_name.items():
+        checksum = before.get(f"{part}: {name}")
+        if checksum is not None and checksum.digest != digest:
+            _CHECKSUMS_BEFORE_RUNS[name, identity, digest] = checksum
 
 
 def _checksums_of_part(part: str, hashes: ObjectHashes) -> Checksums:
@@ -185,7 +242,7 @@ def _parts_in(checksums: Checksums) -> set[str]:
     return {name for name in checksums if name.endswith(": ")}
 
 
-def _format_changed_names(names: list[str]) -> str:
+def format_changed_names(names: list[str]) -> str:
     """List the names of hashes for a message, with ``optimizer: lr`` written as ``optimizer (lr)``."""
     shortened = [name[:80].removesuffix(": ") for name in names]
     return join_with_and([re.sub(r"^(\w+): (.+)", r"\1 (\2)", name) for name in shortened], 4)

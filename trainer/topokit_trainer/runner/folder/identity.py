@@ -1,17 +1,17 @@
 """Decide whether a folder holds the same run: one with the same settings, code, data and initial model.
 
 Both training loops and the checks before a sweep use `IdentityCheck`. It compares the settings and the code first,
-because loading the data and the model takes long. Those two are compared by what they return.
+because loading the data and the model takes long. Those two are also compared by what they return.
 """
 
 from __future__ import annotations
 
-import math
+import json
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -19,17 +19,25 @@ from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
 from topokit.schedule.notes import UNKNOWN_DIFFERENCE, describe_difference
 from topokit.text.commands import command_line
+from topokit.text.files import write_text
 from topokit_trainer.common.checksums import Checksums, Sketch, differing_names
 from topokit_trainer.common.logger import warn
-from topokit_trainer.compat.run_identities import identity_of_old_run, upgrade_identity
+from topokit_trainer.compat.run_identities import (
+    EarlierRecord,
+    describe_other_split,
+    identity_of_old_run,
+    upgrade_identity,
+)
 from topokit_trainer.compat.stored_settings import todays_settings
+from topokit_trainer.runner.config.data_records import DataRecord, StoredReading
 from topokit_trainer.runner.config.given_objects import GivenPartition
+from topokit_trainer.runner.config.kept import Split
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.code_hashes import UserCodeHashes
+from topokit_trainer.runner.folder.code_hashes import UserCodeHashes, format_changed_names
 from topokit_trainer.runner.folder.function_record import has_recorded_rounds
 from topokit_trainer.runner.folder.once import code_of_caller
-from topokit_trainer.runner.folder.split import Split, hash_of_file, partition_hash, stored_split
+from topokit_trainer.runner.folder.split import hash_of_file, kept_split, save_split
 from topokit_trainer.runner.folder.stored_run import (
     IDENTITY_FILE,
     NEW_RUN_ADVICE,
@@ -47,20 +55,21 @@ SAME_MODEL_ADVICE = "load the same pretrained weights, and seed those that are r
 OTHER_RUN_ADVICE = "pass another --out or --overwrite for a new run, or --resume-anyway to continue despite the change"
 
 
-@dataclass(frozen=True)
-class DataRecord:
-    """The checksums of a dataset or a problem. A name may have a condition after a semicolon, such as a count."""
+class OtherRunError(InputError):
+    """A folder holds another run than the one that was asked for.
 
-    checksums: Checksums
-    count: int | None = None  # of the samples that were read
-    random_parts: list[str] = field(default_factory=list)  # "inputs" or "targets", if they differ at each reading
+    Attributes
+    ----------
+    change : str
+        What differs, without the folder and without advice.
+    may_resume_anyway : bool
+        Whether ``--resume-anyway`` accepts the change.
+    """
 
-
-class StoredReading(NamedTuple):
-    """How the stored run has read its data, so that a comparison does not depend on the time that reading takes."""
-
-    counts: Mapping[str, int | None] = {}
-    is_of_old_run: bool = False
+    def __init__(self, message: str, change: str = "", may_resume_anyway: bool = False) -> None:
+        super().__init__(message)
+        self.change = change
+        self.may_resume_anyway = may_resume_anyway
 
 
 @dataclass
@@ -74,16 +83,19 @@ class RunIdentity:
     code, python
         See `UserCodeHashes`. Without the version of Python, only files were hashed.
     partition
-        See `partition_hash`.
+        See `KeptSplit.source`.
     data
         The records of the training data and the test data, or of the problem.
+    has_fixed_data
+        Whether it is known that every seed has this data.
+    data_code
+        The hashes of the data's code, if its samples differ at each reading.
     model
         The checksums of the user's initial model and loss. A built-in model follows from the settings.
     results
         What they compute; see `ModelProbe`. It is None if both are built in.
-    is_of_old_run
-        Whether topokit 0.17 or earlier has recorded this. It hashed the model's code instead of its results, and
-        stored no split.
+    earlier
+        The form in which it was stored.
     """
 
     settings: dict[str, Any]
@@ -93,7 +105,12 @@ class RunIdentity:
     data: dict[str, DataRecord] = field(default_factory=dict)
     model: Checksums = field(default_factory=dict)
     results: dict[str, Sketch] | None = None
-    is_of_old_run: bool = False
+    has_fixed_data: bool = False
+    data_code: Checksums = field(default_factory=dict)
+    earlier: EarlierRecord = field(default_factory=EarlierRecord)
+
+
+_IDENTITY_TYPE = TypeAdapter(RunIdentity)
 
 
 @dataclass
@@ -107,6 +124,7 @@ class DataAndModel:
     data: dict[str, DataRecord] = field(default_factory=dict)
     model: Checksums = field(default_factory=dict)
     results: dict[str, Sketch] | None = None  # None for a built-in model and loss
+    has_fixed_data: bool = False
     split: Split | None = None
     batches_per_epoch: int | None = None
     batch_size: int | None = None
@@ -136,32 +154,43 @@ class RankInputs:
 class IdentityCheck:
     """Collects the identity of a run, and compares it with that of the run in ``--out``.
 
-    `parts` are the objects that a script has passed. Only the rank that writes to the folder hashes them.
+    `parts` are the objects that a script has passed, and `run` is the stored run that they continue, if any. Only the
+    rank that writes to the folder hashes them.
+
+    Attributes
+    ----------
+    has_changed : bool
+        Whether the comparisons so far have found a change that ``--resume-anyway`` accepts.
     """
 
-    def __init__(self, config: TrainConfig, schedule: Schedule, parts: Mapping[str, Any], *, writes: bool) -> None:
+    def __init__(
+        self, config: TrainConfig, schedule: Schedule, parts: Mapping[str, Any], run: StoredRun | None, *, writes: bool
+    ) -> None:
         self._config = config
         self._schedule = schedule
         self._hashes_code = writes and config.out is not None
         self._has_own_data = callable(parts.get("data")) or ":" in config.data or config.data_path is not None
         may_have_loader = parts.get("data") is not None or ":" in config.data
         self._awaits_batch_size = may_have_loader and config.omits_batch_size
-        self._folder = config.out or Path()
-        self._stored = _stored_identity(config)
-        self.code = _hash_code(config, parts, self._stored, hashes_objects=self._hashes_code)
+        self._run = run or StoredRun(Path())  # it is read only if it has an identity
+        self._folder = self._run.folder
+        self.stored = None if run is None else stored_identity(run)
+        self._earlier = self.stored.earlier if self.stored else EarlierRecord()
+        self.code = _hash_code(config, parts, hashes_objects=self._hashes_code)
+        self._kept = kept_choices(run)
+        self._kept_split = kept_split(config, run)
         settings = config.trajectory() | {"schedule": schedule.content_hash}
-        self.identity = RunIdentity(settings, self.code.checksums, self.code.python, partition_hash(config))
-        self._has_changed = False
+        self.identity = RunIdentity(settings, self.code.checksums, self.code.python, self._kept_split.source)
+        self.has_changed = False
         self._built = DataAndModel()
-        self._kept = kept_choices(config)
 
     @property
     def stored_reading(self) -> StoredReading:
         """How the data must be read, so that it can be compared with that of the stored run."""
-        if self._stored is None:
+        if self.stored is None:
             return StoredReading()
-        counts = {part: record.count for part, record in self._stored.data.items()}
-        return StoredReading(counts, self._stored.is_of_old_run)
+        counts = {part: record.count for part, record in self.stored.data.items()}
+        return StoredReading(counts, self._earlier)
 
     @property
     def split(self) -> Split | None:
@@ -172,8 +201,14 @@ class IdentityCheck:
         """Return what the run's folder stores."""
         kept = asdict(self._kept) | {"has_pytorch_masks": self._built.has_pytorch_masks}
         content = {"version": VERSION, **asdict(self.identity), "kept": kept}
-        del content["is_of_old_run"]
+        del content["earlier"]
         return content
+
+    def store_in(self, folder: Path) -> None:
+        """Give a finished run this identity, without starting it. It keeps its choices."""
+        if self.split is not None:
+            save_split(self.split, folder)
+        write_text(folder / IDENTITY_FILE, json.dumps(self.content() | {"kept": asdict(self._kept)}) + "\n")
 
     def inputs_of_rank(self, values: Mapping[str, Any]) -> RankInputs:
         """Return what this rank compares with rank 0, including some further `values`."""
@@ -181,10 +216,10 @@ class IdentityCheck:
 
     def require_same_settings_and_code(self) -> None:
         """Raise `InputError` if the folder holds a run with other settings or code. Only the steps may grow."""
-        if self._stored is None:
+        if self.stored is None:
             return
         # A run that began before a setting was added has behaved as with its default.
-        stored_settings = TrainConfig().trajectory() | todays_settings(self._stored.settings)
+        stored_settings = TrainConfig().trajectory() | todays_settings(self.stored.settings)
         for name, value in self.identity.settings.items():
             if name == "batch_size" and self._awaits_batch_size:
                 continue
@@ -192,52 +227,60 @@ class IdentityCheck:
                 continue
             stored_value = stored_settings.get(name)
             is_extension = name == "steps" and stored_settings["steps"] < value
-            if _without_lambda_counter(stored_value) != _without_lambda_counter(value) and not is_extension:
+            if without_lambda_counter(stored_value) != without_lambda_counter(value) and not is_extension:
                 raise self._other_setting_error(name, stored_settings)
-        changed = self._changed_code(self._stored)
+        changed = self._changed_code(self.stored)
         self._require_same_learning_rates(stored_settings["steps"], changed)
         file = self._file_behind_header()
         partition = hash_of_file(file) if file else self.identity.partition
-        if self._stored.partition not in (None, partition) and self._config.partition not in PARTITIONS:
+        if self.stored.partition not in (None, partition) and self._config.partition not in PARTITIONS:
             difference = f"--partition {file or self._config.partition} differs from the file that the run in"
-            self._refuse(f"{difference} {self._folder} began with", f"restore that file, or {OTHER_RUN_ADVICE}")
+            self._refuse(
+                f"{difference} {self._folder} began with",
+                f"restore that file, or {OTHER_RUN_ADVICE}",
+                "the file of --partition has changed",
+            )
         if changed:
-            difference, remedy = self.code.describe_change(changed, self._folder, self._stored.python)
-            if _has_diverged(StoredRun(self._folder)):  # the change is likely the lower rate that its error advised
-                self._refuse(difference, f"that run has diverged; {NEW_RUN_ADVICE}")
+            difference, remedy = self.code.describe_change(changed, self._folder, self.stored.python)
+            change = f"the code of {format_changed_names(changed)} has changed"
+            if _has_diverged(self._run):  # the change is likely the lower rate that its error advised
+                self._refuse(difference, f"that run has diverged; {NEW_RUN_ADVICE}", change)
             else:
-                self._refuse(difference, f"{remedy}. Otherwise, {OTHER_RUN_ADVICE}")
+                self._refuse(difference, f"{remedy}. Otherwise, {OTHER_RUN_ADVICE}", change)
         if self._hashes_code:
             self._require_same_rounds()
-            self._warn_of_missing_records(self._stored)
+            self._warn_of_missing_records(self.stored)
 
     def _changed_code(self, stored: RunIdentity) -> list[str]:
         if not self._hashes_code:
             return []
-        changed = self.code.changed_names(stored.code, stored.python)
-        uncomparable = tuple(f"{part}: " for part in self.code.parts_with_omegaconf if stored.is_of_old_run)
-        return [name for name in changed if not name.startswith(uncomparable)]
+        return self.code.changed_names(stored.code, stored.python, stored.earlier)
 
     def _file_behind_header(self) -> str | None:
-        """Return the partition's file, if an old run began with it, and ``--header`` now says how that run read it."""
         partition = self._config.partition
-        if self._stored is None or not self._stored.is_of_old_run or not isinstance(partition, GivenPartition):
+        if self.stored is None or not isinstance(partition, GivenPartition):
             return None
-        is_same_file = partition.origin and Path(partition.origin) == Path(self._stored.settings.get("partition", ""))
-        return partition.origin if is_same_file else None
+        return self._earlier.file_behind_header(self.stored.settings.get("partition", ""), partition.origin)
 
     def _require_same_rounds(self) -> None:
         """Refuse a function whose later rounds have changed. The hash of its schedule covers only a few of them."""
-        stored = StoredRun(self._folder)
+        stored = self._run
         if not self._schedule.has_function or stored.intact_schedule() != self._schedule:
             return
         if not has_recorded_rounds(self._schedule, stored.function_record()):
             difference = f"the function of {self._schedule.name} returns other rounds than for the run in"
-            self._refuse(f"{difference} {self._folder}", f"restore that function, or {OTHER_RUN_ADVICE}")
+            self._refuse(
+                f"{difference} {self._folder}",
+                f"restore that function, or {OTHER_RUN_ADVICE}",
+                f"the function of {self._schedule.name} returns other rounds",
+            )
 
     def complete(self, built: DataAndModel) -> None:
         """Add the data and the model to the identity."""
         self.identity.data = built.data
+        self.identity.has_fixed_data = built.has_fixed_data
+        if self._hashes_code and any(record.random_parts for record in built.data.values()):
+            self.identity.data_code = self.code.checksums_of_data()
         self.identity.model = built.model
         self.identity.results = built.results
         if built.batch_size is not None:
@@ -247,33 +290,43 @@ class IdentityCheck:
     def require_same_data_and_model(self) -> None:
         """Raise `InputError` if the folder holds a run with other data or another model. Call `complete` first."""
         built = self._built
-        if self._stored is None:
+        if self.stored is None:
             return
-        if self._awaits_batch_size and self._stored.settings.get("batch_size") != built.batch_size:
-            raise self._other_setting_error("batch_size", self._stored.settings)
+        if self._awaits_batch_size and self.stored.settings.get("batch_size") != built.batch_size:
+            raise self._other_setting_error("batch_size", self.stored.settings)
         whose = f"the run in {self._folder}"
-        difference = _describe_other_data(built.data, self._stored.data, whose)
-        if not difference and not self._stored.is_of_old_run:
-            difference = _describe_other_randomness(built.data, self._stored.data, whose)
+        difference = _describe_other_data(built.data, self.stored.data, whose)
+        if not difference and self._earlier.has_results:
+            difference = _describe_other_randomness(built.data, self.stored.data, whose)
         if difference:
-            self._refuse(difference, f"{OTHER_RUN_ADVICE}. If you have not changed the data, {SAME_DATA_ADVICE}")
+            advice = f"{OTHER_RUN_ADVICE}. If you have not changed the data, {SAME_DATA_ADVICE}"
+            self._refuse(difference, advice, difference.replace(whose, "the stored runs"))
+        self._require_same_data_code(self.stored)
         self._require_same_split()
-        self._require_same_model(self._stored)
-        if not self._has_changed and not self._stored.is_of_old_run:
-            self._keep_uncompared_records(self._stored)
+        self._require_same_model(self.stored)
+        if not self.has_changed and self._earlier.has_results:
+            self._keep_uncompared_records(self.stored)
+
+    def _require_same_data_code(self, stored: RunIdentity) -> None:
+        if changed := differing_names(self.identity.data_code, stored.data_code):
+            names = format_changed_names(changed)
+            self._refuse(
+                f"the code of {names} changed since the run in {self._folder}, and its samples cannot be compared, "
+                "because they differ at each reading",
+                f"restore that code, or {OTHER_RUN_ADVICE}",
+                f"the code of {names} has changed",
+            )
 
     def _require_same_split(self) -> None:
-        """Refuse a run without a stored split, if its epochs show that it has read the file by other rules."""
+        """Refuse a run without a stored split, if it has read the file by other rules."""
         batches = self._built.batches_per_epoch
-        if self._built.split is None or batches is None or self._has_changed or stored_split(self._config):
+        if self._built.split is None or batches is None or self.has_changed or self._kept_split.stored:
             return
-        for row in StoredRun(self._folder).metrics()[-1:]:
-            if row.get("epoch") and not math.isclose(row["step"] / row["epoch"], batches):
+        for row in self._run.metrics()[-1:]:
+            if other := describe_other_split(row, batches, self._folder):
+                difference, remedy = other
                 self._refuse(
-                    f"the run in {self._folder} took another number of samples from its --partition, because its "
-                    "version of topokit read that file by other rules",
-                    "if the file is a table, give the roles that its columns had, as in --header node,count,count,-, "
-                    f"where - leaves out a column. Otherwise, {OTHER_RUN_ADVICE}",
+                    difference, f"{remedy}. Otherwise, {OTHER_RUN_ADVICE}", "its --partition is read by newer rules"
                 )
 
     def _require_same_model(self, stored: RunIdentity) -> None:
@@ -285,40 +338,46 @@ class IdentityCheck:
         if differing:
             names = join_with_and(differing, MAX_LISTED_NAMES)
             advice = f"{OTHER_RUN_ADVICE}. If you have not changed the model, {SAME_MODEL_ADVICE}"
-            self._refuse(f"the initial model differs from that of {whose}, in {names}", advice)
-        if self._has_changed or stored.is_of_old_run:  # other data or weights give other results
+            self._refuse(
+                f"the initial model differs from that of {whose}, in {names}",
+                advice,
+                f"the initial model has changed, in {names}",
+            )
+        if self.has_changed or not self._earlier.has_results:  # other data or weights give other results
             return
         if (built.results is None) != (stored.results is None):
             kind = "a built-in model and loss" if stored.results is None else "your own model or loss"
-            self._refuse(f"{self._folder} holds a run with {kind}", f"use the same again, or {OTHER_RUN_ADVICE}")
+            self._refuse(
+                f"{self._folder} holds a run with {kind}",
+                f"use the same again, or {OTHER_RUN_ADVICE}",
+                f"the stored runs had {kind}",
+            )
         elif differing := differing_names(built.results or {}, stored.results or {}):
             self._refuse(
                 f"the model or its loss differs from that of {whose}: for a fixed batch, there is a change in "
                 f"{_join_without_conditions(differing)}",
                 f"restore them, or {OTHER_RUN_ADVICE}. If they read state that training changes, reset it in the "
                 "function that creates the model, so that each new run begins alike",
+                "the model or its loss computes other results",
             )
 
     def _keep_uncompared_records(self, stored: RunIdentity) -> None:
         """Keep what this start could not compute, such as the results on another device, for a later one."""
-        unknown = [
-            f"the {name} of the {part}" for part, record in self.identity.data.items() for name in record.random_parts
-        ]
+        unknown = []  # neither its results nor its code can be compared
+        if self.identity.data_code and "data" in self._earlier.parts_without_code:
+            unknown.append("the data")
         results = self.identity.results
         if results is not None and stored.results is not None:
-            if results.keys().isdisjoint(stored.results):
-                unknown.append("the model's results")
+            if results.keys().isdisjoint(stored.results) and "model" in self._earlier.parts_without_code:
+                unknown.append("the model")
             self.identity.results = stored.results | results
-        if unknown and self._hashes_code:
-            warn(
-                f"cannot check whether {join_with_and(unknown)} changed since the run in {self._folder}, because they "
-                "are random in a way that the run's seed does not fix"
-            )
+        if self._hashes_code:
+            self._warn_of_unknown(unknown)
 
-    def _refuse(self, difference: str, advice: str) -> None:
-        self._has_changed = True
+    def _refuse(self, difference: str, advice: str, change: str) -> None:
+        self.has_changed = True
         if not self._config.resume_anyway:
-            raise InputError(f"{difference}; {advice}")
+            raise OtherRunError(f"{difference}; {advice}", change, may_resume_anyway=True)
         if self._hashes_code:  # on one rank
             warn(f"{difference}; resuming anyway")
 
@@ -332,10 +391,11 @@ class IdentityCheck:
             cause = f"--lr-schedule {self._config.lr_schedule}"
         else:
             return
-        raise InputError(
+        raise OtherRunError(
             f"{self._folder} holds a run of {stored_steps} steps, and {cause} gives other learning rates for "
             f"{self._config.steps}; pass --steps {stored_steps}, or train the longer run from its start, with another "
-            "--out or --overwrite"
+            "--out or --overwrite",
+            f"{cause} gives other learning rates for {self._config.steps} steps than for {stored_steps}",
         )
 
     @property
@@ -345,19 +405,23 @@ class IdentityCheck:
 
     def _warn_of_missing_records(self, stored: RunIdentity) -> None:
         unknown = self.code.uncomparable_parts(stored.python)
-        if stored.is_of_old_run:
-            unknown += [part for part in self.code.parts_with_omegaconf if part not in unknown]
+        unknown += [
+            part for part in self._earlier.uncomparable_parts(self.code.parts_with_omegaconf) if part not in unknown
+        ]
         if self._has_own_data and not stored.data:
             unknown.append("the data")
+        self._warn_of_unknown(unknown)
+
+    def _warn_of_unknown(self, unknown: list[str]) -> None:
         if unknown:
             warn(
                 f"cannot check whether {join_with_and(unknown)} changed since the run in {self._folder}, which has no "
                 "record of that; if so, pass --overwrite"
             )
 
-    def _other_setting_error(self, name: str, stored_settings: Mapping[str, Any]) -> InputError:
+    def _other_setting_error(self, name: str, stored_settings: Mapping[str, Any]) -> OtherRunError:
         """Return the error for a setting that differs. It says how the stored run continues, unless that diverged."""
-        run = StoredRun(self._folder)
+        run = self._run
         schedule = run.intact_schedule()
         if schedule is not None and schedule.content_hash != stored_settings.get("schedule"):
             schedule = None  # the file was replaced
@@ -369,8 +433,9 @@ class IdentityCheck:
             difference = f"{schedule.name}, not this {self._schedule.name}: "
             difference += describe_difference(schedule, self._schedule)
         message = f"{self._folder} holds a run with {name.replace('_', '-')} {difference}"
+        change = f"the stored runs had {name.replace('_', '-')} {difference}"
         if _has_diverged(run):
-            return InputError(f"{message}. That run has diverged; {NEW_RUN_ADVICE}")
+            return OtherRunError(f"{message}. That run has diverged; {NEW_RUN_ADVICE}", change)
         message += "; pass its original settings, a different --out, or --overwrite"
         # No command can pass a script's objects.
         has_command = (self._folder / RUN_FILE).exists() and not run.settings_or_empty("given")
@@ -387,27 +452,23 @@ class IdentityCheck:
                 f". To continue with the stored schedule, pass {str(self._folder / SCHEDULE_FILE)!r} as the schedule, "
                 "without options for its weights or failures"
             )
-        return InputError(message)
+        return OtherRunError(message, change)
 
 
 def code_checksums(config: TrainConfig, parts: Mapping[str, Any]) -> Checksums:
     """Return the hashes of the code that a run in this process would record; see `using_code_of_caller`."""
-    return _hash_code(config, parts, _stored_identity(config), hashes_objects=True).checksums
+    return _hash_code(config, parts, hashes_objects=True).checksums
 
 
-def _hash_code(
-    config: TrainConfig, parts: Mapping[str, Any], stored: RunIdentity | None, *, hashes_objects: bool
-) -> UserCodeHashes:
-    is_old = stored is not None and stored.is_of_old_run
-    code = UserCodeHashes(config, parts, hashes_objects=hashes_objects, hashes_model=is_old)
+def _hash_code(config: TrainConfig, parts: Mapping[str, Any], *, hashes_objects: bool) -> UserCodeHashes:
+    code = UserCodeHashes(config, parts, hashes_objects=hashes_objects)
     code.checksums = code_of_caller() or code.checksums
     return code
 
 
-def _stored_identity(config: TrainConfig) -> RunIdentity | None:
-    """Return the identity of the run that `config` continues, or None if it has saved nothing to continue from."""
-    stored = StoredRun.to_resume(config.out, config.overwrite)
-    if stored is None or not (stored.has_progress or stored.has_snapshots):
+def stored_identity(stored: StoredRun) -> RunIdentity | None:
+    """Return the identity of a stored run, or None if it has saved nothing to continue from."""
+    if not (stored.has_progress or stored.has_snapshots):
         return None
     content = stored.identity()
     if not content:
@@ -417,7 +478,7 @@ def _stored_identity(config: TrainConfig) -> RunIdentity | None:
     try:
         content = upgrade_identity(content)
         if content.get("version") == VERSION:
-            identity = TypeAdapter(RunIdentity).validate_python(content)
+            identity = _IDENTITY_TYPE.validate_python(content)
     except (ValueError, TypeError, LookupError) as error:
         raise stored.damaged_identity_error() from error
     if content.get("version") != VERSION:
@@ -460,7 +521,7 @@ def _join_without_conditions(names: Iterable[str]) -> str:
     return join_with_and(list(dict.fromkeys(name.partition(";")[0] for name in names)), MAX_LISTED_NAMES)
 
 
-def _without_lambda_counter(setting: Any) -> Any:
+def without_lambda_counter(setting: Any) -> Any:
     """Drop the number from ``module:<lambda>#2``, which grows when a cell runs again. Its code is compared."""
     if not isinstance(setting, str):
         return setting

@@ -16,6 +16,7 @@ import copyreg
 import dis
 import hashlib
 import inspect
+import random
 import re
 import site
 import sys
@@ -23,9 +24,10 @@ import sysconfig
 from argparse import Namespace
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import fields, is_dataclass
+from copy import deepcopy
+from dataclasses import dataclass, field, fields, is_dataclass
 from functools import cache, cached_property, partial
 from itertools import pairwise
 from pathlib import Path
@@ -53,6 +55,88 @@ POPPING_OPCODES = {"STORE_FAST", "POP_TOP"}
 CLASS_METADATA_NAMES = {"__firstlineno__", "__static_attributes__"}  # what Python stores in the body of a class
 # Python 3.14's functions, which read the class's whole namespace.
 ANNOTATION_FUNCTIONS = {"__annotate__", "__annotate_func__"}
+
+ATTRIBUTE_OPCODES = {"LOAD_ATTR", "LOAD_METHOD"}
+ENTRY = "LOAD_ENTRY"  # stands for a subscript with a constant
+# These read all attributes of some object, and the next ones all entries of the mapping before them.
+ALL_ATTRIBUTES_NAMES = {"vars", "__dict__", "asdict", "astuple", "to_container", "to_object"}
+ALL_ENTRIES_NAMES = {"DICT_MERGE", "DICT_UPDATE", "GET_ITER", "items", "values", "keys"}
+
+
+@dataclass
+class NamesInCode:
+    """The names by which code can reach the attributes and entries of an object such as ``args``.
+
+    Attributes
+    ----------
+    attributes, texts : set of str
+        The attributes that it reads, and its strings.
+    ends : set of str
+        Those of both after which it reads no further attribute or entry, as ``model`` in ``build(cfg.model)``.
+    unpacked : set of str
+        The variables whose entries it unpacks or iterates over.
+    reads_all_attributes : bool
+        Whether it has a call such as ``vars(args)``.
+    """
+
+    attributes: set[str] = field(default_factory=set)
+    texts: set[str] = field(default_factory=set)
+    ends: set[str] = field(default_factory=set)
+    unpacked: set[str] = field(default_factory=set)
+    reads_all_attributes: bool = False
+
+    def add_code(self, instructions: list[tuple[str, Any]]) -> None:
+        """Add the names in a function."""
+        steps: list[tuple[str, Any]] = []
+        for step in instructions:
+            if step[0] == "BINARY_SUBSCR" and steps[-1][0] == "LOAD_CONST":  # `a["b"]` becomes one step, as `a.b` is
+                steps[-1] = ENTRY, steps[-1][1]
+            else:
+                steps.append(step)
+        for (operation, argument), (following, next_argument) in pairwise(steps):
+            if not operation.startswith("LOAD"):
+                continue
+            if not isinstance(argument, str):
+                self.add_texts(argument)
+                continue
+            self.reads_all_attributes |= argument in ALL_ATTRIBUTES_NAMES
+            next_name = next_argument if following in ATTRIBUTE_OPCODES else following
+            if next_name in ALL_ENTRIES_NAMES:
+                self.unpacked.add(argument)
+            if operation in ATTRIBUTE_OPCODES:
+                self.attributes.add(argument)
+            elif operation in ("LOAD_CONST", ENTRY):
+                self.texts.add(argument)
+            else:
+                continue
+            if following not in (*ATTRIBUTE_OPCODES, ENTRY) or next_name in ALL_ENTRIES_NAMES:
+                self.ends.add(argument)
+
+    def add_texts(self, value: object) -> None:
+        """Add a string, or a short list of them, which may become the argument of ``getattr``."""
+        is_short_list = isinstance(value, list | tuple | set | frozenset) and len(value) <= MAX_SEARCHED_ITEMS
+        items: Any = value if is_short_list else [value]
+        texts = {item for item in items if isinstance(item, str)}
+        self.texts |= texts
+        self.ends |= texts
+
+    def joined_with(self, others: Iterable[NamesInCode]) -> NamesInCode:
+        """Add what other code names, because one part may read ``model.args``, which another part has stored."""
+        joined = deepcopy(self)
+        for other in others:
+            joined.attributes |= other.attributes
+            joined.texts |= other.texts
+            joined.ends |= other.ends
+        return joined
+
+    def select(self, options: Mapping[str, Any], *, has_attributes: bool = True) -> dict[str, Any]:
+        """Return the options that are named. If none is, they reach a library, and all of them are returned."""
+        selected = {}
+        for key, value in options.items():
+            if key in self.texts or (has_attributes and key in self.attributes):
+                is_passed_through = type(value) is dict and key not in self.ends
+                selected[key] = self.select(value, has_attributes=has_attributes) if is_passed_through else value
+        return selected or dict(options)
 
 
 class ObjectHash(NamedTuple):
@@ -89,12 +173,19 @@ class _HashAndFloats(NamedTuple):
 class ObjectHashes:
     """The hashes of an object, and of the user's functions, classes and variables that it reaches.
 
+    With `named`, only those attributes of an object such as ``args`` count that are named there. Without
+    `counts_generators`, a generator of random numbers counts only by its class.
+
     Attributes
     ----------
     by_name : dict
         The hashes by name. The name of the object itself is empty.
     floats : dict
         By the same names: the hash of a variable without the values of its floats, and those floats and their arrays.
+    names : NamesInCode
+        Those in the code that the object reaches.
+    has_options : bool
+        Whether it reaches a whole object such as ``args``, so that `named` makes a difference.
     imported : set of str
         The modules that functions import when they are called.
     reads_config : bool
@@ -103,7 +194,11 @@ class ObjectHashes:
         Whether it reaches a configuration of Hydra, which topokit 0.17 and earlier hashed in another way.
     """
 
-    def __init__(self, root: object) -> None:
+    def __init__(self, root: object, named: NamesInCode | None = None, *, counts_generators: bool = True) -> None:
+        self._named = named
+        self._counts_generators = counts_generators
+        self.names = NamesInCode()
+        self.has_options = False
         self.by_name: dict[str, ObjectHash] = {}
         self.floats: dict[str, tuple[str, list[Any]]] = {}
         self.imported: set[str] = set()
@@ -184,6 +279,8 @@ class ObjectHashes:
                 *(self._queue_for_hashing(f"{value.__qualname__}.{name}", x) for name, x in members),
             ]
         instructions = list(_canonical_instructions(value.__code__))
+        if not _is_made_by_dataclass(value):  # those methods name all fields
+            self.names.add_code(instructions)
         read = self._queue_variables_read(value, instructions)
         defaults = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *vars(value).values()]
         return [
@@ -203,6 +300,7 @@ class ObjectHashes:
             if (is_global or is_enclosed) and name in scope:
                 self.reads_omegaconf |= _is_omegaconf(scope[name])
                 path, value = _follow_attribute_access(name, scope[name], instructions[place + 1 :])
+                self.names.add_texts(value)
                 read.append(self._queue_for_hashing(path, value))
             elif operation == "IMPORT_NAME":
                 self.imported.add(name)
@@ -220,15 +318,31 @@ class ObjectHashes:
         self._option_groups += 1
         return [tuple(options), tuple((options | names).values())]
 
+    def _named_options(self, options: dict[str, Any], name: str, *, has_attributes: bool = True) -> dict[str, Any]:
+        """Return the attributes or entries that count, of the variable `name` or of a part of it."""
+        self.has_options = True
+        named = self._named
+        variable = name.partition("#")[0].rpartition(".")[2]
+        if named is None or named.reads_all_attributes or variable in named.unpacked:
+            return options
+        return named.select(options, has_attributes=has_attributes)
+
     def _object_parts(self, value: Any, name: str | None) -> list[Any]:
         """Return the values that make up an object, which is the variable `name` or a part of it."""
         if name is not None and _is_namespace(value):
-            return [type(value), *self._queue_options(vars(value), lambda key: f"{name}.{key}".lstrip("."))]
+            kind = [type(value)] if self._named is None else _members_beside_fields(type(value))
+            options = self._named_options(vars(value), name)
+            return [*kind, *self._queue_options(options, lambda key: f"{name}.{key}".lstrip("."))]
         if name and value is self._values_by_name[name] and _is_dict_of_options(value):
-            return self._queue_options(value, lambda key: f"{name}[{key!r}]")
+            options = self._named_options(value, name, has_attributes=False)
+            return self._queue_options(options, lambda key: f"{name}[{key!r}]")
         if _is_omegaconf(value):
             self.reads_omegaconf = True
-            return [_content_of_omegaconf(value)]
+            content = _content_of_omegaconf(value)
+            is_root = isinstance(content, dict) and value._get_parent() is None  # code has named any other node
+            return [self._named_options(content, name or "") if is_root else content]
+        if not self._counts_generators and _is_generator(value):
+            return [type(value)]
         if type(value) is torch.nn.Parameter and value.requires_grad:
             return self._record_weight(value, name)
         if type(value) in (list, tuple):
@@ -340,6 +454,23 @@ def _is_namespace(value: object) -> bool:
     return kind in (Namespace, SimpleNamespace)
 
 
+def _is_made_by_dataclass(member: object) -> bool:
+    function = inspect.unwrap(member) if isinstance(member, FunctionType) else None
+    return isinstance(function, FunctionType) and function.__code__.co_qualname.startswith("__create_fn__")
+
+
+def _members_beside_fields(kind: type) -> list[Any]:
+    """Return the methods and constants of a dataclass. The defaults of its fields count only as an object's values."""
+    if not is_dataclass(kind):
+        return []
+    names = {each.name for each in fields(kind)}
+    return [pair for pair in _user_defined_members(kind) if pair[0] not in names and not _is_made_by_dataclass(pair[1])]
+
+
+def _is_generator(value: object) -> bool:
+    return isinstance(value, random.Random | torch.Generator | np.random.Generator | np.random.RandomState)
+
+
 def _is_dict_of_options(value: object) -> bool:
     return type(value) is dict and len(value) <= MAX_SEARCHED_ITEMS and set(map(type, value)) == {str}
 
@@ -446,7 +577,7 @@ def _follow_attribute_access(name: str, value: Any, following: list[tuple[str, A
         if isinstance(value, ModuleType) and is_library(attributes):
             break
         is_subscript = operation == "LOAD_CONST" and next_operation == "BINARY_SUBSCR"
-        is_attribute = operation in ("LOAD_ATTR", "LOAD_METHOD")
+        is_attribute = operation in ATTRIBUTE_OPCODES
         if is_attribute and _is_from_topokit(type(value)):
             if not _is_public_value(value, key):
                 break
@@ -505,7 +636,7 @@ def _is_report(value: Any) -> bool:
     """Return whether one of topokit's objects has metrics that it may compute when they are read."""
     if type(value).__name__ == "Report":  # by name, so that a run does not import the analysis
         return True
-    return is_dataclass(type(value)) and any(field.metadata.get("lazy") for field in fields(value))
+    return is_dataclass(type(value)) and any(each.metadata.get("lazy") for each in fields(value))
 
 
 def _is_public_value(owner: object, name: str) -> bool:
@@ -531,11 +662,11 @@ def _public_parts(value: Any) -> list[Any]:
     if _is_report(value):
         return [type(value), value.name]  # its metrics have a hash of their own
     if is_dataclass(type(value)):  # a new field has a default
-        values = {field.name: getattr(value, field.name) for field in fields(value)}
-        for field in fields(value):
-            is_simple = _is_plain_value(values[field.name])
-            if is_simple and values[field.name] == field.default:
-                del values[field.name]
+        values = {each.name: getattr(value, each.name) for each in fields(value)}
+        for each in fields(value):
+            is_simple = _is_plain_value(values[each.name])
+            if is_simple and values[each.name] == each.default:
+                del values[each.name]
     elif value.__new__ is object.__new__ and hasattr(value, "__dict__"):
         values = {name: each for name, each in vars(value).items() if not _is_cached_property(value, name)}
     else:

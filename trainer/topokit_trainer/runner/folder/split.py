@@ -5,14 +5,13 @@ from __future__ import annotations
 import hashlib
 import io
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 
 from topokit.errors import InputError
-from topokit.matrix import IntArray
 from topokit.text.files import read_bytes, write_bytes
 from topokit_trainer.runner.config.given_objects import is_given_partition
+from topokit_trainer.runner.config.kept import KeptSplit, Split
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.stored_run import SPLIT_FILE, StoredRun
@@ -20,38 +19,39 @@ from topokit_trainer.runner.folder.stored_run import SPLIT_FILE, StoredRun
 VERSION = 1
 
 
-class Split(NamedTuple):
-    """Each node's indices into the whole training set, and what they were drawn from."""
-
-    shares: list[IntArray]
-    source: str  # see `partition_hash`
-    seed: int
-    samples: int  # the size of the training set
-
-    def save(self, folder: Path) -> None:
-        """Write the split to a run's folder."""
-        content = io.BytesIO()
-        np.savez(
-            content,
-            version=VERSION,
-            indices=np.concatenate(self.shares).astype(np.min_scalar_type(self.samples)),
-            sizes=[len(share) for share in self.shares],
-            source=self.source,
-            seed=str(self.seed),  # it may exceed 64 bits
-            samples=self.samples,
-        )
-        write_bytes(folder / SPLIT_FILE, content.getvalue())
+def save_split(split: Split, folder: Path) -> None:
+    """Write a split to a run's folder."""
+    content = io.BytesIO()
+    np.savez(
+        content,
+        version=VERSION,
+        indices=np.concatenate(split.shares).astype(np.min_scalar_type(split.samples)),
+        sizes=[len(share) for share in split.shares],
+        source=split.source,
+        seed=str(split.seed),  # it may exceed 64 bits
+        samples=split.samples,
+    )
+    write_bytes(folder / SPLIT_FILE, content.getvalue())
 
 
-def stored_split(config: TrainConfig) -> Split | None:
-    """Return the split of the run that `config` continues, if that run has stored one for this seed."""
-    stored = StoredRun.to_resume(config.out, config.overwrite)
-    if stored is None or not (stored.folder / SPLIT_FILE).exists():
+def kept_split(config: TrainConfig, stored: StoredRun | None = None) -> KeptSplit:
+    """Return what decides how a run reads its partition. `stored` is the run that it continues, if any."""
+    if config.partition in PARTITIONS:
+        return KeptSplit(config.partition)
+    if stored is None:
+        return KeptSplit(_partition_hash(config.partition, None))
+    split = _stored_split(stored, config.seed)
+    source = _partition_hash(config.partition, split)
+    return KeptSplit(source, split, stored.kept_choices(), stored.has_metrics, stored.kept_label_counts)
+
+
+def _stored_split(stored: StoredRun, seed: int) -> Split | None:
+    if not (stored.folder / SPLIT_FILE).exists():
         return None
     if not (stored.has_progress or stored.has_snapshots):  # it starts again like a new run
         return None
     split = _read_split(stored.folder / SPLIT_FILE)
-    return split if split.seed == config.seed else None
+    return split if split.seed == seed else None
 
 
 def _read_split(file: Path) -> Split:
@@ -67,18 +67,13 @@ def _read_split(file: Path) -> Split:
     raise InputError(f"{file} has version {version}, this topokit reads version {VERSION}")
 
 
-def partition_hash(config: TrainConfig) -> str:
-    """Return the hash of the partition's file, or the name of a built-in partition.
-
-    If the file is gone, but the run has stored its split, return the hash that the file had.
-    """
-    if is_given_partition(config.partition):
-        return Path(config.partition).name  # which has a hash in it
-    if config.partition in PARTITIONS:
-        return config.partition
-    if not Path(config.partition).exists() and (split := stored_split(config)):
-        return split.source
-    return hash_of_file(config.partition)
+def _partition_hash(partition: str, stored: Split | None) -> str:
+    """Return the hash of the partition's file. If that is gone, the `stored` split has the hash that it had."""
+    if is_given_partition(partition):
+        return Path(partition).name  # which has a hash in it
+    if stored and not Path(partition).exists():
+        return stored.source
+    return hash_of_file(partition)
 
 
 def hash_of_file(path: str | Path) -> str:

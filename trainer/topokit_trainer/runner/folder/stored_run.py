@@ -15,7 +15,7 @@ import re
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +33,7 @@ from topokit_trainer.compat.stored_runs import (
 )
 from topokit_trainer.compat.stored_settings import defaults_of_old_run, version_of_run
 from topokit_trainer.runner.config.given_objects import links_path, load_partition
+from topokit_trainer.runner.config.kept import KeptChoices
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig, changed_settings
 from topokit_trainer.runner.folder.function_record import schedule_of_record
@@ -89,31 +90,6 @@ NEW_RUN_ADVICE = "to try other settings, pass another --out, or --overwrite to d
 
 class FolderInUseError(InputError):
     """Another run is writing to the folder."""
-
-
-@dataclass(frozen=True)
-class KeptChoices:
-    """What a stored run has recorded, and keeps whatever a new run with the same arguments would choose.
-
-    Attributes
-    ----------
-    defaults
-        The values of settings, for a command that leaves them out.
-    partition_rows
-        The row of the partition's file for each node. With None, the names decide.
-    tests_all_classes
-        Whether the test set has those classes too that no node trains on.
-    trains_frozen_norms
-        Whether frozen BatchNorm layers update their statistics, even if they arrive in evaluation mode.
-    has_pytorch_masks
-        Whether dropout draws from PyTorch's generator, instead of `DropoutStreams`. With None, the model decides.
-    """
-
-    defaults: dict[str, Any] = field(default_factory=dict)
-    partition_rows: list[int] | None = None
-    tests_all_classes: bool = False
-    trains_frozen_norms: bool = False
-    has_pytorch_masks: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -351,17 +327,18 @@ def keys_of_json(file: Path) -> set[str]:
     return set()
 
 
-def kept_choices(config: TrainConfig) -> KeptChoices:
-    """Return what the run in ``--out`` keeps, if `config` continues it."""
-    stored = StoredRun.to_resume(config.out, config.overwrite)
+def kept_choices(stored: StoredRun | None) -> KeptChoices:
+    """Return what the run that is continued keeps. A new run keeps nothing."""
     return KeptChoices() if stored is None else stored.kept_choices()
 
 
-def with_kept_defaults(config: TrainConfig) -> TrainConfig:
-    """Return the settings with the defaults under which the run in ``--out`` began."""
+def with_kept_defaults(config: TrainConfig, stored: StoredRun | None) -> TrainConfig:
+    """Return the settings with the defaults under which the stored run began."""
+    defaults = kept_choices(stored).defaults
+    if not defaults:
+        return config
     passed = changed_settings(config)
-    values = {name: value for name, value in kept_choices(config).defaults.items() if name not in passed}
-    return replace(config, **values) if values else config
+    return replace(config, **{name: value for name, value in defaults.items() if name not in passed})
 
 
 def resolve_run_paths(settings: Mapping[str, Any], file: str | Path) -> dict[str, Any]:

@@ -15,10 +15,11 @@ from topokit.text.tables import to_csv
 from topokit.version import __version__
 from topokit_trainer.runner.config.file import write_run_settings
 from topokit_trainer.runner.config.given_objects import save_links, save_partition
+from topokit_trainer.runner.config.kept import Split
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.function_record import options_of_function, record_of_function, save_first_rounds
 from topokit_trainer.runner.folder.modes import remove_keeping_mode, replacing
-from topokit_trainer.runner.folder.split import Split
+from topokit_trainer.runner.folder.split import save_split
 from topokit_trainer.runner.folder.stored_run import (
     DESIGNED_FILE,
     FIRST_ROUNDS_FILE,
@@ -108,7 +109,7 @@ class RunFolder:
         if self.split is None:
             (self.path / SPLIT_FILE).unlink(missing_ok=True)
         else:
-            self.split.save(self.path)
+            save_split(self.split, self.path)
         save_links(config.links, self.path)
         if schedule_options is None:
             (self.path / RUN_FILE).unlink(missing_ok=True)  # it was that of a run that is being replaced

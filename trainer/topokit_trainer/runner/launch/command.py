@@ -71,7 +71,7 @@ def run_schedule(
 
         if preloaded is not None and uses_real_clock(preloaded, config, count_ranks()):
             from topokit_trainer.runner.asynchronous.worker import AsyncWorker
-            from topokit_trainer.runner.record.plots import plot_run
+            from topokit_trainer.runner.tables.plots import plot_run
 
             with open_world(config, grouped=False) as world:
                 worker = AsyncWorker(preloaded, config, world, Overrides(on_step=progress.show), say)
@@ -89,7 +89,7 @@ def run_schedule(
                 metrics = trainer.run().metrics
                 world = trainer.world  # if ranks were lost, another rank may now be rank 0
             if world.process == 0 and config.out and not brief:
-                from topokit_trainer.runner.record.plots import plot_run  # slow to import
+                from topokit_trainer.runner.tables.plots import plot_run  # slow to import
 
                 stored = StoredRun(config.out)
                 runs = stored.runs_in_subfolders() if config.search_active else [stored]

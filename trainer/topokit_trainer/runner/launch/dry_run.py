@@ -12,9 +12,10 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import CPU
 from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.runner.algorithms.compressed import compressor_for_nodes
-from topokit_trainer.runner.assembly import AVERAGED_LOCAL_LAYERS_NOTE, Overrides
+from topokit_trainer.runner.assembly import AVERAGED_LOCAL_LAYERS_NOTE, Assembly, Overrides
 from topokit_trainer.runner.checks import resolve_auto_algorithm
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.folder.stored_run import StoredRun
 from topokit_trainer.runner.launch.launcher import check_launch
 from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.record.telemetry import evaluation_callbacks
@@ -29,16 +30,24 @@ def check_run(
 
     Return the batch size if it was left to the user's data, which may be a DataLoader.
     """
-    refuse_weighted_optimum(schedule, config)
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    refuse_weighted_optimum(schedule, config, stored)
     config = resolve_auto_algorithm(config, schedule)
     check_launch(schedule, config, processes, survive, restarts)
     evaluation_callbacks(config, None)
     if config.algorithm not in ASYNCHRONOUS:
         slowdown_for_rank(config, schedule.nodes, World(size=processes))
-    setup = RunSetup(schedule, config, World(), Overrides(**parts), writes=True)
-    identity = setup.identity
+    setup = RunSetup(schedule, config, World(), Overrides(**parts), stored, writes=True)
+    assembly = build_on_cpu(setup)
+    setup.identity.require_same_data_and_model()
+    return assembly.config.batch_size if setup.config.omits_batch_size else None
+
+
+def build_on_cpu(setup: RunSetup) -> Assembly:
+    """Build the nodes of a run only to check them, which completes the identity in `setup`."""
+    config = setup.config
     with (
-        identity.code.ignoring_own_changes(),
+        setup.identity.code.ignoring_own_changes(),
         warnings.catch_warnings(action="ignore"),  # the run itself will warn
         replacing_default_device(CPU),
     ):
@@ -46,7 +55,6 @@ def check_run(
         assembly.close()
         if name_of_function(config.compressor):
             compressor_for_nodes(config.compressor, assembly.nodes, config.compress_by)
-    identity.require_same_data_and_model()
     if AVERAGED_LOCAL_LAYERS_NOTE in assembly.notes:  # a sweep does not start a finished run, which would say so
         warn(AVERAGED_LOCAL_LAYERS_NOTE)
-    return assembly.config.batch_size if setup.config.omits_batch_size else None
+    return assembly

@@ -13,9 +13,10 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.saved_state import load_saved_state
 from topokit_trainer.runner.algorithms.allreduce import GradientAllReduce
 from topokit_trainer.runner.assembly import Overrides, assemble
+from topokit_trainer.runner.folder.stored_run import StoredRun
 from topokit_trainer.runner.local.data import NodeBatches
 from topokit_trainer.runner.problems.loading import load_problem
-from topokit_trainer.runner.record.run_record import read_record
+from topokit_trainer.runner.tables.run_record import read_record
 
 
 def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
@@ -28,14 +29,20 @@ def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
     if not run.finished or run.schedule is None or run.given:
         raise InputError(f"{folder} is not a finished run of `topokit train`; pass --sigma and --zeta instead")
     if run.config.problem:
-        problem, _ = load_problem(run.config, run.schedule)
+        problem, _ = load_problem(run.config, run.schedule, stored=StoredRun(folder))
         constants = problem.constants(run.schedule.nodes)
         if "noise" not in constants or "heterogeneity" not in constants:
             raise InputError(f"the constants of the problem in {folder} are unknown; pass --sigma and --zeta instead")
         return {"sigma": constants["noise"], "zeta": constants["heterogeneity"]}
     config = replace(run.config, gradients="loop", for_data="no")
     nodes = assemble(
-        run.schedule, config, World(), Overrides(), GradientAllReduce(run.config), continues_run=False
+        run.schedule,
+        config,
+        World(),
+        Overrides(),
+        GradientAllReduce(run.config),
+        continues_run=False,
+        stored=StoredRun(folder),
     ).nodes
     state = load_saved_state(folder / "averaged-model.pt")
     for model in nodes.stacks.modules:

@@ -13,7 +13,7 @@ from functools import cache, partial
 from importlib.util import find_spec
 from math import prod
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, ClassVar, cast
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -28,7 +28,14 @@ from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.default_device import replacing_default_device
 from topokit_trainer.common.logger import warn
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.seeding import CPU, import_with_fixed_seed, keyed_generator, keyed_seed, seeded_global_rngs
+from topokit_trainer.common.seeding import (
+    CPU,
+    generator_states,
+    import_with_fixed_seed,
+    keyed_generator,
+    keyed_seed,
+    seeded_global_rngs,
+)
 from topokit_trainer.runner.config.option_values import PARTITIONS, text_length
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.local import downloads
@@ -51,6 +58,7 @@ class Data:
 
     train: Dataset[Any]
     test: Dataset[Any]
+    is_drawn: ClassVar[bool] = False  # whether the run's seed has chosen the samples; see `as_data`
 
     def __post_init__(self) -> None:
         """Reject empty datasets, and datasets without a length, which cannot be split into equal shares."""
@@ -108,12 +116,20 @@ def as_data(data: Any, seed: int = 0, error_prefix: str = "data must be a pair")
     """Convert to `Data` from a `Data`, a pair of map-style datasets, or a function that returns either."""
     # All ranks and every resumed run must draw the same split.
     with seeded_global_rngs(keyed_seed(seed, "data")), replacing_default_device(CPU):
+        states = generator_states()
         datasets = data() if callable(data) else data
+        has_drawn = callable(data) and generator_states() != states
     if isinstance(datasets, Data):
-        return datasets
+        return _DrawnData(datasets.train, datasets.test) if has_drawn else datasets
     if not isinstance(datasets, tuple | list) or len(datasets) != 2:
         raise InputError(f"{error_prefix} (training set, test set), not {type(datasets).__name__}")
-    return Data(*datasets)
+    return _DrawnData(*datasets) if has_drawn else Data(*datasets)
+
+
+class _DrawnData(Data):
+    """Data whose function has used a global generator, as ``random_split`` does. It differs between seeds."""
+
+    is_drawn = True
 
 
 def digits() -> Data:

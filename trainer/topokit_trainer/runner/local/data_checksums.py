@@ -36,9 +36,7 @@ from topokit_trainer.common.checksums import (
     with_finite_values,
 )
 from topokit_trainer.common.seeding import seeded_global_rngs
-from topokit_trainer.compat.run_identities import spot_checksums
-from topokit_trainer.runner.folder.identity import DataRecord, StoredReading
-from topokit_trainer.runner.folder.once import shared_readings
+from topokit_trainer.runner.config.data_records import DataRecord, StoredReading
 from topokit_trainer.runner.local.calls import Batch, map_leaves, tensors_in
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.forms import Signature
@@ -91,14 +89,15 @@ class _Fingerprints:
 _Block = dict[str, _Fingerprints]  # by the names in `PARTS`
 
 
-def data_records(data: Data, source: Hashable, stored: StoredReading, *, for_ranks: bool) -> dict[str, DataRecord]:
+def data_records(
+    data: Data, source: Hashable, stored: StoredReading, readings: dict[Hashable, Any], *, for_ranks: bool
+) -> dict[str, DataRecord]:
     """Return the records of the training set and the test set.
 
-    Equal values of `source` give the same data within one command. With `for_ranks`, there are also checksums of the
-    first 16, 32, 64, ... samples, because each rank reads as many as its own speed allows.
+    Equal values of `source` give the same data within one command, whose cache is `readings`. With `for_ranks`, there
+    are also checksums of the first 16, 32, 64, ... samples, because each rank reads as many as its own speed allows.
     """
     start = monotonic()
-    readings = shared_readings()
     records = {}
     for name, dataset, share in (("test data", data.test, 0.5), ("training data", data.train, 1.0)):
         samples = Samples.of(dataset)
@@ -109,9 +108,7 @@ def data_records(data: Data, source: Hashable, stored: StoredReading, *, for_ran
             record = samples.run(partial(_read_dataset, samples.signature, count, seconds, for_ranks))
             readings[key, count] = readings[key, record.count] = record
         record = readings[key, count]
-        if stored.is_of_old_run:
-            record = replace(record, checksums=record.checksums | spot_checksums(samples, tensors_in))
-        records[name] = record
+        records[name] = replace(record, checksums=record.checksums | stored.earlier.data_checksums(samples, tensors_in))
     return dict(reversed(records.items()))
 
 

@@ -32,8 +32,8 @@ from topokit_trainer.common.checksums import Checksum, Checksums, Sketch, checks
 from topokit_trainer.common.parameters.buffers import restoring_buffers
 from topokit_trainer.common.precision import full_precision, tf32
 from topokit_trainer.common.seeding import seeded_global_rngs
+from topokit_trainer.runner.config.data_records import DataRecord
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.identity import DataRecord
 from topokit_trainer.runner.local.calls import Batch, clone_tensors, move_batch, run_forward, tensors_in
 from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.data import Data

@@ -23,10 +23,9 @@ from topokit.skew.partitions import SampleLists, partition_of_json, read_partiti
 from topokit.text.files import read_bytes
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.config.given_objects import GivenPartition, is_given_partition
+from topokit_trainer.runner.config.kept import KeptSplit, Split
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.split import Split, partition_hash, stored_split
-from topokit_trainer.runner.folder.stored_run import StoredRun, kept_choices
 from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_indices
 from topokit_trainer.runner.local.samples import Samples
 
@@ -43,43 +42,44 @@ class SharesAndNotes(NamedTuple):
 
 
 def split_by_partition_file(
-    data: Data, schedule: Schedule, config: TrainConfig, is_built_in: bool = False
+    data: Data, schedule: Schedule, config: TrainConfig, kept: KeptSplit, is_built_in: bool = False
 ) -> SharesAndNotes:
     """Return the shares of `read_split` that the nodes train on."""
-    split, notes = read_split(data, schedule, config, is_built_in)
+    split, notes = read_split(data, schedule, config, kept, is_built_in)
     shares, notes_on_sizes = training_shares(split, data, config)
     return SharesAndNotes(shares, notes + notes_on_sizes)
 
 
-def read_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: bool) -> tuple[Split, list[str]]:
+def read_split(
+    data: Data, schedule: Schedule, config: TrainConfig, kept: KeptSplit, is_built_in: bool
+) -> tuple[Split, list[str]]:
     """Return the split that the run has stored, or else read ``config.partition``. Also return notes.
 
     `is_built_in` says that ``config.data`` names the data. The digits only stand in for the user's data, so label
     counts that exceed them are scaled to fit.
     """
     size = len(cast(Sized, data.train))
-    source = partition_hash(config)
-    stored = stored_split(config)
-    if stored and (stored.source, stored.samples, len(stored.shares)) == (source, size, schedule.nodes):
+    stored = kept.stored
+    if stored and (stored.source, stored.samples, len(stored.shares)) == (kept.source, size, schedule.nodes):
         return stored, []
     is_held = _is_validation_sample(data, config)
-    found = _read_partition_file(config, lambda: _count_classes(data.train))
+    found = _read_partition_file(config, kept, lambda: _count_classes(data.train))
     name = _name_in_messages(config)
     names = schedule.names
-    rows = kept_choices(config).partition_rows
+    rows = kept.choices.partition_rows
     if rows is not None:
         found = _select_rows(found, rows)
         names = NodeNames(schedule.nodes)
     with prefixing_errors(name):
         if isinstance(found, LabelCounts):
             counts = found.of_nodes(schedule.nodes, names)
-            shares, notes = _draw_shares_from_counts(counts, data.train, is_held, config, is_built_in)
+            shares, notes = _draw_shares_from_counts(counts, data.train, is_held, config, kept, is_built_in)
         else:
             shares, note = found.of_nodes(names, size)
             notes = ["read sample indices"]
             if note:
                 notes.append(note)
-    return Split(shares, source, config.seed, size), [f"{name}: {note}" for note in notes]
+    return Split(shares, kept.source, config.seed, size), [f"{name}: {note}" for note in notes]
 
 
 def training_shares(split: Split, data: Data, config: TrainConfig) -> SharesAndNotes:
@@ -115,28 +115,28 @@ def _select_rows(split: LabelCounts | SampleLists, rows: list[int]) -> LabelCoun
         raise InputError("--partition has fewer rows than when the stored run began; restore that file") from None
 
 
-def largest_share_size(digits: Data, schedule: Schedule, config: TrainConfig) -> int:
+def largest_share_size(digits: Data, schedule: Schedule, config: TrainConfig, kept: KeptSplit) -> int:
     """Return the largest batch size that `split_by_partition_file` accepts for the built-in digits."""
     with warnings.catch_warnings(action="ignore"):  # the run itself will warn
         shares, _ = split_by_partition_file(
-            digits, schedule, replace(config, batch_size=1, validate=False), is_built_in=True
+            digits, schedule, replace(config, batch_size=1, validate=False), kept, is_built_in=True
         )
     return max(map(len, shares))
 
 
-def tests_only_trained_classes(config: TrainConfig) -> bool:
+def tests_only_trained_classes(config: TrainConfig, kept: KeptSplit) -> bool:
     """Return whether a split is tested only on its own classes."""
-    return config.data in IMAGE_DATASETS and not kept_choices(config).tests_all_classes
+    return config.data in IMAGE_DATASETS and not kept.choices.tests_all_classes
 
 
-def untested_classes(schedule: Schedule, config: TrainConfig) -> frozenset[int]:
+def untested_classes(schedule: Schedule, config: TrainConfig, kept: KeptSplit) -> frozenset[int]:
     """Return the classes that `restrict_to_trained_classes` removes from the test set of ``config.data``."""
-    if config.partition in PARTITIONS or not tests_only_trained_classes(config):
+    if config.partition in PARTITIONS or not tests_only_trained_classes(config, kept):
         return frozenset()
     data = load_data(config)
     with warnings.catch_warnings(action="ignore"):  # the run itself will warn
         shares, _ = split_by_partition_file(
-            data, schedule, replace(config, batch_size=1, validate=False), is_built_in=True
+            data, schedule, replace(config, batch_size=1, validate=False), kept, is_built_in=True
         )
     labels = labels_of(data.train)
     return frozenset(np.setdiff1d(labels, labels[np.concatenate(shares)]).tolist())
@@ -155,7 +155,7 @@ def restrict_to_trained_classes(
     return restricted, [f"the nodes have {len(trained)} of the {classes} classes, and are tested only on those"]
 
 
-def _read_partition_file(config: TrainConfig, classes: Callable[[], int]) -> LabelCounts | SampleLists:
+def _read_partition_file(config: TrainConfig, kept: KeptSplit, classes: Callable[[], int]) -> LabelCounts | SampleLists:
     name = config.partition
     path: str | Path = name
     if is_given_partition(name) and config.out and not Path(name).exists():
@@ -164,8 +164,7 @@ def _read_partition_file(config: TrainConfig, classes: Callable[[], int]) -> Lab
         content = name.content
     else:
         content = read_bytes(path)
-    stored = StoredRun.to_resume(config.out, config.overwrite)
-    if stored and (counts := stored.kept_label_counts(content)):
+    if counts := kept.read_counts(content):
         return counts
     if not is_given_partition(name):
         return read_partition(name, classes)
@@ -173,7 +172,7 @@ def _read_partition_file(config: TrainConfig, classes: Callable[[], int]) -> Lab
         if name.endswith(".csv"):
             return counts_of_csv(content)
         split, is_ambiguous = partition_of_json(content, classes)
-    if is_ambiguous and not (stored and stored.has_metrics):  # a stored run goes on with counts
+    if is_ambiguous and not kept.has_begun:  # a stored run goes on with counts
         raise InputError(
             "partition could be label counts or sample indices; pass counts as {node: {label: count}}, or save indices "
             "with np.savez, one array per node, and pass that file"
@@ -188,10 +187,15 @@ def _count_classes(dataset: Dataset[Any]) -> int:
 
 
 def _draw_shares_from_counts(
-    label_counts: LabelCounts, dataset: Dataset[Any], is_held: np.ndarray, config: TrainConfig, is_built_in: bool
+    label_counts: LabelCounts,
+    dataset: Dataset[Any],
+    is_held: np.ndarray,
+    config: TrainConfig,
+    kept: KeptSplit,
+    is_built_in: bool,
 ) -> SharesAndNotes:
     """Draw each node's samples of each class at random, without replacement."""
-    columns, members, notes = _match_classes(label_counts, dataset, config, is_built_in)
+    columns, members, notes = _match_classes(label_counts, dataset, config, kept, is_built_in)
     is_example = is_built_in and config.data == "digits"
     available = np.array([len(samples) for samples in members])
     is_scaled = _are_proportions(label_counts.counts)
@@ -239,7 +243,7 @@ def _draw_with_replacement(
 
 
 def _match_classes(
-    label_counts: LabelCounts, dataset: Dataset[Any], config: TrainConfig, is_built_in: bool
+    label_counts: LabelCounts, dataset: Dataset[Any], config: TrainConfig, kept: KeptSplit, is_built_in: bool
 ) -> tuple[list[int], list[IntArray], list[str]]:
     """Return the label of each column, the indices of the samples with that label, and notes."""
     labels = labels_of(dataset)
@@ -247,7 +251,7 @@ def _match_classes(
     class_names = list(getattr(Samples.of(dataset).dataset, "classes", ()))
     columns, notes = _labels_of_columns(label_counts, distinct_labels, class_names)
     total = len(distinct_labels)
-    if len(columns) < total and not (is_built_in and tests_only_trained_classes(config)):
+    if len(columns) < total and not (is_built_in and tests_only_trained_classes(config, kept)):
         notes.insert(0, f"only {len(columns)} of the {total} classes are trained on, but all are evaluated")
     return columns, [np.flatnonzero(labels == label) for label in columns], notes
 

@@ -13,7 +13,7 @@ from scipy.special import expit, log_expit
 
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
-from topokit_trainer.runner.folder.split import Split
+from topokit_trainer.runner.config.kept import Split
 from topokit_trainer.runner.problems.problem import Index, Problem
 from topokit_trainer.runner.problems.quadratic import draw_heterogeneous_gradients
 

@@ -21,10 +21,12 @@ from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_generator, keyed_seed, seeded_global_rngs
+from topokit_trainer.runner.config.kept import KeptSplit, Split
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.problem_specs import PROBLEM_SETTINGS, USER_PROBLEM_NAME, parse_problem
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.split import Split, partition_hash, stored_split
+from topokit_trainer.runner.folder.split import kept_split
+from topokit_trainer.runner.folder.stored_run import StoredRun
 from topokit_trainer.runner.local.data import Data, partition
 from topokit_trainer.runner.local.own_split import read_split, training_shares
 from topokit_trainer.runner.node_weights import loss_factors
@@ -40,9 +42,9 @@ _PROBLEM_CACHE: dict[object, tuple[Problem, list[str]]] = {}
 
 
 def load_problem(
-    config: TrainConfig, schedule: Schedule, given: ProblemLike | None = None
+    config: TrainConfig, schedule: Schedule, given: ProblemLike | None = None, stored: StoredRun | None = None
 ) -> tuple[Problem, list[str]]:
-    """Return the run's problem, and notes for the user."""
+    """Return the run's problem, and notes for the user. `stored` is the run that it continues, if any."""
     config = config.with_defaults()
     name, settings = parse_problem(config.problem or USER_PROBLEM_NAME)
     if name not in PROBLEM_SETTINGS:
@@ -50,18 +52,19 @@ def load_problem(
         return _build_user_problem(source, schedule.nodes, config.seed), []
     if name == "quadratic":
         return Quadratic(schedule.nodes, config.seed, **settings), []
-    key = problem_cache_key(config, schedule)
+    kept = kept_split(config, stored)
+    key = problem_cache_key(config, schedule, kept)
     if key not in _PROBLEM_CACHE:
         if len(_PROBLEM_CACHE) == MAX_CACHED_PROBLEMS:
             del _PROBLEM_CACHE[next(iter(_PROBLEM_CACHE))]
-        _PROBLEM_CACHE[key] = _build_linear_problem(name, settings, config, schedule)
+        _PROBLEM_CACHE[key] = _build_linear_problem(name, settings, config, schedule, kept)
     return _PROBLEM_CACHE[key]
 
 
-def problem_cache_key(config: TrainConfig, schedule: Schedule) -> object:
+def problem_cache_key(config: TrainConfig, schedule: Schedule, kept: KeptSplit) -> object:
     """Return a value that is equal for runs with the same built-in problem."""
-    split = schedule.nodes, schedule.labels, partition_hash(config), config.alpha, config.node_weights
-    stored = stored_split(config)  # another version of topokit may have read it
+    split = schedule.nodes, schedule.labels, kept.source, config.alpha, config.node_weights
+    stored = kept.stored  # another version of topokit may have read it
     stored_shares = stored and tuple(share.tobytes() for share in stored.shares)
     return config.problem, config.seed, split, stored_shares, config.data_path and _file_version(config.data_path)
 
@@ -89,7 +92,7 @@ def _accepts_arguments(function: Any, *arguments: object) -> bool:
 
 
 def _build_linear_problem(
-    name: str, settings: dict[str, Any], config: TrainConfig, schedule: Schedule
+    name: str, settings: dict[str, Any], config: TrainConfig, schedule: Schedule, kept: KeptSplit
 ) -> tuple[Problem, list[str]]:
     if "zeta" in settings and config.partition != "iid":
         raise InputError("the problem's zeta and --partition both set how the nodes differ; omit one of them")
@@ -102,7 +105,7 @@ def _build_linear_problem(
         features, targets = _read_libsvm(config.data_path)
     dense_rows_per_node = 1 if sparse.issparse(features) else settings.get("batch", 1)
     ARRAY_SIZE_LIMIT.check(schedule.nodes * features.shape[1] * dense_rows_per_node)
-    shares, split, notes = _split_among_nodes(targets, config, schedule)
+    shares, split, notes = _split_among_nodes(targets, config, schedule, kept)
     if name == "logistic" and config.data_path is not None:
         classes = len(np.unique(targets))
         if classes != 2:
@@ -153,14 +156,14 @@ def _read_libsvm(path: Path) -> tuple[Any, FloatArray]:
 
 
 def _split_among_nodes(
-    targets: FloatArray, config: TrainConfig, schedule: Schedule
+    targets: FloatArray, config: TrainConfig, schedule: Schedule, kept: KeptSplit
 ) -> tuple[list[IntArray], Split | None, list[str]]:
     """Return each node's samples, the split to store if they come from a file, and notes."""
     labels = TensorDataset(torch.zeros(len(targets), 1, device="cpu"), torch.from_numpy(targets))
     if config.partition not in PARTITIONS:
         any_size = replace(config, problem=None, batch_size=1)  # batches with replacement fit a share of any size
         data = Data(labels, labels)
-        split, notes = read_split(data, schedule, any_size, is_built_in=False)
+        split, notes = read_split(data, schedule, any_size, kept, is_built_in=False)
         shares, notes_on_sizes = training_shares(split, data, any_size)
         return shares, split, notes + notes_on_sizes
     if len(targets) < schedule.nodes:

@@ -1,1 +1,1 @@
-"""The outputs of a run: evaluations, checkpoints, metrics and plots."""
+"""What a run records: evaluations, checkpoints and metrics."""

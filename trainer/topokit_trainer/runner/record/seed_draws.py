@@ -16,7 +16,6 @@ from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
 from topokit.schedule.recipe import recipe_of, with_recipe
 from topokit_trainer.common.same_design import differ_by_rounding, is_same_design, match_by_rule
-from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.stored_run import StoredRun
 
 SOLVER_TOLERANCE = 1e-3  # stored weights that differ from today's by less get no note
@@ -24,9 +23,8 @@ SOLVER_TOLERANCE = 1e-3  # stored weights that differ from today's by less get n
 ScheduleOfSeed = Callable[[int], Schedule]  # returns the schedule of a seed
 
 
-def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:
-    """Return `schedule`, or the result of the same design with which the run in ``--out`` was started."""
-    run = StoredRun.to_resume(config.out, config.overwrite)
+def schedule_to_resume(schedule: Schedule, run: StoredRun | None) -> Schedule:
+    """Return `schedule`, or the result of the same design with which the stored `run` was started."""
     stored = run.intact_schedule() if run else None
     if stored is None:
         return schedule

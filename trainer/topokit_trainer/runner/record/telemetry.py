@@ -205,14 +205,6 @@ def _format_skipped_messages(row: Metrics) -> str:
     return f"  {skipped / (skipped + row['messages_per_node']):.0%} of messages skipped"
 
 
-def folder_to_resume(config: TrainConfig) -> Path | None:
-    """Return the run's folder if it holds results or progress that the run would keep."""
-    stored = StoredRun.to_resume(config.out, config.overwrite)
-    if stored is None or not stored.has_progress:
-        return None
-    return stored.folder
-
-
 def advice_after_interruption(config: TrainConfig) -> str:
     """Return the advice for resuming a run that was saved on interruption."""
     advice = f"saved; {_repeat_command_advice(config)}"

@@ -25,9 +25,7 @@ from topokit_trainer.runner.config.labelled import Labelled
 from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig, changed_settings
 from topokit_trainer.runner.jobs.workers import Jobs, parse_jobs
 from topokit_trainer.runner.launch.dry_run import check_run
-from topokit_trainer.runner.record.comparison import SweepResult
 from topokit_trainer.runner.record.criteria import Criterion
-from topokit_trainer.runner.record.predicted import NO_NETWORK_NOTE, require_predictable_seconds, with_predicted_seconds
 from topokit_trainer.runner.record.telemetry import Reporter
 from topokit_trainer.runner.schedules import ScheduleCache
 from topokit_trainer.runner.sweeps.planning import (
@@ -40,6 +38,8 @@ from topokit_trainer.runner.sweeps.planning import (
 from topokit_trainer.runner.sweeps.script_output import ScriptObserver, without_prefix
 from topokit_trainer.runner.sweeps.shards import parse_shard
 from topokit_trainer.runner.sweeps.training import train_sweep
+from topokit_trainer.runner.tables.comparison import SweepResult
+from topokit_trainer.runner.tables.predicted import NO_NETWORK_NOTE, require_predictable_seconds, with_predicted_seconds
 
 
 def sweep(

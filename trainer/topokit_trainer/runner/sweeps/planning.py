@@ -29,12 +29,13 @@ from topokit_trainer.runner.config.train_config import (
     unmet_conditions,
 )
 from topokit_trainer.runner.record.criteria import Criterion
-from topokit_trainer.runner.record.row_names import has_own_label, row_label, row_name
 from topokit_trainer.runner.schedules import ScheduleCache, with_label_counts
 from topokit_trainer.runner.sweeps.rates import index_of_rate, rate_at
+from topokit_trainer.runner.tables.row_names import has_own_label, row_label, row_name
 
 if TYPE_CHECKING:
     from topokit.schedule import Schedule
+    from topokit_trainer.runner.folder.stored_run import StoredRun
 
 MAX_RUNS = 10_000
 POINTS_PER_CURVE = 20
@@ -62,6 +63,27 @@ class SweepRun:
     criterion: Criterion | None = None  # what chooses the learning rate, if a script has set it
     has_own_loss_rates: bool = False  # whether its links fail at measured rates that other rows do not share
     is_tuned: bool = False  # whether its row searches for its learning rate; the planned run has the first to try
+    is_in_sweep: bool = False  # whether its folder is one of several that a sweep manages
+
+    @property
+    def row(self) -> str:
+        """The run's name without its rate and its seed."""
+        from topokit_trainer.runner.folder.stored_run import RATE_AND_SEED_SUFFIX
+
+        return RATE_AND_SEED_SUFFIX.sub("", self.name)
+
+    @property
+    def stored(self) -> StoredRun | None:
+        """What the run continues from in its folder."""
+        from topokit_trainer.runner.folder.stored_run import StoredRun
+
+        return StoredRun.to_resume(self.config.out, self.config.overwrite)
+
+    def at_seed(self, seed: int) -> SweepRun:
+        """Return the run with another seed, in a folder beside this one's."""
+        name = re.sub(r"\d+$", str(seed), self.name)
+        out = self.config.out and self.config.out.parent / name
+        return replace(self, name=name, config=replace(self.config, seed=seed, out=out)).with_schedule_of_seed()
 
     def name_at_rate(self, rate: str) -> str:
         """Return the name that the run has at another learning rate."""
@@ -71,19 +93,22 @@ class SweepRun:
 
     def at_rate(self, rate: float) -> SweepRun:
         """Return the run at another learning rate, in a folder beside this one's."""
-        from topokit_trainer.runner.folder.stored_run import with_kept_defaults
-
         name = self.name_at_rate(f"{rate:g}")
         out = self.config.out and self.config.out.parent / name
-        return replace(self, name=name, config=with_kept_defaults(replace(self.config, lr=rate, out=out)))
+        return replace(self, name=name, config=replace(self.config, lr=rate, out=out))
 
     def with_schedule_of_seed(self) -> SweepRun:
-        """Return the run with the schedule of its seed, and with the defaults of a run that its folder holds."""
-        from topokit_trainer.runner.folder.stored_run import with_kept_defaults
+        """Return the run with the schedule of its seed."""
         from topokit_trainer.runner.record.seed_draws import schedule_of_seed
 
         schedule = schedule_of_seed(self.draw, self.config.seed)
-        return replace(self, schedule=schedule, config=with_kept_defaults(self.config))
+        return replace(self, schedule=schedule)
+
+    def as_single_run(self) -> SweepRun:
+        """Return the run with the schedule of its seed, and with the defaults of a run that its folder holds."""
+        from topokit_trainer.runner.folder.stored_run import with_kept_defaults
+
+        return replace(self.with_schedule_of_seed(), config=with_kept_defaults(self.config, self.stored))
 
 
 @dataclass(frozen=True)
@@ -186,7 +211,7 @@ def expand_to_runs(
     uneven_options: set[str] = set()
     if len(combinations) > 1:
         combinations, uneven_options = _drop_ignored_options(combinations, schedules, note)
-        combinations = _keep_weights_of_stored_sequences(combinations, schedules, note)
+        combinations = _with_stored_weights(combinations, schedules, note)
     validate = _needs_validation(combinations, criterion)
     runs: dict[str, SweepRun] = {}
     share_loss_rates = len({schedules.measured_loss_rates(options) for _, options in combinations}) == 1
@@ -420,37 +445,26 @@ def _drop_ignored_options(
     return result, set(left_out)
 
 
-def _keep_weights_of_stored_sequences(
+def _with_stored_weights(
     combinations: Sequence[Combination], schedules: ScheduleCache, note: NoteCallback
 ) -> list[Combination]:
-    """Remove ``weights`` from a built-in sequence whose row is stored with its own weights.
+    """Let the rows that an earlier release has stored keep their weights; see `options_with_stored_weights`."""
+    from topokit_trainer.compat.stored_sweeps import PlannedRun, options_with_stored_weights
+    from topokit_trainer.runner.folder.stored_run import StoredRun
 
-    Up to topokit 0.17, a sweep that had graphs applied optimal weights only to these.
-    """
-    if not any("weights" in options and schedules.source(options).takes_weights for _, options in combinations):
+    _, shared = combinations[0]
+    if shared.get("out") is None or shared.get("overwrite"):
         return list(combinations)
-    result = []
-    kept_rows: dict[str, bool] = {}
+
+    def stored_runs(row: str) -> list[StoredRun]:
+        return StoredRun(Path(shared["out"]) / _folder_name([row, "seed0"])).runs_of_same_row()
+
+    runs = []
     for method, options in combinations:
         row = row_name(method.label, method.distinguishing_options(options))
-        if row not in kept_rows:
-            is_optimised = options.get("weights") is not None and not schedules.source(options).takes_weights
-            kept_rows[row] = is_optimised and _is_stored_with_own_weights(row, options)
-            if kept_rows[row]:
-                note(Note(f"{row} continues with its stored weights; to optimize them, pass a different --out"))
-        remaining = {name: value for name, value in options.items() if name != "weights"}
-        result.append((method, remaining if kept_rows[row] else options))
-    return result
-
-
-def _is_stored_with_own_weights(row: str, options: Mapping[str, Any]) -> bool:
-    from topokit_trainer.runner.folder.stored_run import StoredRun
-    from topokit_trainer.runner.record.seed_draws import stored_schedules_of_row
-
-    if options.get("out") is None or options.get("overwrite"):
-        return False
-    stored = stored_schedules_of_row(StoredRun(Path(options["out"]) / _folder_name([row, "seed0"])))
-    return bool(stored) and all(schedule.origin.weights is None for schedule in stored)
+        runs.append(PlannedRun(row, options, schedules.source(options).takes_weights))
+    kept = options_with_stored_weights(runs, stored_runs, note)
+    return [(method, options) for (method, _), options in zip(combinations, kept, strict=True)]
 
 
 def _ignored_options(options: Mapping[str, Any], schedules: ScheduleCache) -> set[str]:
@@ -520,7 +534,7 @@ def place_in_sweep_folders(runs: Sequence[SweepRun], note: NoteCallback) -> list
     stored.refuse_search()
     if stored.has_metrics:
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
-    placed = [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
+    placed = [replace(run, config=replace(run.config, out=folder / run.name), is_in_sweep=True) for run in runs]
     for run in runs:
         refuse_foreign_files(folder / run.name)
     placed = [run.with_schedule_of_seed() for run in placed]
@@ -534,21 +548,20 @@ def _continue_stored_schedules(runs: list[SweepRun], note: NoteCallback) -> list
     record of that request. The two rows then share that result, so that they can be compared.
     """
     from topokit_trainer.common.same_design import is_same_design
-    from topokit_trainer.runner.folder.stored_run import RATE_AND_SEED_SUFFIX, StoredRun
     from topokit_trainer.runner.record import seed_draws
 
-    rows = {run: RATE_AND_SEED_SUFFIX.sub("", run.name) for run in runs}
+    rows = {run: run.row for run in runs}
     stored_by_row: dict[str, list[Schedule]] = {}
     results: dict[SweepRun, Schedule] = {}  # they may have the draws of another seed
     for run, row in rows.items():
-        folder = StoredRun.to_resume(run.config.out, run.config.overwrite)
+        folder = run.stored
         if folder is None:
             results[run] = run.schedule
             continue
         if row not in stored_by_row:  # the command may leave out the stored seeds
             stored_by_row[row] = seed_draws.stored_schedules_of_row(folder)
         if folder.has_settings:
-            results[run] = seed_draws.schedule_to_resume(run.schedule, run.config)
+            results[run] = seed_draws.schedule_to_resume(run.schedule, folder)
         elif stored_by_row[row]:
             results[run] = seed_draws.stored_result_of_design(run.schedule, stored_by_row[row])
 

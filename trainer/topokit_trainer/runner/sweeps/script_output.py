@@ -11,6 +11,7 @@ from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.jobs.job import WorkerDiedError
 from topokit_trainer.runner.record.progress import DelayedLine
 from topokit_trainer.runner.record.telemetry import Reporter
+from topokit_trainer.runner.sweeps.arranging import ChangeNote
 from topokit_trainer.runner.sweeps.planning import SweepRun
 from topokit_trainer.runner.sweeps.progress import SweepProgress
 from topokit_trainer.runner.sweeps.training import SkippedNote, SweepObserver
@@ -39,7 +40,7 @@ class ScriptObserver(SweepObserver):
         """Keep a note. One that needs no action is only logged."""
         self._notes.append(note)
         self._line.close()
-        if isinstance(note, SkippedNote):
+        if isinstance(note, SkippedNote | ChangeNote):
             self._log(note)
         else:
             warn(without_prefix(note))

@@ -15,7 +15,7 @@ from topokit_trainer.runner.sweeps.planning import SweepRun
 from topokit_trainer.runner.sweeps.rates import index_of_rate, rate_at
 
 if TYPE_CHECKING:
-    from topokit_trainer.runner.record.run_record import Record
+    from topokit_trainer.runner.tables.run_record import Record
 
 MAX_STEPS_FROM_START = 12  # the walk stays within a factor of a million of the default rate
 MAX_PLATEAU_STEPS = 6  # it looks this far beyond the best rate, if the rates on the way are about as good

@@ -2,34 +2,35 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import Any, Literal
 
 from topokit.errors import InputError, count, join_with_and
 from topokit_trainer.common.notes import DivergenceNote, Note
-from topokit_trainer.runner.folder.missing_runs import store_missing_runs
+from topokit_trainer.runner.folder.lock import is_locked
 from topokit_trainer.runner.folder.once import reading_data_once
-from topokit_trainer.runner.folder.stored_run import FolderInUseError, StoredRun, why_diverged
+from topokit_trainer.runner.folder.stored_run import FolderInUseError, StoredRun, read_metrics, why_diverged
+from topokit_trainer.runner.folder.sweep_record import SweepRecord
 from topokit_trainer.runner.jobs.job import Evaluations, Job, Outcome, train_job
 from topokit_trainer.runner.jobs.workers import Jobs, Listener, Trainer, Workers
-from topokit_trainer.runner.record.run_record import Record, write_method_file
-from topokit_trainer.runner.record.runs import Runs
+from topokit_trainer.runner.sweeps.arranging import SweepFolder
 from topokit_trainer.runner.sweeps.checks import (
     RunCheck,
-    check_stored_run,
     check_sweep_runs,
     record_of_run,
-    stored_metrics_if_finished,
 )
+from topokit_trainer.runner.sweeps.finding import RunFinder
+from topokit_trainer.runner.sweeps.matching import Match
 from topokit_trainer.runner.sweeps.planning import SweepRun
 from topokit_trainer.runner.sweeps.progress import SweepProgress
 from topokit_trainer.runner.sweeps.shards import Shard
 from topokit_trainer.runner.sweeps.tasks import Stage, Task, divide_into_tasks
+from topokit_trainer.runner.tables.run_record import Record, write_method_file
+from topokit_trainer.runner.tables.runs import Runs
 
 RunState = Literal["finished", "begun", "in use", "missing"]
 TRIALS_AT_START = 3  # the default rate and its neighbours
@@ -72,11 +73,11 @@ class SweepOutcome:
     Attributes
     ----------
     records : dict
-        The finished runs of this shard, in the order of the sweep.
+        The finished runs, also those of the tasks that other shards have completed, in the order of the sweep.
     states : dict
         The state of each run of this shard, by its name.
     elsewhere : list of str
-        The runs of the other shards.
+        The runs that the other shards have yet to complete.
     notes : list of str
         What to say below the table.
     notes_of_trials : dict
@@ -125,25 +126,34 @@ def train_sweep(
         raise InputError("--shard needs --out, a folder that all shards share")
     # The shares are fixed before the checks, which may leave out rows.
     own = _names_in_shard(divide_into_tasks(runs, is_race=is_race), shard)
-    store_missing = partial(_store_missing_runs, runs, shard)
-    likely = [] if dry_run else _likely_to_train([run for run in runs if run.name in own])
-    # The workers start during the checks.
-    with reading_data_once(), Workers(jobs, [run.config for run in likely], train_here) as workers:
-        runs = check_sweep_runs(runs, check, observer.note, own)
-        observer.on_checked(runs)
-        tasks = divide_into_tasks(runs, is_race=is_race)
-        sweep = _Sweep(runs, check, observer, None if dry_run else workers)
-        sweep.progress.workers = workers.size
-        sweep.begin([task for task in tasks if task.planned[0].name in own])
-        if not dry_run:
-            open_tasks = [task for task in tasks if task.planned[0].name in own or not _is_finished_with_trials(task)]
-            store_missing(sweep.names_in_unfinished(open_tasks))
-            workers.train(sweep)
-            store_missing(sweep.names_in_unfinished(open_tasks))
-    outcome = sweep.outcome(_planned_names([task for task in tasks if task.planned[0].name not in own]))
+    overwrite = runs[0].config.overwrite
+    if overwrite:  # another shard may have replaced its runs already, and they then belong in the table
+        runs = [run if run.name in own else replace(run, config=replace(run.config, overwrite=False)) for run in runs]
+    first = runs[0].config.out
+    with reading_data_once():
+        finder = RunFinder(first.parent if first and runs[0].is_in_sweep else None)
+        likely = [] if dry_run else _likely_to_train([run for run in runs if run.name in own], finder)
+        # The workers start during the checks.
+        with Workers(jobs, [run.config for run in likely], train_here) as workers:
+            runs = check_sweep_runs(runs, check, observer.note, own, finder)
+            observer.on_checked(runs)
+            folder = SweepFolder(finder, runs, own)
+            sweep = _Sweep(runs, folder, observer, None if dry_run else workers)
+            sweep.progress.workers = workers.size
+            overview = _Overview(runs, divide_into_tasks(runs, is_race=is_race), own, sweep, finder)
+            if not dry_run and finder.root is not None:
+                if overwrite:
+                    folder.delete_runs()
+                folder.retire_outdated_runs()
+            sweep.begin(overview.own_tasks)
+            if not dry_run:
+                overview.store()
+                workers.train(sweep)
+                overview.store()
+        outcome = overview.outcome()
     if workers.size > 1 and sweep.progress.trained > 1:
         outcome.notes.append(SHARED_SECONDS_NOTE)
-    if shard is not None:
+    if shard is not None and outcome.missing:
         outcome.notes.append(Note(f"this is shard {shard}; for the whole table, repeat the sweep without --shard"))
     return outcome
 
@@ -152,50 +162,23 @@ def _names_in_shard(tasks: Sequence[Task], shard: Shard | None) -> set[str]:
     return {run.name for k, task in enumerate(tasks) if shard is None or shard.owns(k) for run in task.planned}
 
 
-def _planned_names(tasks: Sequence[Task]) -> list[str]:
-    return [name for task in tasks for name in task.names_after(None)]
-
-
-def _is_finished_with_trials(task: Task) -> bool:
-    """Return whether a task has trials, and all its runs are stored. Its planned names do not tell their folders."""
-    if not task.is_trial(task.planned[0]):
-        return False
-    finished: dict[str, Record] = {}
-    try:
-        for run in chain.from_iterable(task.stages(finished)):
-            rows = stored_metrics_if_finished(run)
-            if rows is None:
-                return False
-            finished[run.name] = _checked_record(run, rows)
-    except InputError:  # the shard that owns the task reports it
-        return False
-    return True
-
-
 def _checked_record(run: SweepRun, rows: Evaluations) -> Record:
     if run.criterion and not why_diverged(rows[-1]):
         run.criterion.require_in(rows[-1])
     return record_of_run(run, rows)
 
 
-def _store_missing_runs(runs: Sequence[SweepRun], shard: Shard | None, names: list[str]) -> None:
-    out = runs[0].config.out
-    if out is None:
-        return
-    # A tuned row is not identified by its first rate, which each machine may compute.
-    plan = repr([(_place_in_plan(run), run.config.steps) for run in runs])
-    store_missing_runs(out.parent, hashlib.sha256(plan.encode()).hexdigest()[:12], shard, names)
-
-
-def _likely_to_train(runs: Sequence[SweepRun]) -> list[SweepRun]:
+def _likely_to_train(runs: Sequence[SweepRun], finder: RunFinder) -> list[SweepRun]:
     """Return an entry for each run that could train at the same time as the others. No worker starts in vain."""
     likely = []
     for run in runs:
-        stored = StoredRun.to_resume(run.config.out, run.config.overwrite)
         if run.is_tuned:
             likely += [run] * TRIALS_AT_START
-        elif stored is None or not stored.is_finished or stored.settings_or_empty().get("steps") != run.config.steps:
-            likely.append(run)
+            continue
+        with suppress(InputError):  # the checks report it
+            match = finder.find(run)
+            if match is None or not match.is_finished:
+                likely.append(run)
     return likely
 
 
@@ -217,13 +200,13 @@ class _Sweep(Listener):
     """
 
     def __init__(
-        self, runs: Sequence[SweepRun], check: RunCheck, observer: SweepObserver, workers: Workers | None
+        self, runs: Sequence[SweepRun], folder: SweepFolder, observer: SweepObserver, workers: Workers | None
     ) -> None:
         self.progress = SweepProgress()
-        self._check = check
+        self._folder = folder
         self._observer = observer
         self._workers = workers
-        self._checked = {run.name for run in runs}
+        self._begun: set[str] = set()  # the runs that continue a stored one
         # The trials of a tuned row share the number of their seed's planned run.
         self._numbers = {_place_in_plan(run): number for number, run in enumerate(runs, 1)}
         self._positions: list[_Position] = []
@@ -252,28 +235,45 @@ class _Sweep(Listener):
             stage = next(position.stages, None)
             position.stage = stage or []
             if stage is None:
+                if self._workers is not None and position.task.planned[0].is_tuned:
+                    self._folder.retire_unused_trials(position.runs)
                 return
-            position.runs += stage
             position.awaited = {run.name for run in stage}
             if stage and position.task.is_trial(stage[0]):
                 self._expected[position] = len(position.task.names_after(stage))
             for run in stage:
-                if not self._reuse(position, run) and self._workers is not None:
-                    # Trials go first, so that the sweep does not end with one row walking beside idle workers.
-                    self._give(self._workers, position, run, is_urgent=position.task.is_trial(run) and not is_first)
+                # Trials go first, so that the sweep does not end with one row walking beside idle workers.
+                self._reuse_or_give(position, run, is_urgent=position.task.is_trial(run) and not is_first)
 
-    def _reuse(self, position: _Position, run: SweepRun) -> bool:
-        """Take the results of a run from its folder, if it has finished with the same settings, code and data."""
+    def _reuse_or_give(self, position: _Position, run: SweepRun, *, is_urgent: bool) -> None:
         try:
-            rows = stored_metrics_if_finished(run)
-            if rows is None:
-                return False
-            if run.name not in self._checked:
-                check_stored_run(run, self._check)
-            self._finish(position, run, rows)
+            match = self._folder.look_up(run) if self._workers is None else self._folder.place(run)
+        except InputError as error:
+            position.runs.append(run)
+            if self._workers is not None:
+                self._fail(position, run, error)
+            return
+        if match is not None:
+            run = match.applied_to(run)
+            self._begun.add(run.name)
+        position.runs.append(run)
+        if not self._reuse(position, run, match) and self._workers is not None:
+            self._give(self._workers, position, run, is_urgent=is_urgent)
+
+    def _reuse(self, position: _Position, run: SweepRun, match: Match | None) -> bool:
+        """Take the results of a run from its folder, if it has finished with the same settings, code and data."""
+        if match is None or not match.is_finished:
+            return False
+        try:
+            self._finish(position, run, read_metrics(match.folder))
         except InputError:  # the run will raise it again, as its own failure
             return False
         return True
+
+    def _fail(self, position: _Position, run: SweepRun, error: Exception) -> None:
+        self._has_failures = True
+        self._expected.pop(position, None)
+        self._observer.on_failure(run, error)
 
     def _give(self, workers: Workers, position: _Position, run: SweepRun, *, is_urgent: bool) -> None:
         config = run.config
@@ -331,9 +331,7 @@ class _Sweep(Listener):
         elif self._reuse_result_of_other(position, run):
             line = f"{run.name} had already finished"
         else:
-            self._has_failures = True
-            self._expected.pop(position, None)
-            self._observer.on_failure(run, error)
+            self._fail(position, run, error)
         self._advance(position)
         if not self._given:
             self._look_at_skipped_runs()
@@ -341,8 +339,9 @@ class _Sweep(Listener):
 
     def _reuse_result_of_other(self, position: _Position, run: SweepRun) -> bool:
         """Reuse a run that has finished since this sweep looked. Without checkpoints, it cannot be opened again."""
-        self._checked.discard(run.name)
-        return self._reuse(position, run)
+        with suppress(InputError):
+            return self._reuse(position, run, self._folder.look_up(run))
+        return False
 
     def _look_at_skipped_runs(self) -> None:
         """Take the results that other processes have finished meanwhile."""
@@ -354,33 +353,103 @@ class _Sweep(Listener):
                 self._skipped.append((position, run))
 
     def _show_progress(self, event: str) -> None:
+        for note in self._folder.take_notes():
+            self._observer.note(note)
         progress = self.progress
         progress.finished = len(self._finished)
         progress.remaining = len(self._given) + sum(self._expected.values())
         progress.may_grow = any(position.task.planned[0].is_tuned for position in self._expected)
         self._observer.on_progress(progress, f"{event} ({progress.describe()})" if event else "")
 
-    def names_in_unfinished(self, tasks: Sequence[Task]) -> list[str]:
-        """Return the planned runs of all `tasks` but those that this shard has finished."""
-        finished = {position.task for position in self._positions if not position.awaited}
-        return _planned_names([task for task in tasks if task not in finished])
+    def finished_runs(self) -> dict[Task, dict[SweepRun, Record]]:
+        """Return the records that each task has so far, in the order of the sweep."""
+        records = {}
+        for position in self._positions:
+            runs = [run for run in sorted(position.runs, key=self._sort_key) if run.name in self._finished]
+            records[position.task] = {run: self._finished[run.name] for run in runs}
+        return records
 
-    def outcome(self, elsewhere: list[str]) -> SweepOutcome:
-        """Return the finished runs, and the states of all."""
-        outcome = SweepOutcome({}, {}, elsewhere, self._has_failures, notes_of_trials=self._notes_of_trials)
+    def unfinished_tasks(self) -> set[Task]:
+        """Return the tasks that still wait for a run."""
+        return {position.task for position in self._positions if position.awaited}
+
+    def outcome(self, records: dict[SweepRun, Record], elsewhere: list[str]) -> SweepOutcome:
+        """Return the outcome with the states of this shard's runs."""
+        outcome = SweepOutcome(records, {}, elsewhere, self._has_failures, notes_of_trials=self._notes_of_trials)
         for position in self._positions:
             for run in sorted(position.runs, key=self._sort_key):
                 if run.name in self._finished:
-                    outcome.records[run] = self._finished[run.name]
                     outcome.states[run.name] = "finished"
                 else:
-                    outcome.states[run.name] = _state_of_unfinished(run.config.out)
+                    outcome.states[run.name] = self._state_of_unfinished(run)
             if position.awaited:
                 outcome.states |= dict.fromkeys(position.task.names_after(position.stage), "missing")
         return outcome
 
+    def _state_of_unfinished(self, run: SweepRun) -> RunState:
+        if run.config.out is None:
+            return "missing"
+        if is_locked(run.config.out):
+            return "in use"
+        stored = StoredRun(run.config.out)
+        # A dry run leaves in place what the sweep would replace.
+        is_replaced = self._workers is None and run.name not in self._begun and stored.has_progress
+        return "begun" if stored.has_settings and not is_replaced else "missing"
+
     def _sort_key(self, run: SweepRun) -> tuple[int, float]:
         return self._numbers[_place_in_plan(run)], run.config.lr
+
+
+class _Overview:
+    """The tasks of all shards. It follows those of the others as far as their stored runs lead."""
+
+    def __init__(
+        self, runs: Sequence[SweepRun], tasks: Sequence[Task], own: Collection[str], sweep: _Sweep, finder: RunFinder
+    ) -> None:
+        self.own_tasks = [task for task in tasks if task.planned[0].name in own]
+        self._other_tasks = [task for task in tasks if task.planned[0].name not in own]
+        self._tasks = tasks
+        self._runs = runs
+        self._sweep = sweep
+        self._finder = finder
+        self._folder = SweepFolder(finder, runs, own=())
+
+    def _look(self) -> tuple[dict[Task, dict[SweepRun, Record]], set[Task]]:
+        """Return the finished runs of each task, and the tasks that are not complete."""
+        others = _Sweep(self._runs, self._folder, SweepObserver(), None)
+        others.begin(self._other_tasks)
+        unfinished = others.unfinished_tasks()
+        records = {task: runs for task, runs in others.finished_runs().items() if task not in unfinished}
+        return records | self._sweep.finished_runs(), unfinished | self._sweep.unfinished_tasks()
+
+    def outcome(self) -> SweepOutcome:
+        """Return what the sweep has come to."""
+        by_task, unfinished = self._look()
+        records = {run: record for task in self._tasks for run, record in by_task.get(task, {}).items()}
+        elsewhere = [name for task in self._other_tasks if task in unfinished for name in task.names_after(None)]
+        return self._sweep.outcome(records, elsewhere)
+
+    def store(self) -> None:
+        """Write the folder's record. Look again afterwards, because this may have replaced a shard's newer one."""
+        root = self._finder.root
+        stored = None
+        while root is not None and (record := self._record(root)) != stored:
+            with suppress(InputError):  # a full disk must not hide the table
+                record.save(root)
+            if not self._other_tasks:
+                return
+            stored = record
+
+    def _record(self, root: Path) -> SweepRecord:
+        by_task, unfinished = self._look()
+        record = SweepRecord(outdated=self._folder.outdated_runs())
+        for task in self._tasks:
+            runs = by_task.get(task, {})
+            in_place = [run.name for run in runs if run.config.out == root / run.name]
+            record.rows.setdefault(task.planned[0].method, []).extend(in_place)
+            if task in unfinished or len(in_place) < len(runs):
+                record.missing.extend(task.names_after(None))
+        return record
 
 
 def _place_in_plan(run: SweepRun) -> str:
@@ -390,13 +459,3 @@ def _place_in_plan(run: SweepRun) -> str:
 def _label_folder(folder: Path, row: dict[str, Any]) -> None:
     if StoredRun(folder).has_metrics:
         write_method_file(folder, **row)
-
-
-def _state_of_unfinished(folder: Path | None) -> RunState:
-    from topokit_trainer.runner.folder.lock import is_locked
-
-    if folder is None:
-        return "missing"
-    if is_locked(folder):
-        return "in use"
-    return "begun" if StoredRun(folder).has_settings else "missing"

@@ -35,7 +35,7 @@ def test_each_round_of_a_step_adds_its_latency():
 
 
 def test_the_delivery_rate_of_a_long_run_comes_from_its_first_rounds(monkeypatch):
-    monkeypatch.setattr("topokit_trainer.runner.record.predicted.MAX_ROUNDS_FOR_DELIVERY_RATE", 50)
+    monkeypatch.setattr("topokit_trainer.runner.tables.predicted.MAX_ROUNDS_FOR_DELIVERY_RATE", 50)
     assert seconds_per_step(0.01, steps=100, link_failures=0.5) == pytest.approx(0.01 + 2 * MESSAGE, rel=0.1)
 
 

@@ -17,9 +17,9 @@ from topokit.pictures.style import figure_bytes, line_styles, new_figure, save_f
 from topokit.planner.exchanges import Exchanges
 from topokit_cli.main import main
 from topokit_trainer import compare_runs, train, with_predicted_seconds
-from topokit_trainer.runner.record.plots import plot_run, plot_runs
-from topokit_trainer.runner.record.run_record import Record
-from topokit_trainer.runner.record.runs import Runs
+from topokit_trainer.runner.tables.plots import plot_run, plot_runs
+from topokit_trainer.runner.tables.run_record import Record
+from topokit_trainer.runner.tables.runs import Runs
 
 from support.cases.problems import blobs, linear, settings
 

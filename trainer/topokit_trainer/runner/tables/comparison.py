@@ -8,9 +8,9 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from topokit_trainer.runner.record.plots import plot_runs
-from topokit_trainer.runner.record.run_record import read_runs
-from topokit_trainer.runner.record.runs import Runs
+from topokit_trainer.runner.tables.plots import plot_runs
+from topokit_trainer.runner.tables.run_record import read_runs
+from topokit_trainer.runner.tables.runs import Runs
 
 
 class SweepResult(Runs):

@@ -38,10 +38,10 @@ from topokit_trainer.runner.record.criteria import (
     further_metrics,
     metric_in_words,
 )
-from topokit_trainer.runner.record.predicted import exchange_count_metric, uses_all_reduce, with_predicted_seconds
-from topokit_trainer.runner.record.run_record import Record, align_evaluations, metric_column
-from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric
+from topokit_trainer.runner.tables.predicted import exchange_count_metric, uses_all_reduce, with_predicted_seconds
+from topokit_trainer.runner.tables.run_record import Record, align_evaluations, metric_column
+from topokit_trainer.runner.tables.runs import Runs
 
 X_AXIS_LABELS = {
     "step": "step",

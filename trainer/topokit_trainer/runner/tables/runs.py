@@ -43,22 +43,22 @@ from topokit_trainer.runner.record.criteria import (
     further_metrics,
     metric_in_words,
 )
-from topokit_trainer.runner.record.run_record import (
+from topokit_trainer.runner.record.seed_draws import notes_on_shared_draws
+from topokit_trainer.runner.record.telemetry import main_quality_metric
+from topokit_trainer.runner.tables.run_record import (
     Record,
     align_evaluations,
     metric_column,
     notes_on_choice_by_test_set,
     team_sizes,
 )
-from topokit_trainer.runner.record.seed_draws import notes_on_shared_draws
-from topokit_trainer.runner.record.table_rows import (
+from topokit_trainer.runner.tables.table_rows import (
     TableRow,
     default_names_and_labels,
     group_by_method_and_hyperparameters,
     match_labels_to_rows,
-    version_suffixes,
+    row_suffixes,
 )
-from topokit_trainer.runner.record.telemetry import main_quality_metric
 
 MB_SENT_HEADING = "MB sent per node"
 ACTIVE_NODES_HEADING = "active nodes"
@@ -90,7 +90,7 @@ class Runs:
         self.records = [candidate for run in records if run.rows for candidate in run.candidates()]
         self.notes = _notes_on_unfinished(records)
         groups = group_by_method_and_hyperparameters(self.records)
-        suffixes = version_suffixes([next(iter(choices.values()))[0] for choices in groups])
+        suffixes = row_suffixes([next(iter(choices.values()))[0] for choices in groups])
         chosen = [self._choose_best_runs(choices, suffix) for choices, suffix in zip(groups, suffixes, strict=True)]
         self.labels = self._name_rows(chosen, labels)
         self.methods = {name: row.runs for name, row in zip(self.labels, chosen, strict=True)}
@@ -154,6 +154,7 @@ class Runs:
         folder = RATE_AND_SEED_SUFFIX.sub("", first.name)
         name = (first.method or folder) + suffix
         self.notes.append(f"{name}: {reason}")
+        self.notes += _notes_on_versions(name, choices)
         self._note_shared_costs(name, first)
         return TableRow(folder, choices[best], suffix)
 
@@ -397,10 +398,28 @@ def _notes_on_rows(methods: Mapping[str, Sequence[Record]]) -> list[str]:
     """Say what the table does not show: shared draws, failing links, divergence, and choices by the test set."""
     notes = notes_on_shared_draws({name: [run.schedule for run in runs] for name, runs in methods.items()})
     notes += _notes_on_link_loss_rates(methods)
+    notes += _notes_on_variants(methods)
     notes += [f"{run.name}: {run.divergence}" for runs in methods.values() for run in runs if run.divergence]
     for name, (run, *_) in methods.items():
         notes += [f"{name}: {note}" for note in notes_on_choice_by_test_set(run.schedule, run.config)]
     return notes
+
+
+def _notes_on_variants(methods: Mapping[str, Sequence[Record]]) -> list[str]:
+    """Say why runs with the same settings have separate rows."""
+    notes = []
+    for runs in methods.values():
+        if runs[0].variant:
+            names = join_with_and([run.name for run in runs], most=3)
+            notes.append(f"{names}: the same settings as in another row, but {runs[0].variant.rstrip(' 0123456789')}")
+    return notes
+
+
+def _notes_on_versions(name: str, choices: Mapping[Hyperparameters, Sequence[Record]]) -> list[str]:
+    versions = sorted({run.version for runs in choices.values() for run in runs})
+    if len(versions) == 1:
+        return []
+    return [f"{name}: topokit {join_with_and(versions)} began its runs; to train all with one, pass --overwrite"]
 
 
 def _rows_with_loss_rates(methods: Mapping[str, Sequence[Record]]) -> list[str]:

@@ -9,7 +9,7 @@ from topokit import design, with_failures
 from topokit.errors import InputError
 from topokit_cli.printing.runs import RunsResult
 from topokit_trainer import RunResult, SweepResult, TrainConfig, compare_runs
-from topokit_trainer.runner.record.run_record import Record
+from topokit_trainer.runner.tables.run_record import Record
 
 RING = design("ring", 8)
 STAR = design("star", 8)

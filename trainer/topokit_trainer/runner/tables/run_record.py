@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from os import PathLike
 from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
 
-from topokit.errors import InputError
+from topokit.errors import InputError, join_with_and
 from topokit.kinds import Teleport
 from topokit.schedule import Schedule
 from topokit.text.files import write_text
 from topokit.version import __version__
 from topokit_trainer.compat.stored_settings import todays_settings
 from topokit_trainer.runner.config.train_config import TrainConfig, config_from_arguments
-from topokit_trainer.runner.folder.missing_runs import read_missing_runs
 from topokit_trainer.runner.folder.modes import replacing
 from topokit_trainer.runner.folder.stored_run import (
     METHOD_FILE,
@@ -26,6 +26,7 @@ from topokit_trainer.runner.folder.stored_run import (
     read_metrics,
     why_diverged,
 )
+from topokit_trainer.runner.folder.sweep_record import read_sweep_record
 from topokit_trainer.runner.record.criteria import (
     PROBLEM_METRICS,
     STEPS_TO_TARGET,
@@ -65,6 +66,12 @@ class Record:
         The version of topokit that began the run.
     is_tuned : bool
         Whether ``--lr tune`` has asked for the run.
+    identity : dict or None
+        The run's ``identity.json``, if the run was read from its folder.
+    checked_in : str
+        The folder of the sweep that has found this run to fit its experiment, if any.
+    variant : str
+        In a table, how the run differs from others with its settings; see `variants_of`.
     """
 
     name: str
@@ -82,6 +89,9 @@ class Record:
     criterion: Criterion | None = None
     version: str = __version__
     is_tuned: bool = False
+    identity: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
+    checked_in: str = field(default="", repr=False, compare=False)
+    variant: str = field(default="", repr=False, compare=False)
 
     @property
     def is_problem(self) -> bool:
@@ -223,7 +233,14 @@ def read_record(folder: Path, name: str | None = None) -> Record:
         criterion=Criterion(**row["criterion"]) if "criterion" in row else None,
         version=stored.first_version(),
         is_tuned=row.get("tuned", False),
+        identity=_identity_if_intact(stored),
     )
+
+
+def _identity_if_intact(stored: StoredRun) -> dict[str, Any] | None:
+    with suppress(InputError):  # the metrics are still of use
+        return stored.identity()
+    return None
 
 
 def write_method_file(
@@ -248,17 +265,24 @@ def write_method_file(
             write_text(file, json.dumps(row) + "\n")
 
 
-def _read_records(folder: Path, *, short_names: bool) -> list[Record]:
-    """Read a run, or the runs of a sweep in their order. With `short_names`, those are named without `folder`."""
-    stored = StoredRun(folder)
+def _read_sweep(folder: Path, *, short_names: bool) -> tuple[list[Record], list[str]]:
+    """Read the runs in a folder's subfolders, and name those that its last sweep lacks. That sweep's rows come first.
+
+    With `short_names`, the runs are named without `folder`.
+    """
+    sweep = read_sweep_record(folder)
+    runs = [run.folder for run in StoredRun(folder).runs_in_subfolders() if not sweep.is_outdated(run.folder)]
+    if not runs and not sweep.outdated:
+        read_metrics(folder)  # its error says that this is no run either
+    checked = {name for names in sweep.rows.values() for name in names}
     records = []
-    if not stored.has_metrics and not stored.is_finished_search:
-        for run in stored.runs_in_subfolders():
-            name = run.folder.name if short_names else None
-            records.append(read_record(run.folder, name))
-    if not records:
-        return [read_record(folder)]  # if this is no run either, its error says why
-    return sorted(records, key=lambda run: (run.position, run.config.with_defaults().lr))
+    for run in runs:
+        record = read_record(run, run.name if short_names else None)
+        # A single run that replaces one of the sweep has no method.
+        records.append(replace(record, checked_in=str(folder)) if record.method and run.name in checked else record)
+    records.sort(key=lambda run: (run.method not in sweep.rows, run.position, run.config.with_defaults().lr))
+    present = {run.name for run in runs}
+    return records, [name if short_names else str(folder / name) for name in sweep.missing if name not in present]
 
 
 def read_runs(folders: str | Path | Iterable[str | Path]) -> tuple[list[Record], list[str]]:
@@ -276,9 +300,15 @@ def read_runs(folders: str | Path | Iterable[str | Path]) -> tuple[list[Record],
     records: list[Record] = []
     missing = []
     for path in paths:
-        records += _read_records(path, short_names=len(paths) == 1)
-        if StoredRun(path).has_metrics:  # a single run, even if a sweep once began in its folder
+        stored = StoredRun(path)
+        if stored.has_metrics or stored.is_finished_search:  # a single run, even if a sweep once began in its folder
+            records.append(read_record(path))
             continue
-        names = [name for name in read_missing_runs(path) if not StoredRun(path / name).has_metrics]
-        missing += names if len(paths) == 1 else [str(path / name) for name in names]
+        of_sweep, names = _read_sweep(path, short_names=len(paths) == 1)
+        records += of_sweep
+        missing += names
+    if not records and missing:
+        raise InputError(
+            f"the sweep has changed since its runs were stored; repeat it to train {join_with_and(missing, most=3)}"
+        )
     return records, missing

@@ -30,9 +30,9 @@ from topokit_trainer.runner.record.criteria import (
     SIMULATED_SECONDS,
     STEPS_TO_TARGET,
 )
-from topokit_trainer.runner.record.run_record import Record
-from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.record.telemetry import Metrics
+from topokit_trainer.runner.tables.run_record import Record
+from topokit_trainer.runner.tables.runs import Runs
 
 NEEDS_DESIGNED_SCHEDULE_ERROR = (
     "--for-data stores its schedule in --out; predict the seconds of that folder with `topokit compare-runs`"

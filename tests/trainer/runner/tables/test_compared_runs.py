@@ -13,7 +13,7 @@ from torch.utils.data import Subset
 from topokit import design
 from topokit_trainer import Runs, TrainConfig, Trainer, plot_runs
 from topokit_trainer.runner.launch.gradient_spread import gradient_spread
-from topokit_trainer.runner.record.run_record import Record
+from topokit_trainer.runner.tables.run_record import Record
 
 from support.cases.problems import blobs, linear, settings
 

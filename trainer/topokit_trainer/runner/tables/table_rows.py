@@ -15,9 +15,10 @@ from topokit.text.tables import (
 from topokit_trainer.runner.record.criteria import (
     Hyperparameters,
 )
-from topokit_trainer.runner.record.differences import are_only_numbered, distinguishing_options, options_of_run
-from topokit_trainer.runner.record.row_names import row_label, row_name
-from topokit_trainer.runner.record.run_record import Record
+from topokit_trainer.runner.tables.differences import are_only_numbered, distinguishing_options, options_of_run
+from topokit_trainer.runner.tables.row_names import row_label, row_name
+from topokit_trainer.runner.tables.run_record import Record
+from topokit_trainer.runner.tables.variants import variants_of
 
 
 class TableRow(NamedTuple):
@@ -25,13 +26,14 @@ class TableRow(NamedTuple):
 
     folder: str  # the part of the name that their folders share
     runs: list[Record]
-    suffix: str  # see `version_suffixes`
+    suffix: str  # see `row_suffixes`
 
 
 def group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[Hyperparameters, list[Record]]]:
     """Group the runs by table row, and within each row by learning rate and number of active nodes.
 
-    Each version of topokit that began runs gets a row of its own, because the rules of training change.
+    Runs whose data, model or code differ get rows of their own. So does each version of topokit that began runs,
+    because the rules of training change, except in a tuned row, whose walk has compared all its trials.
     """
     keys = []
     for run in records:
@@ -40,20 +42,36 @@ def group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[
         else:
             keys.append(run.key_ignoring("seed"))
     named = {key: run.method for key, run in zip(keys, records, strict=True) if run.method}
-    rows: dict[tuple[str, str, str, int], dict[Hyperparameters, list[Record]]] = {}
-    seen = Counter[tuple[str, str, str]]()
-    for key, run in zip(keys, records, strict=True):
-        method = run.method or named.get(key, "")  # a seed that was trained on its own joins its method
+    methods = [run.method or named.get(key, "") for key, run in zip(keys, records, strict=True)]  # a lone seed joins
+    places: dict[tuple[str, str], list[int]] = {}
+    for place, key_and_method in enumerate(zip(keys, methods, strict=True)):
+        places.setdefault(key_and_method, []).append(place)
+    variants: dict[int, str] = {}
+    tuned = set()
+    for key_and_method, members in places.items():
+        variants.update(zip(members, variants_of([records[place] for place in members]), strict=True))
+        if any(records[place].is_tuned for place in members):
+            tuned.add(key_and_method)
+    rows: dict[tuple[str | int, ...], dict[Hyperparameters, list[Record]]] = {}
+    seen = Counter[tuple[str, ...]]()
+    for place, (key, method, run) in enumerate(zip(keys, methods, records, strict=True)):
+        origin = method, "" if (key, method) in tuned else run.version, variants[place]
         # A run that repeats a seed is not an independent sample, so it gets its own table row.
-        seen[run.key_ignoring(), method, run.version] += 1
-        repeat = seen[run.key_ignoring(), method, run.version]
-        joined = replace(run, method=method) if repeat == 1 else run
-        choices = rows.setdefault((key, method, run.version, repeat), {})
+        seen[run.key_ignoring(), *origin] += 1
+        repeat = seen[run.key_ignoring(), *origin]
+        joined = replace(run, method=method if repeat == 1 else run.method, variant=variants[place])
+        choices = rows.setdefault((key, *origin, repeat), {})
         choices.setdefault(Hyperparameters(run.config.lr, run.active or 0), []).append(joined)
     return list(rows.values())
 
 
-def version_suffixes(runs: Sequence[Record]) -> list[str]:
+def row_suffixes(runs: Sequence[Record]) -> list[str]:
+    """Given one run of each row, return what the names of the rows need to tell a method's rows apart."""
+    variants = [f" ({run.variant})" if run.variant and run.method else "" for run in runs]  # others have their folders
+    return [version + variant for version, variant in zip(_version_suffixes(runs), variants, strict=True)]
+
+
+def _version_suffixes(runs: Sequence[Record]) -> list[str]:
     """Given one run of each row, return what the names of the rows need to tell a method's versions apart."""
     # Rows show the same method if they have the same settings, or the same name, whose defaults may have changed.
     keys = [{run.key_ignoring("seed", "lr", "active"), run.method} - {""} for run in runs]
