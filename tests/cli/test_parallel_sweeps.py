@@ -122,7 +122,7 @@ def test_compare_runs_names_no_winner_until_all_shards_have_run(succeed, line):
     succeed(f"{line} --shard 1/2")
     assert "has the lowest" in succeed("compare-runs runs").stderr
     succeed(line)
-    assert not list(Path("runs").glob(".*"))
+    assert [file.name for file in Path("runs").glob(".*")] == [".topokit-sweep.json"]
 
 
 @pytest.mark.integration

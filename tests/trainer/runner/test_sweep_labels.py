@@ -1,5 +1,7 @@
 """Labels name the settings in which rows differ, and notes name a choice on the test set."""
 
+import json
+
 import pytest
 
 from topokit import InputError, Schedule, design
@@ -81,6 +83,8 @@ def test_a_sequence_that_is_stored_with_its_own_weights_continues_with_them(tmp_
     # Together, these are what topokit 0.17 stored for both names with weights="fdla".
     sweep(names[:1], settings(steps=1), weights="fdla", **options)
     sweep(names[1:], settings(steps=1), **options)
+    for file in tmp_path.glob("*/config.json"):
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"topokit_version": "0.17.0"}))
     stored = (tmp_path / "u-equistatic-seed1" / "schedule.json").read_text()
     runs = sweep(names, settings(steps=2), weights="fdla", **options)
     assert runs.labels["u-equistatic"] == "u-equistatic"

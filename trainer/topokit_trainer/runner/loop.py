@@ -177,7 +177,7 @@ class Trainer:
         A resumed run compares the samples that it can read within five seconds. They are spread over the dataset, and
         are the same at each start. Tensors in memory have no such limit. Augmentation and dropout are compared if they
         draw from the global generators of PyTorch, NumPy or ``random``. Whatever draws from a generator of its own is
-        left out. On another device or version of PyTorch, so is any pass of the model that draws random numbers.
+        compared only by its code. On another device or version of PyTorch, so is a pass that draws random numbers.
 
         These checks advance a dataset's own generator, so its draws repeat only if it is read within the five seconds.
         They call a copy of a loss that is an object. A function, a method, or an object that cannot be copied gets six

@@ -150,7 +150,7 @@ def train(
       topokit train ring base-2 -n 8,16 --lr tune --seed 0,1,2 --jobs all
 
     With several values, as in the last example, each combination is one run. With --out, repeating a command resumes
-    it, and a sweep reuses its runs if you extend one of its lists. You can also resume a run from its run.toml.
+    it, and after an edit, a sweep trains only the runs that have changed. You can also resume a run from its run.toml.
 
     To run a sweep, pass several schedules, or comma-separated values. A repeated option takes its last value.
     The table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest

@@ -13,9 +13,9 @@ from pydantic import TypeAdapter
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.common.checksums import Checksum, Checksums
-from topokit_trainer.compat.run_identities import identity_of_old_run
+from topokit_trainer.compat.run_identities import EarlierRecord, identity_of_old_run
 from topokit_trainer.runner.folder.code_hashes import UserCodeHashes
-from topokit_trainer.runner.folder.object_hashes import is_library
+from topokit_trainer.runner.folder.object_hashes import ObjectHashes, is_library
 
 from support.processes.launched import environment
 
@@ -49,6 +49,17 @@ CELLS = [
     "args = dict(a=1, b=11)\nf = lambda: print(args['a'], **args)",
     "args = argparse.Namespace(a=1, b=11)\nf = lambda: print(args.a, vars(args))",
     "args = argparse.Namespace(b=11)\nf = lambda: print(args)",
+    "args = argparse.Namespace(a=1, b=11)\nf = lambda: print(args.a, args)",
+    "args = argparse.Namespace(a=11, steps=77)\ng = lambda given: given.a\nf = lambda: g(args)",
+    "args = dict(a=11, steps=77)\ng = lambda given: given['a']\nf = lambda: g(args)",
+    "args = dict(a=1, b=11)\ng = lambda args: print(args['a'], **args)\nf = lambda: g(args)",
+    "args = dict(a=1, b=11)\nkeys = ['b']\ng = lambda w: w['a'] + w[keys[0]]\nf = lambda: g(args)",
+    "args = argparse.Namespace(a=1, b=11)\nf = functools.partial(lambda given: (given.a, vars(given)), args)",
+    "args = argparse.Namespace(a=11, steps=77)\nf = lambda: getattr(args, 'a', 0)",
+    "args = argparse.Namespace(a=11, new77=0)\nclass A:\n def __init__(self, args): self.args = args\n"
+    " def __call__(self): return self.args.a\nf = A(args)",
+    "@dataclasses.dataclass\nclass A:\n a: int = 11\n steps: int = 77\nf = functools.partial(lambda s: s.a, A())",
+    "@dataclasses.dataclass\nclass A:\n a: int = 1\n def __call__(self): return 11 * self.a\nf = A()",
     "args = TrainConfig(lr=11, steps=77)\nf = lambda: print(args)",
     "a = np.zeros(5000)\na[2500] = 11\nf = lambda x: a.T @ x",
     "a = scipy.sparse.eye_array(3).tocsr() * 11\nf = lambda x: a @ x",
@@ -178,12 +189,18 @@ main(1, 1, "caller")
     assert len(there) == 2
     assert there == here
     cell("main(2, 2, 'caller')\noptions.scale = 12")
-    with pytest.raises(InputError, match="the code of algorithm"):
-        cell("main(2, 3, 'caller')")
+    cell("main(2, 3, 'caller')")
+    assert len(list(Path("caller/earlier-runs").glob("*~2"))) == 2
+    assert not list(Path("caller").glob("*/earlier-models"))  # the runs have begun anew
 
 
 @pytest.mark.parametrize(
-    "code", ["f = lambda: cfg.opt.lr", "f = lambda: cfg['opt']", "f = functools.partial(print, cfg.opt)"]
+    "code",
+    [
+        *("f = lambda: cfg.opt.lr", "f = lambda: cfg['opt']", "f = functools.partial(print, cfg.opt)"),
+        "f = functools.partial(lambda given: print(given.opt), cfg)",
+        "cfg.opt.steps = 77\nf = functools.partial(lambda given: given.opt.lr + 1, cfg)",
+    ],
 )
 def test_only_the_options_of_hydra_that_are_read_count(cell, code):
     pytest.importorskip("omegaconf")
@@ -249,12 +266,22 @@ def test_released_hashes_of_code_that_uses_topokit_fit_until_it_is_edited(cell, 
         if "code" not in record:  # it is the entry of a config.json
             record = identity_of_old_run({"steps": 1, "code": record}, {}, None)
         stored = TypeAdapter(Checksums).validate_python(record["code"])
-        assert not hashes_of(cell(code).f).changed_names(stored, record["python"]), code
+        earlier = EarlierRecord(1)  # the form that has all options, and the code of a loss
+        assert not hashes_of(cell(code).f).changed_names(stored, record["python"], earlier), code
         edited = hashes_of(cell(code.replace("11", "12")).f)
         if release in ("0.11.0", "0.12.0"):  # they hashed objects in another way
             assert edited.uncomparable_parts(record["python"]) == ["loss"]
         else:
-            assert edited.changed_names(stored, record["python"]), code
+            assert edited.changed_names(stored, record["python"], earlier), code
+
+
+def test_a_record_of_0_18_is_compared_without_the_options_that_no_code_names(cell):
+    code = "args = argparse.Namespace(a=11, steps=77)\nf = functools.partial(lambda given: given.a, args)"
+    hashes = ObjectHashes(cell(code).f).by_name
+    stored = {f"optimizer: {name}": Checksum(each.digest) for name, each in hashes.items()}
+    for edit, expected in ((("77", "78"), []), (("11", "12"), ["optimizer: a"])):
+        now = UserCodeHashes(TrainConfig(), {"optimizer": cell(code.replace(*edit)).f, "model": print})
+        assert now.changed_names(stored, now.python, EarlierRecord(2)) == expected
 
 
 def test_a_part_cannot_be_added_or_left_out():
@@ -396,8 +423,7 @@ options = dict(nodes=2, steps=1, problem="quadratic", out="runs", on_step=steps.
 topokit_trainer.sweep("ring", algorithm=["dsgd", make()], seed=[0, 1], **options)
 """
     assert [len(cell(code).steps) for _ in range(2)] == [4, 0]
-    with pytest.raises(InputError, match="the code of algorithm"):
-        cell(code.replace("11", "12"))
+    assert len(cell(code.replace("11", "12")).steps) == 2
 
 
 @pytest.mark.parametrize(("folder", "expected"), [("/apps/lib/site-packages", True), ("/home/ada/project", False)])

@@ -104,12 +104,10 @@ def test_a_sweep_does_not_reuse_the_runs_of_another_base(base, tmp_path, monkeyp
     )
     compare(seed=[1])
     edit(base, "0.bias", torch.neg)
-    with pytest.raises(InputError, match=r"the initial model differs .*, in 1.bias"):
-        compare(seed=[0, 1])
-    if checkpoint_every:
-        with pytest.warns(RuntimeWarning, match="resuming anyway"):
-            compare(seed=[1], resume_anyway=True)
-        assert len(compare(seed=[0, 1]).records) == 2
+    assert any("the initial model has changed, in 1.bias" in note for note in compare(seed=[0, 1], dry_run=True).notes)
+    with pytest.warns(RuntimeWarning, match="resuming anyway"):
+        compare(seed=[1], resume_anyway=True)
+    assert compare(seed=[0, 1], dry_run=True).states == {"ring-seed0": "missing", "ring-seed1": "finished"}
 
 
 @pytest.mark.parametrize("model", [random_base, partial(Summing, first=35), Calibrated])

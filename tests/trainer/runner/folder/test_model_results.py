@@ -1,4 +1,4 @@
-"""A model and its loss are compared by what they compute, however the script builds them."""
+"""A model and its loss are compared by their code, and by what they compute, which may change outside it."""
 
 import json
 import random
@@ -14,6 +14,7 @@ from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer, sweep
 from topokit_trainer.common.seeding import generator_states
+from topokit_trainer.runner.folder.code_hashes import UserCodeHashes
 
 from support.cases.problems import CLASSES, FEATURES, blobs, linear, settings
 
@@ -57,6 +58,12 @@ def trainer(out, parts, **changes):
     return Trainer(design("ring", 2), config, **{"data": blobs(), "model": linear} | parts)
 
 
+@pytest.fixture
+def unseen_code(monkeypatch):
+    """Let changes of the code go unnoticed, as those in an installed package do."""
+    monkeypatch.setattr(UserCodeHashes, "changed_names", lambda *_: [])
+
+
 # Each gives the parts for a value, and two values.
 CHANGES = {
     "dropout": (lambda p: around(partial(nn.Dropout, p)), 0.1, 0.2),
@@ -74,7 +81,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_a_change_that_no_tensor_shows_is_refused(tmp_path, name):
+def test_a_change_that_no_tensor_shows_is_refused(tmp_path, unseen_code, name):
     parts, old, new = CHANGES[name]
     trainer(tmp_path, parts(old)).run()
     with pytest.raises(InputError, match=DIFFERS):
@@ -83,20 +90,45 @@ def test_a_change_that_no_tensor_shows_is_refused(tmp_path, name):
 
 
 @pytest.mark.parametrize("precision", [{"dtype": "bfloat16"}, {"dtype": "float32", "autocast": True}])
-def test_another_dropout_is_refused_in_half_precision(tmp_path, precision):
+def test_another_dropout_is_refused_in_half_precision(tmp_path, unseen_code, precision):
     parts, old, new = CHANGES["dropout"]
     trainer(tmp_path, parts(old), **precision).run()
     with pytest.raises(InputError, match=DIFFERS):
         trainer(tmp_path, parts(new), **precision)
 
 
-def test_other_code_with_the_same_results_resumes(tmp_path):
+def test_other_code_with_the_same_results_needs_resume_anyway(tmp_path):
     trainer(tmp_path, around(nn.ReLU)).run()
     rewritten = around(lambda: Applies(lambda x: x.clamp(min=0))) | {"loss": nn.CrossEntropyLoss()}
-    assert trainer(tmp_path, rewritten, steps=4).progress.step == 2
+    with pytest.raises(InputError, match="--resume-anyway"):
+        trainer(tmp_path, rewritten, steps=4)
+    with pytest.warns(RuntimeWarning, match="resuming anyway"):
+        assert trainer(tmp_path, rewritten, steps=4, resume_anyway=True).progress.step == 2
 
 
-def test_resuming_anyway_is_needed_once(tmp_path):
+def test_a_change_that_the_fixed_batch_does_not_show_is_refused(tmp_path):
+    def clipped(limit):
+        return around(lambda: Applies(lambda x: x.clamp(max=limit)))
+
+    trainer(tmp_path, clipped(100)).run()
+    with pytest.raises(InputError, match=r"the code of model \(limit\) changed"):
+        trainer(tmp_path, clipped(200))
+
+
+def test_a_dataset_with_its_own_generator_is_compared_by_its_code_but_not_by_that_generator(tmp_path):
+    def noisy(scale):
+        parts = augmented()
+        parts["data"][0].generator = random.Random()
+        parts["data"][0].scale = scale
+        return parts
+
+    trainer(tmp_path, noisy(1)).run()
+    assert trainer(tmp_path, noisy(1), steps=4).progress.step == 2
+    with pytest.raises(InputError, match=r"the code of data changed .* its samples cannot be compared"):
+        trainer(tmp_path, noisy(2))
+
+
+def test_resuming_anyway_is_needed_once(tmp_path, unseen_code):
     trainer(tmp_path, around(nn.ReLU)).run()
     with pytest.warns(RuntimeWarning, match=f"{DIFFERS} .*resuming anyway"):
         trainer(tmp_path, around(nn.GELU), steps=4, resume_anyway=True).run()
@@ -105,11 +137,11 @@ def test_resuming_anyway_is_needed_once(tmp_path):
 
 def test_an_own_model_cannot_be_left_out(tmp_path):
     trainer(tmp_path, {}).run()
-    with pytest.raises(InputError, match="holds a run with your own model or loss"):
+    with pytest.raises(InputError, match="holds a run with your own model"):
         trainer(tmp_path, {"model": None})
 
 
-def test_the_masks_of_another_generator_are_not_compared_but_the_evaluation_is(tmp_path, monkeypatch):
+def test_the_masks_of_another_generator_are_not_compared_but_the_evaluation_is(tmp_path, unseen_code, monkeypatch):
     def masked(offset, scale=1):
         def drop(x):
             torch.rand(offset)  # so the same seed gives another mask
@@ -135,12 +167,11 @@ def test_a_model_with_dropout_resumes_on_another_device(tmp_path):
         resumed.run()
 
 
-def test_a_model_with_a_generator_of_its_own_resumes_with_a_warning(tmp_path):
+def test_a_model_with_a_generator_of_its_own_resumes(tmp_path):
     generator = random.Random(0)
     parts = around(lambda: Applies(lambda x: x * generator.uniform(0.5, 1.5)))
     trainer(tmp_path, parts).run()
-    with pytest.warns(RuntimeWarning, match="cannot check whether the model's results changed"):
-        assert trainer(tmp_path, parts, steps=4).progress.step == 2
+    assert trainer(tmp_path, parts, steps=4).progress.step == 2
 
 
 class Augmented(Dataset):
@@ -168,15 +199,14 @@ def test_adding_or_removing_an_augmentation_with_its_own_generator_is_refused(tm
         trainer(tmp_path, new())
 
 
-def test_an_augmentation_with_its_own_generator_hides_no_change_of_the_model(tmp_path):
+def test_an_augmentation_with_its_own_generator_hides_no_change_of_the_model(tmp_path, unseen_code):
     def parts(p):
         return around(partial(nn.Dropout, p)) | augmented()
 
     trainer(tmp_path, parts(0.1)).run()
     with pytest.raises(InputError, match=DIFFERS):
         trainer(tmp_path, parts(0.2))
-    with pytest.warns(RuntimeWarning, match="cannot check whether the inputs of the training data changed"):
-        assert trainer(tmp_path, parts(0.1), steps=4).progress.step == 2
+    assert trainer(tmp_path, parts(0.1), steps=4).progress.step == 2
 
 
 def test_the_comparison_changes_neither_the_run_nor_the_generators(tmp_path):
@@ -199,11 +229,10 @@ def test_a_sweep_does_not_reuse_the_runs_of_another_named_loss(tmp_path, monkeyp
     (tmp_path / "scale").write_text("1")
     compare(seed=[1])
     (tmp_path / "scale").write_text("2")
-    with pytest.raises(InputError, match=DIFFERS):
-        compare(seed=[0, 1])
+    assert any("computes other results" in note for note in compare(seed=[0, 1]).notes)
 
 
-def test_a_sweep_does_not_reuse_a_run_in_which_a_small_parameter_was_trained(tmp_path):
+def test_a_sweep_does_not_reuse_a_run_in_which_a_small_parameter_was_trained(tmp_path, unseen_code):
     class Tempered(nn.Linear):
         def __init__(self, is_trained):
             super().__init__(FEATURES, CLASSES)
@@ -214,8 +243,7 @@ def test_a_sweep_does_not_reuse_a_run_in_which_a_small_parameter_was_trained(tmp
 
     compare = partial(sweep, "ring", nodes=2, steps=1, data=blobs(), gradients="loop", out=tmp_path)
     compare(model=partial(Tempered, True))
-    with pytest.raises(InputError, match="in the number of trained tensors"):
-        compare(model=partial(Tempered, False))
+    assert any("in the number of trained tensors" in note for note in compare(model=partial(Tempered, False)).notes)
 
 
 def test_a_model_with_a_conjugated_buffer_resumes(tmp_path):

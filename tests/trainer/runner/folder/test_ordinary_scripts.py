@@ -38,5 +38,5 @@ def test_a_script_resumes_without_a_false_alarm(logs, name):
     for log in logs[name]:
         assert log.endswith("exited normally\n"), log
     for log in logs[name][1:]:
-        assert ("cannot check whether" in log) == (name == "own generator"), log
+        assert "cannot check whether" not in log, log
     assert "resuming after step 2" in logs[name][2]

@@ -24,7 +24,7 @@ import sysconfig
 from argparse import Namespace
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, fields, is_dataclass
@@ -73,6 +73,8 @@ class NamesInCode:
         The attributes that it reads, and its strings.
     ends : set of str
         Those of both after which it reads no further attribute or entry, as ``model`` in ``build(cfg.model)``.
+    indirect : set of str
+        Those of both that it does not read straight from a global or enclosed variable, as in ``self.args.width``.
     unpacked : set of str
         The variables whose entries it unpacks or iterates over.
     reads_all_attributes : bool
@@ -82,18 +84,21 @@ class NamesInCode:
     attributes: set[str] = field(default_factory=set)
     texts: set[str] = field(default_factory=set)
     ends: set[str] = field(default_factory=set)
+    indirect: set[str] = field(default_factory=set)
     unpacked: set[str] = field(default_factory=set)
     reads_all_attributes: bool = False
 
-    def add_code(self, instructions: list[tuple[str, Any]]) -> None:
-        """Add the names in a function."""
+    def add_code(self, instructions: list[tuple[str, Any]], variables: Collection[str]) -> None:
+        """Add the names in a function, which reads these global and enclosed `variables`."""
         steps: list[tuple[str, Any]] = []
         for step in instructions:
             if step[0] == "BINARY_SUBSCR" and steps[-1][0] == "LOAD_CONST":  # `a["b"]` becomes one step, as `a.b` is
                 steps[-1] = ENTRY, steps[-1][1]
             else:
                 steps.append(step)
-        for (operation, argument), (following, next_argument) in pairwise(steps):
+        for (before, owner), (operation, argument), (following, next_argument) in zip(
+            steps, steps[1:], steps[2:], strict=False
+        ):
             if not operation.startswith("LOAD"):
                 continue
             if not isinstance(argument, str):
@@ -109,6 +114,9 @@ class NamesInCode:
                 self.texts.add(argument)
             else:
                 continue
+            is_argument = operation == "LOAD_CONST" and following not in ("COPY", "STORE_SUBSCR")
+            if is_argument or before not in ("LOAD_GLOBAL", "LOAD_DEREF") or owner not in variables:
+                self.indirect.add(argument)
             if following not in (*ATTRIBUTE_OPCODES, ENTRY) or next_name in ALL_ENTRIES_NAMES:
                 self.ends.add(argument)
 
@@ -119,6 +127,7 @@ class NamesInCode:
         texts = {item for item in items if isinstance(item, str)}
         self.texts |= texts
         self.ends |= texts
+        self.indirect |= texts
 
     def joined_with(self, others: Iterable[NamesInCode]) -> NamesInCode:
         """Add what other code names, because one part may read ``model.args``, which another part has stored."""
@@ -127,10 +136,11 @@ class NamesInCode:
             joined.attributes |= other.attributes
             joined.texts |= other.texts
             joined.ends |= other.ends
+            joined.indirect |= other.indirect
         return joined
 
     def select(self, options: Mapping[str, Any], *, has_attributes: bool = True) -> dict[str, Any]:
-        """Return the options that are named. If none is, they reach a library, and all of them are returned."""
+        """Return the options that are named, or all of them if none is."""
         selected = {}
         for key, value in options.items():
             if key in self.texts or (has_attributes and key in self.attributes):
@@ -280,7 +290,7 @@ class ObjectHashes:
             ]
         instructions = list(_canonical_instructions(value.__code__))
         if not _is_made_by_dataclass(value):  # those methods name all fields
-            self.names.add_code(instructions)
+            self.names.add_code(instructions, value.__globals__.keys() | _closure_variables(value).keys())
         read = self._queue_variables_read(value, instructions)
         defaults = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *vars(value).values()]
         return [
@@ -324,6 +334,8 @@ class ObjectHashes:
         named = self._named
         variable = name.partition("#")[0].rpartition(".")[2]
         if named is None or named.reads_all_attributes or variable in named.unpacked:
+            return options
+        if named.indirect.isdisjoint(options):  # the object is passed on, but not to code that names any: to a library
             return options
         return named.select(options, has_attributes=has_attributes)
 

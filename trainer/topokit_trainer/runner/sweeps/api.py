@@ -59,7 +59,8 @@ def sweep(
 
     All runs are checked first. If the first run of every job fails, that error is raised. Otherwise, the other runs
     continue after a warning. Nothing is written unless you pass ``out``. With ``lr="tune"``, each row searches for its
-    learning rate.
+    learning rate. With the same ``out`` again, only the runs train whose settings, code or data have changed. Those
+    that they replace move to ``earlier-runs/``.
 
     Parameters
     ----------
