@@ -167,8 +167,10 @@ def test_an_edited_algorithm_does_not_keep_its_old_results(run, tmp_path, monkey
     first, again = train(), train()
     assert (first.status, again.status, again.stdout) == (0, 0, first.stdout)
     (tmp_path / "edited_step.py").write_text(descend)
-    refused = train()
-    assert (refused.status, "edited_step changed since the run in runs" in refused.stderr) == (1, True)
+    edited = train()
+    assert "the code of algorithm (step)" in " ".join(edited.stderr.split())
+    assert edited.status == (0 if "," in seeds else 1)  # a sweep trains again, and a single run is refused
+    assert edited.stdout != first.stdout
     assert train("--overwrite").stdout not in ("", first.stdout)
 
 

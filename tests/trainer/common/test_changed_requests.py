@@ -119,8 +119,8 @@ def test_runs_sweeps_mixers_and_ranks_refuse_a_changed_request_or_use_it(name, t
         assert not is_same_design(new, old), key
         with pytest.raises(InputError, match="holds a run with"):
             train(**method_on(new), out=tmp_path / "old-seed0", **TASK)
-        with pytest.raises(InputError, match="holds a run with"):
-            sweep(methods={"old": method_on(new)}, out=tmp_path, **TASK)
+        planned = sweep(methods={"old": method_on(new)}, out=tmp_path, dry_run=True, **TASK)
+        assert planned.states == {"old-seed0": "missing"}, key
         with pytest.raises(InputError, match="was saved with the schedule"):
             group_on(new).load_state_dict(state)
     rows = {"old": old, **changed}

@@ -92,8 +92,8 @@ def test_a_folder_is_reused_only_for_the_same_problem(tmp_path):
     for seeds in (0, [0, 1]):
         sweep("ring", problem=PARABOLA, seed=seeds, **options)
     assert steps == [1, 2, 1, 2]
-    with pytest.raises(InputError, match="overwrite"):
-        sweep("ring", problem=Problem(lambda x, index: x - 2, 1, optimum=[2]), **options)
+    sweep("ring", problem=Problem(lambda x, index: x - 2, 1, optimum=[2]), **options)
+    assert steps == [1, 2] * 3
 
 
 def test_own_algorithms_models_and_data_give_what_train_gives():
@@ -259,12 +259,12 @@ def sweep_with_split(tmp_path, monkeypatch, capsys):
     return run
 
 
-def test_stored_runs_are_refused_once_the_file_of_their_split_has_changed(sweep_with_split):
+def test_stored_runs_train_again_once_the_file_of_their_split_has_changed(sweep_with_split):
     assert sweep_with_split("1,2")[0] == 0
     Path("split.csv").write_text("node,0,1\n0,10,40\n1,40,10\n2,25,25\n")
     status, notes = sweep_with_split("0,1,2")  # the first run is new, so only the later ones show the change
-    assert status == 1
-    assert "none of the 3 runs was started" in notes
+    assert status == 0
+    assert "will train again, because the file of --partition has changed" in " ".join(notes.split())
 
 
 def test_a_row_with_its_own_loss_rates_keeps_its_name(tmp_path):

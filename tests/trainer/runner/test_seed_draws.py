@@ -152,7 +152,7 @@ def test_the_table_says_if_a_random_function_takes_no_seed():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("checkpoints", [0, 2])
-def test_a_sweep_refuses_finished_runs_of_a_replaced_file(checkpoints, tmp_path):
+def test_a_sweep_replaces_finished_runs_of_a_replaced_file(checkpoints, tmp_path):
     file = tmp_path / "data.svm"
     task = {"nodes": 4, "problem": "logistic", "data_path": file, "steps": 2, "lr": 0.1, "seed": [0, 1]}
     task |= {"out": tmp_path / "runs", "checkpoint_every": checkpoints}
@@ -162,12 +162,12 @@ def test_a_sweep_refuses_finished_runs_of_a_replaced_file(checkpoints, tmp_path)
     sweep("ring", report=lines.append, **task)
     assert lines == ["2 runs had already finished (2 of 2 runs)"]
     file.write_text(file.read_text().replace("2:1", "2:5"))
-    with pytest.raises(InputError, match=r"^ring: the problem differs[^\n]*\nnone of the 4 runs"):
-        sweep(["ring", "star"], **task)
+    notes = sweep(["ring", "star"], **task).notes
+    assert any(note.startswith("ring will train again, because the problem differs") for note in notes)
 
 
 @pytest.mark.integration
-def test_a_sweep_refuses_finished_runs_of_other_samples(tmp_path, monkeypatch, capsys):
+def test_a_sweep_replaces_finished_runs_of_other_samples(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "stored_samples.py").write_text(
@@ -181,5 +181,5 @@ def test_a_sweep_refuses_finished_runs_of_other_samples(tmp_path, monkeypatch, c
     for seed in (0, 0, 1):
         np.savetxt("samples.txt", np.random.default_rng(seed).normal(size=(16, 3)))
         statuses.append(main(words.split()))
-    assert statuses == [0, 0, 1]
-    assert "data differs from that of the run" in " ".join(capsys.readouterr().err.split())
+    assert statuses == [0, 0, 0]
+    assert "data differs from that of the stored runs" in " ".join(capsys.readouterr().err.split())

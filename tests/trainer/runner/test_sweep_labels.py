@@ -37,7 +37,7 @@ def test_latex_and_legend_have_the_labels_while_folders_and_keys_keep_their_name
     runs = sweep("ring", settings(steps=2), nodes=4, out=tmp_path, **options, **TASK)
     labels = {"ring-dsgd": "ring, D-SGD, 2 local steps", "ring-choco-sgd": "ring, CHOCO-SGD, consensus step 0.3"}
     assert runs.labels == compare_runs(tmp_path).labels == labels
-    assert {folder.name for folder in tmp_path.iterdir()} == {f"{name}-seed0" for name in labels}
+    assert {folder.name for folder in tmp_path.glob("*/")} == {f"{name}-seed0" for name in labels}
     assert all(label in runs.to_latex() for label in labels.values())
     assert runs.plot("loss").axes[0].get_legend_handles_labels()[1] == list(labels.values())
 

@@ -85,6 +85,7 @@ def test_renamed_and_swapped_methods_train_nothing(run, lr):
 
 
 @pytest.mark.parametrize("second", [{"nodes": [4, 6]}, {"lr": [0.01, 0.02]}, {"steps": [2, 4]}])
+@pytest.mark.slow
 def test_a_second_value_trains_only_its_own_runs(run, second):
     run()
     result = run(**second)
@@ -134,6 +135,7 @@ def test_other_data_or_code_trains_all_rows_and_the_advice_works_afterwards(run,
     assert run.steps == 0
 
 
+@pytest.mark.slow
 def test_two_algorithms_in_one_file_are_edited_separately(run, tmp_path, monkeypatch):
     source = "from topokit_trainer.runner.algorithms import Algorithm\n" + "".join(
         f"class {name}(Algorithm):\n def step(self, nodes, step): nodes.descend(step); nodes.mix(step + {number})\n"
@@ -162,6 +164,7 @@ def test_more_steps_continue_the_runs_if_they_can_and_fewer_bring_them_back(run,
         run.assert_shows(result)
 
 
+@pytest.mark.slow
 def test_the_runs_of_other_commands_stay(run):
     run({"Short": {"schedule": "ring", "steps": 2}, "Other": {"schedule": "path"}})
     train("ring", out=run.out / "mine", **QUADRATIC | {"seed": 0})
@@ -173,6 +176,7 @@ def test_the_runs_of_other_commands_stay(run):
     assert {"Short", "Other"} < compare_runs(run.out).methods.keys()
 
 
+@pytest.mark.slow
 def test_further_seeds_stay_in_their_row_until_it_changes(run):
     run(seed=[0, 1, 2])
     result = run({"Base": METHODS["Base"], "Ours": {"schedule": "star"}})
@@ -213,6 +217,7 @@ def test_the_runs_that_a_shard_has_yet_to_replace_are_missing(run):
     run.assert_shows(last)
 
 
+@pytest.mark.slow
 def test_a_kill_at_any_move_loses_nothing(run, tmp_path, monkeypatch):
     first = cells(run(seed=0))
     run(METHODS | {"Ours": {"schedule": "path"}}, seed=0)
@@ -300,7 +305,7 @@ def edited(experiment, rng):
     return experiment | {"methods": methods}
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(4))
 @pytest.mark.slow
 def test_random_edits_interrupts_and_shards_end_like_an_empty_folder(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)

@@ -126,6 +126,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         for name in ("compressor", "outer_compressor"):
             vars(self)[name] = as_compressor_text(getattr(self, name))
         for f in fields(self):
+            if vars(self)[f.name] is f.default:  # it is valid, and a sweep makes thousands of copies
+                continue
             with shorten_value_in_errors(vars(self)[f.name]):
                 vars(self)[f.name] = validate_setting(
                     f, getattr(self, f.name), SETTING_TYPES[f.name], SETTING_CHOICES.get(f.name, ())
