@@ -168,7 +168,7 @@ def test_an_edited_algorithm_does_not_keep_its_old_results(run, tmp_path, monkey
     assert (first.status, again.status, again.stdout) == (0, 0, first.stdout)
     (tmp_path / "edited_step.py").write_text(descend)
     edited = train()
-    assert "the code of algorithm (step)" in " ".join(edited.stderr.split())
+    assert "the code of algorithm (Mine.step)" in " ".join(edited.stderr.split())
     assert edited.status == (0 if "," in seeds else 1)  # a sweep trains again, and a single run is refused
     assert edited.stdout != first.stdout
     assert train("--overwrite").stdout not in ("", first.stdout)
