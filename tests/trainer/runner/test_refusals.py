@@ -45,7 +45,8 @@ def test_a_new_run_is_refused_and_a_stored_one_resumes(case, tmp_path):
         with pytest.raises(InputError, match=message):
             start(schedule, **options)
     assert not (tmp_path / "run").exists()
-    with patch("topokit_trainer.runner.refusals._continues_stored_run", return_value=True):  # as earlier versions did
+    unrefused = dict.fromkeys(("refuse_weighted_optimum", "refuse_diverging_steps"), lambda *_: None)
+    with patch.multiple("topokit_trainer.runner.run_setup", **unrefused):  # as in earlier versions
         train(schedule, **options)
     assert train(schedule, **options | {"steps": 3}).final["step"] == 3
     with pytest.raises(InputError, match=message):
