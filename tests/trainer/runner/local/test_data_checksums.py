@@ -13,7 +13,7 @@ from topokit_trainer import Data
 from topokit_trainer.common.checksums import differing_names
 from topokit_trainer.common.seeding import generator_states
 from topokit_trainer.runner.config.data_records import StoredReading
-from topokit_trainer.runner.folder.once import reading_data_once
+from topokit_trainer.runner.folder.once import reading_data_once, shared_readings
 from topokit_trainer.runner.local import data_checksums
 from topokit_trainer.runner.local.data_checksums import data_records, spread_indices
 
@@ -50,7 +50,7 @@ class Graphs:
 
 def record(dataset, stored_count=None, for_ranks=False):
     stored = StoredReading({"training data": stored_count})
-    return data_records(Data(dataset, PAIRS), "source", stored, {}, for_ranks=for_ranks)["training data"]
+    return data_records(Data(dataset, PAIRS), "source", stored, shared_readings(), for_ranks=for_ranks)["training data"]
 
 
 def differences(one, other):
