@@ -314,11 +314,15 @@ class Topology:
                 pairs.append(f"{key}={_format_parameter_value(value)}")
         return pairs
 
-    def read_parameters(self, pairs: Sequence[str]) -> dict[str, Any]:
-        """Parse ``key=value`` pairs, and convert the values to the types in the builder's signature."""
+    def read_parameters(self, pairs: Sequence[str], name: str = "") -> dict[str, Any]:
+        """Parse ``key=value`` pairs, and convert the values to the types in the builder's signature.
+
+        Advice in an error uses `name`, which is the topology as the user wrote it.
+        """
         signature = inspect.signature(self.build).parameters
         values: dict[str, Any] = {}
-        for pair in self._join_nested_name_pieces(pairs):
+        pairs = self._join_nested_name_pieces(pairs)
+        for pair in pairs:
             key, equals, text = (part.strip() for part in pair.partition("="))
             key = key.replace("-", "_")
             if not equals or not key:
@@ -326,12 +330,14 @@ class Topology:
             if key == "seed" and key not in self.parameters:
                 raise InputError(f"{self.name} has no parameter 'seed', because it is not random; omit it")
             if key not in self.parameters:
-                known = [name for name in self.parameters if name != "seed"]
+                known = [each for each in self.parameters if each != "seed"]
                 raise InputError(
                     f"{self.name} has no parameter {key!r}; {describe_choices(key, known, 'its parameters')}"
                 )
             if key in values:
                 raise InputError(f"the parameter {key!r} is given twice")
+            if _is_list_of_plain_values(text) and not _takes_commas(signature[key]):
+                raise InputError(_describe_several_values(name or self.name, signature[key], pair, pairs))
             annotation = signature[key].annotation
             if key == "seed":  # its annotation may also allow a generator
                 values[key] = check_seed(_parse_untyped_value(text))
@@ -501,7 +507,7 @@ class TopologyRegistry(Registry[Topology]):
     def read(self, text: str) -> tuple[str, dict[str, Any]]:
         """Parse a topology with its parameters: ``name:key=value,key=value``, or with a colon before each key."""
         name, *pairs = PARAMETER_SEPARATOR.split(text)
-        return name, self.resolve(name)[0].read_parameters(pairs)
+        return name, self.resolve(name)[0].read_parameters(pairs, name)
 
     def exists(self, name: str, nodes: int) -> bool:
         """Return whether a family exists for a number of nodes."""
@@ -527,6 +533,36 @@ def _parse_untyped_value(text: str) -> Any:
     return text
 
 
+def _is_list_of_plain_values(text: str) -> bool:
+    """Return whether a text consists of several numbers or booleans, with commas between them."""
+    parts = text.split(",")
+    return len(parts) > 1 and all(isinstance(_parse_untyped_value(part), int | float) for part in parts)
+
+
+def _takes_commas(parameter: inspect.Parameter) -> bool:
+    """Return whether a parameter is a text or a sequence. Without a type hint, its default decides."""
+    if parameter.annotation is parameter.empty:
+        return isinstance(parameter.default, str)
+    kinds = set(re.findall(r"\w+", str(parameter.annotation)))
+    return "Sequence" in kinds or not kinds & {"bool", "int", "float"}
+
+
+def _describe_several_values(name: str, parameter: inspect.Parameter, pair: str, pairs: Sequence[str]) -> str:
+    """Say that `pair`, which is one of a name's `pairs`, has several values, and show the name for each."""
+    text = pair.partition("=")[2].strip()
+    names = []
+    for value in text.split(","):
+        own_pairs = [f"{parameter.name}={value.strip()}" if each == pair else each for each in pairs]
+        names.append(f"{name}:{','.join(own_pairs)}")
+    message = (
+        f"the parameter {parameter.name} takes one value, got {text!r}; to compare several, name the topology "
+        f"once for each: {' '.join(names)}"
+    )
+    if parameter.annotation is parameter.empty and not isinstance(parameter.default, int | float):
+        message += f" (to pass one list, write '{parameter.name}=[{text}]')"
+    return message
+
+
 def _parse_typed_value(name: str, text: str, annotation: str) -> Any:
     # The annotation is matched as text, because evaluating it would need names that only type checkers import.
     kinds = re.findall(r"\w+", annotation)
@@ -541,8 +577,7 @@ def _parse_typed_value(name: str, text: str, annotation: str) -> Any:
             try:
                 return kind(text)
             except ValueError:
-                advice = "; to compare several values, name the topology once for each" if "," in text else ""
-                raise InputError(f"the parameter {name} must be {noun}, got {text!r}{advice}") from None
+                raise InputError(f"the parameter {name} must be {noun}, got {text!r}") from None
     return text
 
 

@@ -213,6 +213,7 @@ def test_names_with_numbers_and_parameters():
         ("ring:size=4", "ring has no parameter 'size'"),
         ("grid:rows", "must have the form name=value"),
         ("grid:rows=two", "the parameter rows must be an integer, got 'two'"),
+        ("grid:rows=2,3", "once for each: grid:rows=2 grid:rows=3$"),
         ("grid:rows=2,rows=3", "given twice"),
         ("circulant:directed=yes", "must be true or false"),
         ("ring:seed=4", "not random"),

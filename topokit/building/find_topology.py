@@ -159,7 +159,7 @@ def parse_topology_name(text: str) -> tuple[str, dict[str, Any]]:
         pairs = PARAMETER_SEPARATOR.split(text.removeprefix(path))[1:]
         if text != path and not pairs:
             raise InputError(f"the parameters of {path} must have the form name=value; got {text}")
-        return path, find_topology(path)[0].read_parameters(pairs)
+        return path, find_topology(path)[0].read_parameters(pairs, path)
     return _parse_built_in_name(text)
 
 
