@@ -11,6 +11,11 @@ def pairs(nodes, t, seed):
     return nx.Graph(order.reshape(-1, 2).tolist())
 
 
+def sparse_graph(nodes, t, seed):
+    """A new graph in each round, in which nodes have several neighbours or none."""
+    return nx.gnp_random_graph(nodes, 0.4, seed=np.random.default_rng([seed, t]))
+
+
 def epidemic(nodes, t, seed):
     """As epidemic: a directed ring in a random order."""
     order = np.random.default_rng([seed, t]).permutation(nodes).tolist()

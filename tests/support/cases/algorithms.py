@@ -19,6 +19,7 @@ from topokit_trainer.runner.ranks.process_group import open_world
 
 from support.cases.own_schedules import own_schedules
 from support.cases.problems import blobs, linear, settings
+from support.random_functions import sparse_graph
 from support.runner.workers import final_parameters
 
 STEPS = 14
@@ -49,6 +50,7 @@ SAMPLED = Schedule.of(Sampled(list(map(MixingMatrix.from_matrix, (PATH, FORK))),
 HYPERCUBE = design("one-peer-hypercube", 4)
 STAR = design("star", 5)
 GROUPS = Schedule.of(Drawn(6, "groups", {"size": 3}, seed=4))
+FUNCTION = design(sparse_graph, 4, seed=1)
 PERMUTATIONS = design_matrix(0.4 * np.eye(5) + 0.35 * np.eye(5)[[1, 0, 3, 4, 2]] + 0.25 * np.eye(5)[::-1])
 COLUMNS = [MixingMatrix.from_matrix(random(4, axis=0, seed=seed)) for seed in (1, 2)]
 DIRECTED = Schedule.of(Sampled(COLUMNS, [0.5, 0.5], 5, mixing="column-stochastic"))
@@ -65,6 +67,8 @@ CASES: dict[str, dict[str, Any]] = {
     "ceca, ceca-2p": {"schedule": design("ceca-2p", 7), "gradients": "vmap"},
     "ceca, Adam": ADAM,
     "choco-sgd": GAMMA | {"schedule": SAMPLED, "compressor": "top-k:0.3+sign", "nesterov": True},
+    "choco-sgd, function": GAMMA | {"schedule": FUNCTION, "compressor": "top-k:0.3+sign"},
+    "choco-sgd, random groups": GAMMA | {"schedule": GROUPS, "compressor": "top-k:0.3"},
     "choco-sgd, QSGD": GAMMA | {"compressor": "qsgd:4"},
     "choco-sgd, low rank": GAMMA | {"schedule": STAR, "compressor": "low-rank:1"} | ADAM,
     "choco-sgd, whole models": GAMMA | {"compressor": "rand-k:0.5", "compress_by": "model"},
@@ -124,6 +128,7 @@ CASES: dict[str, dict[str, Any]] = {
     "sparseloco": {"local_steps": 4, "outer_compressor": "sparse:0.3", "fragments": 2, "outer_overlap": 1},
     "sparseloco, defaults": {"local_steps": 4},
     "squarm-sgd": GAMMA | {"compressor": "top-k:0.3", "trigger": "constant:100"},
+    "squarm-sgd, function": GAMMA | {"schedule": FUNCTION, "compressor": "top-k:0.3", "trigger": "constant:200"},
     "squarm-sgd, hypercube": GAMMA | {"schedule": HYPERCUBE, "compressor": "identity", "trigger": "constant:200"},
     "teleportation": {"local_steps": 4},
     "teleportation, Adam": {"schedule": TOKENS} | ADAM,

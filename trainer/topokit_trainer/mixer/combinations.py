@@ -22,7 +22,7 @@ from topokit.kinds.failing import Failing
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
-from topokit_trainer.common.averaging.channels import require_fixed_symmetric_graphs
+from topokit_trainer.common.averaging.channels import require_symmetric_rounds
 from topokit_trainer.common.averaging.period import find_exact_round_order
 from topokit_trainer.common.logger import warn
 from topokit_trainer.common.outer import OuterStep
@@ -397,7 +397,7 @@ def require_schedule(schedule: Schedule, way: Way, rounds_per_step: int = 1, *, 
         if note:
             warn(note)
     if way == "compressed round":
-        require_fixed_symmetric_graphs(schedule, "compressed gossip")
+        require_symmetric_rounds(schedule, "compressed gossip")
     if way == "period":
         find_exact_round_order(schedule)
 

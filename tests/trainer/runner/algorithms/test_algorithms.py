@@ -31,7 +31,8 @@ from support.runner.workers import final_parameters
 
 # On real ranks, these algorithms run in `make test`, in the integration tests, and in the slow tests.
 CORE = ("dsgd", "squarm-sgd", "teleportation")
-FURTHER = ("allreduce", "choco-sgd", "gossip-isoloco", "relay-sgd", "sparq-sgd")
+ON_A_FUNCTION = ("choco-sgd, function", "squarm-sgd, function")
+FURTHER = ("allreduce", "choco-sgd", "gossip-isoloco", "relay-sgd", "sparq-sgd", *ON_A_FUNCTION)
 OTHERS = tuple(name for name in EQUATIONS if name not in CORE + FURTHER)
 
 
@@ -153,7 +154,9 @@ def test_all_holders_of_a_replica_have_the_same_bits(on_ranks, name, ranks):
     assert all(own[key] == value for key, value in heard)
 
 
-@pytest.mark.parametrize("name", thinned(CASES, "dsgd, cta with mixed momentum", "teleportation, reset"))
+@pytest.mark.parametrize(
+    "name", thinned(CASES, "dsgd, cta with mixed momentum", "teleportation, reset", *ON_A_FUNCTION)
+)
 def test_an_interrupted_run_resumes_bit_for_bit(name, tmp_path):
     whole, metrics = finished(name)
     break_off(case_of(name, out=tmp_path, checkpoint_every=8), 11)

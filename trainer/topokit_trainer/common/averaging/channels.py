@@ -3,6 +3,9 @@
 A channel is a group of neighbours that receive from a node in the same rounds, and therefore get the same messages. On
 a static graph, each node has one channel. In one-peer rounds, each node has one channel per partner. A channel's state
 changes only in rounds in which the node sends on that channel, so the node's other neighbours need no update.
+
+If random rounds can link any two nodes, no two neighbours always receive together, so a node has one channel for each
+other node.
 """
 
 from __future__ import annotations
@@ -15,8 +18,9 @@ from itertools import pairwise
 import numpy as np
 
 from topokit.errors import InputError
-from topokit.kinds import Matchings
+from topokit.kinds import Drawn, Kind, Matchings
 from topokit.kinds.failing import Failing
+from topokit.kinds.function import FromFunction
 from topokit.kinds.kind import pair_averages
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule import Schedule
@@ -39,18 +43,27 @@ class Channels:
 
     def __init__(self, schedule: Schedule) -> None:
         self.nodes = n = schedule.nodes
-        groups = _edge_ids_by_group(schedule)
-        self.edges = np.unique(np.concatenate(groups))
+        if links_any_pair(schedule.rule):
+            receiver, sender = np.nonzero(~np.eye(n, dtype=bool))
+            self.edges = receiver * n + sender
+            self._channel_of_edge = receiver - (receiver > sender)  # a node has no channel to itself
+        else:
+            groups = _edge_ids_by_group(schedule)
+            self.edges = np.unique(np.concatenate(groups))
+            self._channel_of_edge = self._number_channels(groups)
+        self.count = int(self._channel_of_edge.max(initial=0)) + 1
+
+    def _number_channels(self, groups: Sequence[IntArray]) -> IntArray:
+        """Return the sender's channel of each edge, given the groups of edges that are used together."""
         is_in_group = np.stack([np.isin(self.edges, group) for group in groups])
         # Edges that are in the same groups have the same pattern.
         _, pattern = np.unique(np.packbits(is_in_group, axis=0), axis=1, return_inverse=True)
         # Channels of a sender are numbered in the order in which they first open.
         first_group = is_in_group.argmax(axis=0)
-        sender = self.edges % n
+        sender = self.edges % self.nodes
         channel_keys = np.stack((sender, first_group, pattern.reshape(-1)))
         channels, channel_of_edge = np.unique(channel_keys, axis=1, return_inverse=True)
-        self._channel_of_edge = channel_of_edge.reshape(-1) - np.searchsorted(channels[0], sender)
-        self.count = int(self._channel_of_edge.max(initial=0)) + 1
+        return channel_of_edge.reshape(-1) - np.searchsorted(channels[0], sender)
 
     def channel_index(self, receiver: IntArray, sender: IntArray) -> IntArray:
         """Return, for each pair of a receiver and a sender, the index of the sender's channel that connects them."""
@@ -147,7 +160,14 @@ class ChannelPlans:
 
     def _plan_round(self, round_number: int) -> ChannelRound:
         rank = self._world.rank
-        receiver, sender, weight = off_diagonal_entries(self._schedule.round(round_number))
+        matrix = self._schedule.round(round_number)
+        # Only some of a function's rounds were checked before the run. All ranks draw this one, so all raise.
+        if isinstance(self._schedule.rule, FromFunction) and not is_symmetric(matrix):
+            raise InputError(
+                f"compressed gossip needs symmetric mixing matrices, and round {round_number} of {self._schedule.name} "
+                "is asymmetric; return an undirected graph or a symmetric matrix in every round"
+            )
+        receiver, sender, weight = off_diagonal_entries(matrix)
         receiver_rank, receiver_row = self._rank_and_row_of(receiver, sender)
         sender_rank, sender_row = self._rank_and_row_of(sender, receiver)
         channel = sender_row // self._split.sizes[sender_rank]
@@ -220,23 +240,40 @@ class LinkEnds:
         return Route(sends, receives), opposite_row
 
 
-def require_fixed_symmetric_graphs(schedule: Schedule, algorithm: str) -> None:
-    """Raise `InputError` if the schedule has failures or an asymmetric round, or can connect any pair at random."""
-    if isinstance(schedule.rule, Failing):
+def links_any_pair(rule: Kind) -> bool:
+    """Return whether the rounds are drawn by a sampler or a user's function, and not from given graphs."""
+    return isinstance(rule, Drawn | FromFunction)
+
+
+def require_symmetric_rounds(schedule: Schedule, algorithm: str) -> None:
+    """Raise `InputError` if the schedule has failures or an asymmetric round."""
+    rule = schedule.rule
+    if isinstance(rule, Failing):
         raise InputError(
             f"{algorithm} keeps state that all neighbours must update alike, so it cannot use {schedule.name}; omit "
             "the failures, or use plain gossip"
         )
-    if schedule.rule.connections() is None:
-        raise InputError(
-            f"{algorithm} keeps state for every possible neighbour, and in {schedule.name} any two nodes can be "
-            "neighbours; use a schedule of fixed graphs (cyclic, sampled from a list, or matchings)"
-        )
-    if not all(map(is_symmetric, _edge_group_matrices(schedule))):
+    if isinstance(rule, Drawn):
+        has_symmetric_rounds = rule.sampler.symmetric
+    elif isinstance(rule, FromFunction):
+        has_symmetric_rounds = "symmetric" not in rule.lacks
+    else:  # TELEPORTATION has no connections, and its hand-overs go one way
+        has_symmetric_rounds = rule.connections() is not None and all(map(is_symmetric, _edge_group_matrices(schedule)))
+    if not has_symmetric_rounds:
         raise InputError(
             f"{algorithm} needs symmetric mixing matrices, and {schedule.name} has asymmetric ones; use an undirected "
             "schedule, such as 'ring' or 'base-2'"
         )
+
+
+def require_fixed_symmetric_graphs(schedule: Schedule, algorithm: str) -> None:
+    """Raise `InputError` if the schedule has failures or an asymmetric round, or can connect any pair at random."""
+    if not isinstance(schedule.rule, Failing) and schedule.rule.connections() is None:
+        raise InputError(
+            f"{algorithm} keeps state for every possible neighbour, and in {schedule.name} any two nodes can be "
+            "neighbours; use a schedule of fixed graphs (cyclic, sampled from a list, or matchings)"
+        )
+    require_symmetric_rounds(schedule, algorithm)
 
 
 def _edge_group_matrices(schedule: Schedule) -> Sequence[MixingMatrix]:

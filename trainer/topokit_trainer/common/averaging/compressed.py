@@ -26,9 +26,14 @@ from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit.spectral import slem
-from topokit_trainer.common.averaging.channels import ChannelPlans, require_fixed_symmetric_graphs
+from topokit_trainer.common.averaging.channels import ChannelPlans, links_any_pair, require_symmetric_rounds
 from topokit_trainer.common.averaging.engine import RoundEngine
-from topokit_trainer.common.averaging.replicas import MeasureSquaredNorms, Replicas, squared_norms
+from topokit_trainer.common.averaging.replicas import (
+    MeasureSquaredNorms,
+    Replicas,
+    require_memory_for_estimates,
+    squared_norms,
+)
 from topokit_trainer.common.compression import Codec, CompressorFactory, make_compressor
 from topokit_trainer.common.compression.codec import Piece, SeedKey
 from topokit_trainer.common.compression.function import CompressorFunction
@@ -107,8 +112,7 @@ class CompressedRounds:
         wide: bool = False,
         triggered: bool = False,
     ) -> None:
-        require_fixed_symmetric_graphs(schedule, "compressed gossip")
-        self._plans = ChannelPlans(schedule, engine.world)
+        require_symmetric_rounds(schedule, "compressed gossip")
         self._engine = engine
         self._stores_float32 = wide
         self._triggered = triggered
@@ -116,6 +120,8 @@ class CompressedRounds:
         self._passed_step = None if consensus_step is None else float(consensus_step)
         with engine.world.raising_on_all_ranks():  # a user's function may fail on one rank only
             self._make_compressor = compressor_for_rows(compressor, rows, warns=is_first)
+            require_memory_for_estimates(schedule, engine.world, [stack[0] for stack in rows.gather()])
+            self.change_schedule(schedule)
             self.restart(rows)
             if consensus_step is None and is_first:
                 consensus_step = tuned_step(schedule, self._replicas.codec, self._make_compressor, 0)
@@ -229,7 +235,8 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
     in proportion, as theory suggests.
 
     A step size that is too large diverges only after about 1 / omega rounds, where omega is the compressor's
-    contraction. Each trial therefore runs several times that long.
+    contraction. Each trial therefore runs several times that long. If random rounds can link any pair, only those
+    rounds count in which a pair meets.
 
     A user's function gets a trial that is closer to training: its nodes drift apart in every round, as nodes with
     different data do. The step size that keeps them closest is reduced until gossip without that drift converges. It
@@ -438,6 +445,15 @@ def _needed_rounds(omegas: Sequence[float]) -> float:
     return TRIAL_LENGTH_FACTOR / max(min(omegas), 1e-6)
 
 
+def _rounds_per_message(plans: ChannelPlans) -> float:
+    """Return the mean number of rounds between two messages on a channel, for the channels that a trial uses."""
+    rounds = TRIAL_ROUNDS_RANGE[1]
+    messages = np.concatenate([plans(t).rows for t in range(rounds)])
+    if not messages.size:
+        return float(rounds)
+    return rounds * np.unique(messages).size / messages.size
+
+
 def _count_values(shapes: Sequence[torch.Size]) -> int:
     return sum(map(torch.Size.numel, shapes))
 
@@ -460,6 +476,7 @@ class _StepSizeTrial:
         numbers = self.generator.standard_normal((schedule.nodes, pieces[-1].columns.stop), dtype=np.float32)
         self.start = torch.from_numpy(numbers)
         self.rounds = TRIAL_ROUNDS_RANGE[0]
+        self.rounds_per_message = _rounds_per_message(self.plans) if links_any_pair(schedule.rule) else 1.0
         self.rounds_run = 0  # in the trials of a function
         self.scale = 1.0
 
@@ -469,7 +486,7 @@ class _StepSizeTrial:
         for omega, full_omega in zip(omegas, full_omegas, strict=True):
             if 0 < full_omega < SIGNIFICANT_OMEGA_RATIO * omega:
                 scale = min(scale, full_omega / omega)
-        needed_rounds = _needed_rounds(omegas)
+        needed_rounds = _needed_rounds(omegas) * self.rounds_per_message
         self.rounds = int(np.clip(needed_rounds, *TRIAL_ROUNDS_RANGE))
         # Reduce the step size further if the trial is too short to reveal divergence.
         self.scale = scale * min(1.0, TRIAL_ROUNDS_RANGE[1] / needed_rounds)

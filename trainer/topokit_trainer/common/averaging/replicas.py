@@ -14,13 +14,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.averaging.channels import ChannelPlans, ChannelRound
+from topokit.errors import InputError
+from topokit.network.quantities import format_size
+from topokit.schedule import Schedule
+from topokit.system.free_memory import free_memory
+from topokit_trainer.common.averaging.channels import ChannelPlans, ChannelRound, links_any_pair
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression.codec import Codec, SeedKey
 from topokit_trainer.common.mixing.consensus import BLOCK_VALUES, cached_blocks, row_norms
 from topokit_trainer.common.mixing.rounds import Route
 from topokit_trainer.common.parameters.layout import Fragment
+from topokit_trainer.common.ranks.world import World
 
 StartSendingRows: TypeAlias = Callable[[Route, Sequence[Tensor]], Callable[[], list[Tensor | None]]]
 MeasureSquaredNorms: TypeAlias = Callable[[Iterable[Tensor]], Tensor]  # the signature of `squared_norms`
@@ -32,6 +37,25 @@ GPU_BLOCKS = 4  # on a GPU, differences and changes are computed for a quarter o
 def squared_norms(stacks: Iterable[Tensor]) -> Tensor:
     """Return the squared norm of each row over all stacks, in float64."""
     return row_norms(stacks).double().square().sum(0)
+
+
+def require_memory_for_estimates(schedule: Schedule, world: World, model: Sequence[Tensor]) -> None:
+    """Raise `InputError` if the rounds can link any pair, and the estimates of all pairs do not fit into memory."""
+    # A GPU reports that it is full, whereas the system would kill the process without a message.
+    if not links_any_pair(schedule.rule) or not all(x.is_cpu for x in model):
+        return
+    nodes = schedule.nodes
+    local = len(world.local_nodes(nodes))
+    own = local * (nodes - 1)
+    remote = local * (nodes - local)
+    needed = (own + remote) * sum(x.nbytes for x in model)
+    free = free_memory()
+    if 0 < free < needed:
+        raise InputError(
+            f"in {schedule.name}, any two nodes can be neighbours, so compressed gossip keeps {own + remote:,} "
+            f"estimates of the model in this process; they need {format_size(needed)}, but {format_size(free)} are "
+            "free. Use fewer nodes, or a schedule that repeats, such as 'base-2'"
+        )
 
 
 class Replicas:

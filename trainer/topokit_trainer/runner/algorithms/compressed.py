@@ -29,9 +29,9 @@ import torch
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging.channels import ChannelPlans, require_fixed_symmetric_graphs
+from topokit_trainer.common.averaging.channels import ChannelPlans, require_symmetric_rounds
 from topokit_trainer.common.averaging.compressed import theoretical_consensus_step, tuned_step
-from topokit_trainer.common.averaging.replicas import Replicas
+from topokit_trainer.common.averaging.replicas import Replicas, require_memory_for_estimates
 from topokit_trainer.common.batches import group_by
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.codec import Piece, WholeModelCodec, one_piece_per_stack
@@ -89,7 +89,7 @@ class CompressedGossip(Configured):
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject asymmetric schedules and incompatible settings."""
         require_mean_preserving(schedule, self.name)
-        require_fixed_symmetric_graphs(schedule, self.name)
+        require_symmetric_rounds(schedule, self.name)
         nesterov = all(g.get("momentum") and g.get("nesterov") for g in optimizer.optimizer.param_groups)
         if self.config.algorithm in NESTEROV_ALGORITHMS and not (nesterov and isinstance(optimizer, StackedOptimizer)):
             raise InputError(
@@ -117,6 +117,7 @@ class CompressedGossip(Configured):
         schedule = nodes.schedule
         config = self.config
         compressor_factory = compressor_for_nodes(self.compressor, nodes, config.compress_by)
+        require_memory_for_estimates(schedule, nodes.world, nodes.stacks.start())
         plans = ChannelPlans(schedule, nodes.world)
         codec = self._make_codec(nodes, compressor_factory)
         self.replicas = Replicas(plans, codec, nodes, nodes.stacks.start(), self.trigger.name != "none")

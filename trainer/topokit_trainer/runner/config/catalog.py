@@ -63,7 +63,7 @@ _outer_sparse_facts = partial(
 _compressed_gossip_facts = partial(
     AlgorithmFacts,
     home="compressed:CompressedGossip",
-    needs="symmetric doubly stochastic rounds: cyclic, sampled from a list or matchings",
+    needs="symmetric doubly stochastic rounds",
     options=("local_steps", "compressor", "compress_by", "consensus_step", "trigger"),
     kept=1,
     memory="one model more (public estimate), one per neighbour on another rank; more if the rounds differ",
