@@ -330,8 +330,9 @@ def spectral_gap(
 
     Other random rounds use the root of the expected squared error after one round. With two copies of the model, the
     error is that of the first copy after one period. If only the rows or only the columns sum to 1, as in push-sum, the
-    gap is that of the long run: 1 - |lambda_2|^(1/period), for the product of a period. TELEPORTATION, push-pull
-    schedules, and random rounds that are not doubly stochastic have no gap.
+    gap is that of the long run: 1 - |lambda_2|^(1/period), for the product of a period. Push-pull schedules, and
+    random rounds that are not doubly stochastic, have no gap. TELEPORTATION has that of the graph among its active
+    models.
 
     Random rounds can be faster in the long run than their gap says. A pairwise schedule has the mean rate per gradient
     step, until the error is 1000 times smaller.

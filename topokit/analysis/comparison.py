@@ -57,6 +57,7 @@ from topokit.building.named import warn_of_unused_options
 from topokit.building.source import ScheduleLike, removed_node_names
 from topokit.convergence.transient import transient_iterations
 from topokit.errors import InputError, MissingRowWarning, join_with_and, prefixing_errors, warn_user
+from topokit.kinds.teleport import ACTIVE_MODELS_NOTE, MOVING_MODELS_NOTE, SEVERAL_TEAMS_NOTE
 from topokit.network import Network, parse_size
 from topokit.network.losses import MEASURED_FAILURES_NOTE, LinkFailuresLike, has_per_link_rates, name_of_losses
 from topokit.network.model import require_network
@@ -258,6 +259,7 @@ def compare(
     notes = (
         *_notes_on_input(rows),
         *_notes_on_pairs(rows),
+        *_notes_on_teleportation(rows, has_label_counts=counts is not None),
         *_notes_on_failures(rows, goal),
         *_notes_on_unknown_worst_cases(rows, chosen_columns),
         *left_out,
@@ -428,6 +430,21 @@ def _notes_on_pairs(rows: Sequence[Compared]) -> list[str]:
         if row.report and row.report.kind == "pairwise":
             notes.append(steps_note(row.report.rounds_per_step))
             notes += [f"{row.name}: {why}" for why in row.report.unknown.values()]
+    return list(dict.fromkeys(notes))
+
+
+def _notes_on_teleportation(rows: Sequence[Compared], *, has_label_counts: bool) -> list[str]:
+    """Say what the cells of TELEPORTATION describe, or why they are empty."""
+    notes = []
+    for row in rows:
+        if row.report is None or row.report.active_nodes is None:
+            continue
+        if len(row.report.active_nodes) > 1:
+            notes.append(SEVERAL_TEAMS_NOTE)
+            continue
+        notes.append(ACTIVE_MODELS_NOTE)
+        if has_label_counts:
+            notes.append(MOVING_MODELS_NOTE)
     return list(dict.fromkeys(notes))
 
 

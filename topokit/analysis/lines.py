@@ -210,6 +210,8 @@ def _describe_gap(report: Report) -> str | None:
     gap = shown_gap(report)
     if gap is None:
         return None
+    if report.active_nodes is not None:
+        return f"{format_number(gap)} per round, among the active models"
     if isinstance(gap, Inexact):
         return f"{gap} per round"
     if report.period is None:
@@ -446,7 +448,7 @@ def _describe_rounds_to_shrink(report: Report) -> str | None:
     if report.failures is not None or (worst is None and simulated is None and report.pairwise is None):
         return None
     parts = []
-    if report.period is not None:
+    if report.period is not None or worst is not None:  # TELEPORTATION has that of its active models
         parts.append("unknown in the worst case" if worst is None else f"{worst} in the worst case")
     if report.pairwise is not None:
         rounds = qualified(report.pairwise.rounds, report.pairwise)

@@ -62,6 +62,7 @@ from topokit.kinds import Cyclic, Kind, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
 from topokit.kinds.faults import EXPECTED_TEXT_BY_PROPERTY, check_connected, find_property_violation
 from topokit.kinds.function import FromFunction
+from topokit.kinds.teleport import ACTIVE_MODELS_NOTE, MOVING_MODELS_NOTE, SEVERAL_TEAMS_NOTE
 from topokit.matrix import EPS, FloatArray, IntArray, MixingMatrix
 from topokit.matrix.trace import stored_matrices, union_adjacency
 from topokit.node_names import Name
@@ -424,6 +425,15 @@ class Report:
                 "a row or column does not sum to 1, so the convergence rates of plain averaging do not apply"
             )
 
+    @cached_property
+    def _active_models(self) -> Report | None:
+        """For TELEPORTATION with one team, the report on the rounds among its models."""
+        if not isinstance(self._rule, Teleport):
+            return None
+        rounds = self._rule.among_active()
+        self._add_note(SEVERAL_TEAMS_NOTE if rounds is None else ACTIVE_MODELS_NOTE)
+        return None if rounds is None else Report.of(rounds)
+
     # How fast the rounds converge.
 
     @cached_property
@@ -608,7 +618,13 @@ class Report:
         For several, it is 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T), where T is the smallest multiple of the period
         that reduces the error 1000-fold. If the product of a period is normal, any number of periods gives the same
         gap. Random rounds, two copies and push-sum have 1 - `contraction_per_round`. Pairs have the mean rate per step.
+        TELEPORTATION has the gap of the rounds among its active models.
         """
+        if self._active_models is not None:
+            gap = self._active_models.gap_per_round  # computing it sets the other two
+            self.is_lower_bound = self._active_models.is_lower_bound
+            self.gap_error = self._active_models.gap_error
+            return gap
         if isinstance(self._rule, Failing):
             return self._compute_or_note("the spectral gap", gap_under_failures, self._rule, self._from_random_values)
         if isinstance(self._rule, Pairwise):
@@ -848,8 +864,10 @@ class Report:
 
     @cached_property
     def _distance_estimate(self) -> Estimate | None:
+        if self._active_models is not None and self._label_counts is not None:
+            self._add_note(MOVING_MODELS_NOTE)
         # The decay of deviations can hide a slow divergence, but training refuses such a schedule.
-        if self.nodes > TRAINING_RANKING_NODES_LIMIT.most or diverges_with_failures(self):
+        if (self._active_models or self).nodes > TRAINING_RANKING_NODES_LIMIT.most or diverges_with_failures(self):
             return None
         try:
             if self.kind == "pairwise":  # its rates set the rounds of a step
@@ -900,6 +918,8 @@ class Report:
         """Rounds needed to reduce the consensus error 1000-fold in the worst case."""
         if isinstance(self._rule, Failing):
             return None if self.failures is None else self.failures.worst_case
+        if self._active_models is not None:
+            return self._active_models.worst_case_rounds
         if self._rough_spectrum is not None:
             return None
         if self._is_plain_averaging and not self.connected:
@@ -994,7 +1014,7 @@ class Report:
             return self.pairwise.rounds
         if self.failures is not None:
             return self.failures.worst_case or self.failures.rounds
-        if self.period is not None:
+        if self.period is not None or self.kind == "teleport":
             return self.worst_case_rounds
         if self.expectation is None:
             return self.simulated_rounds
@@ -1020,7 +1040,7 @@ class Report:
     @cached_property
     def messages_to_shrink(self) -> float | None:
         """Messages that the busiest node sends to reduce the error 1000-fold (in expectation, if rounds are random)."""
-        rounds = self.worst_case_rounds if self._preserves_mean else None
+        rounds = self.worst_case_rounds if self._preserves_mean or self.kind == "teleport" else None
         if self._is_random and self.expectation is not None:
             rounds = expected_rounds(self.expectation.value, ERROR_REDUCTION_FACTOR)
         if self.pairwise is not None:
@@ -1434,6 +1454,10 @@ def _training_sentence(report: Report) -> str:
     if diverges_with_failures(report):
         return _speed_sentence(report)
     distance = steady_distance_text(report)
+    if report.active_nodes is not None:
+        if distance is None:
+            return f"{report.name} has no steady distance in training."  # a note says why
+        return f"The active models of {report.name} have a steady distance of {distance}."
     if distance is None:
         return f"{report.name} has no steady distance in training: {NO_DISTANCE_REASON}."
     return f"{report.name} has a steady distance of {distance}."
@@ -1452,6 +1476,8 @@ def steady_distance_text(report: Report) -> str | None:
 def _speed_sentence(report: Report) -> str:
     if report.failures is not None:
         return f"{report.name} {report.failures.describe_convergence()}."
+    if report.active_nodes is not None:
+        return _teleportation_sentence(report)
     if report.gap_per_round == 0 and not report.connected:
         return f"{report.name} has a spectral gap of 0: its nodes never agree, because they are not connected."
     proof = report.exact_averaging
@@ -1465,7 +1491,7 @@ def _speed_sentence(report: Report) -> str:
     if report.pairwise is not None:
         steps = shown_steps(report.pairwise)
         return f"{report.name} {describe_rounds_to_consensus(steps, exact=False, random=True, unit='step')}."
-    if report.goal == "agreement" and report.kind != "teleport":
+    if report.goal == "agreement":
         rounds = mark_like_rounds(report, report.rounds_to_agree)
         if rounds is not None:
             return f"{report.name} {describe_rounds_to_consensus(rounds, exact=False, random=True)}."
@@ -1473,6 +1499,13 @@ def _speed_sentence(report: Report) -> str:
     if gap is not None:
         return f"{describe_spectral_gap(report.name, gap, report.period)}."
     return f"{report.name}: {_explain_missing_gap(report)}."
+
+
+def _teleportation_sentence(report: Report) -> str:
+    if report.worst_case_rounds is None:
+        return f"{report.name} has no number of rounds to agree."  # a note says why
+    rounds = describe_rounds_to_consensus(report.worst_case_rounds, exact=False)
+    return f"{report.name} {rounds} among its active models."
 
 
 def _explain_missing_gap(report: Report) -> str:

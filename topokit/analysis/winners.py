@@ -25,18 +25,16 @@ def best_schedule_sentence(table: Comparison) -> str:
     A sweep is judged at its largest size, and with the most failures.
     """
     rows, prefix = _rows_of_hardest_case(table)
-    # TELEPORTATION is not comparable, because only its active nodes reach consensus.
-    comparable = [row for row in rows if row.schedule is None or row.schedule.kind != "teleport"]
-    rows_by_name = _group_seeds_by_name(comparable)
     if table.goal != "training":
-        seconds = _column_means_over_seeds(table, rows_by_name, "seconds_to_shrink")
+        comparable = [row for row in rows if row.schedule is None or row.schedule.kind != "teleport"]
+        seconds = _column_means_over_seeds(table, _group_seeds_by_name(comparable), "seconds_to_shrink")
         if seconds:
             sentence = describe_best(seconds, "time to a 1000-fold smaller error", "lowest") + " s"
             if len(comparable) < len(rows):
                 sentence += " (TELEPORTATION averages only its active nodes)"
             return f"{prefix}{sentence}."
     reports = {}
-    for name, seed_rows in rows_by_name.items():
+    for name, seed_rows in _group_seeds_by_name(rows).items():
         if seed_rows[0].report:  # an all-reduce has none
             reports[name] = [row.report for row in seed_rows if row.report]
     sentence = best_for_goal_sentence(table.goal or "agreement", reports)
@@ -107,9 +105,13 @@ def _column_means_over_seeds(table: Comparison, named: dict[str, list[Compared]]
 
 def best_for_goal_sentence(goal: Goal, reports: Mapping[str, Sequence[Report]]) -> str:
     """Name the schedules with the best measure of a goal. Each name has one report per seed."""
-    if goal == "training":
-        return _best_for_training_sentence(reports)
-    return _best_for_agreement_sentence(reports)
+    best_sentence = _best_for_training_sentence if goal == "training" else _best_for_agreement_sentence
+    of_all_nodes = {name: by_seed for name, by_seed in reports.items() if by_seed[0].kind != "teleport"}
+    if len(of_all_nodes) == len(reports):
+        return best_sentence(reports)
+    if of_all_nodes:  # a few active models agree sooner than all nodes, so TELEPORTATION would always win
+        return f"{best_sentence(of_all_nodes)} TELEPORTATION is not ranked, because only its active models mix."
+    return f"{best_sentence(reports)} Only the active models count."
 
 
 def _count_to_agree(report: Report, *, in_steps: bool) -> float | None:

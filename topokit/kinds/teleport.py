@@ -11,9 +11,20 @@ import numpy as np
 from topokit.errors import ScheduleError
 from topokit.kinds.draws import Words, check_seed
 from topokit.kinds.kind import Kind, RoundEncoder, round_content, rounds_of
+from topokit.kinds.sequences import Cyclic
 from topokit.matrix import IntArray, MatrixLike, MixingMatrix
 from topokit.matrix.traffic import MessageList
 from topokit.system.integers import to_python_number
+
+ACTIVE_MODELS_NOTE = (
+    "TELEPORTATION's gap, rounds and steady distance are those of the graph among its active models, not of all nodes"
+)
+SEVERAL_TEAMS_NOTE = (
+    "TELEPORTATION with several teams has no single gap or steady distance; pass one number of active nodes"
+)
+MOVING_MODELS_NOTE = (
+    "TELEPORTATION's models move between the nodes' data, so it has a steady distance only without label counts"
+)
 
 
 @dataclass(frozen=True)
@@ -86,6 +97,10 @@ class Teleport(Kind):
     def active(self) -> int:
         """Number of nodes active in a round, all teams together."""
         return sum(team.active for team in self.teams)
+
+    def among_active(self) -> Cyclic | None:
+        """Return the rounds among the k tokens. Several teams never mix with each other, and give None."""
+        return Cyclic(self.teams[0].rounds) if len(self.teams) == 1 else None
 
     def holders(self, t: int) -> list[IntArray]:
         """Draw which nodes hold the tokens of each team in round t, token 0 first."""

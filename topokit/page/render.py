@@ -175,13 +175,12 @@ def _lead_paragraph(sentence: str) -> str:
 
 
 def _best_schedule_sentence(names: Sequence[str], entries: Sequence[PageEntry]) -> str:
-    """Name the best schedule, by default for agreement. TELEPORTATION's measures concern only its active nodes."""
+    """Name the best schedule, by default for agreement."""
     reports = {name: entry.report for name, entry in zip(names, entries, strict=True)}
     if any(report.without is not None and report.without.added_links for report in reports.values()):
         return "Without the lost nodes, some of these results need added links. Each schedule's section lists them."
-    comparable = {name: report for name, report in reports.items() if report.kind != "teleport"}
     goal = entries[0].report.goal or "agreement"
-    return best_for_goal_sentence(goal, {name: [report] for name, report in comparable.items()})
+    return best_for_goal_sentence(goal, {name: [report] for name, report in reports.items()})
 
 
 def _overview_section(entries: Mapping[str, PageEntry]) -> str:

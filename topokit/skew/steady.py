@@ -28,6 +28,7 @@ from topokit.kinds import Drawn, Kind, Pairwise, Teleport, Trees
 from topokit.kinds.faults import find_wrong_sum
 from topokit.kinds.function import FromFunction
 from topokit.kinds.steps import LazyMatrixProduct, check_rounds_per_step, period_in_steps, rounds_of_step
+from topokit.kinds.teleport import MOVING_MODELS_NOTE, SEVERAL_TEAMS_NOTE
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.schedule.model import rounds_per_step_of
@@ -164,7 +165,9 @@ def estimate_distance(
         names = None
     if not isinstance(rule, Kind):
         raise InputError(f"expected a Schedule, got a {type(rule).__name__}; convert it with topokit.as_schedule")
-    if isinstance(rule, Teleport) or rule.copies > 1 or rule.mixing == "push-pull":
+    if isinstance(rule, Teleport):
+        rule = _rounds_among_active_models(rule, label_counts)
+    if rule.copies > 1 or rule.mixing == "push-pull":
         raise InputError("the steady distance needs synchronous rounds that mix one model per node, or pairs")
     if isinstance(rule, Pairwise) and rounds_per_step > 1:
         raise InputError("the rates of a pairwise schedule set its rounds per step; omit rounds_per_step")
@@ -193,6 +196,16 @@ def estimate_distance(
             f"the drawn rounds show only that the steady distance is between {low:.2g} and {high:.2g}"
         )
     return estimate
+
+
+def _rounds_among_active_models(rule: Teleport, label_counts: LabelCountsLike | None) -> Kind:
+    """Return the rounds whose distance is that of TELEPORTATION. Raise `InputError` if it has none."""
+    rounds = rule.among_active()
+    if rounds is None:
+        raise InputError(SEVERAL_TEAMS_NOTE)
+    if label_counts is not None:
+        raise InputError(MOVING_MODELS_NOTE)
+    return rounds
 
 
 def check_decay(decay: float) -> None:
