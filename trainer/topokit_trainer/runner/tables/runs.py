@@ -62,6 +62,7 @@ from topokit_trainer.runner.tables.table_rows import (
 
 MB_SENT_HEADING = "MB sent per node"
 ACTIVE_NODES_HEADING = "active nodes"
+ACTIVE_MODELS_NOTE = "TELEPORTATION's worst node is the worst active one, and idle nodes count in no mean or consensus"
 SEEDS_HEADING = "seeds"
 
 
@@ -402,7 +403,9 @@ def _notes_on_rows(methods: Mapping[str, Sequence[Record]]) -> list[str]:
     notes += [f"{run.name}: {run.divergence}" for runs in methods.values() for run in runs if run.divergence]
     for name, (run, *_) in methods.items():
         notes += [f"{name}: {note}" for note in notes_on_choice_by_test_set(run.schedule, run.config)]
-    return notes
+        if run.schedule is not None and run.schedule.kind == "teleport" and not run.is_problem:
+            notes.append(ACTIVE_MODELS_NOTE)
+    return list(dict.fromkeys(notes))
 
 
 def _notes_on_variants(methods: Mapping[str, Sequence[Record]]) -> list[str]:
