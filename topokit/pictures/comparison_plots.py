@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from itertools import cycle
-from math import ceil, log
+from math import ceil
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, Unpack
 
 from topokit.analysis.line_registry import Column
@@ -23,13 +23,14 @@ from topokit.pictures.figures import (
     font_size,
     given_or_new_axes,
     keep_tick_labels_apart,
+    label_node_counts,
     schedules_by_label,
-    topology_styles,
     use_log_scale_if_wide_range,
     wrap_text,
 )
+from topokit.pictures.row_styles import MORE_DASHES, topology_styles
 from topokit.pictures.spectra import draw_spectra, spectra_height, spectra_of
-from topokit.pictures.style import DASHES, MUTED_COLOUR, figure_style, line_styles, new_figure
+from topokit.pictures.style import MUTED_COLOUR, figure_style, new_figure
 from topokit.request.ranking import Recommendation
 from topokit.schedule import Schedule
 from topokit.skew.decay_factors import DEFAULT_DECAY, append_distance_settings
@@ -41,7 +42,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 PANEL_INCHES = 2.35  # the least width in inches of panels that stand side by side, and their height
-WEIGHTING_DASHES = (*DASHES, (0, (8, 2)), (0, (5, 1.5, 1, 1.5, 1, 1.5)), (0, (1, 3)), (0, (3, 4)))
 
 NO_VALUES_SUFFIX = ": no values"
 
@@ -285,7 +285,7 @@ def _sweep_styles(comparison: Comparison, line_of_row: list[SweepLine]) -> dict[
     style_of = dict(zip(schedule_of, topology_styles(list(schedule_of.values())), strict=True))
     # The first weighting gets solid lines, so it is that of the user's own topology if that is bold.
     bold_first = sorted(rows, key=lambda line: -style_of[line.name, line.failures]["linewidth"])
-    dashes_of = dict(zip(dict.fromkeys(line.weights for line in bold_first), cycle(WEIGHTING_DASHES)))
+    dashes_of = dict(zip(dict.fromkeys(line.weights for line in bold_first), cycle(MORE_DASHES)))
     styles = {line: style_of[line.name, line.failures] | {"linestyle": dashes_of[line.weights]} for line in rows}
     for (line, row), label in zip(rows.items(), labels, strict=True):
         # The user's own label stays as it is, unless several weightings share it.
@@ -303,22 +303,7 @@ def _format_sweep_axes(axes: Any, lines: SweepValues, x_column: Column) -> None:
         axes.set_xlabel(f"{x_column.heading.removesuffix('s')} probability")
         return
     axes.set_xlabel("nodes $n$")
-    sizes = sorted({n for values in lines.values() for n in values})
-    ticks = _node_count_ticks(sizes, axes.bbox.width / axes.figure.dpi)
-    axes.set_xscale("log", base=2)
-    axes.set_xticks(ticks, map(str, ticks))
-    axes.set_xticks([], minor=True)
-
-
-def _node_count_ticks(sizes: list[int], inches: float) -> list[int]:
-    """Return the sizes to label on a logarithmic axis: the first, the last, and at most three per inch."""
-    first, last = sizes[0], sizes[-1]
-    min_log_gap = log(last / first) / (3 * inches)
-    ticks = [first]
-    for size in sizes[1:]:
-        if size == last or min(log(size / ticks[-1]), log(last / size)) >= min_log_gap:
-            ticks.append(size)
-    return ticks
+    label_node_counts(axes, (n for values in lines.values() for n in values))
 
 
 def _sweep_axis_label(comparison: Comparison, column: Column) -> str:
@@ -346,9 +331,8 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
     'steady distance'
     """
     if isinstance(result, Comparison):
-        points = _points_of_comparison(result)
+        points, styles = _points_of_comparison(result)
         other_points: PointsByLabel = {}
-        styles = line_styles(len(points))
     else:
         points, other_points, styles = _points_of_ranking(result)
     if not points:
@@ -389,7 +373,8 @@ def _counts_steps(table: Comparison) -> bool:
     return table.has_pairs or any(row.report and row.report.rounds_per_step > 1 for row in table.compared)
 
 
-def _points_of_comparison(table: Comparison) -> PointsByLabel:
+def _points_of_comparison(table: Comparison) -> tuple[PointsByLabel, list[dict[str, Any]]]:
+    """Return the rows that have a steady distance, and the styles that they have in the table's other figures."""
     labels = [row.typeset_label for row in table.compared]
     if not any(row.has_own_label for row in table.compared):
         labels = add_weightings_to_labels(labels, [row.weights for row in table.compared])
@@ -406,7 +391,8 @@ def _points_of_comparison(table: Comparison) -> PointsByLabel:
         warn_user(
             f"left out of the figure, because there is no steady distance: {join_with_and(map(label_as_text, missing))}"
         )
-    return points
+    style_of = dict(zip(labels, topology_styles([row.schedule for row in table.compared]), strict=True))
+    return points, [style_of[label] for label in points]
 
 
 def _points_of_ranking(ranking: Recommendation) -> tuple[PointsByLabel, PointsByLabel, list[dict[str, Any]]]:

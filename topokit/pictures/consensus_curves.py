@@ -31,8 +31,8 @@ from topokit.pictures.figures import (
     given_or_new_axes,
     reports_of,
     schedules_by_label,
-    topology_styles,
 )
+from topokit.pictures.row_styles import topology_styles
 from topokit.pictures.style import MUTED_COLOUR
 from topokit.pictures.trace_activity import time_axis_scale
 from topokit.schedule import Schedule

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set, ValuesView
 from contextlib import contextmanager
 from functools import lru_cache
 from itertools import product
-from math import ceil
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from math import ceil, log
+from typing import TYPE_CHECKING, Any, TypeAlias
 from weakref import WeakKeyDictionary
-from zlib import crc32
 
 import numpy as np
 
@@ -28,9 +26,9 @@ from topokit.building.source import ScheduleLike, Source, label_with_parameters,
 from topokit.errors import InputError
 from topokit.kinds.kind import is_matrix
 from topokit.pictures.free_space import has_room_for_legend
-from topokit.pictures.style import COLOURS, DASHES, figure_style, line_styles, new_figure
+from topokit.pictures.style import figure_style, new_figure
 from topokit.readers.objects import is_table_or_edge_data
-from topokit.registry import TOPOLOGIES, WeightsLike
+from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.text.tables import (
     LABEL_WITH_DETAILS_PATTERN,
@@ -50,29 +48,6 @@ NARROW_FIGURE_INCHES = 4.0  # figures narrower than this many inches use 8-point
 WIDE_FIGURE_INCHES = 6.0  # figures at least this many inches wide have the legend beside the curves
 CAPTIONS: WeakKeyDictionary[Axes, str] = WeakKeyDictionary()
 IS_LEGEND_BELOW: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()  # for topokit's legends in callers' axes
-# Topologies that have a fixed colour, in the order of `COLOURS`.
-COMMON_TOPOLOGIES = (
-    "ring",
-    "torus",
-    "exponential",
-    "one-peer-exponential",
-    "hypercube",
-    "base-2",
-    "all-reduce",
-    "random-regular",
-)
-LIGHT_COLOUR_INDICES = (0, 1, 2, 3, 4, 5)  # indices into COLOURS
-BLACK_INDEX = len(COMMON_TOPOLOGIES)  # for the user's own topology
-# The colours of all other topologies, which no common topology takes.
-UNCOMMON_COLOUR_INDICES = range(BLACK_INDEX + 1, len(COLOURS))
-GREY_INDEX = COMMON_TOPOLOGIES.index("all-reduce")
-# Grey and black are not free: grey marks the all-reduce and the legend's "worst case", and black the user's topology.
-FREE_COLOUR_INDICES = (*LIGHT_COLOUR_INDICES, *UNCOMMON_COLOUR_INDICES, *range(GREY_INDEX + 1, BLACK_INDEX))
-# The colours of a design's rivals, as its ranking numbers them.
-RIVAL_COLOUR_INDICES = {f"rival {k}": colour for k, colour in enumerate(FREE_COLOUR_INDICES, start=1)}
-PLAIN_LINE_STYLE = {"linewidth": 1.2, "markersize": 4.5}
-# A bold line is drawn below the lines that it would hide.
-BOLD_LINE_STYLE = {"linewidth": 2.4, "markersize": 8, "linestyle": "-", "zorder": 1.9}
 # The spacing of a legend below the curves, in units of the font size.
 LEGEND_HANDLE_LENGTH = 1.8
 LEGEND_HANDLE_PAD = 0.5
@@ -89,26 +64,6 @@ class SchedulesWithReports(dict[str, Schedule]):
     def __init__(self, schedules: Mapping[str, Schedule], reports: Mapping[str, Report]) -> None:
         super().__init__(schedules)
         self.reports = reports
-
-
-class _ColourKey(NamedTuple):
-    """A sort key for schedules, so that their colours do not depend on the input order."""
-
-    topology: str
-    has_other_weights: bool = False  # than the topology's default
-    weights: str = ""
-    parameters: str = ""
-    nodes: int = 0
-
-
-class _ColourPriority(NamedTuple):
-    """A sort key for the order in which schedules choose their colours."""
-
-    repetition: int  # the number of earlier schedules of the same topology
-    is_built_in: bool
-    is_uncommon: bool
-    topology: str
-    position: int  # in the input
 
 
 def reports_of(named: Mapping[str, Schedule]) -> Mapping[str, Report]:
@@ -215,66 +170,6 @@ def _label_of_row(row: Compared) -> str:
     if match is None or not row.name.startswith(row.schedule.name):
         return as_plain_label(row.name)
     return as_plain_label(row.schedule.name + row.label.removeprefix(match["name"]))
-
-
-def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]]:
-    """Return a line style for each schedule, based on its topology and not on the order. None means all-reduce.
-
-    A topology has the same colour in all figures. Further schedules of that topology get unused colours, preferably
-    light ones. So does an uncommon topology if another uncommon one has taken its colour. The user's own topology is
-    black, and is also bold if at least half of the lines are built-in topologies.
-    """
-    keys = [_colour_key(schedule) for schedule in schedules]
-    is_users = [_is_users_topology(key.topology) for key in keys]
-    # Assign colours to the first schedule of every topology before any second schedule, and to common topologies before
-    # uncommon ones.
-    seen = Counter[str]()
-    priorities = []
-    for k in sorted(range(len(keys)), key=keys.__getitem__):
-        name = keys[k].topology
-        priorities.append(_ColourPriority(seen[name], not is_users[k], name not in COMMON_TOPOLOGIES, name, k))
-        seen[name] += 1
-    unused = dict(enumerate(line_styles(max(len(keys), len(COLOURS)))))
-    are_own_few = 2 * sum(is_users) <= len(is_users)
-    styles = {}
-    for turn, priority in enumerate(sorted(priorities)):
-        k = priority.position
-        colour = next(colour for colour in [*_preferred_colour_indices(priority.topology), *unused] if colour in unused)
-        emphasis = BOLD_LINE_STYLE if is_users[k] and are_own_few else PLAIN_LINE_STYLE
-        styles[k] = unused.pop(colour) | {"linestyle": DASHES[turn % len(DASHES)]} | emphasis
-    return [styles[k] for k in range(len(keys))]
-
-
-def _is_users_topology(topology: str) -> bool:
-    """Return whether a topology is the user's function, graph or matrix, or was designed for the user."""
-    if not TOPOLOGIES.knows(topology):
-        return topology not in (*COMMON_TOPOLOGIES, *RIVAL_COLOUR_INDICES)
-    entry, _ = TOPOLOGIES.resolve(topology)
-    return entry.searches or not entry.build.__module__.startswith("topokit.")
-
-
-def _colour_key(schedule: Schedule | None) -> _ColourKey:
-    if schedule is None:
-        return _ColourKey("all-reduce")
-    name = str(schedule.origin.topology)
-    weights = schedule.origin.weights
-    usual = TOPOLOGIES[name].weights if name in TOPOLOGIES else "metropolis-hastings"
-    if name not in COMMON_TOPOLOGIES:
-        rival = f"rival {schedule.origin.rival}"
-        if rival in RIVAL_COLOUR_INDICES:
-            name = rival
-    return _ColourKey(name, weights != usual, str(weights), str(schedule.origin.parameters), schedule.nodes)
-
-
-def _preferred_colour_indices(topology: str) -> list[int]:
-    """Return indices into `COLOURS`, in the order of a topology's preference."""
-    if topology in COMMON_TOPOLOGIES:
-        return [COMMON_TOPOLOGIES.index(topology), *FREE_COLOUR_INDICES]
-    hashed = UNCOMMON_COLOUR_INDICES[crc32(ascii(topology).encode()) % len(UNCOMMON_COLOUR_INDICES)]
-    usual = RIVAL_COLOUR_INDICES.get(topology, hashed)
-    if _is_users_topology(topology):
-        return [BLACK_INDEX, usual, *FREE_COLOUR_INDICES]
-    return [usual, *FREE_COLOUR_INDICES]
 
 
 def check_panel_count(count: int, what: str) -> None:
@@ -516,6 +411,20 @@ def _measure_text(text: str, font: Any) -> float:
 
     with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
         return float(text_to_path.get_text_width_height_descent(text, font, ismath=is_math_text(text))[0]) / 72
+
+
+def label_node_counts(axes: Any, node_counts: Iterable[float]) -> None:
+    """Make the x-axis logarithmic, and label the first and the last number of nodes, and at most three per inch."""
+    sizes = sorted(set(map(int, node_counts)))
+    first, last = sizes[0], sizes[-1]
+    min_log_gap = log(last / first) / (3 * axes.bbox.width / axes.figure.dpi)
+    ticks = [first]
+    for size in sizes[1:]:
+        if size == last or min(log(size / ticks[-1]), log(last / size)) >= min_log_gap:
+            ticks.append(size)
+    axes.set_xscale("log", base=2)
+    axes.set_xticks(ticks, map(str, ticks))
+    axes.set_xticks([], minor=True)
 
 
 def use_log_scale_if_wide_range(axis: XAxis | YAxis, values: Sequence[float]) -> None:

@@ -29,10 +29,10 @@ from topokit.pictures.figures import (
     given_or_new_axes,
     reports_of,
     schedules_by_label,
-    topology_styles,
     wrap_schedule_label,
     wrap_text,
 )
+from topokit.pictures.row_styles import topology_styles
 from topokit.pictures.style import FAINT_COLOUR, MUTED_COLOUR
 from topokit.schedule import Schedule
 from topokit.spectral.products import spectrum_per_round

@@ -19,8 +19,8 @@ from topokit import design, design_graph, design_matrix
 from topokit.errors import InputError, how_to_install
 from topokit.pictures import PLOTS, caption, plot_comparison, plot_consensus, plot_graph, plot_spectra
 from topokit.pictures.comparison_plots import short_labels
-from topokit.pictures.figures import COMMON_TOPOLOGIES, topology_styles
-from topokit.pictures.style import COLOURS, check_figure_suffix, save_figure
+from topokit.pictures.row_styles import COMMON_TOPOLOGIES
+from topokit.pictures.style import check_figure_suffix, save_figure
 
 FAILING_AT_RANDOM = topokit.with_failures("random-matching", 8, link_failures=0.1)
 MAGIC = {".png": b"\x89PNG", ".svg": b"<?xml", ".pdf": b"%PDF"}
@@ -58,7 +58,7 @@ def test_consensus_curves_show_the_simulated_consensus_distance(schedule):
     np.testing.assert_allclose(curve.get_ydata(), np.array(expected) / expected[0], rtol=1e-6, atol=1e-12)
 
 
-def test_a_topologys_colour_does_not_depend_on_the_other_schedules():
+def test_a_common_topologys_colour_does_not_depend_on_the_other_schedules():
     def colours(*names):
         return {line.get_label(): line.get_color() for line in plot_consensus(schedules(*names)).axes[0].lines}
 
@@ -303,21 +303,6 @@ def test_pictures_go_into_the_axes_of_the_caller():
     assert (figure.axes, figure.legends, figure.get_figheight()) == (list(axes), [], Figure().get_figheight())
     with pytest.raises(InputError, match="one Axes for each panel: expected 2, got 1"):
         plot_graph(design("base-2", 4), ax=axes[0])
-
-
-@pytest.mark.parametrize(("name", "nodes"), [("karate-club", 34), ("ring", 8), ("star", 8), ("base-2", 8)])
-def test_further_schedules_of_one_topology_get_light_colours_in_any_order(name, nodes):
-    if name == "base-2":
-        several = [design(name, nodes + k) for k in range(4)]
-    else:
-        rules = ("metropolis-hastings", "laplacian", "fmmc", "fdla")
-        several = [design(name, nodes, weights=rule) for rule in rules]
-    colours = [style["color"] for style in topology_styles(several)]
-    assert len(set(colours)) == 4
-    own = topology_styles([design(name, nodes)])[0]["color"]
-    assert own in colours
-    assert set(colours) - {own} <= set(COLOURS[:6])
-    assert [style["color"] for style in topology_styles(several[::-1])] == colours[::-1]
 
 
 def test_both_ends_of_an_optimal_spectrum_are_marked_as_the_slem():

@@ -8,7 +8,7 @@ from matplotlib.colors import to_hex
 import topokit
 from topokit import design, with_failures
 from topokit.pictures import caption, plot_consensus, plot_spectra, plot_sweep
-from topokit.pictures.figures import topology_styles
+from topokit.pictures.row_styles import topology_styles
 from topokit.pictures.spectra import spectra_of
 
 pytestmark = pytest.mark.integration
