@@ -204,7 +204,7 @@ def test_compare_runs_has_the_names_and_the_order_of_the_methods(run, tmp_path):
 
 
 @pytest.mark.slow
-def test_train_and_compare_runs_give_the_baseline_the_same_style(run, tmp_path, monkeypatch):
+def test_train_and_compare_runs_give_the_rows_the_same_styles(run, tmp_path, monkeypatch):
     drawn = []
     monkeypatch.setattr("topokit.pictures.save_figure", lambda figure, *_: drawn.append(figure))
     (tmp_path / "e.toml").write_text(
@@ -215,4 +215,4 @@ def test_train_and_compare_runs_give_the_baseline_the_same_style(run, tmp_path, 
     run("compare-runs", "runs", *plot)
     trained, compared = ([(line.get_color(), line.get_marker()) for line in figure.axes[0].lines] for figure in drawn)
     assert trained == compared
-    assert trained[0][0] != trained[1][0] == plot_consensus(design("ring", 4)).axes[0].lines[0].get_color()
+    assert trained[1][0] != trained[0][0] == plot_consensus(design("ring", 4)).axes[0].lines[0].get_color()

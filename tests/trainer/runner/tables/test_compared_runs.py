@@ -35,7 +35,7 @@ def test_seeds_share_a_row_at_the_rate_with_the_best_validation_loss():
     assert [line.get_ydata()[0] for line in lines] == [3] * 4
     styles = {line.get_label(): (line.get_color(), line.get_marker(), line.get_linestyle()) for line in lines}
     assert len({colour for colour, _, _ in styles.values()}) == 4
-    for line in plot_runs(Runs(records[::-1]), "loss").axes[0].lines:
+    for line in plot_runs(Runs(records[:12]), "loss").axes[0].lines:
         assert styles[line.get_label()] == (line.get_color(), line.get_marker(), line.get_linestyle())
     assert len(Runs(records[:1] * 2).methods) == 2, "a repeated seed is no second sample"
 

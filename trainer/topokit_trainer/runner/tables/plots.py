@@ -19,10 +19,11 @@ from topokit.pictures.figures import (
     WIDE_FIGURE_INCHES,
     add_legend,
     given_or_new_axes,
-    topology_styles,
+    label_node_counts,
     use_log_scale_if_wide_range,
     wrap_text,
 )
+from topokit.pictures.row_styles import topology_styles
 from topokit.pictures.style import SCREEN_DPI, line_styles, save_figure
 from topokit.schedule import Schedule
 from topokit.text.tables import as_plain_label
@@ -64,7 +65,6 @@ MAX_EVALUATIONS_OF_SHORT_RUN = 10  # the axes always show the start of a run wit
 FLOAT32_NOISE_FLOOR = 1e-5  # float32 leaves a consensus error below this after exact averaging
 FLOAT64_NOISE_FLOOR = 1e-13
 MAX_EXTRA_PANELS = 4  # the most panels for a problem's or the user's metrics, unless they are asked for
-BASELINE_ALGORITHMS = ("dsgd", "allreduce")
 
 
 def plot_run(folder: Path, report: Callable[[str], None]) -> None:
@@ -258,7 +258,7 @@ class _Curve(NamedTuple):
 
 def _curves_over_time(runs: Runs, against: str) -> list[_Curve]:
     """Return one line for each row of the table."""
-    styles = _method_line_styles([seeds[0] for seeds in runs.methods.values()])
+    styles = _method_line_styles([seeds[0] for seeds in runs.methods.values()], _labels_without_nodes(runs))
     methods = []
     for (name, seeds), label, style in zip(runs.methods.items(), _legend_labels(runs), styles, strict=True):
         rows = align_evaluations(seeds)
@@ -276,13 +276,10 @@ def _curves_over_time(runs: Runs, against: str) -> list[_Curve]:
 def _curves_over_node_counts(runs: Runs) -> list[_Curve]:
     """Return one line for all rows whose labels differ only in the number of nodes."""
     series: dict[str, dict[float, list[Record]]] = {}
-    for name, seeds in runs.methods.items():
+    for (name, seeds), label in zip(runs.methods.items(), _labels_without_nodes(runs), strict=True):
         if seeds[0].schedule is None:
             raise InputError(f"the number of nodes of {name} is unknown, because its schedule.json is missing")
-        nodes = seeds[0].schedule.nodes
-        label = runs.labels[name].replace(f", {nodes} nodes", "")
-        label = label.replace(f", default batch size {seeds[0].config.batch_size}", "")  # it follows from the nodes
-        series.setdefault(label, {})[nodes] = seeds
+        series.setdefault(label, {})[seeds[0].schedule.nodes] = seeds
     firsts = [sizes[min(sizes)][0] for sizes in series.values()]
     methods = []
     for (label, sizes), first, style in zip(series.items(), firsts, _method_line_styles(firsts), strict=True):
@@ -341,15 +338,19 @@ def _legend_labels(runs: Runs) -> list[str]:
     return labels
 
 
-def _method_line_styles(runs: Sequence[Record]) -> list[dict[str, Any]]:
-    """Return the line style for one run of each method. It does not depend on the methods' order or labels.
+def _labels_without_nodes(runs: Runs) -> list[str]:
+    """Return each row's label without its number of nodes, and without the batch size that follows from it."""
+    labels = []
+    for name, (run, *_) in runs.methods.items():
+        label = runs.labels[name]
+        if run.schedule is not None:
+            label = label.replace(f", {run.schedule.nodes} nodes", "")
+        labels.append(label.replace(f", default batch size {run.config.batch_size}", ""))
+    return labels
 
-    The baseline on each topology has that topology's colour, and other methods get unused colours.
-    """
-    sort_keys = [
-        (run.config.algorithm not in BASELINE_ALGORITHMS, run.config.acid, Path(run.name).name) for run in runs
-    ]
-    order = sorted(range(len(runs)), key=sort_keys.__getitem__)
+
+def _method_line_styles(runs: Sequence[Record], methods: Sequence[str] | None = None) -> list[dict[str, Any]]:
+    """Return the line style for one run of each row. Rows of the same method share their colour and marker."""
     schedules: list[Schedule | None] = []
     for run in runs:
         if run.schedule is not None and uses_all_reduce(run.config, run.schedule):
@@ -357,8 +358,7 @@ def _method_line_styles(runs: Sequence[Record]) -> list[dict[str, Any]]:
             schedules.append(None)
         else:
             schedules.append(run.schedule)
-    styles = topology_styles([schedules[k] for k in order])
-    return [styles[order.index(k)] for k in range(len(order))]
+    return topology_styles(schedules, methods)
 
 
 def _indices_after_start(rows: Sequence[Metrics], x: Sequence[float]) -> list[int]:
@@ -389,7 +389,9 @@ def _draw_panel(axes: Any, methods: Sequence[_Curve], key: str, against: str, ba
         return lines
     x = points[:, 0]
     lengths_differ = against in COST_AXIS_METRICS and max(ends) > LOG_AXIS_LENGTH_RATIO * min(ends) > 0
-    if against == "nodes" or lengths_differ:
+    if against == "nodes":
+        label_node_counts(axes, (nodes for method in methods for nodes in method.x))
+    elif lengths_differ:
         use_log_scale_if_wide_range(axes.xaxis, x.tolist())
     if axes.get_xscale() == "log" and x.max() > 0:  # it has no place for the start, at 0
         axes.dataLim.intervalx = x[x > 0].min(), x.max()
