@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, MutableSequence
 from functools import wraps
 from numbers import Integral, Real
 from typing import Any, ParamSpec, TypeVar
@@ -78,6 +78,21 @@ def require_integer(name: str, value: Any) -> int:
     number = to_python_number(value)
     require_type(name, number, Integral, "an integer")
     return int(number)
+
+
+def as_plain_lists(value: Any) -> Any:
+    """Return a mutable sequence, such as Hydra's ``ListConfig``, as a list, with those in it. Keep any other value.
+
+    Examples
+    --------
+    >>> from collections import UserList
+    >>> rows = as_plain_lists(UserList([UserList([0, 1]), (2, 3)]))
+    >>> [type(each).__name__ for each in (rows, *rows)]
+    ['list', 'list', 'tuple']
+    """
+    if isinstance(value, list) or not isinstance(value, MutableSequence):
+        return value
+    return [as_plain_lists(item) for item in value]
 
 
 def describe_value(value: object) -> str:

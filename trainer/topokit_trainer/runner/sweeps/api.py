@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableSequence
 from contextlib import closing
 from pathlib import PurePath
 from typing import Any
@@ -15,6 +15,7 @@ from topokit.building.find_weighting import as_weighting_list
 from topokit.errors import InputError, join_with_and
 from topokit.network.losses import has_per_link_rates
 from topokit.readers.objects import is_table_or_edge_data
+from topokit.system.arguments import as_plain_lists
 from topokit.text.frames import is_frame
 from topokit.text.tables import make_labels_unique
 from topokit_trainer.common.ranks.default_group import count_ranks
@@ -207,6 +208,8 @@ def _swept_values(name: str, given: Any) -> list[Any]:
     require_known_option(
         "sweep", name, [*SETTING_TYPES, *SCHEDULE_OPTIONS, *OVERRIDE_NAMES], see="TrainConfig and train"
     )
+    if name != "data" or _is_list_of_values(name, given):  # a dataset may be a sequence too
+        given = as_plain_lists(given)
     if name == "schedule":
         values = _label_schedules(given)
     elif _is_list_of_values(name, given):
@@ -235,7 +238,7 @@ def _is_loss_rate_matrix(link_failures: Any) -> bool:
 def _is_list_of_values(name: str, given: Any) -> bool:
     if name == "without" or (name == "header" and isinstance(given, tuple)):  # several nodes, or several tables
         return False
-    if not isinstance(given, list | tuple | range | np.ndarray):
+    if not isinstance(given, MutableSequence | tuple | range | np.ndarray):
         return False
     if name == "link_failures":
         return not _is_loss_rate_matrix(given)
@@ -247,7 +250,7 @@ def _is_list_of_values(name: str, given: Any) -> bool:
 def _label_schedules(given: Any) -> list[Any]:
     """Return names and files as they are, and other schedules with a label."""
     if isinstance(given, Mapping) and not is_table_or_edge_data(given):
-        return [Labelled(str(label), what, is_own_label=True) for label, what in given.items()]
+        return [Labelled(str(label), as_plain_lists(what), is_own_label=True) for label, what in given.items()]
     if isinstance(given, list | tuple) and not is_list_of_schedules(given):
         raise InputError(
             "this list could be one schedule or several; pass a dict of labels, such as {'a': W1, 'b': W2} for two "
