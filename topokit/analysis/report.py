@@ -620,7 +620,9 @@ class Report:
         gap. Random rounds, two copies and push-sum have 1 - `contraction_per_round`. Pairs have the mean rate per step.
         TELEPORTATION has the gap of the rounds among its active models.
         """
-        if self._active_models is not None:
+        if isinstance(self._rule, Teleport):
+            if self._active_models is None:
+                return None
             gap = self._active_models.gap_per_round  # computing it sets the other two
             self.is_lower_bound = self._active_models.is_lower_bound
             self.gap_error = self._active_models.gap_error

@@ -17,6 +17,7 @@ from topokit.convergence.expectation import expected_eigenvalues
 from topokit.convergence.pairwise.clocks import AcidPairs
 from topokit.convergence.push_sum import reliable_eigenvalues
 from topokit.errors import ConvergenceError, InputError, count
+from topokit.kinds.teleport import Teleport
 from topokit.pictures.figures import (
     CAPTIONS,
     MAX_NODES,
@@ -200,6 +201,8 @@ def spectra_of(schedules: Mapping[str, Schedule]) -> Spectra:
 
 
 def _spectrum_or_reason(schedule: Schedule, report: Report) -> SpectrumOfPeriod | str:
+    if isinstance(schedule.rule, Teleport) and (among_active := schedule.rule.among_active()):
+        return _spectrum_or_reason(Schedule.of(among_active), Report.of(among_active))  # as for its gap
     if schedule.copies > 1 or isinstance(schedule.rule, AcidPairs):
         return "keeps two copies: there is no single spectrum; plot its rounds instead"
     if schedule.nodes > MAX_NODES:
