@@ -28,6 +28,7 @@ from topokit.graphs.links import Links
 from topokit.kinds import Cyclic, Kind
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import rounds_of
+from topokit.kinds.teleport import Teleport
 from topokit.matrix import FloatArray
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
@@ -160,7 +161,8 @@ def worst_case_rounds(
     nodes from each other.
 
     If links fail, as they do at a graph's own rates, it counts the rounds for the root of the expected squared error,
-    as `topokit.analyze` does. That needs the `factor` 1000.
+    as `topokit.analyze` does. That needs the `factor` 1000. For TELEPORTATION, it counts the rounds among the active
+    models.
 
     Parameters
     ----------
@@ -217,6 +219,8 @@ def worst_case_rounds(
         if expected.worst_case is None:
             warn_user(f"the worst case is not known; {schedule.name} {expected.describe_convergence()}")
         return expected.worst_case
+    if isinstance(rule, Teleport) and (among_active := rule.among_active()):
+        return worst_case_rounds_for_any_sums(among_active.rounds, factor, copies=1)
     period, copies = _rounds_and_copies(schedule)
     return worst_case_rounds_for_any_sums(period, factor, copies)
 
