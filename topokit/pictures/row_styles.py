@@ -36,9 +36,9 @@ BLACK = len(COMMON_TOPOLOGIES)  # for the user's own topology
 # First the colours of no topology, then those of the rarer ones, so that later rows mostly find their usual colour.
 SPARE_COLOURS = (9, 10, 11, 7, 4, 1, 2, 3, 5, 0, GREY, BLACK)
 
-PLAIN_LINE_STYLE = {"linewidth": 1.2, "markersize": 4.5}
+PLAIN_LINE_STYLE: dict[str, Any] = {"linewidth": 1.2, "markersize": 4.5}
 # A bold line is drawn below the lines that it would hide.
-BOLD_LINE_STYLE = {"linewidth": 2.4, "markersize": 8, "zorder": 1.9}
+BOLD_LINE_STYLE: dict[str, Any] = {"linewidth": 2.4, "markersize": 8, "zorder": 1.9}
 MORE_DASHES = (*DASHES, (0, (8, 2)), (0, (5, 1.5, 1, 1.5, 1, 1.5)), (0, (1, 3)), (0, (3, 4)))
 
 
