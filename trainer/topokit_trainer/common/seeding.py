@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import random
 import sys
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from threading import RLock
 from typing import Any, cast
 
 import numpy as np
@@ -19,6 +21,21 @@ from topokit.system.own_code import import_object
 CPU = torch.device("cpu")
 # Swapping NumPy's global generator for a spare one is much faster than copying its state, or creating a generator.
 _SPARE_GENERATORS: list[np.random.MT19937] = []
+_turn = RLock()
+
+
+def taking_turns() -> AbstractContextManager[object]:
+    """Return the lock of the thread that may seed the global generators, or change PyTorch's global settings."""
+    return _turn
+
+
+def _forget_other_threads() -> None:
+    global _turn
+    _turn = RLock()
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_child=_forget_other_threads)  # the thread that holds the lock is not in the child
 
 
 def keyed_generator(seed: int, purpose: str, *key: int) -> np.random.Generator:
@@ -35,8 +52,14 @@ def keyed_seed(seed: int, purpose: str, *key: int) -> int:
 def seeded_global_rngs(seed: int, device: torch.device = CPU) -> Iterator[None]:
     """Seed the global generators of `random`, NumPy and PyTorch, and restore them afterwards.
 
-    If `device` is a GPU, this includes the generators of all GPUs.
+    If `device` is a GPU, this includes the generators of all GPUs. Blocks in other threads wait for this one.
     """
+    with taking_turns(), _seeded(seed, device):
+        yield
+
+
+@contextmanager
+def _seeded(seed: int, device: torch.device) -> Iterator[None]:
     is_cuda = device.type == "cuda"
     python_state = random.getstate()
     numpy_generator = get_bit_generator()
@@ -110,10 +133,15 @@ def has_drawn(before: list[object], repeat: Callable[[], object], device: torch.
     return bool(draws)
 
 
-def import_with_fixed_seed(path: str, option: str) -> Any:
-    """Import the user's ``module:name``, whose module may split its data at random while it is imported.
+def seeded_for_import() -> AbstractContextManager[None]:
+    """Return the context for importing a user's module, which may split its data at random.
 
     The seed is fixed, because the runs of a sweep share one import.
     """
-    with seeded_global_rngs(keyed_seed(0, "import")):
+    return seeded_global_rngs(keyed_seed(0, "import"))
+
+
+def import_with_fixed_seed(path: str, option: str) -> Any:
+    """Import the user's ``module:name``; see `seeded_for_import`."""
+    with seeded_for_import():
         return import_object(path, option)

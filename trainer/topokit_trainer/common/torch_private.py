@@ -28,6 +28,25 @@ DDP_IGNORED_NAMES_ATTRIBUTE = "_ddp_params_and_buffers_to_ignore"
 OBSERVER_MARK = "topokit_only_observes"  # an attribute of the hooks of `observe_all_optimizers`
 
 
+@contextmanager
+def acting_as_loader_worker(dataset: object, seed: int) -> Iterator[None]:
+    """Let ``get_worker_info`` describe this process as the only worker of a DataLoader.
+
+    Examples
+    --------
+    >>> with acting_as_loader_worker([1, 2], seed=0):
+    ...     torch.utils.data.get_worker_info().dataset
+    [1, 2]
+    """
+    worker: Any = torch.utils.data._utils.worker
+    before = worker._worker_info
+    worker._worker_info = worker.WorkerInfo(id=0, num_workers=1, seed=seed, dataset=dataset)
+    try:
+        yield
+    finally:
+        worker._worker_info = before
+
+
 def clone_on_write(tensor: Tensor) -> Tensor:
     """Return a clone that shares the tensor's memory until either is written to, if it is on the CPU.
 

@@ -21,7 +21,7 @@ from topokit_trainer.runner.assembly import Assembly, Overrides, assemble, pertu
 from topokit_trainer.runner.checks import resolve_auto_algorithm
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.defaults import with_run_defaults
-from topokit_trainer.runner.folder.identity import IdentityCheck
+from topokit_trainer.runner.folder.identity import IdentityCheck, StoredReading
 from topokit_trainer.runner.folder.stored_run import StoredRun, refuse_foreign_files, with_kept_defaults
 from topokit_trainer.runner.for_data import adopt_design_of_rank_0
 from topokit_trainer.runner.local.pace import slowdown_for_rank
@@ -90,9 +90,9 @@ class RunSetup:
         self._given = given
         self._stored = stored
 
-    def build_nodes(self, engine: str = "") -> Assembly:
+    def build_nodes(self, engine: str = "", reading: StoredReading | None = None) -> Assembly:
         """Load the data and the model, and add them to the identity. `engine` overrides ``config.gradients``."""
-        reading = self.identity.stored_reading
+        reading = reading or self.identity.stored_reading
         assembly = assemble(
             self._schedule,
             self.config,

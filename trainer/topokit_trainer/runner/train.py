@@ -9,6 +9,7 @@ from typing import Any
 from topokit.building.source import ScheduleLike
 from topokit.system.arguments import checks_keywords, require_type
 from topokit_trainer.common.ranks.default_group import count_ranks
+from topokit_trainer.common.seeding import taking_turns
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES, Overrides
 from topokit_trainer.runner.asynchronous.worker import AsyncWorker
 from topokit_trainer.runner.checks import uses_real_clock
@@ -32,6 +33,7 @@ def train(
 
     An existing process group is used and left open. Otherwise each call creates one for the duration of its run.
     In a notebook, a long run shows its progress, unless you pass ``report`` or ``on_step``.
+    Calls in several threads wait for each other, because a run seeds the global generators.
 
     Parameters
     ----------
@@ -67,7 +69,12 @@ def train(
     >>> result.final["accuracy"] > 0.5
     True
     """
-    config, schedule_options, parts = _split_keywords(config, {"nodes": nodes, **options}, schedule)
+    with taking_turns():
+        return _train(schedule, config, {"nodes": nodes, **options})
+
+
+def _train(schedule: ScheduleLike, config: TrainConfig | None, keywords: Keywords) -> RunResult:
+    config, schedule_options, parts = _split_keywords(config, keywords, schedule)
     schedule = schedule_of_run(schedule, schedule_options, config)
     if uses_real_clock(schedule, config, count_ranks()):
         report = parts.pop("report", None)

@@ -59,7 +59,7 @@ class LaunchOptions:
     shard: str | None = option(
         None,
         "--shard",
-        "Train only share I of N of a sweep, as one task of a job array. I counts modulo N. Needs a shared --out.",
+        "Train only share I of N of a sweep, as one task of a job array. I counts from 0 or 1. Needs a shared --out.",
         "I/N",
     )
     dry_run: bool = option(
@@ -80,7 +80,7 @@ class LaunchOptions:
         if parse_jobs(self.jobs) != 1 and not self.dry_run:
             from topokit_trainer.runner.launch.forked import start_server
 
-            start_server("topokit_trainer.runner.jobs.local_backend", "topokit_trainer.runner.jobs.parcels")
+            start_server("topokit_trainer.runner.jobs.local_pool", "topokit_trainer.runner.jobs.parcels")
 
     def refuse_jobs_beside_ranks(self, runs: Sequence[SweepRun]) -> None:
         """Raise `InputError` if several runs, each with several processes, would train side by side."""

@@ -1,4 +1,4 @@
-"""Sweeps on workers: local processes, emulated GPUs, and a Dask cluster on this machine."""
+"""Sweeps on workers: local processes and emulated GPUs."""
 
 import json
 import multiprocessing
@@ -15,6 +15,7 @@ import torch
 
 from topokit.errors import InputError
 from topokit_trainer import Problem, compare_runs, sweep
+from topokit_trainer.runner.jobs import local_pool
 
 from support.devices.gpus import needs_emulator, require_devices
 
@@ -173,33 +174,6 @@ def test_the_workers_take_the_gpus_in_turn(tmp_path):
     assert set(map(tuple, pairs)) == {(0, 0), (1, 1)}
 
 
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_a_dask_cluster_gives_the_runs_of_a_sweep_in_turn(tmp_path, monkeypatch):
-    distributed = pytest.importorskip("distributed")
-    options = TASK | {"lr": "tune", "seed": [0, 1], "steps": 10}
-    options["model"] = lambda: torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
-    options["evaluate"] = lambda model: {"process": os.getpid()}
-    on_loopback = {
-        "host": "127.0.0.1",
-        "dashboard_address": None,
-        "scheduler_kwargs": {"dashboard_address": "127.0.0.1:0"},
-    }
-    with (
-        distributed.LocalCluster(n_workers=2, threads_per_worker=1, local_directory=tmp_path, **on_loopback) as cluster,
-        distributed.Client(cluster) as client,
-    ):
-        monkeypatch.chdir(tmp_path)  # the workers have another working folder
-        with joblib.parallel_config(backend="dask"):
-            on_cluster = sweep(["ring", "star"], out="runs", **options)
-        workers = set(client.run(os.getpid).values())
-    assert {run.rows[-1]["process"] for run in on_cluster.records} == workers
-    in_turn = sweep(["ring", "star"], **options)
-    for runs in (on_cluster, compare_runs("runs")):
-        assert runs.table(["lr", "loss", "consensus"]) == in_turn.table(["lr", "loss", "consensus"])
-        assert [run.name for run in runs.records] == [run.name for run in in_turn.records]
-
-
 @pytest.mark.parametrize("configured", [{"n_jobs": 2}, {"backend": "threading", "n_jobs": -1}])
 def test_joblib_that_is_configured_for_another_library_leaves_the_runs_in_this_process(configured):
     steps = []
@@ -208,6 +182,128 @@ def test_joblib_that_is_configured_for_another_library_leaves_the_runs_in_this_p
     assert steps == [1, 2, 3, 4] * 2
 
 
-def test_a_backend_that_cannot_return_runs_as_they_finish_is_refused():
-    with joblib.parallel_config(backend="multiprocessing"), pytest.raises(InputError, match="pass jobs=1"):
-        sweep(["ring", "star"], problem=PARABOLA, nodes=4, steps=4, jobs=2)
+def test_a_process_that_can_start_no_other_trains_in_turn(monkeypatch):
+    monkeypatch.setattr(multiprocessing.current_process(), "daemon", True)  # as in a `multiprocessing.Pool`
+    steps = []
+    sweep(["ring", "star"], problem=PARABOLA, nodes=4, steps=2, on_step=steps.append, jobs=2)
+    assert steps == [1, 2] * 2
+
+
+class Rows(torch.utils.data.Dataset):
+    """Cannot be read before `open_rows` has run."""
+
+    def __len__(self):
+        return 40
+
+    def __getitem__(self, index):
+        return self.rows[index] + torch.randn(3), index % 2
+
+
+def open_rows(worker):
+    torch.utils.data.get_worker_info().dataset.rows = torch.arange(120.0).reshape(40, 3) / 100
+
+
+def test_a_process_that_can_start_no_other_reads_in_place_of_a_loaders_workers(monkeypatch):
+    def data():
+        return [torch.utils.data.DataLoader(Rows(), 4, num_workers=1, worker_init_fn=open_rows) for _ in range(2)]
+
+    options = TASK | {"data": data, "model": lambda: torch.nn.Linear(3, 2)}
+    with_workers = curves(sweep("ring", **options))
+    monkeypatch.setattr(multiprocessing.current_process(), "daemon", True)
+    assert curves(sweep("ring", **options)) == with_workers
+    assert torch.utils.data.get_worker_info() is None
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({}, (4, 4)),
+        ({"OMP_NUM_THREADS": "6"}, (3, 3)),
+        ({"OMP_NUM_THREADS": "4,2", "MKL_NUM_THREADS": "1"}, (2, 1)),
+        ({"OMP_NUM_THREADS": "", "MKL_NUM_THREADS": "6"}, (4, 3)),
+    ],
+)
+def test_the_workers_divide_the_threads(given, expected, monkeypatch):
+    monkeypatch.setattr(os, "environ", given)
+    monkeypatch.setattr(local_pool, "usable_cores", lambda: 8)
+    shares = local_pool._share_of_threads(2)
+    assert (int(shares["OMP_NUM_THREADS"]), int(shares["MKL_NUM_THREADS"])) == expected
+
+
+OWN_MODULE = """
+import os
+import threading
+from types import SimpleNamespace
+import torch
+from torch.utils.data import TensorDataset
+
+args = SimpleNamespace(hidden=2)
+LOCK = threading.Lock()
+NOISE = 0.0
+INPUTS = torch.randn(100, 5, generator=torch.Generator().manual_seed(os.getpid()))
+
+def data():
+    with LOCK:
+        samples = TensorDataset(INPUTS, (INPUTS[:, 0] + NOISE > 0).long())
+    return samples, samples
+
+def model():
+    return torch.nn.Sequential(torch.nn.Linear(5, args.hidden), torch.nn.Linear(args.hidden, 2))
+
+def optimizer(model, lr=0.5, momentum=0.5):
+    return torch.optim.SGD(model.parameters(), lr=lr, momentum=momentum)
+
+def evaluate(model):
+    is_high = torch.get_float32_matmul_precision() == "high"
+    return {"bytes": torch.zeros(1).element_size(), "high": float(is_high)}
+"""
+WITH_OWN_MODULE = """
+import pathlib
+import torch
+import task
+from topokit_trainer import sweep
+
+task.args.hidden = 16
+task.NOISE = 0.4
+torch.set_default_dtype(torch.float64)
+torch.set_float32_matmul_precision("high")
+methods = {"objects": {"model": task.model, "data": task.data}, "names": {"model": "task:model", "data": "task:data"}}
+options = dict(methods=methods, optimizer=task.optimizer, evaluate=task.evaluate, seed=[0, 1])
+options |= dict(nodes=4, steps=4, gradients="loop", threads=1)
+last = lambda runs: [{**run.rows[-1], "seconds": 0} for run in runs.records]
+in_turn = last(sweep("ring", out="in turn", **options))
+assert len(in_turn) == 4
+file = pathlib.Path("task.py")
+file.write_text(file.read_text().replace("lr=lr", "lr=0"))
+assert last(sweep("ring", out="together", jobs=2, **options)) == in_turn
+for file in pathlib.Path("in turn").glob("*/identity.json"):
+    assert file.read_text() == pathlib.Path("together", *file.parts[1:]).read_text()
+"""
+
+
+@pytest.mark.integration
+def test_workers_train_with_the_callers_variables_code_and_precision(tmp_path):
+    (tmp_path / "task.py").write_text(OWN_MODULE)
+    run_script(WITH_OWN_MODULE, tmp_path)
+
+
+@pytest.mark.slow
+def test_a_worker_with_another_run_stops_the_sweep_before_it_trains(tmp_path, monkeypatch, new_children):
+    monkeypatch.setattr(torch.nn.Linear, "reset_parameters", lambda layer: [x.data.zero_() for x in layer.parameters()])
+    options = TASK | {"model": lambda: torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))}
+    with pytest.raises(InputError, match=r"a worker has another model or loss, in .*1\.weight"):
+        sweep("ring", seed=[0, 1, 2], on_step=lambda step: (tmp_path / "trained").touch(), jobs=2, **options)
+    assert not (tmp_path / "trained").exists()
+    assert not new_children()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--jobs", "--processes"])
+def test_the_command_works_with_a_long_temporary_folder(option, tmp_path):
+    folder = tmp_path / ("long" * 25)
+    folder.mkdir()
+    words = f"-m topokit_cli train ring -n 4 --problem quadratic --steps 2 --seed 0,1 {option} 2".split()
+    done = subprocess.run(
+        [sys.executable, *words], env=os.environ | {"TMPDIR": str(folder)}, capture_output=True, text=True, timeout=300
+    )
+    assert done.returncode == 0, done.stderr

@@ -159,6 +159,12 @@ class UserCodeHashes:
         return files or [name for name in objects if is_same_python or not self._is_covered_by_file_hash(name)]
 
     @property
+    def digests_of_objects(self) -> dict[str, str]:
+        """The hashes of the objects alone, with the changes that earlier runs have made. A copy has the same."""
+        by_part = {part: hashes.by_name for part, hashes in self._objects.items()}
+        return {f"{part}: {name}": each.digest for part in by_part for name, each in by_part[part].items()}
+
+    @property
     def parts_with_omegaconf(self) -> list[str]:
         """The parts that read a configuration of Hydra."""
         return [part for part, hashes in self._objects.items() if hashes.reads_omegaconf]

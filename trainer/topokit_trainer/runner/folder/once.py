@@ -32,9 +32,9 @@ def shared_readings() -> dict[Hashable, Any]:
 
 @contextmanager
 def using_code_of_caller(checksums: dict[str, Any] | None) -> Iterator[None]:
-    """Give a run in a worker the hashes of its code that the calling process has computed.
+    """Let a run record the caller's hashes of the code, once its worker has found that it has the same objects.
 
-    The worker's own could differ, because cloudpickle rebuilds a class without its slots and its qualified name.
+    Only the caller knows the files from before an edit, and the variables from before its checks ran the code.
     """
     token = _CODE_OF_CALLER.set(checksums)
     try:

@@ -1,32 +1,31 @@
-"""`Workers`: train jobs in turn in this process, or side by side through ``joblib.Parallel``."""
+"""`Workers`: train jobs in turn in this process, or side by side in local workers or on a Dask cluster."""
 
 from __future__ import annotations
 
 import pickle
 import signal
-import sys
-import time
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import closing, contextmanager
 from functools import partial
-from itertools import count
+from multiprocessing import current_process
 from numbers import Integral
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 from topokit.errors import InputError
 from topokit.system.threads import usable_cores
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.jobs.dask_pool import DaskPool, configured_cluster
 from topokit_trainer.runner.jobs.job import Evaluations, Job, Outcome, WorkerDiedError, train_job
 
 if TYPE_CHECKING:
-    from topokit_trainer.runner.jobs.local_backend import LocalBackend
-    from topokit_trainer.runner.jobs.parcels import Parcel
+    from topokit_trainer.runner.jobs.local_pool import LocalPool
 
 Jobs = int | Literal["all"] | None
 Trainer = Callable[[Job, Callable[[str], None], Callable[[int], None]], Evaluations]
-PAUSE_SECONDS_PER_WORKER = 0.01  # all idle workers together ask for work at most 100 times a second
+RECOUNT_SECONDS = 1.0  # a cluster may gain workers while no run ends
 WORKER_DIED_MESSAGE = "its worker was killed, or has crashed; if memory ran out, pass fewer --jobs"
 
 
@@ -79,62 +78,37 @@ class Workers:
     Attributes
     ----------
     size : int
-        The most runs at a time. With one, they train in this process.
+        The most runs at a time, at the start. With one, they train in this process, unless there is a cluster.
     """
 
     def __init__(self, jobs: Jobs, configs: Sequence[TrainConfig], train_here: Trainer = train_job) -> None:
-        self._is_local = True
         self._train_here = train_here
-        self._backend: LocalBackend | None = None
         self._waiting: deque[Job] = deque()
-        self._unfinished = 0
         self._warned: set[tuple[str, type[Warning]]] = set()
-        size = 1
-        if jobs != 1 and (jobs is not None or "joblib" in sys.modules):  # without joblib, nothing is configured
-            size = self._choose_backend(jobs, configs)
-        self.size = size if not self._is_local else max(1, min(size, len(configs)))
-
-    def _choose_backend(self, jobs: Jobs, configs: Sequence[TrainConfig]) -> int:
-        """Use the backend that the caller has configured, if that is not joblib's default. Return the size."""
-        from joblib import effective_n_jobs
-        from joblib.parallel import LokyBackend, get_active_backend
-
-        backend, configured = get_active_backend()
-        self._is_local = isinstance(backend, LokyBackend)
-        if jobs is None:
-            # A script may configure joblib for another library, and still expect its callbacks in this process.
-            is_cluster = backend.default_n_jobs == -1
-            size = effective_n_jobs(configured or -1) if is_cluster else 1
-        elif jobs == "all":
-            size = _count_devices(configs) if self._is_local else effective_n_jobs(-1)
+        self._local: LocalPool | None = None
+        self._cluster = None if jobs == 1 else configured_cluster(None if jobs == "all" else jobs)
+        if self._cluster is not None:
+            size = self._cluster.capacity()
+        elif jobs is None or current_process().daemon:  # such a process, as of `multiprocessing.Pool`, can start none
+            size = 1
         else:
-            size = jobs
-        if size > 1 and not backend.supports_return_generator:
-            raise InputError(
-                f"joblib's {type(backend).__name__} cannot return runs as they finish; pass jobs=1, or start the runs "
-                "outside of joblib.parallel_config"
-            )
-        return int(size)
+            size = _count_devices(configs) if jobs == "all" else jobs
+        self.size = max(1, min(size, len(configs)))
 
     def __enter__(self) -> Workers:
-        if self.size > 1 and self._is_local:
-            from topokit_trainer.runner.jobs.local_backend import LocalBackend
+        if self.size > 1 and self._cluster is None:
+            from topokit_trainer.runner.jobs.local_pool import LocalPool
 
-            self._backend = LocalBackend(self.size, _result_of_death)
+            self._local = LocalPool(self.size)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._backend is not None:  # the workers were not needed
-            self._backend.kill()
-            self._backend.close()
+        if self._local is not None:  # the workers were not needed
+            self._local.kill()
+            self._local.close()
 
     def add(self, job: Job, *, is_urgent: bool = False) -> None:
         """Let a job wait for its turn. An urgent one goes before the others."""
-        if self.size > 1 and job.config.out is not None:
-            from topokit_trainer.runner.folder.writer import make_folder
-
-            make_folder(job.config.out.parent)  # a worker that does not see it has another file system
-        self._unfinished += 1
         if is_urgent:
             self._waiting.appendleft(job)
         else:
@@ -143,10 +117,15 @@ class Workers:
     def train(self, listener: Listener) -> None:
         """Train all jobs, including those that `listener` adds meanwhile. Call this once."""
         try:
-            if self.size == 1:
+            if self._cluster is not None:
+                with closing(self._cluster):
+                    self._train_side_by_side(self._cluster, listener)
+            elif self._local is not None and self._waiting:
+                pool, self._local = self._local, None
+                with _ending_workers(pool, listener):
+                    self._train_side_by_side(pool, listener)
+            else:
                 self._train_in_turn(listener)
-            elif self._waiting:
-                self._train_side_by_side(listener)
         except KeyboardInterrupt:
             listener.on_stop()
             raise
@@ -160,46 +139,32 @@ class Workers:
                 outcome = Outcome(error=error)
             listener.on_outcome(job, outcome)
 
-    def _train_side_by_side(self, listener: Listener) -> None:
-        from joblib import Parallel
+    def _train_side_by_side(self, pool: LocalPool | DaskPool, listener: Listener) -> None:
+        from topokit_trainer.runner.jobs.parcels import Packer, train_parcel
 
-        backend = self._backend
-        chosen = {} if backend is None else {"backend": backend}
-        parallel = Parallel(self.size, return_as="generator_unordered", batch_size=1, pre_dispatch=self.size, **chosen)
-        sent: dict[int, Job] = {}
-        with self._ending_local_workers(listener):
-            results = parallel(self._calls(sent, backend))
-            try:
-                for number, pickled in results:
-                    if number is None or (pickled is None and backend and backend.is_stopping):
-                        continue
-                    self._deliver(sent.pop(number), pickled, listener)
-                    self._unfinished -= 1  # only now, because the listener may have added jobs
-            finally:
-                with warnings.catch_warnings(action="ignore"):  # that tasks were cancelled
-                    results.close()
+        packer = Packer(self.size)
+        running: dict[Future[bytes], Job] = {}
+        while running or (self._waiting and not pool.is_stopping):
+            while self._waiting and not pool.is_stopping and len(running) < pool.capacity():
+                job = self._waiting.popleft()
+                parcel = packer.pack(job)
+                if isinstance(parcel, Outcome):
+                    listener.on_outcome(job, parcel)
+                else:
+                    running[pool.submit(train_parcel, parcel)] = job
+            for future in wait(running, RECOUNT_SECONDS, FIRST_COMPLETED).done:
+                job = running.pop(future)
+                if not isinstance(future.exception(), pool.death_error):
+                    self._deliver(job, pickle.loads(future.result()), listener)
+                elif not pool.is_stopping:
+                    listener.on_outcome(job, Outcome(error=WorkerDiedError(WORKER_DIED_MESSAGE)))
 
-    def _calls(self, sent: dict[int, Job], backend: LocalBackend | None) -> Iterator[Any]:
-        """Yield the calls for joblib, which asks for more whenever one has ended, and from any thread."""
-        from joblib import delayed
-
-        from topokit_trainer.runner.jobs.parcels import Packer
-
-        packer = Packer()
-        numbers = count()
-        while self._unfinished and not (backend and backend.is_stopping):
-            if self._waiting:
-                number = next(numbers)
-                sent[number] = self._waiting.popleft()
-                yield delayed(_train)(number, packer.pack(sent[number]))
-            else:
-                # A running job may lead to more. joblib cannot wait for those, and would never use this worker again.
-                yield delayed(_pause)(None, PAUSE_SECONDS_PER_WORKER * self.size)
-
-    def _deliver(self, job: Job, pickled: bytes | None, listener: Listener) -> None:
+    def _deliver(self, job: Job, outcome: Outcome, listener: Listener) -> None:
         from topokit_trainer.common.logger import warn
+        from topokit_trainer.runner.sending.bundles import NotSentError
 
-        outcome = Outcome(error=WorkerDiedError(WORKER_DIED_MESSAGE)) if pickled is None else pickle.loads(pickled)
+        if isinstance(outcome.error, NotSentError):
+            raise outcome.error
         for warning in outcome.warnings:
             if warning not in self._warned:
                 self._warned.add(warning)
@@ -208,30 +173,27 @@ class Workers:
             listener.on_line(job, line)
         listener.on_outcome(job, outcome)
 
-    @contextmanager
-    def _ending_local_workers(self, listener: Listener) -> Iterator[None]:
-        """End the local workers after the block. After a signal or an error, they save their runs first."""
-        from topokit_trainer.runner.ranks.signals import deferring_signals
 
-        backend, self._backend = self._backend, None
-        if backend is None:
-            yield
-            return
-        with deferring_signals(signal.SIGINT, signal.SIGTERM, on_signal=backend.stop) as signals:
-            try:
-                with warnings.catch_warnings():
-                    # loky replaces a worker whose memory has grown, as it does when the data is loaded.
-                    warnings.filterwarnings("ignore", "A worker stopped while some jobs")
-                    yield
-            except BaseException as error:
-                if isinstance(error, KeyboardInterrupt) and signals.received:  # the second Ctrl-C
-                    backend.kill()
-                backend.stop()
-                raise
-            finally:
-                backend.close()
-            if signals.received == signal.SIGTERM:
-                listener.on_stop()
+@contextmanager
+def _ending_workers(pool: LocalPool, listener: Listener) -> Iterator[None]:
+    """End the local workers after the block. After a signal or an error, they save their runs first."""
+    from topokit_trainer.runner.ranks.signals import deferring_signals
+
+    with deferring_signals(signal.SIGINT, signal.SIGTERM, on_signal=pool.stop) as signals:
+        try:
+            with warnings.catch_warnings():
+                # loky replaces a worker whose memory has grown, as it does when the data is loaded.
+                warnings.filterwarnings("ignore", "A worker stopped while some jobs")
+                yield
+        except BaseException as error:
+            if isinstance(error, KeyboardInterrupt) and signals.received:  # the second Ctrl-C
+                pool.kill()
+            pool.stop()
+            raise
+        finally:
+            pool.close()
+        if signals.received == signal.SIGTERM:
+            listener.on_stop()
 
 
 def _count_devices(configs: Sequence[TrainConfig]) -> int:
@@ -244,21 +206,6 @@ def _count_devices(configs: Sequence[TrainConfig]) -> int:
     if torch.device("cuda") in devices:
         return torch.cuda.device_count()
     return sum(device.type == "cuda" for device in devices) or usable_cores()
-
-
-def _train(number: int, parcel: Parcel) -> tuple[int, bytes]:
-    from topokit_trainer.runner.jobs.parcels import train_parcel
-
-    return number, train_parcel(parcel)
-
-
-def _pause(number: None, seconds: float) -> tuple[None, None]:
-    time.sleep(seconds)
-    return number, None
-
-
-def _result_of_death(number: int | None, _: object) -> tuple[int | None, None]:
-    return number, None
 
 
 class Collector(Listener):

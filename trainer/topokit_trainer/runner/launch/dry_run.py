@@ -9,7 +9,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.default_device import replacing_default_device
 from topokit_trainer.common.logger import warn
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.seeding import CPU
+from topokit_trainer.common.seeding import CPU, taking_turns
 from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.runner.algorithms.compressed import compressor_for_nodes
 from topokit_trainer.runner.assembly import AVERAGED_LOCAL_LAYERS_NOTE, Assembly, Overrides
@@ -47,6 +47,7 @@ def build_on_cpu(setup: RunSetup) -> Assembly:
     """Build the nodes of a run only to check them, which completes the identity in `setup`."""
     config = setup.config
     with (
+        taking_turns(),
         setup.identity.code.ignoring_own_changes(),
         warnings.catch_warnings(action="ignore"),  # the run itself will warn
         replacing_default_device(CPU),

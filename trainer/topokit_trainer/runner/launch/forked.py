@@ -8,10 +8,11 @@ import os
 import runpy
 import signal
 import sys
+import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from multiprocessing import forkserver
+from multiprocessing import forkserver, util
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from threading import Thread
@@ -19,9 +20,12 @@ from types import ModuleType
 
 from threadpoolctl import threadpool_limits
 
+from topokit.errors import InputError
+
 PRELOADED = ["topokit_trainer.runner.launch.lifeline", "topokit_trainer.runner.launch.preloaded"]
 PR_SET_PDEATHSIG = 1  # Linux's prctl option for the signal that a process receives when its parent dies
 LINUX = sys.platform == "linux"  # on other systems, no fork server is used, and each program loads PyTorch itself
+MAX_SOCKET_FOLDER_BYTES = 75  # a socket's path has at most 107, of which multiprocessing adds 32
 _parents_of_servers: set[int] = set()  # a forked child inherits this, but not the server
 
 
@@ -58,8 +62,26 @@ def start_server(*modules: str) -> None:
     """
     if LINUX:
         multiprocessing.get_context("forkserver").set_forkserver_preload([*PRELOADED, *modules])
+        _make_folder_for_sockets()
         forkserver.ensure_running()
         _parents_of_servers.add(os.getpid())
+
+
+def _make_folder_for_sockets() -> None:
+    """Put multiprocessing's private folder into /tmp if TMPDIR is too long."""
+    folder = tempfile.gettempdir()
+    if len(os.fsencode(folder)) <= MAX_SOCKET_FOLDER_BYTES:
+        return
+    tempfile.tempdir = "/tmp"
+    try:
+        util.get_temp_dir()
+    except OSError as error:
+        raise InputError(
+            f"TMPDIR is too long for a socket, and /tmp cannot replace it ({error.strerror}); set TMPDIR to a folder "
+            f"of at most {MAX_SOCKET_FOLDER_BYTES} characters"
+        ) from error
+    finally:
+        tempfile.tempdir = folder
 
 
 def die_with_parent() -> None:

@@ -510,7 +510,7 @@ def _unused_loader_settings(samples: Samples, loader: DataLoader[Any], is_traini
     is_partial = len(cast(Sized, sampler)) != len(samples)
     settings = {
         "num_workers": loader.num_workers not in (0, workers),
-        "worker_init_fn": loader.worker_init_fn is not None and not workers,
+        "worker_init_fn": loader.worker_init_fn is not None and not (workers or samples.is_own_worker),
         "shuffle=False": is_training and isinstance(sampler, SequentialSampler),
         "drop_last": loader.drop_last and not is_training,
         "sampler": is_partial or getattr(sampler, "replacement", False),

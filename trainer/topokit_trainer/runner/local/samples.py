@@ -12,6 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from multiprocessing import current_process
 from typing import Any, NamedTuple
 
 import torch
@@ -25,7 +26,7 @@ from topokit_trainer.common.default_device import replacing_default_device
 from topokit_trainer.common.seeding import CPU, keyed_generator, seeded_global_rngs
 from topokit_trainer.runner.local.calls import Batch, clone_tensors, stack_batches
 from topokit_trainer.runner.local.forms import Signature
-from topokit_trainer.runner.local.workers import Task, Workers
+from topokit_trainer.runner.local.workers import Task, Workers, prepare_this_process
 
 BatchKey = tuple[int, int]  # a node, and the number of one of its batches
 
@@ -73,6 +74,7 @@ class Samples(Dataset[Any]):
     loader: DataLoader[Any] | None = None  # the user's
     signature: Signature = field(default_factory=Signature)
     workers: Workers | None = None
+    is_own_worker: bool = False  # whether this process reads in place of workers
     device: torch.device = CPU
 
     @classmethod
@@ -107,6 +109,9 @@ class Samples(Dataset[Any]):
             loader = DataLoader(self.dataset)
         else:
             loader = self.loader
+        if current_process().daemon:  # such a process, as a worker of Dask, can start no others
+            prepare_this_process(loader, seed)
+            return replace(self, is_own_worker=True)
         source = Samples(self.dataset, self.collate_fn)
         return replace(self, workers=Workers(source, loader, count, seed, pin=self.device.type == "cuda"))
 

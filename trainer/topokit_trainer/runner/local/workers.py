@@ -25,7 +25,8 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 from topokit.errors import InputError
 from topokit.system.garbage import garbage_collector_paused
 from topokit_trainer.common.default_device import replacing_default_device
-from topokit_trainer.common.seeding import CPU
+from topokit_trainer.common.seeding import CPU, seeded_global_rngs
+from topokit_trainer.common.torch_private import acting_as_loader_worker
 from topokit_trainer.runner.ranks.signals import handler_restorers
 
 Task = Callable[[Any], Any]  # it is pickled, and called in a worker
@@ -85,6 +86,13 @@ class Workers:
         self._loader = None
         self._results = iter(())
         self._stop()  # the loader has ended its workers, unless one is stuck
+
+
+def prepare_this_process(loader: DataLoader[Any], seed: int) -> None:
+    """Call the loader's `worker_init_fn` as in its only worker, for a process that reads the samples itself."""
+    if loader.worker_init_fn is not None:
+        with seeded_global_rngs(seed), acting_as_loader_worker(loader.dataset, seed):
+            loader.worker_init_fn(0)
 
 
 def _multiprocessing_start_method() -> str | None:

@@ -77,10 +77,9 @@ def sweep(
     jobs : int or "all", optional
         The number of runs that train side by side, each in a process of its own. "all" is one for each GPU, or
         without GPUs for each core. Default: one, or all workers if ``joblib.parallel_config`` chooses Dask.
-        Workers get copies of your objects, and call your callbacks themselves. They do not inherit settings such as
-        ``torch.set_default_dtype``.
+        Workers get copies of your objects and of your modules' variables, and call your callbacks themselves.
     shard : str or pair of int, optional
-        ``"I/N"`` trains only share I of N, counted modulo N. It needs ``out``.
+        ``"I/N"`` trains only share I of N, where I counts from 0 or from 1. It needs ``out``.
     dry_run : bool
         Check the runs and read their folders, without training or writing. See the result's ``states``.
     report : callable, optional
@@ -113,7 +112,7 @@ def sweep(
 
     On a Dask cluster, give each worker one thread. The workers must have topokit and be able to read your modules and
     data files, and ``out`` must be on a file system that they share. Dask assigns the GPUs and replaces lost workers.
-    Ctrl-C does not stop the runs that have begun there.
+    Ctrl-C does not stop the runs that have begun there. Pass `jobs` to make an adaptive cluster grow to that size.
 
     Examples
     --------

@@ -1,7 +1,6 @@
-"""joblib's local worker processes, set up for long runs.
+"""Local worker processes, set up for long runs.
 
-joblib's default backend keeps all workers in one loky executor, which kills every worker as soon as one dies, and also
-on Ctrl-C. This backend gives each worker an executor of its own, so that a death costs one run.
+A loky executor kills all its workers as soon as one dies. So each worker has its own, and a death costs one run.
 
 Each worker watches two pipes. A message in the first makes it send SIGTERM to itself, at which a run saves its state.
 The second closes with the parent, however that ends, and the worker then exits at once.
@@ -16,14 +15,13 @@ import os
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from importlib import import_module
 from multiprocessing import Pipe, active_children, get_context
 from multiprocessing.connection import Connection, wait
-from threading import RLock, Thread
-from typing import Any, cast
+from threading import Thread
+from typing import Any
 
-from joblib import ParallelBackendBase
 from joblib.externals.loky import BrokenProcessPool, ProcessPoolExecutor
 
 from topokit.system.garbage import garbage_collector_paused
@@ -31,34 +29,36 @@ from topokit.system.threads import usable_cores
 from topokit_trainer.runner.config.option_values import WORKER_VARIABLE
 from topokit_trainer.runner.launch.forked import adopt_environment, has_server, hiding_main_script, set_process_title
 
+THREAD_VARIABLES = (
+    "OMP_NUM_THREADS",
+    "MKL_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "VECLIB_MAXIMUM_THREADS",
+    "BLIS_NUM_THREADS",
+    "NUMBA_NUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
+)
 
-class LocalBackend(ParallelBackendBase):  # type: ignore[misc]
-    """Has `size` workers. Batches must have one call.
 
-    `result_of_death` gets the arguments of a call whose worker has died, and returns what stands for its result.
-    """
+class LocalPool:
+    """Has `size` workers, each of which takes one call at a time."""
 
-    supports_retrieve_callback = True
+    death_error: type[Exception] = BrokenProcessPool
 
-    def __init__(self, size: int, result_of_death: Callable[..., Any]) -> None:
-        super().__init__(nesting_level=0)
-        self._result_of_death = result_of_death
+    def __init__(self, size: int) -> None:
+        self._size = size
         self._stop_reader, self._stop_writer = Pipe(duplex=False)
         self._life_reader, self._life_writer = Pipe(duplex=False)
         self.is_stopping = False
-        self._lock = RLock()  # joblib submits from the threads of the executors
-        self._calls: dict[Future[Any], tuple[int, tuple[Any, ...]]] = {}  # each with its worker and its arguments
-        self._loads = [0] * size
         self._executors: dict[int, Any] = {}
+        self._calls: dict[int, Future[bytes]] = {}  # the last of each worker
         if not has_server():  # the workers load PyTorch while the caller checks its runs
             for number in range(size):
                 self._start_worker(number, int)
 
     def _start_worker(self, number: int, function: Callable[..., Any], *arguments: Any) -> Future[Any]:
         """Start a worker with its first call."""
-        threads = os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // len(self._loads))))
-        environment = dict.fromkeys(self.MAX_NUM_THREADS_VARS, threads) | dict(os.environ)
-        environment[WORKER_VARIABLE] = str(number)
+        environment = os.environ | _share_of_threads(self._size) | {WORKER_VARIABLE: str(number)}
         start = {"context": get_context("forkserver")} if has_server() else {"env": environment}
         settings = (environment, self._stop_reader, self._life_reader)
         executor = ProcessPoolExecutor(1, initializer=_prepare_worker, initargs=settings, **start)
@@ -67,40 +67,18 @@ class LocalBackend(ParallelBackendBase):  # type: ignore[misc]
             future: Future[Any] = executor.submit(function, *arguments)
         return future
 
-    def effective_n_jobs(self, n_jobs: int) -> int:
-        """Return the number of workers."""
-        return len(self._loads)
+    def capacity(self) -> int:
+        """Return the most calls at a time."""
+        return self._size
 
-    def submit(self, func: Any, callback: Any = None) -> Future[Any]:
-        """Give the call of a batch to a free worker, and replace that worker if it has died."""
-        [(function, arguments, _)] = func.items
-        with self._lock:
-            number = self._loads.index(min(self._loads))
-            future = self._call(number, function, arguments)
-            self._loads[number] += 1
-            self._calls[future] = number, arguments
-        future.add_done_callback(callback)
-        return future
-
-    def _call(self, number: int, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Future[Any]:
-        if self.is_stopping:
-            future: Future[Any] = Future()
-            future.set_exception(BrokenProcessPool("the workers are stopping"))
-            return future
-        if number in self._executors:
-            with suppress(BrokenProcessPool):
-                return cast("Future[Any]", self._executors[number].submit(function, *arguments))
-        return self._start_worker(number, function, *arguments)
-
-    def retrieve_result_callback(self, out: Future[Any]) -> list[Any]:
-        """Free the worker of a finished call, and return the results of its batch."""
-        with self._lock:
-            number, arguments = self._calls.pop(out)
-            self._loads[number] -= 1
+    def submit(self, function: Callable[..., bytes], *arguments: Any) -> Future[bytes]:
+        """Give a call to a free worker, and replace that worker if it has died."""
+        number = next(k for k in range(self._size) if k not in self._calls or self._calls[k].done())
         try:
-            return [out.result()]
-        except BrokenProcessPool:
-            return [self._result_of_death(*arguments)]
+            self._calls[number] = self._executors[number].submit(function, *arguments)
+        except (KeyError, BrokenProcessPool):
+            self._calls[number] = self._start_worker(number, function, *arguments)
+        return self._calls[number]
 
     def stop(self) -> None:
         """Ask all workers to save their runs and to end. Any thread may call this, and so may a signal handler."""
@@ -116,7 +94,7 @@ class LocalBackend(ParallelBackendBase):  # type: ignore[misc]
     def close(self) -> None:
         """Wait until all workers have ended."""
         has_stopped = self.is_stopping
-        with ThreadPoolExecutor(len(self._loads)) as threads:  # each takes a moment to unload PyTorch
+        with ThreadPoolExecutor(self._size) as threads:  # each takes a moment to unload PyTorch
             try:
                 list(threads.map(lambda executor: executor.shutdown(), list(self._executors.values())))
             finally:
@@ -125,9 +103,21 @@ class LocalBackend(ParallelBackendBase):  # type: ignore[misc]
             pipe.close()
         # Cycles keep the semaphores of a dead worker. If SIGTERM ended this process now, Python would warn of them.
         self._executors.clear()
+        self._calls.clear()
         if has_stopped:
             active_children()  # makes multiprocessing forget the dead
             gc.collect()
+
+
+def _share_of_threads(workers: int) -> dict[str, str]:
+    """Divide each library's number of threads among the workers. By default, it is OpenMP's, or that of the cores."""
+
+    def total(variable: str, default: int) -> int:
+        text = os.environ.get(variable, "").partition(",")[0].strip()  # OpenMP has one for each level of nesting
+        return int(text) if text.isdecimal() else default
+
+    openmp = total("OMP_NUM_THREADS", usable_cores())
+    return {name: str(max(1, total(name, openmp) // workers)) for name in THREAD_VARIABLES}
 
 
 @contextmanager

@@ -1,0 +1,126 @@
+"""cloudpickle, with copies that have the same `ObjectHashes` as their originals."""
+
+from __future__ import annotations
+
+import io
+import pickle
+from typing import Any
+
+import cloudpickle
+import numpy as np
+
+
+class ExactPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Pickles several values, which may share objects. `load_all` reads its `result`."""
+
+    def __init__(self) -> None:
+        self._file = io.BytesIO()
+        super().__init__(self._file)
+        self._numbers: list[float] = []
+        self._places: dict[int, int] = {}  # in `_numbers`, by `id`
+
+    def result(self) -> tuple[bytes, bytes]:
+        """Return what has been dumped."""
+        return pickle.dumps(self._numbers), self._file.getvalue()
+
+    def persistent_id(self, value: object) -> int | None:
+        """Keep a number one object, as in ``def f(a=0.5, b=0.5)``. pickle would make two, which the hashes tell."""
+        if type(value) is not float and type(value) is not int:
+            return None
+        if id(value) not in self._places:
+            self._places[id(value)] = len(self._numbers)
+            self._numbers.append(value)
+        return self._places[id(value)]
+
+    def reducer_override(self, value: Any) -> Any:
+        """Keep a class's slots and qualified name, and leave a mapped array in its file."""
+        if type(value) is np.memmap and value.filename and value.mode != "c" and value.flags.c_contiguous:
+            return _reduce_mapped_array(value)
+        reduced = super().reducer_override(value)
+        is_class_by_value = isinstance(value, type) and reduced is not NotImplemented and len(reduced) > 2
+        if is_class_by_value:
+            _, arguments, *_ = reduced
+            for namespace in (each for each in arguments if isinstance(each, dict)):  # an enumeration has none
+                namespace.update(header_of(value))
+        return reduced
+
+
+def header_of(definition: type) -> dict[str, Any]:
+    """Return the part of a class's body that must be known when the class is created."""
+    header = {"__module__": definition.__module__, "__qualname__": definition.__qualname__}
+    return header | {
+        name: vars(definition)[name] for name in ("__slots__", "__orig_bases__") if name in vars(definition)
+    }
+
+
+def _reduce_mapped_array(array: np.memmap[Any, Any]) -> tuple[Any, ...]:
+    whole = array
+    while isinstance(whole.base, np.memmap):
+        whole = whole.base
+    offset = whole.offset + array.ctypes.data - whole.ctypes.data
+    mode = "r" if array.mode == "r" else "r+"  # "w+" would empty the file
+    return np.memmap, (array.filename, array.dtype, mode, offset, array.shape)
+
+
+def load_all(pickled: tuple[bytes, bytes]) -> list[Any]:
+    """Return the values that an `ExactPickler` has dumped.
+
+    Examples
+    --------
+    >>> pickler = ExactPickler()
+    >>> pickler.dump([0.5] * 2)
+    >>> [(first, second)] = load_all(pickler.result())
+    >>> first is second
+    True
+    """
+    numbers, content = pickled
+    file = io.BytesIO(content)
+    unpickler = _Unpickler(file, pickle.loads(numbers))
+    values = []
+    while file.tell() < len(content):
+        values.append(unpickler.load())
+    return values
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, file: io.BytesIO, shared: list[Any]) -> None:
+        super().__init__(file)
+        self._shared = shared
+
+    def persistent_load(self, place: int) -> Any:
+        return self._shared[place]
+
+
+class _TrialPickler(ExactPickler):
+    """Leaves out the classes, because cloudpickle would replace their methods when this process loads them."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._classes: list[type] = []
+
+    def persistent_id(self, value: object) -> int | None:
+        if not isinstance(value, type):
+            return None
+        self._classes.append(value)
+        return len(self._classes) - 1
+
+    def copy(self, value: object) -> object:
+        self.dump(value)
+        self._file.seek(0)
+        return _Unpickler(self._file, self._classes).load()
+
+
+def can_be_pickled(value: object) -> bool:
+    """Return whether a value can be pickled, and loaded again.
+
+    Examples
+    --------
+    >>> from threading import Lock
+    >>> can_be_pickled([1]), can_be_pickled([Lock()])
+    (True, False)
+    """
+    try:
+        _TrialPickler().copy(value)
+    except Exception:  # an object may refuse with any error
+        return False
+    return True
