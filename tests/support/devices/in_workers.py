@@ -1,10 +1,9 @@
 """Emulated GPUs for the workers of a sweep, which are new processes."""
 
 import os
+from importlib import import_module
 
 import torch
-
-from support.devices import emulated_cuda
 
 
 class DeviceReporter:
@@ -16,7 +15,8 @@ class DeviceReporter:
     def __setstate__(self, state):
         vars(self).update(state)
         if not torch.cuda.is_available():
-            emulated_cuda.start(self.gpus)
+            # An import statement would send the state of the caller's emulator along.
+            import_module("support.devices.emulated_cuda").start(self.gpus)
 
     def __call__(self, model):
         return {"worker": int(os.environ["TOPOKIT_WORKER"]), "device": next(model.parameters()).device.index}

@@ -175,11 +175,9 @@ def test_a_worker_has_the_variables_and_the_code_that_the_caller_has_in_memory(e
     assert "project.script" not in sys.modules
 
 
-def test_a_module_whose_file_is_being_edited_arrives_whole(task, tmp_path):
+def test_a_module_whose_file_is_being_edited_still_arrives(task, tmp_path):
     (tmp_path / "project" / "task.py").write_text("def broken(:")
-    module = type(sys)("project.task")
-    for name in ("Colour", "cached", "decorated", "everything"):  # these need their definitions in the file
-        setattr(module, name, vars(task).pop(name))
+    del task.Colour, task.cached  # only these need their definitions in the file
     layer, arguments = as_in_worker((task.Layer(), task.ARGUMENTS))
     assert (layer.value(), arguments.rate) == (10, 0.1)
 
@@ -213,6 +211,7 @@ def test_a_mapped_array_stays_in_its_file(tmp_path):
     assert np.array_equal(load_all(pickler.result())[0], rows)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("part", "difference"),
     [("model", "another model or loss"), ("data", "other training data"), ("evaluate", r"other code .* GUARDED")],
@@ -220,7 +219,7 @@ def test_a_mapped_array_stays_in_its_file(tmp_path):
 def test_a_worker_refuses_what_differs_from_the_callers_run(part, difference, task):
     def open_in_worker():
         parts = {part: getattr(sys.modules["project.task"], part)}
-        bundle = bundles.Bundler(1).bundle(design("ring", 4), TrainConfig(steps=2), parts)
+        bundle = bundles.Bundler(1).bundle(design("ring", 4), TrainConfig(steps=2, batch_size=4), parts)
         forget_project()
         with bundles.opening(bundle) as copies:
             return copies[part] is not parts[part]

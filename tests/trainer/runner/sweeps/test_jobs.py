@@ -269,7 +269,7 @@ torch.set_default_dtype(torch.float64)
 torch.set_float32_matmul_precision("high")
 methods = {"objects": {"model": task.model, "data": task.data}, "names": {"model": "task:model", "data": "task:data"}}
 options = dict(methods=methods, optimizer=task.optimizer, evaluate=task.evaluate, seed=[0, 1])
-options |= dict(nodes=4, steps=4, gradients="loop", threads=1)
+options |= dict(nodes=4, steps=4, batch_size=8, gradients="loop", threads=1)
 last = lambda runs: [{**run.rows[-1], "seconds": 0} for run in runs.records]
 in_turn = last(sweep("ring", out="in turn", **options))
 assert len(in_turn) == 4

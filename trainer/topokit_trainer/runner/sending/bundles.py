@@ -147,7 +147,14 @@ def opening(bundle: Bundle) -> Iterator[Mapping[str, Any]]:
 
 def _load_and_check(bundle: Bundle) -> _Objects:
     _LOADED.clear()
-    schedule, config, parts, named = next(each for each in load_all(bundle.pickled) if type(each) is _Run)
+    try:
+        values = load_all(bundle.pickled)
+    except (ImportError, AttributeError) as error:
+        raise InputError(
+            f"a worker cannot load your objects: {error}; let the workers import your modules and their libraries, "
+            "and reload a module that you have edited"
+        ) from error
+    schedule, config, parts, named = next(each for each in values if type(each) is _Run)
     adopt_objects(named)
     apply_torch_settings(bundle.torch_settings)  # an import may have changed them
     objects = _Objects(parts)

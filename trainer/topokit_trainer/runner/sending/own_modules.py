@@ -13,6 +13,7 @@ from __future__ import annotations
 import dis
 import inspect
 import sys
+from abc import update_abstractmethods
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from enum import EnumType
@@ -77,19 +78,26 @@ class ModulePickler(ExactPickler):
         is_importable = _is_importable(value)
         if is_importable:
             self.add_modules([value.__module__])
-        if isinstance(value, FunctionType) and not is_library(value.__globals__):
-            self._note_names(value.__code__)
-            home = value.__globals__.get("__name__", "")
-            if is_importable:
-                self.add_modules([home])
-            if home in self.modules and (state := _state_of_function(value)):
-                return _create_function, (home, value.__code__), state, None, None, _set_function_state
-        elif is_importable and isinstance(value, type) and not isinstance(value, EnumType):
+        if isinstance(value, FunctionType) and (reduced := self._reduce_function(value, is_importable)):
+            return reduced
+        if is_importable and isinstance(value, type) and not isinstance(value, EnumType):
             arguments = (type(value), value.__name__, value.__bases__, header_of(value))
             return _find_or_create_class, arguments, _members_of(vars(value)), None, None, _set_members
-        elif is_importable and (wrapped := _own_function_in(value)):  # a library's decorator has made it
+        if is_importable and (wrapped := _own_function_in(value)):  # as with `functools.cache` or `torch.compile`
             return _find, (value.__module__, value.__qualname__), wrapped, None, None, _set_wrapped_code
         return super().reducer_override(value)
+
+    def _reduce_function(self, function: FunctionType, is_importable: bool) -> tuple[Any, ...] | None:
+        """Send a function's code, which then reads the variables of its module. Return None to leave it to others."""
+        home = function.__globals__.get("__name__", "")
+        if not is_library(function.__globals__):
+            self._note_names(function.__code__)
+        if is_importable:
+            self.add_modules([home])  # a decorator's function is at home in another module
+        is_at_home = getattr(sys.modules.get(home), "__dict__", None) is function.__globals__ and home != "__main__"
+        if is_at_home and (is_importable or home in self.modules) and (state := _state_of_function(function)):
+            return _create_function, (home, function.__code__), state, None, None, _set_function_state
+        return None
 
     def _note_names(self, code: CodeType) -> None:
         for each in _nested_code(code):
@@ -209,6 +217,7 @@ def _set_members(owner: Any, members: Members) -> None:
         if name not in vars(owner) or not _is_record_of_python(name, value):
             with suppress(AttributeError, TypeError):  # a metaclass may protect what it has made
                 setattr(owner, name, value)
+    update_abstractmethods(owner)
 
 
 def _is_record_of_python(name: str, value: object) -> bool:
