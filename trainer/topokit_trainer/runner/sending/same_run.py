@@ -48,7 +48,7 @@ def build_run(
         replacing_default_device(CPU),
     ):
         config = resolve_auto_algorithm(replace(config, out=Path(folder)), schedule)
-        setup = RunSetup(schedule, config, World(), Overrides(**parts), writes=True)
+        setup = RunSetup(schedule, config, World(), Overrides(**parts), None, writes=True)
         with setup.identity.code.ignoring_own_changes():
             setup.build_nodes("loop", StoredReading(counts)).close()
     return BuiltRun(setup.identity.identity, setup.identity.code.digests_of_objects)
