@@ -19,9 +19,10 @@ from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.algorithms.seeded_algorithm import SeededAlgorithm
 from topokit_trainer.runner.assembly import Assembly, Overrides, assemble, perturb_initial_parameters, with_problem
 from topokit_trainer.runner.checks import resolve_auto_algorithm
+from topokit_trainer.runner.config.data_records import StoredReading
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.defaults import with_run_defaults
-from topokit_trainer.runner.folder.identity import IdentityCheck, StoredReading
+from topokit_trainer.runner.folder.identity import IdentityCheck
 from topokit_trainer.runner.folder.stored_run import StoredRun, refuse_foreign_files, with_kept_defaults
 from topokit_trainer.runner.for_data import adopt_design_of_rank_0
 from topokit_trainer.runner.local.pace import slowdown_for_rank

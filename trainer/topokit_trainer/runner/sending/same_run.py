@@ -18,8 +18,9 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import CPU, taking_turns
 from topokit_trainer.runner.assembly import Overrides
 from topokit_trainer.runner.checks import resolve_auto_algorithm
+from topokit_trainer.runner.config.data_records import StoredReading
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.identity import MAX_LISTED_NAMES, RunIdentity, StoredReading
+from topokit_trainer.runner.folder.identity import MAX_LISTED_NAMES, RunIdentity
 from topokit_trainer.runner.run_setup import RunSetup
 
 SAME_STATE_ADVICE = (
