@@ -21,6 +21,7 @@ from topokit_trainer.runner.checks import resolve_auto_algorithm
 from topokit_trainer.runner.config.data_records import StoredReading
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.identity import MAX_LISTED_NAMES, RunIdentity
+from topokit_trainer.runner.folder.once import reading_data_once
 from topokit_trainer.runner.run_setup import RunSetup
 
 SAME_STATE_ADVICE = (
@@ -49,7 +50,8 @@ def build_run(
         replacing_default_device(CPU),
     ):
         config = resolve_auto_algorithm(replace(config, out=Path(folder)), schedule)
-        setup = RunSetup(schedule, config, World(), Overrides(**parts), None, writes=True)
+        with reading_data_once({}):  # the command's hashes are from before its checks ran the code
+            setup = RunSetup(schedule, config, World(), Overrides(**parts), None, writes=True)
         with setup.identity.code.ignoring_own_changes():
             setup.build_nodes("loop", StoredReading(counts)).close()
     return BuiltRun(setup.identity.identity, setup.identity.code.digests_of_objects)
@@ -59,7 +61,7 @@ def describe_difference(own: BuiltRun, callers: BuiltRun) -> str | None:
     """Say where a worker's run differs from its caller's, and what to do. Return None if they are the same."""
     ours = own.identity
     theirs = callers.identity
-    if names := [name for name, digest in callers.objects.items() if own.objects.get(name, digest) != digest]:
+    if names := _differing_objects(own, callers):
         return (
             f"other code or variables, in {_join(name.removesuffix(': ') for name in names)}; a variable that cannot "
             "be pickled is as its module's import makes it, so keep settings apart from locks and open files, and "
@@ -76,6 +78,16 @@ def describe_difference(own: BuiltRun, callers: BuiltRun) -> str | None:
     if names:
         return f"another model or loss, in {_join(names)}; give all machines the same files, and {SAME_STATE_ADVICE}"
     return None
+
+
+def _differing_objects(own: BuiltRun, callers: BuiltRun) -> list[str]:
+    """Accept a variable as it is now, or as it was before the caller ran code that, say, opened a file in it."""
+    names = []
+    for name, digest in callers.objects.items():
+        before_runs = callers.identity.code[name].digest
+        if own.objects.get(name, digest) not in (digest, before_runs):
+            names.append(name)
+    return names
 
 
 def _join(names: Iterable[str]) -> str:
