@@ -1,13 +1,14 @@
 """Ordinary contents of the user's modules, which a worker must get without harm to itself or to its caller."""
 
 import importlib
+import json
 import sys
 from textwrap import dedent
 
 import pytest
 
 from topokit import design
-from topokit_trainer import TrainConfig
+from topokit_trainer import TrainConfig, sweep
 from topokit_trainer.runner.folder.once import reading_data_once
 from topokit_trainer.runner.launch.dry_run import check_run
 from topokit_trainer.runner.sending import bundles
@@ -70,3 +71,41 @@ def test_a_worker_accepts_what_the_checks_of_a_sweep_have_changed(change, module
     forget_modules()
     with bundles.opening(bundle) as parts:
         assert parts["model"] is not task.model
+
+
+@pytest.mark.integration
+def test_one_job_and_workers_record_the_same_identity(module_of, tmp_path):
+    text = """
+        import numpy as np, torch
+        CALLS = 0
+        READS = [0]
+        class Noisy(torch.utils.data.Dataset):
+            def __init__(self):
+                self.generator = np.random.default_rng(0)
+            def __len__(self):
+                return 40
+            def __getitem__(self, index):
+                READS[0] += 1
+                return torch.tensor(self.generator.normal(size=3), dtype=torch.float32), index % 2
+        def data():
+            return Noisy(), Noisy()
+        def model():
+            global CALLS
+            CALLS += 1
+            return torch.nn.Linear(3, 2)
+    """
+
+    def start(folder, jobs):
+        forget_modules()
+        task = module_of(text)
+        options = {"nodes": 4, "steps": 2, "batch_size": 4, "lr": 0.1, "seed": [0, 1], "out": tmp_path / folder}
+        sweep("ring", data=task.data, model=task.model, jobs=jobs, **options)
+        files = sorted((tmp_path / folder).glob("*/metrics.jsonl"))
+        return [(file, file.stat().st_mtime_ns) for file in files]
+
+    stored = {jobs: start(f"by{jobs}", jobs) for jobs in (1, 2)}
+    one, two = (json.loads(stored[jobs][0][0].with_name("identity.json").read_text()) for jobs in (1, 2))
+    assert one["data_code"]
+    assert one == two
+    assert start("by2", 1) == stored[2]
+    assert start("by1", 2) == stored[1]

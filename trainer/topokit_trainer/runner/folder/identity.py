@@ -280,7 +280,8 @@ class IdentityCheck:
         self.identity.data = built.data
         self.identity.has_fixed_data = built.has_fixed_data
         if self._hashes_code and any(record.random_parts for record in built.data.values()):
-            self.identity.data_code = self.code.checksums_of_data()
+            callers = code_of_caller()
+            self.identity.data_code = (callers and callers.data_code) or self.code.checksums_of_data()
         self.identity.model = built.model
         self.identity.results = built.results
         if built.batch_size is not None:
@@ -462,7 +463,8 @@ def code_checksums(config: TrainConfig, parts: Mapping[str, Any]) -> Checksums:
 
 def _hash_code(config: TrainConfig, parts: Mapping[str, Any], *, hashes_objects: bool) -> UserCodeHashes:
     code = UserCodeHashes(config, parts, hashes_objects=hashes_objects)
-    code.checksums = code_of_caller() or code.checksums
+    if callers := code_of_caller():
+        code.checksums = callers.code
     return code
 
 

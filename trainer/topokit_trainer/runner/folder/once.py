@@ -5,10 +5,21 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    from topokit_trainer.common.checksums import Checksums
+
+
+class CallersCode(NamedTuple):
+    """The fields ``code`` and ``data_code`` of the identity that a run would record in the caller's process."""
+
+    code: Checksums
+    data_code: Checksums
+
 
 _READINGS: ContextVar[dict[Hashable, Any] | None] = ContextVar("readings", default=None)
-_CODE_OF_CALLER: ContextVar[dict[str, Any] | None] = ContextVar("code_of_caller", default=None)
+_CODE_OF_CALLER: ContextVar[CallersCode | None] = ContextVar("code_of_caller", default=None)
 
 
 @contextmanager
@@ -31,7 +42,7 @@ def shared_readings() -> dict[Hashable, Any]:
 
 
 @contextmanager
-def using_code_of_caller(checksums: dict[str, Any] | None) -> Iterator[None]:
+def using_code_of_caller(checksums: CallersCode | None) -> Iterator[None]:
     """Let a run record the caller's hashes of the code, once its worker has found that it has the same objects.
 
     Only the caller knows the files from before an edit, and the variables from before its checks ran the code.
@@ -43,6 +54,6 @@ def using_code_of_caller(checksums: dict[str, Any] | None) -> Iterator[None]:
         _CODE_OF_CALLER.reset(token)
 
 
-def code_of_caller() -> dict[str, Any] | None:
+def code_of_caller() -> CallersCode | None:
     """Return the hashes of the enclosing `using_code_of_caller`, if any."""
     return _CODE_OF_CALLER.get()

@@ -12,7 +12,7 @@ import warnings
 from contextlib import suppress
 from dataclasses import replace
 from traceback import format_exception
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import cloudpickle
 import torch
@@ -22,7 +22,7 @@ from topokit_trainer.common.seeding import taking_turns
 from topokit_trainer.runner.config.option_values import WORKER_VARIABLE
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.identity import code_checksums
-from topokit_trainer.runner.folder.once import using_code_of_caller
+from topokit_trainer.runner.folder.once import CallersCode, using_code_of_caller
 from topokit_trainer.runner.folder.writer import make_folder
 from topokit_trainer.runner.jobs.job import Job, Outcome, train_job
 from topokit_trainer.runner.ranks.process_group import configured_device
@@ -34,7 +34,7 @@ class Parcel(NamedTuple):
 
     job: bytes  # without the user's objects
     bundle: Bundle
-    code: dict[str, Any] | None  # the hashes of the user's code, if the run has a folder
+    code: CallersCode | None  # the hashes of the user's code, if the run has a folder
 
 
 class Packer:
@@ -50,7 +50,8 @@ class Packer:
             bundle = self._bundler.bundle(job.schedule, job.config, job.parts)
             if job.config.out is not None:
                 make_folder(job.config.out.parent)  # a worker that does not see it has another file system
-                code = code_checksums(job.config.with_defaults(), job.parts)
+                checksums = code_checksums(job.config.with_defaults(), job.parts)
+                code = CallersCode(checksums, bundle.built.identity.data_code)
         except NotSentError:
             raise
         except Exception as error:
