@@ -9,6 +9,7 @@ import pytest
 
 from topokit import design
 from topokit_trainer import TrainConfig, sweep
+from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.runner.folder.once import reading_data_once
 from topokit_trainer.runner.launch.dry_run import check_run
 from topokit_trainer.runner.sending import bundles
@@ -109,3 +110,21 @@ def test_one_job_and_workers_record_the_same_identity(module_of, tmp_path):
     assert one == two
     assert start("by2", 1) == stored[2]
     assert start("by1", 2) == stored[1]
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from random import random as draw",
+        "from numpy.random import rand as draw",
+        "from scipy.stats import norm; draw = norm(0, 1).rvs",
+        "import torch; G = torch.default_generator; draw = lambda: torch.rand(1, generator=G).item()",
+    ],
+)
+def test_a_workers_seed_reaches_the_global_generators_under_other_names(source, module_of):
+    task = module_of(f"{source}\ndef noise():\n    return draw()")
+    with seeded_global_rngs(1):
+        expected = task.noise()
+    noise = as_in_worker(task.noise)
+    with seeded_global_rngs(1):
+        assert noise() == expected

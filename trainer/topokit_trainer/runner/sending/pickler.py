@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import io
 import pickle
+import random
 from typing import Any
 
 import cloudpickle
 import numpy as np
+import torch
+
+_GLOBAL_GENERATORS = (vars(random)["random"].__self__, vars(np.random)["rand"].__self__, torch.default_generator)
+_PLACES_OF_GENERATORS = {id(generator): place for place, generator in enumerate(_GLOBAL_GENERATORS)}
 
 
 class ExactPickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -34,6 +39,8 @@ class ExactPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, value: Any) -> Any:
         """Keep a class's slots and qualified name, and leave a mapped array in its file."""
+        if id(value) in _PLACES_OF_GENERATORS:  # as after `from random import random`; no run would seed a copy
+            return _global_generator, (_PLACES_OF_GENERATORS[id(value)],)
         if type(value) is np.memmap and value.filename and value.mode != "c" and value.flags.c_contiguous:
             return _reduce_mapped_array(value)
         reduced = super().reducer_override(value)
@@ -51,6 +58,10 @@ def header_of(definition: type) -> dict[str, Any]:
     return header | {
         name: vars(definition)[name] for name in ("__slots__", "__orig_bases__") if name in vars(definition)
     }
+
+
+def _global_generator(place: int) -> object:
+    return _GLOBAL_GENERATORS[place]
 
 
 def _reduce_mapped_array(array: np.memmap[Any, Any]) -> tuple[Any, ...]:

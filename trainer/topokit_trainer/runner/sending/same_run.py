@@ -15,7 +15,7 @@ from topokit.system.garbage import collecting_new_garbage
 from topokit_trainer.common.checksums import differing_names
 from topokit_trainer.common.default_device import replacing_default_device
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.seeding import CPU, taking_turns
+from topokit_trainer.common.seeding import CPU, seeded_global_rngs, taking_turns
 from topokit_trainer.runner.assembly import Overrides
 from topokit_trainer.runner.checks import resolve_auto_algorithm
 from topokit_trainer.runner.config.data_records import StoredReading
@@ -50,7 +50,8 @@ def build_run(
         replacing_default_device(CPU),
     ):
         config = resolve_auto_algorithm(replace(config, out=Path(folder)), schedule)
-        with reading_data_once({}):  # the command's hashes are from before its checks ran the code
+        # The command's hashes are from before its checks ran the code. A variable may hold a global generator.
+        with reading_data_once({}), seeded_global_rngs(0):
             setup = RunSetup(schedule, config, World(), Overrides(**parts), None, writes=True)
         with setup.identity.code.ignoring_own_changes():
             setup.build_nodes("loop", StoredReading(counts)).close()
