@@ -6,6 +6,7 @@ import sys
 from textwrap import dedent
 
 import pytest
+import torch
 
 from topokit import design
 from topokit_trainer import TrainConfig, sweep
@@ -128,3 +129,57 @@ def test_a_workers_seed_reaches_the_global_generators_under_other_names(source, 
     noise = as_in_worker(task.noise)
     with seeded_global_rngs(1):
         assert noise() == expected
+
+
+def test_a_variable_that_owns_a_resource_is_not_copied(module_of):
+    task = module_of("""
+        import multiprocessing
+        RECEIVER, SENDER = multiprocessing.Pipe()
+        CLOSED = []
+        class Scratch:
+            def __del__(self):
+                CLOSED.append(1)
+        SCRATCH = Scratch()
+        def f(): ...
+    """)
+    pickled(task.f)
+    assert not task.CLOSED
+    task.SENDER.send(1)
+    assert task.RECEIVER.recv() == 1
+
+
+@pytest.mark.integration
+def test_a_worker_accepts_loggers_files_and_other_ordinary_variables(module_of, tmp_path):
+    task = module_of(f"""
+        import collections, dataclasses, enum, logging, os, pathlib, re, sys, threading, torch
+        from os import environ
+        LOG = logging.getLogger("study")
+        OUT = open({str(tmp_path / "log.txt")!r}, "a")
+        SOURCE = open(__file__)
+        LOCAL = threading.local()
+        PATTERN = re.compile("a")
+        NAMES = {{"a", "b", "c"}}
+        UNSET = object()
+        COUNTS = collections.defaultdict(lambda: 0)
+        class Kind(enum.Enum):
+            WIDE = 8
+        @dataclasses.dataclass(frozen=True)
+        class Options:
+            kind: Kind = Kind.WIDE
+            bias: object = UNSET
+        class Net(torch.nn.Module):
+            def __init__(self, options=Options(), file=sys.stderr):
+                super().__init__()
+                LOG.debug("%s", [OUT.name, SOURCE.fileno(), LOCAL, PATTERN, NAMES, COUNTS, environ.get("A")])
+                assert options.bias is UNSET and Options().bias is UNSET
+                self.layers = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 2 + options.kind.value))
+            def forward(self, x):
+                return self.layers(x)
+    """)
+    with task.OUT, task.SOURCE:
+        bundle = bundles.Bundler(1).bundle(design("ring", 4), TrainConfig(steps=2, batch_size=4), {"model": task.Net})
+        forget_modules()
+        with bundles.opening(bundle) as parts:
+            copy = sys.modules["study.task"]
+            with copy.OUT, copy.SOURCE:
+                assert isinstance(parts["model"](), torch.nn.Module)

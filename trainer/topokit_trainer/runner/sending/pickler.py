@@ -115,6 +115,11 @@ class _TrialPickler(ExactPickler):
         self._classes.append(value)
         return len(self._classes) - 1
 
+    def reducer_override(self, value: Any) -> Any:
+        if hasattr(type(value), "__del__") and not isinstance(value, io.BytesIO | io.StringIO):
+            raise pickle.PicklingError("a copy would close what the original still uses")
+        return super().reducer_override(value)
+
     def copy(self, value: object) -> object:
         self.dump(value)
         self._file.seek(0)
@@ -122,7 +127,7 @@ class _TrialPickler(ExactPickler):
 
 
 def can_be_pickled(value: object) -> bool:
-    """Return whether a value can be pickled, and loaded again.
+    """Return whether a value can be pickled, and loaded again. That excludes objects with ``__del__``, such as files.
 
     Examples
     --------
