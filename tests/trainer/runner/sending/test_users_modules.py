@@ -148,6 +148,18 @@ def test_a_variable_that_owns_a_resource_is_not_copied(module_of):
     assert task.RECEIVER.recv() == 1
 
 
+def test_a_class_that_cannot_be_pickled_is_as_the_import_makes_it(module_of):
+    task = module_of("""
+        import threading
+        def declarative_base():
+            return type("Registry", (), {"lock": threading.Lock()})
+        Base = declarative_base()
+        def f():
+            return Base.__name__
+    """)
+    assert as_in_worker(task.f)() == "Registry"
+
+
 @pytest.mark.integration
 def test_a_worker_accepts_loggers_files_and_other_ordinary_variables(module_of, tmp_path):
     task = module_of(f"""

@@ -112,6 +112,8 @@ class _TrialPickler(ExactPickler):
     def persistent_id(self, value: object) -> int | None:
         if not isinstance(value, type):
             return None
+        if not any(value is known for known in self._classes):
+            ExactPickler().dump(value)  # one that a function has made is pickled with its members
         self._classes.append(value)
         return len(self._classes) - 1
 
