@@ -410,3 +410,8 @@ def register_load_pre_hook(module: nn.Module, hook: Callable[..., None]) -> Remo
     """Do what ``module.register_load_state_dict_pre_hook`` does, which a ScriptModule refuses."""
     handle: RemovableHandle = nn.Module._register_load_state_dict_pre_hook(module, hook, with_module=True)
     return handle
+
+
+def untyped_storage_of(storage: Any) -> Any:
+    """Return the memory of a ``TypedStorage``, whose public methods warn that they are deprecated."""
+    return storage._untyped_storage

@@ -160,6 +160,19 @@ def test_a_class_that_cannot_be_pickled_is_as_the_import_makes_it(module_of):
     assert as_in_worker(task.f)() == "Registry"
 
 
+def test_views_of_a_tensor_are_sent_once(module_of):
+    task = module_of("""
+        import torch
+        X = torch.randn(200, 1000)
+        SAMPLES = list(X)
+        def f():
+            X[7] = 1
+            return SAMPLES[7].sum().item()
+    """)
+    assert sum(map(len, pickled(task.f))) < 2 * task.X.nbytes
+    assert as_in_worker(task.f)() == 1000
+
+
 @pytest.mark.integration
 def test_a_worker_accepts_loggers_files_and_other_ordinary_variables(module_of, tmp_path):
     task = module_of(f"""

@@ -11,6 +11,8 @@ import cloudpickle
 import numpy as np
 import torch
 
+from topokit_trainer.common.torch_private import untyped_storage_of
+
 _GLOBAL_GENERATORS = (vars(random)["random"].__self__, vars(np.random)["rand"].__self__, torch.default_generator)
 _PLACES_OF_GENERATORS = {id(generator): place for place, generator in enumerate(_GLOBAL_GENERATORS)}
 
@@ -23,6 +25,7 @@ class ExactPickler(cloudpickle.Pickler):  # type: ignore[misc]
         super().__init__(self._file)
         self._numbers: list[float] = []
         self._places: dict[int, int] = {}  # in `_numbers`, by `id`
+        self._storages: dict[tuple[Any, ...], Any] = {}  # the first for each block of memory
 
     def result(self) -> tuple[bytes, bytes]:
         """Return what has been dumped."""
@@ -43,6 +46,8 @@ class ExactPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return _global_generator, (_PLACES_OF_GENERATORS[id(value)],)
         if type(value) is np.memmap and value.filename and value.mode != "c" and value.flags.c_contiguous:
             return _reduce_mapped_array(value)
+        if type(value) is torch.TypedStorage and (first := self._first_storage_like(value)) is not value:
+            return _same, (first,)
         reduced = super().reducer_override(value)
         is_class_by_value = isinstance(value, type) and reduced is not NotImplemented and len(reduced) > 2
         if is_class_by_value:
@@ -50,6 +55,16 @@ class ExactPickler(cloudpickle.Pickler):  # type: ignore[misc]
             for namespace in (each for each in arguments if isinstance(each, dict)):  # an enumeration has none
                 namespace.update(header_of(value))
         return reduced
+
+    def _first_storage_like(self, storage: Any) -> Any:
+        """Return one object for all views of a tensor. Otherwise, pickle writes the whole memory for each of them."""
+        memory = untyped_storage_of(storage)
+        key = memory.device, memory.data_ptr(), memory.nbytes(), storage.dtype
+        return self._storages.setdefault(key, storage)
+
+
+def _same(value: object) -> object:
+    return value
 
 
 def header_of(definition: type) -> dict[str, Any]:
@@ -94,7 +109,7 @@ def load_all(pickled: tuple[bytes, bytes]) -> list[Any]:
 
 
 class _Unpickler(pickle.Unpickler):
-    def __init__(self, file: io.BytesIO, shared: list[Any]) -> None:
+    def __init__(self, file: io.BytesIO, shared: list[Any] | dict[int, Any]) -> None:
         super().__init__(file)
         self._shared = shared
 
@@ -103,19 +118,20 @@ class _Unpickler(pickle.Unpickler):
 
 
 class _TrialPickler(ExactPickler):
-    """Leaves out the classes, because cloudpickle would replace their methods when this process loads them."""
+    """Leaves out plain arrays, which may be large, and classes, whose methods cloudpickle would replace on loading."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._classes: list[type] = []
+        self._left_out: dict[int, object] = {}
 
     def persistent_id(self, value: object) -> int | None:
-        if not isinstance(value, type):
+        if isinstance(value, type):
+            if id(value) not in self._left_out:
+                ExactPickler().dump(value)  # one that a function has made is pickled with its members
+        elif not _is_plain_array(value):
             return None
-        if not any(value is known for known in self._classes):
-            ExactPickler().dump(value)  # one that a function has made is pickled with its members
-        self._classes.append(value)
-        return len(self._classes) - 1
+        self._left_out[id(value)] = value
+        return id(value)
 
     def reducer_override(self, value: Any) -> Any:
         if hasattr(type(value), "__del__") and not isinstance(value, io.BytesIO | io.StringIO):
@@ -125,7 +141,13 @@ class _TrialPickler(ExactPickler):
     def copy(self, value: object) -> object:
         self.dump(value)
         self._file.seek(0)
-        return _Unpickler(self._file, self._classes).load()
+        return _Unpickler(self._file, self._left_out).load()
+
+
+def _is_plain_array(value: Any) -> bool:
+    if type(value) is np.ndarray:
+        return not value.dtype.hasobject
+    return type(value) is torch.TypedStorage
 
 
 def can_be_pickled(value: object) -> bool:
