@@ -5,6 +5,7 @@ import json
 import sys
 from textwrap import dedent
 
+import numpy as np
 import pytest
 import torch
 
@@ -171,6 +172,13 @@ def test_views_of_a_tensor_are_sent_once(module_of):
     """)
     assert sum(map(len, pickled(task.f))) < 2 * task.X.nbytes
     assert as_in_worker(task.f)() == 1000
+
+
+def test_a_mapped_array_without_its_file_is_copied(tmp_path):
+    np.save(tmp_path / "rows.npy", np.arange(10.0))
+    rows = np.load(tmp_path / "rows.npy", mmap_mode="r")
+    (tmp_path / "rows.npy").unlink()
+    assert np.array_equal(as_in_worker(rows), rows)
 
 
 @pytest.mark.integration

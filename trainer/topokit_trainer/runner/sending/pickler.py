@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import pickle
 import random
 from typing import Any
@@ -44,7 +45,7 @@ class ExactPickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Keep a class's slots and qualified name, and leave a mapped array in its file."""
         if id(value) in _PLACES_OF_GENERATORS:  # as after `from random import random`; no run would seed a copy
             return _global_generator, (_PLACES_OF_GENERATORS[id(value)],)
-        if type(value) is np.memmap and value.filename and value.mode != "c" and value.flags.c_contiguous:
+        if type(value) is np.memmap and _can_be_mapped_again(value):
             return _reduce_mapped_array(value)
         if type(value) is torch.TypedStorage and (first := self._first_storage_like(value)) is not value:
             return _same, (first,)
@@ -77,6 +78,11 @@ def header_of(definition: type) -> dict[str, Any]:
 
 def _global_generator(place: int) -> object:
     return _GLOBAL_GENERATORS[place]
+
+
+def _can_be_mapped_again(array: np.memmap[Any, Any]) -> bool:
+    has_file = array.filename is not None and os.path.isfile(array.filename)
+    return has_file and array.mode != "c" and array.flags.c_contiguous
 
 
 def _reduce_mapped_array(array: np.memmap[Any, Any]) -> tuple[Any, ...]:
