@@ -181,6 +181,20 @@ def test_a_mapped_array_without_its_file_is_copied(tmp_path):
     assert np.array_equal(as_in_worker(rows), rows)
 
 
+def test_a_module_that_parses_its_arguments_arrives_in_a_worker_with_others(module_of, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["script.py", "--width", "3"])
+    task = module_of("""
+        import argparse
+        parser = argparse.ArgumentParser()
+        parser.add_argument("--width", type=int)
+        args = parser.parse_args()
+        def f():
+            return args.width
+    """)
+    monkeypatch.setattr(sys, "argv", ["dask", "worker"])
+    assert as_in_worker(task.f)() == 3
+
+
 @pytest.mark.integration
 def test_a_worker_accepts_loggers_files_and_other_ordinary_variables(module_of, tmp_path):
     task = module_of(f"""

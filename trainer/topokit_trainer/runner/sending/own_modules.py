@@ -184,7 +184,7 @@ def _import_or_create(name: str) -> ModuleType:
         try:
             with seeded_for_import():
                 import_module(name)
-        except Exception:  # the file is being edited, or is not on this machine; its contents follow
+        except (Exception, SystemExit):  # it is being edited, is missing, or rejects this process's arguments
             sys.modules[name] = ModuleType(name)
             package, _, last = name.rpartition(".")
             if package:
