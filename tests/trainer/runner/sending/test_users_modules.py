@@ -195,6 +195,17 @@ def test_a_module_that_parses_its_arguments_arrives_in_a_worker_with_others(modu
     assert as_in_worker(task.f)() == 3
 
 
+def test_a_relative_import_inside_a_function_gets_the_callers_variables(module_of):
+    options = module_of("WIDTH = 1", "settings.options")
+    task = module_of("""
+        def f():
+            from .settings.options import WIDTH
+            return WIDTH
+    """)
+    options.WIDTH = 5
+    assert as_in_worker(task.f)() == 5
+
+
 @pytest.mark.integration
 def test_a_worker_accepts_loggers_files_and_other_ordinary_variables(module_of, tmp_path):
     task = module_of(f"""

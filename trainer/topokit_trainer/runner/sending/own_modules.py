@@ -101,7 +101,7 @@ class ModulePickler(ExactPickler):
 
     def _note_names(self, code: CodeType) -> None:
         for each in _nested_code(code):
-            self._names_in_code.update(each.co_names)
+            self._names_in_code.update(part for name in each.co_names for part in name.split("."))
             self.add_modules(step.argval for step in dis.get_instructions(each) if step.opname == "IMPORT_NAME")
 
 
