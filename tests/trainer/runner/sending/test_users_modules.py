@@ -241,3 +241,15 @@ def test_a_worker_accepts_loggers_files_and_other_ordinary_variables(module_of, 
             copy = sys.modules["study.task"]
             with copy.OUT, copy.SOURCE:
                 assert isinstance(parts["model"](), torch.nn.Module)
+
+
+def test_a_marker_stays_the_object_that_others_compare_with(module_of):
+    task = module_of("""
+        import dataclasses, threading
+        from dataclasses import MISSING
+        UNSET = object()
+        GUARDED = [threading.Lock(), UNSET]
+        def f():
+            return GUARDED[1] is UNSET, dataclasses.field().default is MISSING
+    """)
+    assert as_in_worker(task.f)() == (True, True)

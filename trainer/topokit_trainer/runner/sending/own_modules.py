@@ -17,6 +17,7 @@ from abc import update_abstractmethods
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from enum import EnumType
+from functools import cached_property
 from importlib import import_module
 from types import CellType, CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType, new_class
 from typing import Any
@@ -34,6 +35,14 @@ FUNCTION_ATTRIBUTES = (
     "__kwdefaults__",
     "__dict__",
 )
+MEMBERS_OF_BARE_CLASS = {
+    *vars(type("Bare", (), {})),
+    "__slotnames__",
+    "__repr__",
+    "__bool__",
+    "__firstlineno__",
+    "__static_attributes__",
+}
 Members = tuple[list[str], dict[str, Any]]  # all names in a module or a class, and the values that can be pickled
 
 
@@ -75,6 +84,8 @@ class ModulePickler(ExactPickler):
         if isinstance(value, ModuleType) and _is_own_module(value.__name__):
             self.add_modules([value.__name__])
             return _import_or_create, (value.__name__,)
+        if _may_be_marker(value) and (place := self._places_of_markers.get(id(value))):
+            return _find_or_create_marker, (*place, type(value))
         is_importable = _is_importable(value)
         if is_importable:
             self.add_modules([value.__module__])
@@ -86,6 +97,19 @@ class ModulePickler(ExactPickler):
         if is_importable and (wrapped := _own_function_in(value)):  # as with `functools.cache` or `torch.compile`
             return _find, (value.__module__, value.__qualname__), wrapped, None, None, _set_wrapped_code
         return super().reducer_override(value)
+
+    @cached_property
+    def _places_of_markers(self) -> dict[int, tuple[str, str]]:
+        """By `id`, the first module that has a marker, and its name there."""
+        places: dict[int, tuple[str, str]] = {}
+        for module_name, module in list(sys.modules.items()):
+            if type(module) is ModuleType and module_name != "__main__" and module.__name__ == module_name:
+                if getattr(module.__spec__, "_initializing", False):  # its import may be what trains
+                    continue
+                for name, value in list(vars(module).items()):
+                    if _may_be_marker(value):
+                        places.setdefault(id(value), (module_name, name))
+        return places
 
     def _reduce_function(self, function: FunctionType, is_importable: bool) -> tuple[Any, ...] | None:
         """Send a function's code, which then reads the variables of its module. Return None to leave it to others."""
@@ -140,6 +164,15 @@ def _is_importable(value: Any) -> bool:
     with suppress(Exception):  # an object's __getattr__ may raise anything
         return _is_own_module(value.__module__) and _find(value.__module__, value.__qualname__) is value
     return False
+
+
+def _may_be_marker(value: object) -> bool:
+    """Return whether an object has nothing but its identity, as ``object()`` and ``dataclasses.MISSING``."""
+    kind = type(value)
+    if kind is object:
+        return True
+    is_bare = kind.__bases__ == (object,) and vars(kind).keys() <= MEMBERS_OF_BARE_CLASS
+    return is_bare and getattr(value, "__dict__", None) == {}
 
 
 def _own_function_in(wrapper: Any) -> FunctionType | None:
@@ -197,6 +230,12 @@ def _find(module: str, path: str) -> Any:
     for name in path.split("."):
         value = getattr(value, name)
     return value
+
+
+def _find_or_create_marker(module: str, name: str, kind: type) -> object:
+    """Prefer the imported marker, with which libraries and values that cannot be pickled compare."""
+    imported = getattr(_import_or_create(module), name, None)
+    return imported if type(imported) is kind and _may_be_marker(imported) else kind()
 
 
 def _find_or_create_class(metaclass: type, name: str, bases: tuple[type, ...], header: dict[str, Any]) -> Any:
