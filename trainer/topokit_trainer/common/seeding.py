@@ -8,8 +8,9 @@ import random
 import sys
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from threading import RLock
+from contextlib import AbstractContextManager, contextmanager, suppress
+from threading import RLock, Thread, current_thread
+from threading import enumerate as all_threads
 from typing import Any, cast
 
 import numpy as np
@@ -22,16 +23,63 @@ CPU = torch.device("cpu")
 # Swapping NumPy's global generator for a spare one is much faster than copying its state, or creating a generator.
 _SPARE_GENERATORS: list[np.random.MT19937] = []
 _turn = RLock()
+_loans: list[TurnLender] = []  # those whose callbacks are running, with the innermost last
 
 
-def taking_turns() -> AbstractContextManager[object]:
-    """Return the lock of the thread that may seed the global generators, or change PyTorch's global settings."""
+def _current_lock() -> Any:
+    for lender in _loans[::-1]:
+        if lender.lends_to(current_thread()):
+            return lender.lock
     return _turn
+
+
+@contextmanager
+def taking_turns() -> Iterator[None]:
+    """Let only this thread seed the global generators, or change PyTorch's global settings, during a block."""
+    while True:
+        lock = _current_lock()
+        with lock:
+            if lock is _current_lock():  # a loan may have ended meanwhile
+                yield
+                return
+
+
+class TurnLender:
+    """Lends a run's turn to the threads that its callbacks start, because a callback may wait for them."""
+
+    def __init__(self) -> None:
+        self.lock = RLock()
+        self._started: set[Thread] = set()
+        self._strangers: set[Thread] = set()
+
+    def lends_to(self, thread: Thread) -> bool:
+        """Return whether a thread may use the turn during this callback."""
+        return thread not in self._strangers
+
+    @contextmanager
+    def lending(self) -> Iterator[None]:
+        """Wrap a callback. Its end waits for a thread that still uses the turn."""
+        self._strangers = set(all_threads()) - self._started
+        _loans.append(self)
+        try:
+            yield
+        finally:
+            self._started = set(all_threads()) - self._strangers
+            try:
+                with self.lock:
+                    self._end_loan()
+            finally:  # Ctrl-C may interrupt the wait
+                self._end_loan()
+
+    def _end_loan(self) -> None:
+        with suppress(ValueError):
+            _loans.remove(self)
 
 
 def _forget_other_threads() -> None:
     global _turn
     _turn = RLock()
+    _loans.clear()
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from topokit.building.source import ScheduleLike
 from topokit.system.arguments import checks_keywords, require_type
 from topokit_trainer.common.ranks.default_group import count_ranks
-from topokit_trainer.common.seeding import taking_turns
+from topokit_trainer.common.seeding import TurnLender, taking_turns
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES, Overrides
 from topokit_trainer.runner.asynchronous.worker import AsyncWorker
 from topokit_trainer.runner.checks import uses_real_clock
@@ -33,7 +34,8 @@ def train(
 
     An existing process group is used and left open. Otherwise each call creates one for the duration of its run.
     In a notebook, a long run shows its progress, unless you pass ``report`` or ``on_step``.
-    Calls in several threads wait for each other, because a run seeds the global generators.
+    Calls in several threads wait for each other, because a run seeds the global generators. A thread that
+    ``on_step`` or ``on_evaluation`` has started may train during those callbacks.
 
     Parameters
     ----------
@@ -75,6 +77,7 @@ def train(
 
 def _train(schedule: ScheduleLike, config: TrainConfig | None, keywords: Keywords) -> RunResult:
     config, schedule_options, parts = _split_keywords(config, keywords, schedule)
+    parts |= _callbacks_that_may_train(parts)
     schedule = schedule_of_run(schedule, schedule_options, config)
     if uses_real_clock(schedule, config, count_ranks()):
         report = parts.pop("report", None)
@@ -90,6 +93,18 @@ def _train(schedule: ScheduleLike, config: TrainConfig | None, keywords: Keyword
     if add_seconds is None:
         return result
     return replace(result, metrics=add_seconds(result.metrics))
+
+
+def _callbacks_that_may_train(parts: Keywords) -> Keywords:
+    """Wrap the callbacks, so that they can start runs of their own."""
+    lender = TurnLender()
+
+    def call(callback: Callable[[Any], object], argument: object) -> None:
+        with lender.lending():
+            callback(argument)
+
+    names = [name for name in ("on_step", "on_evaluation") if callable(parts.get(name))]
+    return {name: partial(call, parts[name]) for name in names}
 
 
 def _split_keywords(

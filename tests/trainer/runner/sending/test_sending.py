@@ -271,3 +271,15 @@ def test_runs_in_threads_give_the_results_of_runs_in_turn():
         together = list(threads.map(loss, [0, 1], [0.2, 0.2]))
     assert together == [loss(0, 0), loss(1, 0)]
     assert np.random.get_bit_generator() is generator
+
+
+@pytest.mark.parametrize("callback", ["on_step", "on_evaluation"])
+def test_a_callback_may_wait_for_a_run_in_its_own_thread_pool(callback):
+    def loss(**options):
+        return train("ring", nodes=4, steps=2, gradients="loop", **options).final["loss"]
+
+    inner = []
+    with ThreadPoolExecutor(1) as pool:
+        outer = loss(**{callback: lambda _: inner.append(pool.submit(loss, seed=1).result(60))})
+    assert outer == loss()
+    assert inner == [loss(seed=1)] * 2
