@@ -17,6 +17,7 @@ from topokit_trainer.runner.checks import uses_real_clock
 from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, passed_objects, require_known_option, without_omitted
 from topokit_trainer.runner.config.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig
+from topokit_trainer.runner.folder.once import outside_of_command
 from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.ranks.process_group import open_world
 from topokit_trainer.runner.record.progress import notebook_progress
@@ -100,7 +101,7 @@ def _callbacks_that_may_train(parts: Keywords) -> Keywords:
     lender = TurnLender()
 
     def call(callback: Callable[[Any], object], argument: object) -> None:
-        with lender.lending():
+        with lender.lending(), outside_of_command():
             callback(argument)
 
     names = [name for name in ("on_step", "on_evaluation") if callable(parts.get(name))]

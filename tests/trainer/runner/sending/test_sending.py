@@ -1,6 +1,7 @@
 """What a worker gets from its caller. This process plays both, and forgets the user's modules in between."""
 
 import importlib
+import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
@@ -13,6 +14,7 @@ from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.runner.folder.object_hashes import ObjectHashes
+from topokit_trainer.runner.folder.once import CallersCode, using_code_of_caller
 from topokit_trainer.runner.sending import bundles
 from topokit_trainer.runner.sending.own_modules import ModulePickler
 from topokit_trainer.runner.sending.pickler import load_all
@@ -283,3 +285,15 @@ def test_a_callback_may_wait_for_a_run_in_its_own_thread_pool(callback):
         outer = loss(**{callback: lambda _: inner.append(pool.submit(loss, seed=1).result(60))})
     assert outer == loss()
     assert inner == [loss(seed=1)] * 2
+
+
+def test_a_run_inside_a_callback_of_a_worker_records_its_own_code(tmp_path):
+    def evaluate(model):
+        return {"one": 1}
+
+    def inner(_=None):
+        train("ring", nodes=4, steps=1, evaluate=evaluate, out=tmp_path)
+
+    with using_code_of_caller(CallersCode({}, {})):
+        train("ring", nodes=4, steps=1, on_step=inner)
+    assert "evaluate: " in json.loads((tmp_path / "identity.json").read_text())["code"]

@@ -54,6 +54,17 @@ def using_code_of_caller(checksums: CallersCode | None) -> Iterator[None]:
         _CODE_OF_CALLER.reset(token)
 
 
+@contextmanager
+def outside_of_command() -> Iterator[None]:
+    """Hide the command's hashes from a block, whose runs have other code and data than the command's."""
+    readings = _READINGS.set(None)
+    try:
+        with using_code_of_caller(None):
+            yield
+    finally:
+        _READINGS.reset(readings)
+
+
 def code_of_caller() -> CallersCode | None:
     """Return the hashes of the enclosing `using_code_of_caller`, if any."""
     return _CODE_OF_CALLER.get()
