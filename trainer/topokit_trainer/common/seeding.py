@@ -20,6 +20,7 @@ from numpy.random.mtrand import get_bit_generator, set_bit_generator
 from topokit.system.own_code import import_object
 
 CPU = torch.device("cpu")
+LOAN_POLL_SECONDS = 0.2  # a callback may begin to wait for a thread that waits for its turn
 # Swapping NumPy's global generator for a spare one is much faster than copying its state, or creating a generator.
 _SPARE_GENERATORS: list[np.random.MT19937] = []
 _turn = RLock()
@@ -38,10 +39,14 @@ def taking_turns() -> Iterator[None]:
     """Let only this thread seed the global generators, or change PyTorch's global settings, during a block."""
     while True:
         lock = _current_lock()
-        with lock:
+        if not lock.acquire(timeout=LOAN_POLL_SECONDS):
+            continue
+        try:
             if lock is _current_lock():  # a loan may have ended meanwhile
                 yield
                 return
+        finally:
+            lock.release()
 
 
 class TurnLender:

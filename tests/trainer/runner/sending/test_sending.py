@@ -3,6 +3,7 @@
 import importlib
 import json
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 
@@ -285,6 +286,25 @@ def test_a_callback_may_wait_for_a_run_in_its_own_thread_pool(callback):
         outer = loss(**{callback: lambda _: inner.append(pool.submit(loss, seed=1).result(60))})
     assert outer == loss()
     assert inner == [loss(seed=1)] * 2
+
+
+def test_a_callback_may_wait_for_a_run_that_has_begun_between_callbacks():
+    def evaluate(model):
+        if futures and not has_ended.is_set():
+            has_ended.set()
+            time.sleep(0.1)  # the other thread now asks for its turn
+        return {}
+
+    def on_step(step):
+        if step == 1:
+            futures.append(pool.submit(lambda: has_ended.wait(60) and train("ring", nodes=4, steps=1)))
+        if step == 3:
+            assert futures[0].result(60)
+
+    futures = []
+    has_ended = Event()
+    with ThreadPoolExecutor(1) as pool:
+        train("ring", nodes=4, steps=3, eval_every=1, evaluate=evaluate, on_step=on_step)
 
 
 def test_a_run_inside_a_callback_of_a_worker_records_its_own_code(tmp_path):
