@@ -217,7 +217,11 @@ def test_a_mapped_array_stays_in_its_file(tmp_path):
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("part", "difference"),
-    [("model", "another model or loss"), ("data", "other training data"), ("evaluate", r"other code .* GUARDED")],
+    [
+        ("model", "in model: GUARDED"),
+        ("data", "other training data"),
+        ("evaluate", r"other code .* GUARDED"),
+    ],
 )
 def test_a_worker_refuses_what_differs_from_the_callers_run(part, difference, task):
     def open_in_worker():
