@@ -12,6 +12,7 @@ from contextlib import contextmanager
 # the imports of PyTorch and numba cause.
 FIRST_FULL_COLLECTION_THRESHOLD = 100
 MAX_FROZEN_BY_PYTHON = 1000  # some versions count their immortal objects as frozen
+_frozen_modules = 0  # the number of modules at the last `freeze_imports`
 
 
 @contextmanager
@@ -33,6 +34,16 @@ def garbage_collector_paused() -> Iterator[None]:
             gc.enable()
 
 
+def freeze_imports() -> None:
+    """Hide all objects from the collector for good, in a process that topokit has started.
+
+    From then on, `collecting_new_garbage` repeats this after each block that has imported a module.
+    """
+    global _frozen_modules
+    _frozen_modules = len(sys.modules)
+    gc.freeze()
+
+
 @contextmanager
 def collecting_new_garbage() -> Iterator[None]:
     """Free the reference cycles that a ``with`` block leaves behind, and with them their memory.
@@ -50,12 +61,15 @@ def collecting_new_garbage() -> Iterator[None]:
     >>> reference() is None
     True
     """
-    may_freeze = gc.get_freeze_count() <= MAX_FROZEN_BY_PYTHON  # what the program has frozen must stay so
+    # What the program has frozen must stay so. Counting visits each frozen object.
+    may_freeze = not _frozen_modules and gc.get_freeze_count() <= MAX_FROZEN_BY_PYTHON
     if may_freeze:
         gc.freeze()
     try:
         yield
         gc.collect()
+        if 0 < _frozen_modules < len(sys.modules):
+            freeze_imports()
     finally:
         if may_freeze:
             gc.unfreeze()

@@ -24,7 +24,7 @@ from typing import Any
 
 from joblib.externals.loky import BrokenProcessPool, ProcessPoolExecutor
 
-from topokit.system.garbage import garbage_collector_paused
+from topokit.system.garbage import freeze_imports, garbage_collector_paused
 from topokit.system.threads import usable_cores
 from topokit_trainer.runner.config.option_values import WORKER_VARIABLE
 from topokit_trainer.runner.launch.forked import adopt_environment, has_server, hiding_main_script, set_process_title
@@ -145,7 +145,7 @@ def _prepare_worker(environment: dict[str, str], stop: Connection, life: Connect
         import_module("topokit_trainer.runner.jobs.parcels")
         import_module("topokit_trainer.runner.train")
         import_module("torch._dynamo")  # an optimizer's first step needs it
-    gc.freeze()  # loky searches for garbage between calls
+    freeze_imports()  # loky searches for garbage between calls
 
 
 def _follow_parent(stop: Connection, life: Connection) -> None:
