@@ -58,9 +58,13 @@ ANNOTATION_FUNCTIONS = {"__annotate__", "__annotate_func__"}
 
 ATTRIBUTE_OPCODES = {"LOAD_ATTR", "LOAD_METHOD"}
 ENTRY = "LOAD_ENTRY"  # stands for a subscript with a constant
+COMPUTED_ENTRY = "LOAD_ANY_ENTRY"  # stands for one with a variable
+LOOKUP_METHODS = {"get", "pop"}
+LOOKUP_CALL = "CALL_LOOKUP"  # follows an entry that one of them reads
+VARIABLE_OPCODES = {"LOAD_FAST", "LOAD_GLOBAL", "LOAD_DEREF"}
 # These read all attributes of some object, and the next ones all entries of the mapping before them.
 ALL_ATTRIBUTES_NAMES = {"vars", "__dict__", "asdict", "astuple", "to_container", "to_object"}
-ALL_ENTRIES_NAMES = {"DICT_MERGE", "DICT_UPDATE", "GET_ITER", "items", "values", "keys"}
+ALL_ENTRIES_NAMES = {"DICT_MERGE", "DICT_UPDATE", "GET_ITER", "items", "values", "keys", "copy"}
 
 
 @dataclass
@@ -75,8 +79,12 @@ class NamesInCode:
         Those of both after which it reads no further attribute or entry, as ``model`` in ``build(cfg.model)``.
     indirect : set of str
         Those of both that it does not read straight from a global or enclosed variable, as in ``self.args.width``.
-    unpacked : set of str
-        The variables whose entries it unpacks or iterates over.
+    unpacked, tables : set of str
+        The variables whose entries it unpacks or iterates over, and those in which it looks up a variable key.
+    entries : set of str
+        The keys that it looks up, as in ``cfg["width"]`` or ``cfg.get("width")``.
+    read_from : set of pairs
+        Each variable with an attribute or a key that it reads from it. They show which object a parameter stands for.
     reads_all_attributes : bool
         Whether it has a call such as ``vars(args)``.
     """
@@ -86,16 +94,14 @@ class NamesInCode:
     ends: set[str] = field(default_factory=set)
     indirect: set[str] = field(default_factory=set)
     unpacked: set[str] = field(default_factory=set)
+    tables: set[str] = field(default_factory=set)
+    entries: set[str] = field(default_factory=set)
+    read_from: set[tuple[str, str]] = field(default_factory=set)
     reads_all_attributes: bool = False
 
     def add_code(self, instructions: list[tuple[str, Any]], variables: Collection[str]) -> None:
         """Add the names in a function, which reads these global and enclosed `variables`."""
-        steps: list[tuple[str, Any]] = []
-        for step in instructions:
-            if step[0] == "BINARY_SUBSCR" and steps[-1][0] == "LOAD_CONST":  # `a["b"]` becomes one step, as `a.b` is
-                steps[-1] = ENTRY, steps[-1][1]
-            else:
-                steps.append(step)
+        steps = _with_lookups_as_steps(instructions)
         for (before, owner), (operation, argument), (following, next_argument) in zip(
             steps, steps[1:], steps[2:], strict=False
         ):
@@ -108,13 +114,20 @@ class NamesInCode:
             next_name = next_argument if following in ATTRIBUTE_OPCODES else following
             if next_name in ALL_ENTRIES_NAMES:
                 self.unpacked.add(argument)
+            elif following == COMPUTED_ENTRY:
+                self.tables.add(argument)
             if operation in ATTRIBUTE_OPCODES:
                 self.attributes.add(argument)
             elif operation in ("LOAD_CONST", ENTRY):
                 self.texts.add(argument)
             else:
                 continue
+            if operation == ENTRY:
+                self.entries.add(argument)
+            if operation != "LOAD_CONST" and isinstance(owner, str):
+                self.read_from.add((owner, argument))
             is_argument = operation == "LOAD_CONST" and following not in ("COPY", "STORE_SUBSCR")
+            is_argument |= following == LOOKUP_CALL
             if is_argument or before not in ("LOAD_GLOBAL", "LOAD_DEREF") or owner not in variables:
                 self.indirect.add(argument)
             if following not in (*ATTRIBUTE_OPCODES, ENTRY) or next_name in ALL_ENTRIES_NAMES:
@@ -137,7 +150,13 @@ class NamesInCode:
             joined.texts |= other.texts
             joined.ends |= other.ends
             joined.indirect |= other.indirect
+            joined.entries |= other.entries
         return joined
+
+    def unpacks(self, variable: str, options: Mapping[str, Any]) -> bool:
+        """Return whether the code may read any entry of a mapping, which it may have under the name of a parameter."""
+        aliases = {owner for owner, key in self.read_from if key in options}
+        return variable in self.tables or not self.unpacked.isdisjoint({variable, *aliases})
 
     def select(self, options: Mapping[str, Any], *, has_attributes: bool = True) -> dict[str, Any]:
         """Return the options that are named, or all of them if none is."""
@@ -147,6 +166,32 @@ class NamesInCode:
                 is_passed_through = type(value) is dict and key not in self.ends
                 selected[key] = self.select(value, has_attributes=has_attributes) if is_passed_through else value
         return selected or dict(options)
+
+
+def _with_lookups_as_steps(instructions: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
+    """Make one step of ``a["b"]`` and ``a.get("b")``, as ``a.b`` is. Mark ``a[key]`` and ``a.get(key)`` after ``a``."""
+    steps: list[tuple[str, Any]] = []
+    for operation, argument in instructions:
+        last_operation, last_argument = steps[-1] if steps else ("", None)
+        is_lookup = last_operation in ATTRIBUTE_OPCODES and last_argument in LOOKUP_METHODS
+        if operation == "BINARY_SUBSCR" and last_operation == "LOAD_CONST":
+            steps[-1] = ENTRY, last_argument
+        elif is_lookup and operation == "LOAD_CONST":
+            steps[-1] = ENTRY, argument
+            steps.append((LOOKUP_CALL, None))
+        elif is_lookup and operation in VARIABLE_OPCODES:
+            steps[-1] = COMPUTED_ENTRY, None
+            steps.append((operation, argument))
+        elif operation == "BINARY_SUBSCR":
+            start_of_key = len(steps) - 1
+            while steps[start_of_key][0] in (*ATTRIBUTE_OPCODES, ENTRY):
+                start_of_key -= 1
+            if steps[start_of_key][0] in VARIABLE_OPCODES:
+                steps.insert(start_of_key, (COMPUTED_ENTRY, None))
+            steps.append((operation, argument))
+        else:
+            steps.append((operation, argument))
+    return steps
 
 
 class ObjectHash(NamedTuple):
@@ -293,6 +338,7 @@ class ObjectHashes:
             self.names.add_code(instructions, value.__globals__.keys() | _closure_variables(value).keys())
         read = self._queue_variables_read(value, instructions)
         defaults = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *vars(value).values()]
+        self.names.add_texts(defaults)
         return [
             instructions,
             read,
@@ -328,12 +374,17 @@ class ObjectHashes:
         self._option_groups += 1
         return [tuple(options), tuple((options | names).values())]
 
-    def _named_options(self, options: dict[str, Any], name: str, *, has_attributes: bool = True) -> dict[str, Any]:
-        """Return the attributes or entries that count, of the variable `name` or of a part of it."""
+    def _named_options(self, options: dict[str, Any], name: str, owner: object) -> dict[str, Any]:
+        """Return the attributes or entries of `owner` that count. It is the variable `name`, or a part of it."""
         self.has_options = True
         named = self._named
         variable = name.partition("#")[0].rpartition(".")[2]
-        if named is None or named.reads_all_attributes or variable in named.unpacked:
+        has_attributes = type(owner) is not dict
+        if named is None or named.reads_all_attributes:
+            return options
+        if not _is_namespace(owner) and named.unpacks(variable, options):
+            return options
+        if not has_attributes and named.entries.isdisjoint(options):  # a table, whose keys may be any other strings too
             return options
         if named.indirect.isdisjoint(options):  # the object is passed on, but not to code that names any: to a library
             return options
@@ -343,16 +394,16 @@ class ObjectHashes:
         """Return the values that make up an object, which is the variable `name` or a part of it."""
         if name is not None and _is_namespace(value):
             kind = [type(value)] if self._named is None else _members_beside_fields(type(value))
-            options = self._named_options(vars(value), name)
+            options = self._named_options(vars(value), name, value)
             return [*kind, *self._queue_options(options, lambda key: f"{name}.{key}".lstrip("."))]
         if name and value is self._values_by_name[name] and _is_dict_of_options(value):
-            options = self._named_options(value, name, has_attributes=False)
+            options = self._named_options(value, name, value)
             return self._queue_options(options, lambda key: f"{name}[{key!r}]")
         if _is_omegaconf(value):
             self.reads_omegaconf = True
             content = _content_of_omegaconf(value)
             is_root = isinstance(content, dict) and value._get_parent() is None  # code has named any other node
-            return [self._named_options(content, name or "") if is_root else content]
+            return [self._named_options(content, name or "", value) if is_root else content]
         if not self._counts_generators and _is_generator(value):
             return [type(value)]
         if type(value) is torch.nn.Parameter and value.requires_grad:
