@@ -249,11 +249,26 @@ def test_a_finished_sweep_builds_its_task_once_for_each_seed(run, monkeypatch):
     assert built == [0, 1]
 
 
-def test_runs_of_0_18_are_reused_and_record_their_code(run):
-    run(settings=task())
-    for file in run.out.glob("*/identity.json"):
+def record_as_0_18(folder):
+    for file in folder.glob("*/identity.json"):
         identity = json.loads(file.read_text())
         file.write_text(json.dumps(identity | {"version": 2, "code": {}}))
+
+
+def test_a_new_row_does_not_take_a_run_of_0_18_whose_code_is_unknown(run):
+    def clipped(logits, targets):
+        return torch.nn.functional.cross_entropy(logits, targets).clamp(max=50)
+
+    run(settings=task())
+    record_as_0_18(run.out)
+    run({"New": {"schedule": "ring", "loss": clipped}} | METHODS, task())
+    assert run.steps == 2
+    assert run.folders() == ["Base-seed0", "New-seed0", "Ours-seed0"]
+
+
+def test_runs_of_0_18_are_reused_and_record_their_code(run):
+    run(settings=task())
+    record_as_0_18(run.out)
     run(settings=task())
     assert run.steps == 0
     assert "the code of loss" in changes_in(run(settings=task(weight=2.0)))[0]

@@ -193,6 +193,16 @@ class IdentityCheck:
         return StoredReading(counts, self._earlier)
 
     @property
+    def lacks_record_of_passed_code(self) -> bool:
+        """Whether the stored run has no hashes of some object that a script passes. Call `complete` first."""
+        passed = {*self.code.passed_parts, *(["data"] if self.identity.data_code else [])}
+        unrecorded = {*self._earlier.parts_without_code}
+        unrecorded.update(self._earlier.uncomparable_parts(self.code.parts_with_omegaconf))
+        if self.stored is not None:
+            unrecorded.update(self.code.uncomparable_parts(self.stored.python))
+        return not passed.isdisjoint(unrecorded)
+
+    @property
     def split(self) -> Split | None:
         """The split that the run's folder stores, if the partition is a file."""
         return self._built.split

@@ -16,7 +16,7 @@ from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.identity import DataAndModel, IdentityCheck, OtherRunError
 from topokit_trainer.runner.folder.moves import name_of_run
 from topokit_trainer.runner.folder.split import kept_split
-from topokit_trainer.runner.folder.stored_run import StoredRun, with_kept_defaults
+from topokit_trainer.runner.folder.stored_run import RATE_AND_SEED_SUFFIX, StoredRun, with_kept_defaults
 from topokit_trainer.runner.folder.sweep_record import stamp_of_run
 from topokit_trainer.runner.launch.dry_run import build_on_cpu
 from topokit_trainer.runner.record.seed_draws import schedule_to_resume
@@ -112,6 +112,8 @@ class Matcher:
                 identity.require_same_data_and_model()
         except OtherRunError as error:
             return error.with_traceback(None)  # whose frames would keep a model in memory
+        if identity.lacks_record_of_passed_code and not _is_of_row(stored.folder, run):  # rows may differ only in code
+            return OtherRunError(f"{stored.folder} holds a run of another row, and has no record of its code")
         steps = stored.salvaged_settings().get("steps")
         has_same_steps = steps == config.steps
         is_finished = has_same_steps and stored.is_finished and stored.has_metrics
@@ -135,6 +137,10 @@ class Matcher:
             with collecting_new_garbage():
                 self._built[key] = replace(build(), unused_buffers=set)  # that function holds the model
         return replace(self._built[key], unused_buffers=unused_buffers)
+
+
+def _is_of_row(folder: Path, run: SweepRun) -> bool:
+    return folder == run.config.out or RATE_AND_SEED_SUFFIX.sub("", name_of_run(folder)) == run.row
 
 
 def _may_change(run: SweepRun) -> bool:
