@@ -184,6 +184,44 @@ def test_further_seeds_stay_in_their_row_until_it_changes(run):
     assert cells(compare_runs(run.out))[1] == cells(result)[1]
 
 
+def task_of_seed(seed, **edit):
+    def model():
+        torch.manual_seed(seed)
+        return torch.nn.Linear(3, 2)
+
+    return task(**edit) | {"model": model, "seed": seed}
+
+
+@pytest.mark.slow
+def test_a_script_that_reads_its_seed_keeps_its_other_seeds_until_the_row_changes(run):
+    for seed in (0, 1, 0):
+        run(settings=task_of_seed(seed))
+    assert run.steps == 0
+    assert [len(runs) for runs in compare_runs(run.out).methods.values()] == [2, 2]
+    for edit in ({"noise": 2.0}, {"noise": 2.0, "weight": 2.0}):
+        run.assert_shows(run(settings=task_of_seed(0, **edit)))
+        run(settings=task_of_seed(1, **edit))
+        assert len(run.folders()) == 4
+    run.assert_shows(run(settings=task_of_seed(0, **edit), steps=3))
+
+
+@pytest.mark.filterwarnings("ignore:.*resuming anyway")
+def test_a_script_that_reads_its_seed_accepts_a_change_for_each_seed(run):
+    for seed in (0, 1):
+        run(settings=task_of_seed(seed))
+    for resume_anyway in (True, False):
+        for seed in (0, 1):
+            run(settings=task_of_seed(seed, weight=2.0), resume_anyway=resume_anyway)
+            assert run.steps == 0
+    assert len(compare_runs(run.out).methods) == 2
+
+
+def test_a_script_that_passes_other_data_for_each_seed_gets_a_row_for_each(run):
+    for seed in (0, 1):
+        run(settings=task(), seed=seed, data=(samples(1.0 + seed), samples(1.0)))
+    assert len(compare_runs(run.out).methods) == 4
+
+
 def test_overwrite_deletes_all_runs_of_its_rows_first_but_no_file_of_the_user(run):
     def interrupt(step):
         raise KeyboardInterrupt

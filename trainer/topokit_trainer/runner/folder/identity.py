@@ -20,7 +20,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.notes import UNKNOWN_DIFFERENCE, describe_difference
 from topokit.text.commands import command_line
 from topokit.text.files import write_text
-from topokit_trainer.common.checksums import Checksums, Sketch, differing_names
+from topokit_trainer.common.checksums import Checksums, Sketch, differing_names, is_name_of_seed
 from topokit_trainer.common.logger import warn
 from topokit_trainer.compat.run_identities import (
     EarlierRecord,
@@ -64,12 +64,15 @@ class OtherRunError(InputError):
         What differs, without the folder and without advice.
     may_resume_anyway : bool
         Whether ``--resume-anyway`` accepts the change.
+    may_be_due_to_seed : bool
+        See `IdentityCheck.may_differ_by_seed`. Only a sweep sets it.
     """
 
     def __init__(self, message: str, change: str = "", may_resume_anyway: bool = False) -> None:
         super().__init__(message)
         self.change = change
         self.may_resume_anyway = may_resume_anyway
+        self.may_be_due_to_seed = False
 
 
 @dataclass
@@ -201,6 +204,19 @@ class IdentityCheck:
         if self.stored is not None:
             unrecorded.update(self.code.uncomparable_parts(self.stored.python))
         return not passed.isdisjoint(unrecorded)
+
+    @property
+    def reads_seed(self) -> bool:
+        """Whether the user's code reads a variable such as ``args.seed``."""
+        return any(map(is_name_of_seed, self.code.checksums))
+
+    @property
+    def may_differ_by_seed(self) -> bool:
+        """Whether a script's own use of its seed explains a difference: its code reads it, or it passes other data."""
+        if self.stored is None or not all(map(is_name_of_seed, self._changed_code(self.stored))):
+            return False
+        has_other_data = _describe_other_data(self.identity.data, self.stored.data, "") is not None
+        return self.reads_seed or (has_other_data and self.identity.has_fixed_data)
 
     @property
     def split(self) -> Split | None:

@@ -70,10 +70,11 @@ class SweepFolder:
 
     def retire_outdated_runs(self) -> None:
         """Move away what would be stale in a table, or be there twice. `place` brings back what is still needed."""
+        other_jobs = self._runs_of_jobs_for_other_seeds()
         for entry in self._current_entries():
             if entry.row in self._own_rows and (run := self._run_like(entry)):
                 is_planned = entry.folder.name in self._planned and not run.is_tuned
-                if not is_planned and not self._keep_in_row(run, entry):
+                if not is_planned and entry not in other_jobs and not self._keep_in_row(run, entry):
                     self._retire(entry.folder)
             elif self._is_under_other_name(entry):
                 self._retire(entry.folder)
@@ -89,8 +90,9 @@ class SweepFolder:
     def outdated_runs(self) -> dict[str, str]:
         """Return the stamps of those runs of all rows that are still to be replaced or continued, by their names."""
         stamps = {}
+        other_jobs = self._runs_of_jobs_for_other_seeds()
         for entry in self._current_entries():
-            if run := self._run_like(entry):
+            if entry not in other_jobs and (run := self._run_like(entry)):
                 stamp = stamp_of_run(entry.folder)  # before the comparison, because its shard may be replacing it
                 verdict = self._compare(run, entry.folder)
                 if verdict is not None and not (isinstance(verdict, Match) and verdict.has_same_steps):
@@ -161,6 +163,29 @@ class SweepFolder:
             return self._planned[name]
         runs = [run for run in self._rows.get(entry.row, ()) if entry.method in (None, run.method)]
         return _at_seed_and_rate(runs, entry) if runs else None
+
+    def _runs_of_jobs_for_other_seeds(self) -> set[Entry]:
+        """Return the runs that a script, which is started once for each seed, has stored for its other seeds.
+
+        Its objects are those of one seed, so they cannot judge these runs. Only that seed shows that a row has changed.
+        """
+        seeds = {run.config.seed for run in self._planned.values()}
+        entries = self._current_entries()
+        if len(seeds) > 1 or all(entry.seed in seeds for entry in entries):
+            return set()
+        found = set()
+        changed_rows = set()
+        for entry in entries:
+            run = self._run_like(entry)
+            if run is None or run.is_tuned or entry.is_tuned:
+                continue
+            verdict = self._compare(run, entry.folder)
+            if entry.seed in seeds:
+                if isinstance(verdict, OtherRunError):
+                    changed_rows.add(entry.row)
+            elif _is_of_job_for_other_seed(run, entry, verdict):
+                found.add(entry)
+        return {entry for entry in found if entry.row not in changed_rows}
 
     def _keep_in_row(self, run: SweepRun, entry: Entry) -> bool:
         """Return whether a run that the sweep has not planned belongs in the table of its row."""
@@ -241,6 +266,13 @@ class SweepFolder:
             copy = place_among_earlier_runs(folder)
             copy_run(folder, copy, with_states=False)
             self._finder.update(copy)
+
+
+def _is_of_job_for_other_seed(run: SweepRun, entry: Entry, verdict: Verdict) -> bool:
+    if isinstance(verdict, Match):  # the folder must not record the variable with the value of this job
+        return verdict.new_identity is not None and verdict.new_identity.reads_seed
+    has_same_steps = StoredRun(entry.folder).settings_or_empty().get("steps") == run.config.steps
+    return verdict is not None and verdict.may_be_due_to_seed and has_same_steps
 
 
 def _at_seed_and_rate(row: Sequence[SweepRun], entry: Entry) -> SweepRun:

@@ -111,6 +111,7 @@ class Matcher:
                 identity.complete(self._data_and_model(run, setup, stored))
                 identity.require_same_data_and_model()
         except OtherRunError as error:
+            error.may_be_due_to_seed = error.may_resume_anyway and identity.may_differ_by_seed
             return error.with_traceback(None)  # whose frames would keep a model in memory
         if identity.lacks_record_of_passed_code and not _is_of_row(stored.folder, run):  # rows may differ only in code
             return OtherRunError(f"{stored.folder} holds a run of another row, and has no record of its code")

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from topokit_trainer.common.checksums import Checksum, FloatSum, Sketch
+from topokit_trainer.common.checksums import Checksum, FloatSum, Sketch, is_name_of_seed
 from topokit_trainer.runner.tables.run_record import Record
 
 
@@ -84,7 +84,7 @@ def _comparable_code(identity: Mapping[str, Any], *, is_same_python: bool) -> di
     """Return the hashes of the objects, or for another version of Python those of the files, but none of a seed."""
     code = identity["code"] | identity.get("data_code", {})
     comparable = {name: value for name, value in code.items() if (": " in name) == is_same_python}
-    return {name: value for name, value in comparable.items() if not name.lower().rstrip("']").endswith("seed")}
+    return {name: value for name, value in comparable.items() if not is_name_of_seed(name)}
 
 
 def _differ(one: Mapping[str, Any], two: Mapping[str, Any], *, are_sketches: bool = False) -> bool:
