@@ -210,6 +210,7 @@ main(1, 1, "caller")
     [
         *("f = lambda: cfg.opt.lr", "f = lambda: cfg['opt']", "f = functools.partial(print, cfg.opt)"),
         "f = functools.partial(lambda given: print(given.opt), cfg)",
+        "cfg.name = 'a'\ncfg.pop('steps')\nf = functools.partial(lambda given: print(given.name, **given), cfg)",
         "cfg.opt.steps = 77\nf = functools.partial(lambda given: given.opt.lr + 1, cfg)",
     ],
 )
