@@ -358,8 +358,7 @@ def edited(experiment, rng):
     return experiment | {"methods": methods}
 
 
-@pytest.mark.parametrize("seed", range(4))
-@pytest.mark.slow
+@pytest.mark.parametrize("seed", [2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 1, 3))])
 def test_random_edits_interrupts_and_shards_end_like_an_empty_folder(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
     finished = Counter()
