@@ -77,9 +77,9 @@ def test_several_seeds_average_the_searches_of_single_seeds(run):
 @pytest.mark.parametrize(
     ("losses_of_two", "sentence"),
     [
-        ((1.05, 1.15, 1.25), "2 and 4 of 4 nodes active on ring do not differ beyond their spread over 3 seeds; 4 had"),
-        ((1.15, 1.25, 1.35), "4 of 4 nodes active on ring gave the lowest"),
-        ((0.1, None, 0.1), "4 of 4 nodes active on ring gave the lowest"),
+        ((0.95, 1.15, 1.35), "A paired test of 3 seeds cannot tell 4 from 2"),
+        ((1.05, 1.16, 1.24), "It beats 2"),
+        ((0.1, None, 0.1), "A paired test of 3 seeds cannot tell 4 from 2"),
     ],
 )
 def test_search_marks_ties_and_excludes_numbers_with_a_diverged_seed(capsys, losses_of_two, sentence):
@@ -91,7 +91,7 @@ def test_search_marks_ties_and_excludes_numbers_with_a_diverged_seed(capsys, los
         results[seed] = SearchResult(candidates, candidates[1], design("ring", 4), [])
     print_result(TrialsResult([Trial("ring", {"steps": 2}, results)]), View.FULL)
     shown = capsys.readouterr().out
-    assert shown.startswith(f"Measured: {sentence}")
+    assert shown.startswith(f"Measured: 4 of 4 nodes active on ring gave the lowest validation loss. {sentence}")
     assert "1 ± 0.1" in shown
 
 

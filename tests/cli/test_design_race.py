@@ -197,9 +197,9 @@ def test_the_correction_needs_a_margin_because_each_seed_draws_other_failures(mo
 @pytest.mark.parametrize(
     ("metric", "a", "b", "verdict"),
     [
-        ("node_loss_mean", [0.3, 0.4], [0.35, 0.45], "a and b tie for the lowest mean test loss of the nodes: 0.35"),
-        ("node_loss_mean", [0.6, 0.7], [0.3, 0.4], "b has the lowest mean test loss of the nodes: 0.35. The"),
-        ("node_loss_mean", [0.6], [0.3], "b has the lowest mean test loss of the nodes: 0.3. With one seed"),
+        ("node_loss_mean", [0.3, 0.4], [0.3, 0.5], "a has the lowest mean test loss of the nodes: 0.35. A paired"),
+        ("node_loss_mean", [0.6, 0.71], [0.3, 0.4], "b has the lowest mean test loss of the nodes: 0.35. It beats a"),
+        ("node_loss_mean", [0.6], [0.3], "b has the lowest mean test loss of the nodes: 0.3. One seed cannot"),
         ("node_loss_mean", [0.1, 0.11], [0.5, 40], "a has the lowest"),
         ("accuracy", [0.6, 0.7], [0.3, 0.4], "a has the highest"),
         ("steps_to_target", [5, None], [8, 9], "b has the fewest"),

@@ -58,7 +58,7 @@ ON_TERMINAL = [
 ]
 ON_RANKS = {"gossip.md": 4}
 # Other tests run the Python of these pages: test_fixed_ranks, where the libraries are loaded, and test_tutorials.
-ELSEWHERE = ["callbacks.md", "cluster.md", "ddp.md"]
+ELSEWHERE = ["callbacks.md", "cluster.md", "compare.md", "ddp.md"]
 
 
 def commands_of(block):

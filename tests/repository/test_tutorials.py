@@ -36,6 +36,7 @@ def follow(page, folder, **variables):
     return output
 
 
+@pytest.mark.dist
 def test_the_comparison_ends_as_the_page_says(tmp_path):
     page = (ROOT / "docs" / "tutorials" / "compare.md").read_text(encoding="utf-8")
     shown = {name: float(accuracy) for name, accuracy in ACCURACY.findall(page)}
@@ -44,6 +45,12 @@ def test_the_comparison_ends_as_the_page_says(tmp_path):
     assert found == pytest.approx(shown, abs=0.03)
     assert found["ring, D-SGD"] < found["ring, gradient tracking"] < found["ring, all-reduce"]
     assert "DDP & " in (tmp_path / "table.tex").read_text(encoding="utf-8")
+    assert re.search(r"^ring, gradient tracking .* \(\S+ to \S+\)$", output, re.MULTILINE)
+    assert not (tmp_path / "runs" / "ring-dsgd-lr1-seed0").exists()  # the edit has renamed it
+    partitions = (tmp_path / "partitions.tex").read_text(encoding="utf-8")
+    assert len(re.findall(r"^[\w -]+ & (?:\\bfseries )?\d\d\.\d & ", partitions, re.MULTILINE)) == 4
+    assert "\\bfseries" in partitions
+    assert (tmp_path / "model.pt").exists()
     for figure in ("curves.pdf", "bytes.pdf"):
         assert (tmp_path / figure).read_bytes().startswith(b"%PDF")
 

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Literal
 
 from topokit_cli.options.formats import TableFormat
 from topokit_cli.options.network import TimingOptions
-from topokit_cli.options.shared import FIGURE_WIDTH, PLOT, argument, option, refuse
+from topokit_cli.options.shared import BASELINE, FIGURE_WIDTH, PLOT, argument, option, refuse
 from topokit_cli.options.sources import check_figure_path, write_figure
 from topokit_cli.printing.output import out
-from topokit_cli.printing.runs import RunsResult, print_notes
+from topokit_cli.printing.runs import RunsResult, comparisons_as_json, print_notes
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -29,6 +29,7 @@ def compare_runs(
         "Show only these columns, such as 'accuracy,worst,MB': headings, their prefixes, or columns of metrics.csv.",
         "KEY,...",
     ),
+    baseline: str | None = BASELINE,
     form: TableFormat = ...,  # type: ignore[assignment]
     labels: list[str] = option(
         [], "--label", "Rename a row with NAME=LABEL, or pass one label per row, in the order of the table.", "TEXT"
@@ -52,6 +53,7 @@ def compare_runs(
     \b
     Examples:
       topokit compare-runs ring/ one-peer/ allreduce/
+      topokit compare-runs runs --baseline ring --latex
       topokit compare-runs runs --plot runs.pdf --figure-width 3.3
       topokit compare-runs dsgd/ squarm/ --plot bytes.png --against bytes
 
@@ -79,10 +81,14 @@ def compare_runs(
     table = Runs(records, labels, missing)
     networks = timing.networks(run.schedule for run in table.records if run.schedule)
     table = timing.add_predicted_seconds(table, networks)
-    evaluations = [{"run": run.name, "finished": run.finished, **run.last()} for run in table.records]
     column_keys = None
     if columns:
         column_keys = [key.strip() for key in columns.split(",")]
+    table = table.with_baseline(baseline, column_keys or ())
+    evaluations = [
+        {"run": run.name, "finished": run.finished, **run.last(), **comparisons}
+        for run, comparisons in zip(table.records, comparisons_as_json(table), strict=True)
+    ]
     form.show(RunsResult(table, evaluations, column_keys))
     print_notes(table, table.notes, "note: ")
     if not plot:

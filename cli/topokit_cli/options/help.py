@@ -76,7 +76,7 @@ SHORT_HELPS = {
     ),
     "compare-runs": ShortHelp(
         (
-            *("columns", "everything", "json", "latex", "csv"),
+            *("columns", "baseline", "everything", "json", "latex", "csv"),
             *("labels", "plot", "figure_width", "metrics", "band", "against"),
         ),
         "the limits of the axes, and predicted seconds on a network",

@@ -63,6 +63,13 @@ WEIGHTS_HELP = (
 WEIGHTS = option(None, "--weights", f"Edge weights of a graph: {WEIGHTS_HELP}.", "NAME")
 SEVERAL_WEIGHTS = option([], "--weights", f"One or more edge weightings: {WEIGHTS_HELP}.", "NAME,...")
 JSON = option(False, "--json", "Print JSON.")
+BASELINE = option(
+    None,
+    "--baseline",
+    "Show each row's difference from this row, paired by seed, with its 95 % interval.",
+    "ROW",
+    "Output",
+)
 FIGURE_WIDTH = option(
     None, "--figure-width", "Figure width in inches; 3.3 fits one column of a paper.", "INCHES", min=2, max=50
 )

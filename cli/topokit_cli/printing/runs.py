@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from math import isfinite
-from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import count, join_with_and
 from topokit.text.answers import describe_best, finite_means
-from topokit.text.tables import format_for_display, is_number
+from topokit.text.tables import format_for_display
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Block, Table, TableResult, View
 from topokit_trainer.runner.config.catalog import ALGORITHMS
@@ -19,9 +17,9 @@ from topokit_trainer.runner.record.criteria import (
     QUALITY_METRICS,
     SECONDS_TO_TARGET,
     STEPS_TO_TARGET,
-    Criterion,
     metric_in_words,
 )
+from topokit_trainer.runner.tables.paired import judge_leader
 
 if TYPE_CHECKING:
     from topokit_trainer.runner.tables.run_record import Record
@@ -67,9 +65,10 @@ class RunsResult(TableResult):
                 yield from self._tried_rates(labelled=labelled)
             return
         hidden = {"nodes' mean", *self.runs.minor_columns}
-        main_headings = [heading for heading in headings[1:] if heading not in hidden]
+        differences = [f"{column} difference" for column in self.runs.shown_differences()]  # every table has them
+        main_headings = [heading for heading in headings[1:] if heading not in (*hidden, *differences)]
         yield Table(*self.runs.table(main_headings, labelled=labelled))
-        yield f"See {len(headings) - 1 - len(main_headings)} more columns with --all."
+        yield f"See {len(hidden.intersection(headings))} more columns with --all."
 
     def _tried_rates(self, *, labelled: bool) -> Iterator[Block]:
         headings, rows = self.runs.tried_rates(labelled=labelled)
@@ -84,37 +83,35 @@ class RunsResult(TableResult):
         last_rows = [run.rows[-1] for run in self.runs.records]
         if self.runs.has(SECONDS_TO_TARGET) and all(row.get(STEPS_TO_TARGET) is None for row in last_rows):
             return TARGET_MISSED_MESSAGE  # the losses after equally many steps say nothing about the seconds
-        seeds_by_label = self._seeds_by_label()
-        for metric, maximize in self._ranking_criteria():
-            final_values = {}
-            for label, seeds in seeds_by_label.items():
-                subject = f'"{label}"' if ", " in label else label
-                final_values[subject] = [run.rows[-1].get(metric) for run in seeds]
-            scores = finite_means(final_values)
-            if scores:
-                sentence = _winner_sentence(scores, metric, maximize)
-                best_first = sorted(scores, key=scores.__getitem__, reverse=maximize)
-                caveats = close_lead_caveat([final_values[name] for name in best_first])
-                if metric != SECONDS_TO_TARGET:
-                    caveats += self._unequal_seconds_caveat()
-                if len(seeds_by_label) < len(self.runs.labels):
-                    caveats += f" {REPEATED_ROWS_MESSAGE}"
-                return f"{sentence}.{caveats}"
-        return ""
+        criterion = self.runs.ranking_criterion
+        if criterion is None:
+            return ""
+        metric, maximize = criterion
+        names = self._names_by_label()
+        rows = {quoted_label(label): self.runs.final_values(name, metric) for label, name in names.items()}
+        scores = finite_means({label: list(row.values()) for label, row in rows.items()})
+        leader = sorted(scores, key=scores.__getitem__, reverse=maximize)[0]
+        sentences = [f"{_leader_sentence(scores, metric, maximize)}."]
+        sentences.append(judge_leader(leader, rows, maximize=maximize).sentence())
+        if metric != SECONDS_TO_TARGET:
+            sentences.append(self._unequal_seconds_caveat())
+        if len(names) < len(self.runs.labels):
+            sentences.append(REPEATED_ROWS_MESSAGE)
+        return " ".join(filter(None, sentences))
 
-    def _seeds_by_label(self) -> dict[str, Sequence[Record]]:
-        """Return the runs of each row. Rows that repeat one all-reduce under several topologies count as one."""
+    def _names_by_label(self) -> dict[str, str]:
+        """Return the name of each row. Rows that repeat one all-reduce under several topologies count as one."""
         copies: dict[object, list[str]] = {}
         for name, seeds in self.runs.methods.items():
             copies.setdefault(_key_without_topology(seeds) or name, []).append(name)
-        seeds_by_label: dict[str, Sequence[Record]] = {}
+        names_by_label: dict[str, str] = {}
         for names in copies.values():
             labels = [self.runs.labels[name] for name in names]
             label = _shared_part(labels)
-            if not label or label in seeds_by_label:
+            if not label or label in names_by_label:
                 label = labels[0]
-            seeds_by_label[label] = self.runs.methods[names[0]]
-        return seeds_by_label
+            names_by_label[label] = names[0]
+        return names_by_label
 
     def _unequal_seconds_caveat(self) -> str:
         """Return a sentence if the rows are ranked after very different predicted times, as beside a slow node."""
@@ -127,20 +124,32 @@ class RunsResult(TableResult):
         shortest = format_for_display(min(seconds))
         longest = format_for_display(max(seconds))
         target = "--target-loss" if self.runs.quality else "--target-distance"
-        return f" This ignores that the runs take {shortest} to {longest} s; to rank them by time, train with {target}."
+        return f"This ignores that the runs take {shortest} to {longest} s; to rank them by time, train with {target}."
 
-    def _ranking_criteria(self) -> list[Criterion]:
-        """Return the criteria for the best row, in order of preference. The first that has values decides."""
-        if self.runs.has(SECONDS_TO_TARGET):
-            return [Criterion(SECONDS_TO_TARGET), *self.runs.records[0].criteria]
-        quality = self.runs.quality
-        if quality:
-            first = self.runs.records[0]
-            if first.criterion is None and first.config.target_loss is None:
-                return [Criterion(quality, maximize=quality == "accuracy")]
-        if not self.runs.records:
-            return []
-        return self.runs.records[0].criteria
+
+def quoted_label(label: str) -> str:
+    """Return a label as a sentence has it: in quotes, if it has commas."""
+    return f'"{label}"' if ", " in label else label
+
+
+def comparisons_as_json(table: Runs) -> list[dict[str, Any]]:
+    """Return for each of the table's records what --json adds for --choose, --baseline and an event trigger."""
+    rows = {(run.name, run.active): name for name, seeds in table.methods.items() for run in seeds}
+    shown_differences = table.shown_differences()
+    entries = []
+    for run in table.records:
+        row = rows.get((run.name, run.active))
+        entry: dict[str, Any] = {}
+        if run.choice:
+            entry |= {"method": run.choice.method, "choice": dict(run.choice.values), "chosen": row is not None}
+        if run.skipped_messages is not None:
+            entry["skipped_messages"] = run.skipped_messages
+        for column, differences in shown_differences.items():  # --json has no --columns, so there is one
+            entry["difference"] = None
+            if row is not None and row in differences:
+                entry["difference"] = {"baseline": table.baseline, "metric": column, **differences[row]._asdict()}
+        entries.append(entry)
+    return entries
 
 
 def print_notes(table: Runs, notes: Sequence[str], prefix: str = "") -> None:
@@ -170,7 +179,7 @@ def _shared_part(labels: Sequence[str]) -> str:
     return ", ".join(part for part in first if all(part in other for other in others))
 
 
-def _winner_sentence(scores: dict[str, float], metric: str, maximize: bool) -> str:
+def _leader_sentence(scores: dict[str, float], metric: str, maximize: bool) -> str:
     if metric not in (STEPS_TO_TARGET, SECONDS_TO_TARGET):
         words = f"test {metric}" if metric in QUALITY_METRICS else metric_in_words(metric)
         return describe_best(scores, words, "highest" if maximize else "lowest")
@@ -182,26 +191,3 @@ def _winner_sentence(scores: dict[str, float], metric: str, maximize: bool) -> s
     else:
         after = f"a predicted {fewest:.3g} s"
     return f"{join_with_and(names, most=3)} reached the target{first} after {after}"
-
-
-def close_lead_caveat(leaders: list[list[Any]]) -> str:
-    """Return a sentence if the next methods are within a standard deviation over seeds of the first, which is the best.
-
-    Examples
-    --------
-    >>> close_lead_caveat([[0.3, 0.4], [0.3, 0.38]])
-    ' The two best do not differ beyond their spread over the seeds.'
-    >>> close_lead_caveat([[0.3, 0.4], [0.3, 0.4], [0.3, 0.38], [0.1, 0.12]])
-    ' The 3 best do not differ beyond their spread over the seeds.'
-    >>> close_lead_caveat([[0.8, 0.9], [0.3, 0.4]]), close_lead_caveat([[0.4], [0.39]])
-    ('', '')
-    """
-    best, *others = ([value for value in values if is_number(value) and isfinite(value)] for values in leaders)
-    tied = 1
-    for other in others:
-        if min(len(best), len(other)) < 2 or abs(fmean(best) - fmean(other)) >= max(stdev(best), stdev(other)):
-            break
-        tied += 1
-    if tied == 1:
-        return ""
-    return f" The {'two' if tied == 2 else tied} best do not differ beyond their spread over the seeds."

@@ -10,10 +10,9 @@ from collections.abc import Sequence
 from math import isfinite
 from pathlib import Path
 
-from torch import Tensor
-
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.local.finite import are_finite
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.problems.distances import ProblemEvaluator
 from topokit_trainer.runner.record.criteria import describe_growth, find_exploded_metric, has_exploded
@@ -23,17 +22,6 @@ from topokit_trainer.runner.run_notes import likely_cause_of_divergence
 
 DIVERGENCE_PREFIX = "the run has diverged and stopped"
 CHECK_INTERVAL = 100  # steps between two checks, if a check must wait for a GPU or for other ranks
-
-
-def are_finite(tensors: Sequence[Tensor]) -> bool:
-    """Return whether the tensors have no NaN or Inf.
-
-    >>> import torch
-    >>> are_finite([torch.full((2,), 3e38)]), are_finite([torch.ones(2), torch.tensor([torch.inf])])
-    (True, False)
-    """
-    # A sum is faster and needs no memory, but it can overflow.
-    return all(tensor.detach().sum().isfinite() or tensor.isfinite().all() for tensor in tensors)
 
 
 class FiniteCheck:

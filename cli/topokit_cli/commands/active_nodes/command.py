@@ -133,8 +133,8 @@ def active_nodes(
     Among several topologies, it chooses the one with the lowest noise, and offers a cheaper one with a higher loss.
 
     The smaller numbers train at the same time on separate nodes, so a search takes at most four runs per topology,
-    learning rate and seed. With several seeds, it compares the means, and says which numbers do not differ beyond their
-    standard deviations. The default batch size is reduced if the nodes have fewer samples.
+    learning rate and seed. With several seeds, it compares the means, and says which numbers a paired test cannot
+    tell from the best. The default batch size is reduced if the nodes have fewer samples.
 
     With --problem, the bound gets the problem's constants, and the search picks the fewest steps to --target-distance,
     or else the lowest distance to the optimum.

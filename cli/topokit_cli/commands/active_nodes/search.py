@@ -10,7 +10,7 @@ from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any, cast
 
 import topokit
-from topokit.errors import InputError, count, join_with_and
+from topokit.errors import InputError, count
 from topokit.system.sizes import ACTIVE_NODE_CHOICE_LIMIT
 from topokit.text.tables import Mean
 from topokit_cli.commands.train.sweep import merge_method_settings
@@ -24,6 +24,7 @@ from topokit_trainer.runner.config.train_config import DEFAULTS, TrainConfig, co
 from topokit_trainer.runner.jobs.job import Evaluations, Job, Outcome
 from topokit_trainer.runner.jobs.workers import Collector, Jobs, train_all
 from topokit_trainer.runner.sweeps.progress import SweepProgress
+from topokit_trainer.runner.tables.paired import Verdict, judge_leader
 
 if TYPE_CHECKING:
     from topokit.building.find_topology import InnerTopology
@@ -90,13 +91,19 @@ class Trial:
         return min(losses, key=lambda active: losses[active].value)
 
     @property
+    def verdict(self) -> Verdict:
+        """The paired test of the best number's lead. Its rows are named by their numbers."""
+        rows: dict[str, dict[int, Any]] = {}
+        criterion = self.criterion
+        for seed, result in self.results.items():
+            for candidate in result.candidates:
+                rows.setdefault(str(candidate.active), {})[seed] = getattr(candidate, criterion)
+        return judge_leader(str(self.best_active), rows, maximize=False)
+
+    @property
     def tied_with_best(self) -> list[int]:
-        """The other numbers whose mean ± standard deviation overlaps that of the best. Empty for a single seed."""
-        others = self.losses
-        lowest = others.pop(self.best_active)
-        if not lowest.spread:
-            return []
-        return [k for k, loss in others.items() if loss.value - lowest.value <= loss.spread[0] + lowest.spread[0]]
+        """The other numbers that the paired test cannot tell from the best. Empty for a single seed."""
+        return list(map(int, self.verdict.tied)) if len(self.results) > 1 else []
 
     def seed_means(self, metric: str) -> dict[int, Mean | None]:
         """Return a metric's mean over the seeds for each number of active nodes, or None if a seed has no value."""
@@ -328,13 +335,10 @@ def _criterion_name(trial: Trial) -> str:
 
 def _result_sentence(trial: Trial) -> str:
     measure = _criterion_name(trial)
-    if trial.tied_with_best:
-        numbers = join_with_and([str(active) for active in sorted([trial.best_active, *trial.tied_with_best])])
-        return (
-            f"Measured: {numbers} of {trial.nodes} nodes active on {trial.inner} do not differ beyond their spread "
-            f"over {len(trial.results)} seeds; {trial.best_active} had the lowest mean {measure}."
-        )
-    return f"Measured: {trial.best_active} of {trial.nodes} nodes active on {trial.inner} gave the lowest {measure}."
+    sentence = (
+        f"Measured: {trial.best_active} of {trial.nodes} nodes active on {trial.inner} gave the lowest {measure}."
+    )
+    return f"{sentence} {trial.verdict.sentence()}".rstrip()
 
 
 def _table_rows(trial: Trial, fewest: int | None, *, is_best: bool) -> Iterator[list[object]]:

@@ -28,6 +28,7 @@ from topokit_cli.options.formats import Format, LatexFormat
 from topokit_cli.options.help import REPEATED_OPTIONS_KEY, show_full_help
 from topokit_cli.options.network import TimingOptions
 from topokit_cli.options.shared import (
+    BASELINE,
     LABEL_COUNTS,
     WEIGHTS,
     LinkOptions,
@@ -117,6 +118,12 @@ def train(
         "Name of an on/off option, such as 'acid': train once without it and once with it; may be repeated.",
         "SWITCH",
     ),
+    choose: list[str] = option(
+        [],
+        "--choose",
+        "Options whose values compete for one row, as learning rates do. The row shows the best values.",
+        "KEY,...",
+    ),
     config_file: str | None = option(
         None,
         "--config",
@@ -132,6 +139,7 @@ def train(
     launch: LaunchOptions = ...,  # type: ignore[assignment]
     timing: TimingOptions = ...,  # type: ignore[assignment]
     curves: CurveOptions = ...,  # type: ignore[assignment]
+    baseline: str | None = BASELINE,
     help_all: bool = option(
         False, "--help-all", "Show all options and exit.", heading="Output", callback=show_full_help, is_eager=True
     ),
@@ -156,7 +164,9 @@ def train(
     The table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest
     validation loss. With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run
     ends. With --lr tune, each row searches for its rate among ... 0.03, 0.1, 0.3, 1 ..., and --all shows those that it
-    tried. With --step-time, the table also predicts seconds, for the nodes' --speeds and a network.
+    tried. --choose lets other options compete in the same way. A row is called the winner only if it beats all others
+    in a test that pairs their seeds. With --step-time, the table also predicts seconds, for the nodes' --speeds and a
+    network.
 
     Each --seed draws its own random topology and failures. To use one topology with all seeds, pass a schedule file,
     or a name with a seed, such as random-regular:seed=3. Failures that a file stores are also the same for all seeds.
@@ -175,7 +185,7 @@ def train(
     curves.check()
     timing.check(curves.against)
     options = {"nodes": nodes, "weights": weights, "label_counts": label_counts, **vars(edges), **vars(settings)}
-    given = _command_line_settings(context, schedules, options, vary)
+    given = _command_line_settings(context, schedules, options | {"choose": choose}, vary)
     if len(schedules) == 1 and SETTINGS_FILE_KEY not in context.meta:
         refuse_misnamed_method(schedules[0], _command_line_options(context))
     race = (context.default_map or {}).get("race")
@@ -189,13 +199,15 @@ def train(
     add_seconds = partial(timing.add_predicted_seconds, networks=networks)
     launch.refuse_jobs_beside_ranks(runs)
     if is_single_run(runs) and not race and not launch.dry_run:
+        if baseline is not None:
+            refuse("--baseline", "a single run has no other row; pass several topologies, or several values")
         _train_one(runs[0], launch, curves, form, add_seconds)
     else:
         from topokit_cli.commands.train.sweep_command import run_sweep  # not at the top, so that --help needs no NumPy
 
         if runs[0].config.search_active:  # a dry run; those of a sweep have been expanded
             runs = runs_of_single_search(runs[0])
-        run_sweep(runs, launch, curves, form, add_seconds, is_race=bool(race))
+        run_sweep(runs, launch, curves, form, add_seconds, is_race=bool(race), baseline=baseline)
 
 
 def _plan_command(

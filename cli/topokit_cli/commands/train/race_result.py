@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import count, join_with_and
+from topokit.errors import count
 from topokit.text.answers import finite_means
 from topokit_cli.commands.race_files import EXACT_MEAN_LABEL
 from topokit_cli.printing.output import out
@@ -20,6 +19,7 @@ from topokit_trainer.runner.record.criteria import (
     STEPS_TO_TARGET,
     metric_in_words,
 )
+from topokit_trainer.runner.tables.paired import BySeed, judge_leader
 
 if TYPE_CHECKING:
     from topokit_trainer.runner.tables.run_record import Record
@@ -38,24 +38,6 @@ def choose_race_metric(runs: Runs, plotted: Sequence[str]) -> str:
     return next(filter(runs.has, preferred), "loss")
 
 
-def is_within_noise(first: Sequence[float], second: Sequence[float]) -> bool:
-    """Return whether two methods' means ± their standard deviations over the seeds overlap.
-
-    The smaller deviation counts for both, unless their ranges overlap: one exploded run must not make a tie.
-
-    Examples
-    --------
-    >>> is_within_noise([0.3, 0.4, 0.5], [0.45, 0.55, 0.65]), is_within_noise([0.3, 0.4, 0.5], [0.6, 0.7, 0.8])
-    (True, False)
-    >>> is_within_noise([0.1, 0.11, 0.12], [0.5, 0.6, 40])
-    False
-    """
-    spreads = [stdev(values) if len(values) > 1 else 0.0 for values in (first, second)]
-    ranges_overlap = min(first) <= max(second) and min(second) <= max(first)
-    noise = sum(spreads) if ranges_overlap else 2 * min(spreads)
-    return abs(fmean(first) - fmean(second)) <= noise
-
-
 @dataclass(frozen=True)
 class RaceResult(RunsResult):
     """The runs of a race. Its sentence and its table show `metric`."""
@@ -64,11 +46,11 @@ class RaceResult(RunsResult):
 
     @property
     def _columns(self) -> list[str]:
-        return ["lr", self.metric, "MB sent per node"]
+        return ["lr", *self.runs.chosen_options, self.metric, "MB sent per node"]
 
     @property
     def pipes_headline(self) -> bool:
-        """True, because the table does not say which leads are within the noise."""
+        """True, because the table does not say which leads may be chance."""
         return True
 
     def print_latex(self) -> None:
@@ -96,12 +78,14 @@ class RaceResult(RunsResult):
         means = finite_means(final_values)
         references = [name for name in means if runs_by_label[name][0].config.algorithm == "allreduce"]
         # The exact mean has more rounds per step than the design allows, so it gets a sentence of its own.
-        exact_means = [
-            name for name in means if runs_by_label[name][0].method == EXACT_MEAN_LABEL and name not in references
-        ]
-        rivals = {name: final_values[name] for name in means if name not in (*references, *exact_means)}
+        exact_means = [name for name in means if _is_reference(runs_by_label[name][0]) and name not in references]
+        rivals = {
+            label: self.runs.final_values(name, self.metric)
+            for name, label in self.runs.labels.items()
+            if not _is_reference(self.runs.methods[name][0])
+        }
         misses = self._failed_seed_sentences(final_values)
-        if misses and not rivals:
+        if misses and means.keys().isdisjoint(rivals):
             sentences = ["No schedule has a result on every seed."]
         else:
             sentences = [self._leader_sentence(rivals, means)]
@@ -127,31 +111,27 @@ class RaceResult(RunsResult):
             if 0 < values.count(None) < len(values)
         ]
 
-    def _leader_sentence(self, values: Mapping[str, Sequence[float]], means: Mapping[str, float]) -> str:
-        if not values:
+    def _leader_sentence(self, rivals: Mapping[str, BySeed], means: Mapping[str, float]) -> str:
+        ranked = [name for name in rivals if name in means]
+        if not ranked:
             if self.metric in TIME_TO_TARGET_METRICS:
                 return "No schedule reached the target."
             return "No schedule has a finite result."
         maximize = "accuracy" in self.metric
-        best, *others = sorted(values, key=means.__getitem__, reverse=maximize)
+        best, *_ = sorted(ranked, key=means.__getitem__, reverse=maximize)
         if maximize:
             superlative = "highest"
         elif self.metric in TIME_TO_TARGET_METRICS:
             superlative = "fewest"
         else:
             superlative = "lowest"
-        title = f"the {superlative} {_metric_in_words(self.metric)}"
-        seeds = len(values[best])
-        tied = [name for name in others if is_within_noise(values[best], values[name])]
-        if tied:
-            sentence = f"{join_with_and([best, *tied])} tie for {title}: {means[best]:.3g} to {means[tied[-1]]:.3g}"
-            if seeds > 1:
-                sentence += f", within the noise of {seeds} seeds"
-            return f"{sentence}."
-        sentence = f"{best} has {title}: {means[best]:.3g}."
-        if others and seeds == 1:
-            sentence += " With one seed, this lead may be noise."
-        return sentence
+        sentence = f"{best} has the {superlative} {_metric_in_words(self.metric)}: {means[best]:.3g}."
+        return f"{sentence} {judge_leader(best, rivals, maximize=maximize).sentence()}".rstrip()
+
+
+def _is_reference(run: Record) -> bool:
+    """Return whether a row does not compete, because it sends more than the design allows."""
+    return run.config.algorithm == "allreduce" or run.row_name == EXACT_MEAN_LABEL
 
 
 def _metric_in_words(metric: str) -> str:

@@ -94,7 +94,7 @@ def sweep_separators() -> dict[str, str]:
     names = [
         name
         for name, kind in TOML_KEY_TYPES.items()
-        if kind is not bool and name not in (*UNSPLIT_OPTIONS, "label_counts")
+        if kind is not bool and name not in (*UNSPLIT_OPTIONS, "label_counts", "choose")
     ]
     return {name: ";" if SEPARATOR_PATTERNS.get(name) == ";" else "," for name in names}
 

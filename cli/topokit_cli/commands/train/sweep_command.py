@@ -17,10 +17,11 @@ from topokit_cli.commands.train.sweep_output import RacePrinter, RunStatesResult
 from topokit_cli.exit_status import BAD_INPUT
 from topokit_cli.options.formats import Format
 from topokit_cli.printing.output import out
-from topokit_cli.printing.runs import RunsResult, print_notes
+from topokit_cli.printing.runs import RunsResult, comparisons_as_json, print_notes
 from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.jobs.job import train_job
 from topokit_trainer.runner.jobs.workers import parse_jobs
+from topokit_trainer.runner.sweeps.checks import require_baseline
 from topokit_trainer.runner.sweeps.planning import SweepRun
 from topokit_trainer.runner.sweeps.shards import parse_shard
 from topokit_trainer.runner.sweeps.training import train_sweep
@@ -35,8 +36,10 @@ def run_sweep(
     add_seconds: Callable[[Runs], Runs],
     *,
     is_race: bool,
+    baseline: str | None,
 ) -> None:
     """Train the runs, or with --dry-run list them."""
+    require_baseline(baseline, runs)
     printer = RacePrinter(runs) if is_race else SweepPrinter(runs)
     outcome = train_sweep(
         runs,
@@ -53,11 +56,13 @@ def run_sweep(
         return
     out.status("making the table")
     table = add_seconds(Runs(list(outcome.records.values()), missing=outcome.missing))
+    race_metric = choose_race_metric(table, curves.metric)
+    table = table.with_baseline(baseline, [race_metric] if is_race else [])
     evaluations = _evaluations_as_json(table, outcome.records)
     notes = table.notes
     result = RunsResult(table, evaluations)
     if isinstance(printer, RacePrinter):
-        result = RaceResult(table, evaluations, metric=choose_race_metric(table, curves.metric))
+        result = RaceResult(table, evaluations, metric=race_metric)
         if not form.everything:
             notes = learning_rate_notes(table) + notes_on_diverged_runs(table)
         notes = printer.notes_on(table, form.everything) + notes
@@ -88,9 +93,9 @@ def _evaluations_as_json(table: Runs, runs: Iterable[SweepRun]) -> list[dict[str
     chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
     described = {run.name: _run_as_json(run) for run in runs}
     evaluations = []
-    for record in table.records:
+    for record, comparisons in zip(table.records, comparisons_as_json(table), strict=True):
         is_chosen = (record.name, record.active) in chosen
-        evaluations.append(described[record.name] | {"chosen": is_chosen} | record.last())
+        evaluations.append(described[record.name] | {"chosen": is_chosen} | record.last() | comparisons)
     return evaluations
 
 

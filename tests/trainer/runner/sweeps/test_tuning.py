@@ -1,9 +1,11 @@
 """``lr="tune"`` and shards, on losses that a function gives in place of training."""
 
 import random
+from itertools import permutations
 from math import inf, log10
 
 import pytest
+import torch
 
 from topokit.errors import InputError
 from topokit_trainer import sweep, train
@@ -54,11 +56,11 @@ def valley(best):
 @pytest.mark.parametrize(
     ("best", "rates"), [(0.1, [0.03, 0.1, 0.3]), (1, [0.03, 0.1, 0.3, 1, 3]), (0.01, [0.003, 0.01, 0.03, 0.1, 0.3])]
 )
-def test_the_walk_ends_between_two_worse_rates_and_repeats_only_the_best(best, rates):
+def test_the_walk_ends_between_two_worse_rates_and_repeats_only_them_and_the_best(best, rates):
     outcome, table = tune(valley(best))
     assert tried(table) == rates
     assert chosen(table) == [(best, 0), (best, 1), (best, 2)]
-    assert len(outcome.records) == len(rates) + 2
+    assert len(outcome.records) == len(rates) + 3 * 2
     assert not table.why_incomplete
     assert "try" not in table.notes[0]
 
@@ -104,7 +106,33 @@ def test_the_walk_goes_up_from_rates_that_are_too_low_to_move():
 def test_a_rate_that_fails_on_a_later_seed_is_given_up(failure):
     _, table = tune(lambda lr, seed: failure if seed == 2 and lr > 0.2 else valley(1.2)(lr, seed))
     assert chosen(table) == [(0.1, 0), (0.1, 1), (0.1, 2)]
-    assert table.notes[0].endswith("another seed failed at 0.3")
+
+
+@pytest.mark.parametrize("seeds", list(permutations(range(3))))
+def test_the_mean_of_all_seeds_decides_whichever_is_first(seeds):
+    _, table = tune(lambda lr, seed: valley(0.1 if seed == 0 else 1)(lr, seed), seed=list(seeds))
+    assert chosen(table) == [(1, seed) for seed in seeds]
+    assert len([run for run in table.records if run.config.lr in (0.3, 3)]) == 6
+
+
+def test_the_first_seed_rules_out_hopeless_neighbours():
+    outcome, table = tune(lambda lr, seed: {0.03: 0.9, 0.1: 0.2 + seed / 10, 0.3: inf}[lr])
+    assert len(outcome.records) == 3 + 2
+    assert "(0.1: 0.3; first seed only: 0.03: 0.9, 0.3: diverged)" in table.notes[0]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("options", [{}, {"schedule": "teleportation:active=1,2"}])
+def test_a_diverged_trial_is_not_given_to_the_loss(options):
+    def loss(logits, targets):
+        if logits.isnan().any() and not logits.requires_grad:
+            raise ValueError("NaN")
+        return torch.nn.functional.cross_entropy(logits, targets)
+
+    options = {"schedule": "ring", "nodes": 4, "steps": 2, "gradients": "loop", "weight_decay": 1e30} | options
+    table = sweep(loss=loss, lr=[1e-38, 1e30], **options)
+    assert not table.missing
+    assert {run.config.lr for run in table.records if run.has_diverged} == {1e30}
 
 
 @pytest.mark.parametrize(
@@ -119,7 +147,7 @@ def test_every_walk_ends(loss, lr, words):
     outcome, table = tune(loss)
     assert chosen(table)[0] == (lr, 0)
     assert words in table.notes[0]
-    assert len(outcome.records) < 20
+    assert len(outcome.records) <= 20
 
 
 def test_a_seed_that_diverges_at_any_rate_stays_in_the_table():

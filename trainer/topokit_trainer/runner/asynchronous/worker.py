@@ -38,9 +38,10 @@ from topokit_trainer.runner.asynchronous.recorder import Recorder
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
 from topokit_trainer.runner.checks import check_real_clock
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.divergence import advice_on_divergence, are_finite, describe_divergence
+from topokit_trainer.runner.divergence import advice_on_divergence, describe_divergence
 from topokit_trainer.runner.folder.lock import locking_folder
 from topokit_trainer.runner.folder.stored_run import FolderInUseError, why_diverged
+from topokit_trainer.runner.local.finite import are_finite
 from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.ranks.signals import StallLimit, StoppedBySignal, deferring_signals, report_stop
 from topokit_trainer.runner.record.loadable import LoadableStateCheck, require_loadable_model

@@ -35,12 +35,12 @@ SCHEDULE_OPTIONS = {
 }
 # These settings apply to the whole command.
 COMMAND_OPTIONS = {"processes": int, "survive": bool, "restarts": int, "jobs": int}
-COMMAND_OPTIONS |= {"plot": str, "metric": str, "against": str, "figure_width": float}
+COMMAND_OPTIONS |= {"plot": str, "metric": str, "against": str, "figure_width": float, "baseline": str}
 COMMAND_OPTIONS |= {"links": str, "model_size": str, "step_time": str, "waiting": str}
 COMMAND_OPTIONS |= {"race": str}  # the folder of a race that `topokit design` has saved; this is no option
 # The settings that a sweep cannot vary; a list in `metric` names several metrics to plot.
 UNSWEPT_OPTIONS = ("out", "overwrite", "resume_anyway", *COMMAND_OPTIONS)
-TOML_KEY_TYPES = SETTING_TYPES | SCHEDULE_OPTIONS | COMMAND_OPTIONS
+TOML_KEY_TYPES = SETTING_TYPES | SCHEDULE_OPTIONS | COMMAND_OPTIONS | {"choose": str}
 TYPE_DESCRIPTIONS = {bool: "true or false", int: "a whole number", float: "a number", str: "text in quotes"}
 
 
@@ -204,7 +204,7 @@ def read_run_settings(path: str | Path) -> tuple[str, dict[str, Any]]:
     for name, value in settings.items():
         if name in COMMAND_OPTIONS:
             continue
-        if isinstance(value, list | dict) or _is_sweep_in_text(name, value):
+        if name == "choose" or isinstance(value, list | dict) or _is_sweep_in_text(name, value):
             raise InputError(
                 f"{path} describes several runs, because of {_toml_key(name)!r}: start it with `topokit train`"
             )

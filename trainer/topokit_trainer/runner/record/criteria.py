@@ -1,13 +1,14 @@
-"""Which metrics runs are judged by: in a table, in a plot, and when a learning rate is chosen."""
+"""Which metrics runs are judged by: in a table, in a plot, and when a rate or another setting is chosen."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from math import inf, isfinite
 from statistics import mean
 from typing import Any, NamedTuple
 
-from topokit.errors import InputError, describe_choices
+from topokit.errors import InputError, describe_choices, join_with_and
 from topokit.text.tables import format_for_display
 
 FinalMetrics = Sequence[Mapping[str, Any]]  # the last evaluation of each seed
@@ -131,11 +132,43 @@ def is_clearly_worse(row: Mapping[str, Any], other: Mapping[str, Any], criteria:
     return False
 
 
+@dataclass(frozen=True)
+class Choice:
+    """What a run has to win to be shown, if ``--choose`` lets several values compete for its row.
+
+    Attributes
+    ----------
+    method, label : str
+        The name and the label of the row.
+    values : dict
+        The run's value of each chosen option, as a number or as text.
+    key : str
+        Equal for the runs that compete with each other.
+    """
+
+    method: str
+    label: str
+    values: Mapping[str, Any]
+    key: str = ""
+
+    def describe(self) -> str:
+        """Return the values in words, such as "momentum 0.9 and local steps 5"."""
+        return join_with_and(f"{metric_in_words(name)} {format_for_display(x)}" for name, x in self.values.items())
+
+
 class Hyperparameters(NamedTuple):
-    """What is tuned for a method."""
+    """What is tuned for a method. Of equally good ones, the first in this order wins."""
 
     lr: float
     active: int  # the number of active nodes, or 0 without a search
+    chosen: str = ""  # the values of ``--choose``, in words
+
+
+def rank_hyperparameters(
+    finals: Mapping[Hyperparameters, FinalMetrics], criteria: Sequence[Criterion]
+) -> list[Hyperparameters]:
+    """Sort by the mean over the seeds, with the best first. Both the search for a rate and the table use this order."""
+    return sorted(finals, key=lambda each: ([criterion.cost(finals[each]) for criterion in criteria], each))
 
 
 def choose_hyperparameters(
@@ -143,31 +176,45 @@ def choose_hyperparameters(
     criteria: Sequence[Criterion],
     diverged: set[Hyperparameters],
     *,
-    failed_at: float = inf,
+    ruled_out: Collection[Hyperparameters] = (),
     is_tuned: bool = False,
 ) -> tuple[Hyperparameters, str]:
-    """Return the best choice below the rate `failed_at`, and a sentence with the best value at each learning rate."""
-    ranked = sorted(finals, key=lambda choice: [criterion.cost(finals[choice]) for criterion in criteria])
-    best = next(choice for choice in ranked if choice.lr < failed_at)
+    """Return the best hyperparameters, and a sentence with the best result of each rate and of each chosen value.
+
+    Those that the first seed has `ruled_out` are only listed.
+    """
+    ranked = sorted(rank_hyperparameters(finals, criteria), key=lambda each: each in ruled_out)
+    best = ranked[0]
     decisive = next((criterion for criterion in criteria if criterion.cost(finals[best]) < inf), None)
     if decisive is None:
         criteria[-1].require_in(finals[best][0])
         advice = f", down to {best.lr:g}" if is_tuned else f"; try a lower lr than {best.lr:g}, or --lr tune"
         return best, f"no lr ended with a finite {metric_in_words(criteria[-1].metric)}{advice}"
-    best_at_rate = {choice.lr: choice for choice in reversed(ranked)}
-    outcomes = [
-        _describe_outcome(each, decisive, finals[each], each in diverged) for each in sorted(best_at_rate.values())
-    ]
-    sentence = f"lr {best.lr:g}"
-    if best.active:
-        sentence += f" with {best.active} active"
-    sentence += f" chosen by {metric_in_words(decisive.metric)} ({', '.join(outcomes)})"
-    if failed_at < inf:
-        sentence += f"; another seed failed at {failed_at:g}"
+
+    def outcome(each: Hyperparameters) -> str:
+        return _describe_outcome(each, decisive, finals[each], each in diverged)
+
+    def outcomes_by_rate(choices: Iterable[Hyperparameters]) -> str:
+        return ", ".join(f"{each.lr:g}: {outcome(each)}" for each in sorted(choices))
+
+    reason = f"chosen by {metric_in_words(decisive.metric)}"
+    parts = []
+    if best.chosen:
+        best_with_values = {each.chosen: each for each in reversed(ranked)}
+        in_order = dict.fromkeys(each.chosen for each in finals)
+        outcomes = ", ".join(f"{values}: {outcome(best_with_values[values])}" for values in in_order)
+        parts.append(f"{best.chosen} {reason} ({outcomes})")
+    best_at_rate = {each.lr: each for each in reversed(ranked) if each.chosen == best.chosen}
+    if len(best_at_rate) > 1 or best.active or not best.chosen:
+        outcomes = outcomes_by_rate(each for each in best_at_rate.values() if each not in ruled_out)
+        if trials := outcomes_by_rate(each for each in best_at_rate.values() if each in ruled_out):
+            outcomes += f"; first seed only: {trials}"
+        active = f" with {best.active} active" if best.active else ""
+        parts.append(f"lr {best.lr:g}{active} {reason} ({outcomes})")
     if len(best_at_rate) > 1 and best.lr in (min(best_at_rate), max(best_at_rate)):
         side = "lower" if best.lr == min(best_at_rate) else "higher"
-        sentence += f"; no {side} lr was tried" if is_tuned else f"; also try a {side} lr, or --lr tune"
-    return best, sentence
+        parts.append(f"no {side} lr was tried" if is_tuned else f"also try a {side} lr, or --lr tune")
+    return best, "; ".join(parts)
 
 
 def _describe_outcome(choice: Hyperparameters, criterion: Criterion, finals: FinalMetrics, has_diverged: bool) -> str:
@@ -183,4 +230,4 @@ def _describe_outcome(choice: Hyperparameters, criterion: Criterion, finals: Fin
         result = "diverged"
     if choice.active:
         result += f" with {choice.active}"
-    return f"{choice.lr:g}: {result}"
+    return result

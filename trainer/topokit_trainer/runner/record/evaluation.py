@@ -34,6 +34,7 @@ from topokit_trainer.runner.local.activations import (
 )
 from topokit_trainer.runner.local.calls import Batch, clone_tensors, move_batch, run_forward, tensors_in
 from topokit_trainer.runner.local.data import subset
+from topokit_trainer.runner.local.finite import are_finite
 from topokit_trainer.runner.local.losses import Loss, logits_of
 from topokit_trainer.runner.local.samples import BatchRequest, Samples
 from topokit_trainer.runner.local.scores import Scorer
@@ -238,6 +239,7 @@ class Evaluator:
 
     @torch.no_grad()
     def _metrics_by_average(self, averages: AveragingWeights, sizes: SampleSizes) -> dict[str, dict[str, float]]:
+        _ = self._scorer  # it tries the loss on `average`, which may be about to get NaN
         models = [self.average, *(self.stacks.copier.independent_copy() for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
         # Nodes that are tested on the same samples share the averaged models' pass, so that these are read only once.
@@ -478,18 +480,25 @@ class Evaluator:
         totals = torch.zeros((len(models), 4), dtype=torch.float64, device="cpu")
         if not plan:
             return totals
+        # The user's loss may refuse NaN. A diverged model gets no sums, so its metrics are NaN.
+        is_finite = [self._is_finite(model) for model in models]
         for group in self._group_models(len(models), plan):
             loaded = self._load_batches(samples, [part for batch in plan for part in batch.parts])
             numbered = enumerate(loaded)
             for batch in plan:
                 is_own_turn = batch.batch_number % self.world.size == self.world.rank
-                rows = [row for row in group if is_own_turn or row < len(models) - shared]
+                rows = [row for row in group if is_finite[row] and (is_own_turn or row < len(models) - shared)]
                 tested = [models[row] for row in rows]
                 for position, sums in self._score_batch(tested, batch.parts, numbered, report_progress):
                     totals[rows[position]] += sums
                     report_progress()
             next(loaded, None)  # lets the workers finish their tasks
         return totals
+
+    def _is_finite(self, model: nn.Module) -> bool:
+        """Return whether a model's trained parameters have no NaN or Inf."""
+        parameters = dict(model.named_parameters())
+        return are_finite([parameters[slot.name] for slot in self.stacks.all_slots])
 
     def _group_models(self, count: int, plan: Sequence[_LossBatch]) -> list[range]:
         """Split the models into groups whose joined outputs fit into memory. Each group reads the samples once."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, MutableSequence
+from collections.abc import Mapping, MutableSequence, Sequence
 from contextlib import closing
 from pathlib import PurePath
 from typing import Any
@@ -29,6 +29,7 @@ from topokit_trainer.runner.launch.dry_run import check_run
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.record.telemetry import Reporter
 from topokit_trainer.runner.schedules import ScheduleCache
+from topokit_trainer.runner.sweeps.checks import require_baseline
 from topokit_trainer.runner.sweeps.planning import (
     MAX_RUNS,
     SweepRun,
@@ -48,6 +49,8 @@ def sweep(
     config: TrainConfig | None = None,
     *,
     methods: Mapping[str, Mapping[str, Any]] | None = None,
+    choose: str | Sequence[str] | None = None,
+    baseline: str | None = None,
     minimize: str | None = None,
     maximize: str | None = None,
     jobs: int | str | None = None,
@@ -70,9 +73,13 @@ def sweep(
     config : TrainConfig, optional
         Settings for all runs, which `options` override.
     methods : dict of str to dict, optional
-        For each label, the options that differ from the shared ones. They may include ``schedule``.
+        For each label, the options that differ from the shared ones. They may include ``schedule`` and ``choose``.
+    choose : str or list of str, optional
+        Options whose values compete for one row, as learning rates do. The row shows the best values.
+    baseline : str, optional
+        The name or the label of a row. The table then shows the other rows' `SweepResult.differences` from it.
     minimize, maximize : str, optional
-        The metric whose last value chooses each row's learning rate, such as one that ``evaluate`` returns. Default:
+        The metric whose last value chooses each row's rate and values, such as one that ``evaluate`` returns. Default:
         the validation loss; for a problem, the steps to the target, and otherwise the distance to the optimum.
     jobs : int or "all", optional
         The number of runs that train side by side, each in a process of its own. "all" is one for each GPU, or
@@ -108,7 +115,8 @@ def sweep(
     Notes
     -----
     With ``lr="tune"``, the search also walks down while the runs diverge or learn nothing, but never beyond a factor of
-    a million. If a further seed diverges or learns nothing at the best rate, the search continues below that rate.
+    a million. It ends at a rate whose mean over all seeds is no worse than that of its neighbours, unless the first
+    seed finds them hopeless. If a seed diverges or learns nothing at the best rate, it also tries lower rates.
 
     On a Dask cluster, give each worker one thread. The workers must have topokit and be able to read your modules and
     data files, and ``out`` must be on a file system that they share. Dask assigns the GPUs and replaces lost workers.
@@ -126,12 +134,13 @@ def sweep(
     share = parse_shard(shard)
     shared = _shared_options(schedule, config, options)
     _check_methods(shared, methods or {"": {}})
-    merged = merge_methods({**shared, "methods": methods}, {}, _swept_values)
+    merged = merge_methods({**shared, "choose": choose, "methods": methods}, {}, _swept_values)
     notes: list[str] = []
     runs = expand_to_runs(
         merged, ScheduleCache(notes.append), notes.append, plotted=True, parts=OVERRIDE_NAMES, criterion=criterion
     )
     runs = place_in_sweep_folders(runs, notes.append)
+    require_baseline(baseline, runs)
     timing = runs[0].config  # all runs have the same step time and network
     sizes = dict.fromkeys(run.schedule.nodes for run in runs)
     networks = {nodes: load_network(timing.links, nodes, None) for nodes in sizes}
@@ -149,6 +158,7 @@ def sweep(
         result = with_predicted_seconds(result, networks, timing.step_time, model_size=timing.model_size)
         if timing.links is None:
             notes.append(NO_NETWORK_NOTE)
+    result = result.with_baseline(baseline)
     result.states = outcome.states
     result.notes += dict.fromkeys(map(without_prefix, [*notes, *outcome.notes_below(result)]))
     for text, names in observer.remarks(outcome.states).items():

@@ -66,6 +66,15 @@ def check_sweep_runs(
     return [_with_size_of_loader(run, loader_sizes.get(run.method)) for run in labelled]
 
 
+def require_baseline(baseline: str | None, runs: Sequence[SweepRun]) -> None:
+    """Raise `InputError` before any run trains, if ``--baseline`` names none of the sweep's rows."""
+    from topokit_trainer.runner.tables.table_rows import require_row
+
+    if baseline is not None:
+        labels = {row.method: row.label for row in (run.choice or run for run in runs)}
+        require_row(baseline, list(labels), list(labels.values()))
+
+
 def _as_stored(run: SweepRun, finder: RunFinder) -> SweepRun:
     with suppress(InputError):  # it belongs to another shard, which reports that
         return finder.as_stored_or_new(run)
@@ -179,7 +188,7 @@ def record_of_run(run: SweepRun, rows: Evaluations) -> Record:
     from topokit_trainer.runner.tables.run_record import Record
 
     row: dict[str, Any] = {"method": run.method, "search": run.search, "label": run.label, "criterion": run.criterion}
-    row["is_tuned"] = run.is_tuned
+    row |= {"is_tuned": run.is_tuned, "choice": run.choice}
     if run.config.out is not None:
         row["version"] = StoredRun(run.config.out).first_version()
     return Record(run.name, resolved_config(run).with_defaults(), run.schedule, rows, **row)

@@ -28,10 +28,11 @@ from topokit_trainer.runner.config.train_config import (
     config_from_arguments,
     unmet_conditions,
 )
-from topokit_trainer.runner.record.criteria import Criterion
+from topokit_trainer.runner.record.criteria import Choice, Criterion
 from topokit_trainer.runner.schedules import ScheduleCache, with_label_counts
+from topokit_trainer.runner.sweeps.choices import key_of_candidates, parse_choose, require_passed
 from topokit_trainer.runner.sweeps.rates import index_of_rate, rate_at
-from topokit_trainer.runner.tables.row_names import has_own_label, row_label, row_name
+from topokit_trainer.runner.tables.row_names import has_own_label, row_label, row_name, value_in_cell
 
 if TYPE_CHECKING:
     from topokit.schedule import Schedule
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 MAX_RUNS = 10_000
 POINTS_PER_CURVE = 20
 OWN_LOSS_RATES_SUFFIX = ", own loss rates"  # ends the label of a row whose links fail, unlike those of others
+UNNAMED_ROW = "best schedule"  # of --choose schedule, without a method's label
 LEADING_OPTIONS = ("schedule", "nodes", "weights", "algorithm")  # runs are sorted and named by these options first
 # These say how to read a file or to build a schedule. Labels name what results from them, if it differs.
 UNLABELLED_OPTIONS = ("nodes", "weights", "header", "data_path")
@@ -51,7 +53,7 @@ class SweepRun:
     """One training run of a sweep: its names, its schedule and its configuration."""
 
     name: str  # in a sweep, this is also the name of the run's folder
-    method: str  # the name of the run's row in the results table
+    method: str  # the name of the run's row in the results table; with a `choice`, that of its candidate
     source: str  # the topology or file that was passed
     schedule: Schedule
     config: TrainConfig
@@ -64,6 +66,7 @@ class SweepRun:
     has_own_loss_rates: bool = False  # whether its links fail at measured rates that other rows do not share
     is_tuned: bool = False  # whether its row searches for its learning rate; the planned run has the first to try
     is_in_sweep: bool = False  # whether its folder is one of several that a sweep manages
+    choice: Choice | None = None  # the row for which it competes under ``--choose``
 
     @property
     def row(self) -> str:
@@ -122,6 +125,7 @@ class MethodSweep:
     label: str
     values: dict[str, list[Any]]
     own: Collection[str] = ()  # the options that come from this method's own table
+    choose: Sequence[str] = ()  # the options whose values compete for one row
 
     def combinations(self) -> Iterator[dict[str, Any]]:
         """Yield every combination of the options' values."""
@@ -143,6 +147,10 @@ class MethodSweep:
     def has_several_rates(self) -> bool:
         """Whether each row chooses among learning rates."""
         return self.tunes_rate or self.varies("lr")
+
+    def chosen_options(self, options: Mapping[str, Any]) -> list[str]:
+        """Return those of a combination's options in which it competes with others. Learning rates always do."""
+        return [name for name in self.choose if name in options and self.varies(name) and name != "lr"]
 
     def distinguishing_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that name a row: the swept ones, and without a label the schedule and the algorithm."""
@@ -171,12 +179,17 @@ def merge_methods(
     tables = file.get("methods") or {"": {}}
     for label, own in tables.items():
         merged = with_label_counts(override_settings(override_settings(shared, own), given))
+        choose = parse_choose(merged.pop("choose", None))
         values = {name: values_of(name, value) for name, value in merged.items()}
         if "data" not in values and _holds_mnist(values.get("data_path", ())):
             values["data"] = ["mnist"]
-        methods.append(MethodSweep(label, values, own.keys() - given.keys()))
+        methods.append(MethodSweep(label, values, own.keys() - given.keys(), choose))
+        if "choose" in methods[-1].own:
+            require_passed(choose, values, f"{label}: ")
         if methods[-1].tunes_rate and methods[-1].varies("lr"):
             raise InputError(f"--lr {TUNE} chooses the rates itself; pass either {TUNE} or numbers")
+    passed = {name for method in methods for name in method.values}
+    require_passed([name for method in methods for name in method.choose], passed)
     total = sum(prod(map(len, method.values.values())) for method in methods)
     if total > MAX_RUNS:
         raise InputError(f"these options have {total:,} combinations; one command runs at most {MAX_RUNS:,}")
@@ -234,7 +247,19 @@ def expand_to_runs(
             schedules.note_if_unseeded(options)
         # Combinations that differed only in an ignored option become one run.
         _refuse_name_clash(runs.setdefault(run.name, run), run)
-    return list(runs.values())
+    return _with_keys_of_choices(list(runs.values()))
+
+
+def _with_keys_of_choices(runs: list[SweepRun]) -> list[SweepRun]:
+    """Mark the runs that compete for the same row."""
+    rows: dict[str, list[SweepRun]] = {}
+    for run in runs:
+        if run.choice:
+            rows.setdefault(run.choice.method, []).append(run)
+    keys = {
+        name: key_of_candidates([(run.method, run.source, run.config) for run in row]) for name, row in rows.items()
+    }
+    return [replace(run, choice=run.choice and replace(run.choice, key=keys[run.choice.method])) for run in runs]
 
 
 def _config_of_run(options: Mapping[str, Any], own: Collection[str], *, validate: bool, plotted: bool) -> TrainConfig:
@@ -272,7 +297,10 @@ def _needs_validation(combinations: Sequence[Combination], criterion: Criterion 
         return True
     if criterion is not None:
         return criterion.metric == "validation_loss"
-    return any(method.has_several_rates and options.get("target_loss") is None for method, options in combinations)
+    choosing = [
+        options for method, options in combinations if method.has_several_rates or method.chosen_options(options)
+    ]
+    return any(options.get("target_loss") is None for options in choosing)
 
 
 def _unswept_differences(
@@ -331,7 +359,22 @@ def _make_named_run(
     if config.acid and not is_labelled:
         shown["acid"] = True  # only in the label, because stored runs are found by their names
     label = row_label(method.label, shown)
-    return SweepRun(name, row, str(options["schedule"]), draw(0), config, draw, label=label)
+    choice = _choice_of(method, options, shown)
+    return SweepRun(name, row, str(options["schedule"]), draw(0), config, draw, label=label, choice=choice)
+
+
+def _choice_of(method: MethodSweep, options: Mapping[str, Any], in_label: Mapping[str, Any]) -> Choice | None:
+    """Return the row for which a combination competes. It is named as the combination, without the chosen options."""
+    chosen = method.chosen_options(options)
+    if not chosen:
+        return None
+    in_name = {name: value for name, value in method.distinguishing_options(options).items() if name not in chosen}
+    # The label of one candidate may also have what follows from a chosen option, such as a topology's weights.
+    follows = LEADING_OPTIONS if "schedule" in chosen else ()
+    in_label = {name: value for name, value in in_label.items() if name in in_name or name not in (*chosen, *follows)}
+    name = row_name(method.label, in_name) or UNNAMED_ROW
+    label = row_label(method.label, in_label) or UNNAMED_ROW
+    return Choice(name, label, {option: value_in_cell(option, options[option]) for option in chosen})
 
 
 def _folder_name(words: Sequence[str]) -> str:

@@ -6,11 +6,11 @@ not depend on its jobs, its shards, or the order of its rows.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
-from topokit_trainer.runner.record.criteria import Hyperparameters, is_clearly_worse
+from topokit_trainer.runner.record.criteria import Hyperparameters, is_clearly_worse, rank_hyperparameters
 from topokit_trainer.runner.sweeps.planning import SweepRun
 from topokit_trainer.runner.sweeps.rates import index_of_rate, rate_at
 
@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
 MAX_STEPS_FROM_START = 12  # the walk stays within a factor of a million of the default rate
 MAX_PLATEAU_STEPS = 6  # it looks this far beyond the best rate, if the rates on the way are about as good
-MAX_RETREATS = 4  # the most times that it gives up a rate because a later seed has failed
+MAX_RETREATS = 4  # the most times that it goes further down because a seed has failed
+HOPELESS_MARGIN = 1.0  # a trial is hopeless if it is worse than all seeds at the best rate, by this fraction
 
 Finished = Mapping[str, "Record"]  # by the names of the runs; it grows between two stages
 Stage = list[SweepRun]
@@ -51,7 +52,7 @@ class Task:
 
 
 class _RowWithTrials(Task):
-    """A row that tries rates with its first seed, and trains its other seeds only at the best."""
+    """A row that tries rates with its first seed, and trains its other seeds only at some of them."""
 
     def __init__(self, planned: Sequence[SweepRun]) -> None:
         super().__init__(planned)
@@ -76,66 +77,103 @@ class GridRow(_RowWithTrials):
     def stages(self, finished: Finished) -> Iterator[Stage]:
         """Yield the first seed at all rates, and then the others at the best."""
         yield self._first
-        best = _best([finished[run.name] for run in self._first])
+        best, *_ = _best([finished[run.name] for run in self._first])
         yield [run for run in self._later if run.config.lr == best.config.lr]
 
 
 class TunedRow(_RowWithTrials):
     """A row with ``--lr tune``. Its planned runs have the rate at which the walk starts.
 
-    The walk ends at the best rate once a clearly worse one lies on each side. So it crosses a plateau, and it goes down
-    while every rate diverges. It also goes down while no run ends clearly better than it began. If another seed fails
-    at the chosen rate, the walk continues below that rate.
+    The first seed walks until a clearly worse rate lies on each side of its best. So it crosses a plateau, and it goes
+    down while every rate diverges, or no run ends clearly better than it began. Then all seeds train at that rate and
+    at its neighbours, and go on until the rate with the best mean has no better neighbour. They skip one that the first
+    seed has shown to be hopeless. While a seed fails, they also go further down.
     """
 
     def stages(self, finished: Finished) -> Iterator[Stage]:
         """Yield the trials of the walk, and then the other seeds."""
         start = index_of_rate(self.planned[0].config.with_defaults().lr)
         allowed = range(start - MAX_STEPS_FROM_START, start + MAX_STEPS_FROM_START + 1)
-        trials: dict[int, Record] = {}  # by the index of the rate
+        trials: dict[int, Record] = {}  # the first seed, by the index of the rate
+        repeated: dict[int, list[Record]] = {}  # all seeds
+
+        def best_at(index: int, runs: Sequence[SweepRun]) -> list[Record]:
+            return _best([finished[run.name] for run in _at_indices(runs, [index])])
+
         wanted = [start, start - 1, start + 1]
-        for _ in range(MAX_RETREATS + 1):
-            while wanted:
-                runs = {index: _at_index(self._first, index) for index in wanted}
-                yield [run for each in runs.values() for run in each]
-                trials |= {index: _best([finished[run.name] for run in each]) for index, each in runs.items()}
-                wanted = _next_indices(trials, allowed)
-            chosen = _best_index(trials)
-            best = trials[chosen]
-            repeats = _at_index(self._later, chosen)
-            yield repeats  # even if no rate works, because a table with fewer seeds in one row names no winner
-            if _costs(best)[-1] == inf and best.has_diverged:
-                return
-            candidates = [each for run in repeats for each in finished[run.name].candidates()]
-            has_failed = any(each.fails_beside(best) for each in candidates if each.active == best.active)
-            if not has_failed or chosen == allowed.start:
-                return
-            allowed = range(allowed.start, chosen)
-            trials = {index: trial for index, trial in trials.items() if index in allowed}
+        while wanted:
+            yield _at_indices(self._first, wanted)
+            trials |= {index: best_at(index, self._first)[0] for index in wanted}
             wanted = _next_indices(trials, allowed)
+        # Even if no rate works, one gets all seeds, because a table with fewer seeds in one row names no winner.
+        wanted = [_best_index(trials.values())]
+        while wanted:
+            yield _at_indices(self._later, wanted)
+            repeated |= {index: best_at(index, self.planned) for index in wanted}
+            best = _best([run for seeds in repeated.values() for run in seeds])
+            neighbours = [index for index in _neighbours(best) if index in allowed and index not in repeated]
+            retreat = [index for index in _retreat(best, repeated) if index in allowed]
+            if untried := sorted({*neighbours, *retreat} - trials.keys()):
+                yield _at_indices(self._first, untried)
+                trials |= {index: best_at(index, self._first)[0] for index in untried}
+            wanted = sorted({*retreat, *(index for index in neighbours if not _is_hopeless(trials[index], best))})
 
 
-def _at_index(runs: Sequence[SweepRun], index: int) -> Stage:
-    return [run.at_rate(rate_at(index)) for run in runs]
+def _at_indices(runs: Sequence[SweepRun], indices: Sequence[int]) -> Stage:
+    return [run.at_rate(rate_at(index)) for index in indices for run in runs]
 
 
-def _costs(run: Record) -> list[float]:
-    return [criterion.cost(run.rows[-1:]) for criterion in run.criteria]
+def _best(runs: Collection[Record]) -> list[Record]:
+    """Return the seeds of the rate, and of the number of active nodes, that the table would choose among these runs."""
+    seeds: dict[Hyperparameters, list[Record]] = {}
+    for run in runs:
+        for candidate in run.candidates():
+            seeds.setdefault(candidate.hyperparameters, []).append(candidate)
+    finals = {each: [run.rows[-1] for run in of_each] for each, of_each in seeds.items()}
+    return seeds[rank_hyperparameters(finals, next(iter(runs)).criteria)[0]]
 
 
-def _best(runs: Sequence[Record]) -> Record:
-    """Return the best run of one seed, or the best candidate of a search. As in the table, a lower rate wins a tie."""
-    candidates = [candidate for run in runs for candidate in run.candidates()]
-    return min(candidates, key=lambda run: (_costs(run), Hyperparameters(run.config.lr, run.active or 0)))
+def _best_index(runs: Collection[Record]) -> int:
+    return index_of_rate(_best(runs)[0].config.lr)
 
 
-def _best_index(trials: Mapping[int, Record]) -> int:
-    return min(trials, key=lambda index: (_costs(trials[index]), index))
+def _neighbours(best: Sequence[Record]) -> list[int]:
+    """Return the rates beside that of the `best` seeds, unless these have no mean that another could improve."""
+    finals = [run.rows[-1] for run in best]
+    if all(criterion.mean(finals) is None for criterion in best[0].criteria):
+        return []
+    index = index_of_rate(best[0].config.lr)
+    return [index - 1, index + 1]
+
+
+def _is_hopeless(trial: Record, best: Sequence[Record]) -> bool:
+    """Return whether a rate's first seed is so much worse than all `best` seeds that its others need not train."""
+    for criterion in trial.criteria:
+        worst = max(criterion.cost(run.rows[-1:]) for run in best)
+        if worst < inf:  # otherwise a seed has missed its target, and the next criterion decides
+            return criterion.cost(trial.rows[-1:]) > worst + HOPELESS_MARGIN * abs(worst)
+    return False
+
+
+def _retreat(best: Sequence[Record], repeated: Mapping[int, Sequence[Record]]) -> list[int]:
+    """Return the next lower rate, if a seed fails at every rate from the best one down.
+
+    The means of such rates say little about each other, and a lower rate may suit all seeds.
+    """
+    best_index = index_of_rate(best[0].config.lr)
+    failed = [index for index, seeds in repeated.items() if _has_failed_seed(seeds)]
+    if len(failed) > MAX_RETREATS or any(index <= best_index and index not in failed for index in repeated):
+        return []
+    return [min(repeated) - 1]
+
+
+def _has_failed_seed(seeds: Sequence[Record]) -> bool:
+    return any(run.fails_beside(other) for run in seeds for other in seeds)
 
 
 def _next_indices(trials: Mapping[int, Record], allowed: range) -> list[int]:
     """Return the rates that the walk tries next. Those that it has tried have consecutive indices."""
-    best_index = _best_index(trials)
+    best_index = _best_index(trials.values())
     best = trials[best_index]
 
     def is_worse(index: int) -> bool:

@@ -284,7 +284,7 @@ class _Sweep(Listener):
 
     def _row_of(self, run: SweepRun) -> dict[str, Any]:
         row = {"method": run.method, "position": self._numbers[_place_in_plan(run)], "search": run.search}
-        return row | {"label": run.label, "criterion": run.criterion, "is_tuned": run.is_tuned}
+        return row | {"label": run.label, "criterion": run.criterion, "is_tuned": run.is_tuned, "choice": run.choice}
 
     def _finish(self, position: _Position, run: SweepRun, rows: Evaluations) -> None:
         record = _checked_record(run, rows)

@@ -37,7 +37,9 @@ class SweepResult(Runs):
         return super()._repr_html_() + "".join(f"<div>{escape(note)}</div>" for note in self.notes)
 
 
-def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[str] = ()) -> SweepResult:
+def compare_runs(
+    folders: str | Path | Iterable[str | Path], labels: Sequence[str] = (), *, baseline: str | None = None
+) -> SweepResult:
     """Read training runs into one table.
 
     Parameters
@@ -48,6 +50,8 @@ def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[st
         ``NAME=LABEL`` for each row to rename, or one label per row, in order. Default: the names and the order of
         ``topokit train``'s table for a sweep, and otherwise the settings in which the rows differ. NAME may also be a
         row's folder.
+    baseline : str, optional
+        The name or the label of a row. The table then shows the other rows' `SweepResult.differences` from it.
 
     Returns
     -------
@@ -63,4 +67,4 @@ def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[st
     topokit.errors.InputError: nowhere holds no run: ...
     """
     records, missing = read_runs(folders)
-    return SweepResult(records, labels, missing)
+    return SweepResult(records, labels, missing).with_baseline(baseline)

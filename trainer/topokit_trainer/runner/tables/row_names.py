@@ -86,6 +86,19 @@ def row_label(method: str, options: Mapping[str, Any]) -> str:
     return ", ".join(phrases)
 
 
+def value_in_cell(name: str, value: Any) -> Any:
+    """Return an option's value as tables and JSON have it: a number, a boolean or text.
+
+    Examples
+    --------
+    >>> value_in_cell("momentum", 0.9), value_in_cell("schedule", "graphs/mine.json")
+    (0.9, 'mine')
+    """
+    if isinstance(value, int | float | None):
+        return value
+    return _option_in_name(name, value).removeprefix(f"{name.replace('_', '-')}=")
+
+
 def has_own_label(schedule: object) -> bool:
     """Return whether the user chose a schedule's label. It stays as typed, and only options that differ follow it."""
     return isinstance(schedule, Labelled) and schedule.is_own_label

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from os import PathLike
 from pathlib import Path
 from typing import Any, cast
@@ -30,7 +30,9 @@ from topokit_trainer.runner.folder.sweep_record import read_sweep_record
 from topokit_trainer.runner.record.criteria import (
     PROBLEM_METRICS,
     STEPS_TO_TARGET,
+    Choice,
     Criterion,
+    Hyperparameters,
     find_exploded_metric,
     is_clearly_worse,
 )
@@ -66,6 +68,8 @@ class Record:
         The version of topokit that began the run.
     is_tuned : bool
         Whether ``--lr tune`` has asked for the run.
+    choice : Choice or None
+        The row for which the run competes under ``--choose``. `method` and `label` are then those of its candidate.
     identity : dict or None
         The run's ``identity.json``, if the run was read from its folder.
     checked_in : str
@@ -89,9 +93,28 @@ class Record:
     criterion: Criterion | None = None
     version: str = __version__
     is_tuned: bool = False
+    choice: Choice | None = None
     identity: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
     checked_in: str = field(default="", repr=False, compare=False)
     variant: str = field(default="", repr=False, compare=False)
+
+    @property
+    def row_name(self) -> str:
+        """The name that a sweep has given to the run's row, or an empty string."""
+        return self.choice.method if self.choice else self.method
+
+    @property
+    def hyperparameters(self) -> Hyperparameters:
+        """The values in which the run competes with the others of its row."""
+        return Hyperparameters(self.config.lr, self.active or 0, self.choice.describe() if self.choice else "")
+
+    @property
+    def skipped_messages(self) -> float | None:
+        """The share of the messages that the event trigger has skipped, or None if the run has no trigger."""
+        skipped = self.rows[-1].get("silent_per_node")
+        if skipped is None or not (skipped or self.config.trigger != TrainConfig.trigger):
+            return None
+        return float(skipped / (skipped + self.rows[-1]["messages_per_node"])) if skipped else 0.0
 
     @property
     def is_problem(self) -> bool:
@@ -233,6 +256,7 @@ def read_record(folder: Path, name: str | None = None) -> Record:
         criterion=Criterion(**row["criterion"]) if "criterion" in row else None,
         version=stored.first_version(),
         is_tuned=row.get("tuned", False),
+        choice=Choice(**row["choice"]) if "choice" in row else None,
         identity=_identity_if_intact(stored),
     )
 
@@ -251,6 +275,7 @@ def write_method_file(
     label: str = "",
     criterion: Criterion | None = None,
     is_tuned: bool = False,
+    choice: Choice | None = None,
 ) -> None:
     """Store what a sweep knows about a run's row in the table, for `compare_runs`."""
     row: dict[str, Any] = {"method": method, "label": label, "position": position}
@@ -260,6 +285,8 @@ def write_method_file(
         row["criterion"] = criterion._asdict()
     if is_tuned:
         row["tuned"] = True
+    if choice:
+        row["choice"] = asdict(choice)
     if StoredRun(folder).method() != row:
         with replacing(folder / METHOD_FILE) as file:
             write_text(file, json.dumps(row) + "\n")
@@ -280,9 +307,16 @@ def _read_sweep(folder: Path, *, short_names: bool) -> tuple[list[Record], list[
         record = read_record(run, run.name if short_names else None)
         # A single run that replaces one of the sweep has no method.
         records.append(replace(record, checked_in=str(folder)) if record.method and run.name in checked else record)
+    records = _without_dropped_choices(records, sweep.rows)
     records.sort(key=lambda run: (run.method not in sweep.rows, run.position, run.config.with_defaults().lr))
     present = {run.name for run in runs}
     return records, [name if short_names else str(folder / name) for name in sweep.missing if name not in present]
+
+
+def _without_dropped_choices(records: list[Record], methods: Collection[str]) -> list[Record]:
+    """Give a row of its own to each value that the last sweep, with these `methods`, no longer chooses from."""
+    rows = {run.row_name for run in records if run.method in methods}
+    return [replace(run, choice=None) if run.row_name in rows and run.method not in methods else run for run in records]
 
 
 def read_runs(folders: str | Path | Iterable[str | Path]) -> tuple[list[Record], list[str]]:

@@ -1,26 +1,30 @@
 """Compare training runs: aggregate over seeds, and pick each method's best learning rate.
 
 For a method that searches for TELEPORTATION's number of active nodes, that number is picked together with the rate.
+So are the values of ``--choose``.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from functools import partial
-from math import inf
+from math import floor, log10
 from operator import attrgetter
 from statistics import fmean, stdev
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 
-from topokit.errors import count, join_with_and
+from topokit.errors import InputError, count, join_with_and
 from topokit.matrix import FloatArray
+from topokit.text.answers import finite_means
 from topokit.text.tables import (
     Mean,
     escape_latex,
     find_column,
+    format_for_display,
     format_table,
     is_number,
     label_as_text,
@@ -45,6 +49,7 @@ from topokit_trainer.runner.record.criteria import (
 )
 from topokit_trainer.runner.record.seed_draws import notes_on_shared_draws
 from topokit_trainer.runner.record.telemetry import main_quality_metric
+from topokit_trainer.runner.tables.paired import BySeed, Difference, paired_difference
 from topokit_trainer.runner.tables.run_record import (
     Record,
     align_evaluations,
@@ -55,8 +60,10 @@ from topokit_trainer.runner.tables.run_record import (
 from topokit_trainer.runner.tables.table_rows import (
     TableRow,
     default_names_and_labels,
+    find_row,
     group_by_method_and_hyperparameters,
     match_labels_to_rows,
+    require_row,
     row_suffixes,
 )
 
@@ -64,6 +71,9 @@ MB_SENT_HEADING = "MB sent per node"
 ACTIVE_NODES_HEADING = "active nodes"
 ACTIVE_MODELS_NOTE = "TELEPORTATION's worst node is the worst active one, and idle nodes count in no mean or consensus"
 SEEDS_HEADING = "seeds"
+SKIPPED_HEADING = "skipped messages"
+# The columns that get no difference from a baseline, apart from those of chosen values.
+SETTING_HEADINGS = ("lr", ACTIVE_NODES_HEADING, "steps", SEEDS_HEADING)
 
 
 class Runs:
@@ -82,9 +92,13 @@ class Runs:
         has which label.
     missing : sequence of str
         The names of the sweep's runs that have not finished, and are not among the records.
+    baseline : str or None
+        The name of the row whose differences from the others the table shows.
     """
 
     missing: Sequence[str] = ()
+    baseline: str | None = None
+    _compared: Sequence[str] = ()  # the columns whose differences are shown
 
     def __init__(self, records: Sequence[Record], labels: Sequence[str] = (), missing: Sequence[str] = ()) -> None:
         self.missing = [*missing, *(run.name for run in records if not run.rows)]
@@ -140,20 +154,21 @@ class Runs:
         if len(choices) == 1:
             folder = re.sub(r"-seed\d+$", "", choices[best][0].name)
             return TableRow(folder, choices[best], suffix)
+        is_tuned = any(run.is_tuned for runs in choices.values() for run in runs)
+        ruled_out = _ruled_out_by_first_seed(choices) if is_tuned else set()
         # A race repeats only the best choice with further seeds, which must not count for it or against it.
-        common_seeds = set.intersection(*({run.config.seed for run in seeds} for seeds in choices.values()))
+        seeds_of_rivals = [{run.config.seed for run in choices[choice]} for choice in choices.keys() - ruled_out]
+        common_seeds = set.intersection(*seeds_of_rivals)
         tried = {}
         for choice, runs in choices.items():
             tried[choice] = [run for run in runs if run.config.seed in common_seeds] or runs
-        finals = {choice: [run.rows[-1] for run in tried[choice]] for choice in sorted(tried)}
+        finals = {choice: [run.rows[-1] for run in runs] for choice, runs in tried.items()}
         diverged = {choice for choice, seeds in tried.items() if any(run.has_diverged for run in seeds)}
-        is_tuned = any(run.is_tuned for runs in choices.values() for run in runs)
-        failed_at = _rate_given_up(choices, common_seeds) if is_tuned else inf
         criteria = choices[best][0].criteria
-        best, reason = choose_hyperparameters(finals, criteria, diverged, failed_at=failed_at, is_tuned=is_tuned)
+        best, reason = choose_hyperparameters(finals, criteria, diverged, ruled_out=ruled_out, is_tuned=is_tuned)
         first = choices[best][0]
         folder = RATE_AND_SEED_SUFFIX.sub("", first.name)
-        name = (first.method or folder) + suffix
+        name = (first.row_name or folder) + suffix
         self.notes.append(f"{name}: {reason}")
         self.notes += _notes_on_versions(name, choices)
         self._note_shared_costs(name, first)
@@ -167,6 +182,114 @@ class Runs:
                 f"{name}: the bytes and seconds include the candidates that trained at the same time; for those of "
                 f"the best one, train with teleportation:active={run.active},inner={inner}"
             )
+
+    @property
+    def ranking_criterion(self) -> Criterion | None:
+        """What the rows are ranked by: the first of the usual criteria for which a row has a result with every seed."""
+        for criterion in self._ranking_criteria():
+            rows = [self.final_values(name, criterion.metric) for name in self.methods]
+            if any(finite_means({"": list(row.values())}) for row in rows):
+                return criterion
+        return None
+
+    def _ranking_criteria(self) -> list[Criterion]:
+        if not self.records:
+            return []
+        first = self.records[0]
+        if self.has(SECONDS_TO_TARGET):
+            return [Criterion(SECONDS_TO_TARGET), *first.criteria]
+        quality = self.quality
+        if quality and first.criterion is None and first.config.target_loss is None:
+            return [Criterion(quality, maximize=quality == "accuracy")]
+        return first.criteria
+
+    def final_values(self, name: str, metric: str) -> BySeed:
+        """Return the last value of a metric for each seed of a row. It is None if the run has none."""
+        return {run.config.seed: run.rows[-1].get(metric) for run in self.methods[name]}
+
+    def differences(self, baseline: str, metric: str | None = None) -> dict[str, Difference]:
+        """Return each other row's difference from a baseline, with its 95 % confidence interval.
+
+        Runs with the same seed are paired, as in `scipy.stats.ttest_rel`. Each interval holds for its own row, without
+        a correction for the number of rows.
+
+        Parameters
+        ----------
+        baseline : str
+            The name or the label of a row.
+        metric : str, optional
+            A heading of the table, or a metric of ``metrics.csv``. Default: what the rows are ranked by, such as the
+            test accuracy or the steps to the target.
+
+        Returns
+        -------
+        dict of str to tuple
+            ``(mean, low, high)`` of the row minus the baseline, by the name that the printed table, `to_pandas` and
+            `curves` have for the row. Only the seeds that both rows have count. With one seed, the ends are None. If a
+            run has diverged or missed its target, the mean is None too.
+
+        Raises
+        ------
+        InputError
+            If there is no such row or metric.
+
+        Examples
+        --------
+        >>> from topokit_trainer import sweep
+        >>> runs = sweep(["ring", "complete"], nodes=8, problem="quadratic:zeta=3", seed=[0, 1, 2], steps=20)
+        >>> mean, low, high = runs.differences("ring", metric="consensus")["complete"]
+        >>> low < mean < high < 0
+        True
+        """
+        name = require_row(baseline, list(self.labels), list(self.labels.values()))
+        column = self._find_column(metric or self._ranked_metric())
+        if column in self._setting_headings:
+            raise InputError(f"{column} is a setting; a difference needs a result, such as {self._ranked_metric()}")
+        return self._differences(name, column)
+
+    def with_baseline(self, baseline: str | None, columns: Sequence[str] = ()) -> Self:
+        """Return a copy whose tables also show the `differences` in `columns`, by default in the ranking's metric.
+
+        If runs are missing, the baseline may be among them. The table then has no differences yet.
+        """
+        if baseline is None:
+            return self
+        names = list(self.labels)
+        labels = list(self.labels.values())
+        result = copy(self)
+        if self.missing and find_row(baseline, names, labels) is None:
+            result.notes = [*self.notes, f"there are no differences yet, because no row is called {baseline}"]
+            return result
+        result.baseline = require_row(baseline, names, labels)
+        result._compared = [key for key in map(self._find_column, columns) if key not in self._setting_headings]
+        result.notes = [*self.notes, self._note_on_differences(result.baseline)]
+        return result
+
+    def _note_on_differences(self, baseline: str) -> str:
+        seeds = [{run.config.seed for run in runs} for runs in self.methods.values()]
+        note = f"a difference is the row minus {label_as_text(self.labels[baseline])}"
+        if len(self.methods[baseline]) == 1:
+            return f"{note}; its 95 % interval needs a second seed"
+        pairs = "paired by seed" if all(each == seeds[0] for each in seeds) else "on the seeds that both have"
+        return f"{note}, {pairs}, with its 95 % interval"
+
+    def shown_differences(self) -> dict[str, dict[str, Difference]]:
+        """Return the differences from `baseline` that the table shows, by their column, and then by the row's name."""
+        if self.baseline is None:
+            return {}
+        columns = self._compared or [self._find_column(self._ranked_metric())]
+        return {column: self._differences(self.baseline, column) for column in columns}
+
+    def _differences(self, baseline: str, column: str) -> dict[str, Difference]:
+        read = (_metric_readers(self.records) | self._column_getters())[column]
+        rows = {name: {run.config.seed: read(run) for run in runs} for name, runs in self.methods.items()}
+        return {name: paired_difference(row, rows[baseline]) for name, row in rows.items() if name != baseline}
+
+    def _ranked_metric(self) -> str:
+        """Return the heading of the `ranking_criterion`, or its metric if the table has no column for it."""
+        criterion = self.ranking_criterion
+        metric = criterion.metric if criterion else "loss"
+        return next((heading for heading, key in self._result_metrics().items() if key == metric), metric)
 
     def table(
         self, columns: Sequence[str] | None = None, *, labelled: bool = False
@@ -221,7 +344,7 @@ class Runs:
 
     def _flat_rows(self, columns: Sequence[str] | None) -> tuple[list[str], list[dict[str, Any]]]:
         """Return the headings and the rows, with a column of its own for each standard deviation."""
-        (_, *headings), rows = self._headings_and_rows(columns)
+        (_, *headings), rows = self._headings_and_rows(columns, with_differences=False)
         lines = []
         for name, *cells in rows:
             line = {"run": name, "seeds": len(self.methods[name])}
@@ -236,12 +359,18 @@ class Runs:
                 line |= {heading: mean, f"{heading} std": deviation}
             lines.append(line)
         csv_columns = ["run", "seeds"]
+        shared_by_seeds = self._setting_headings - {"steps"}
         for heading in headings:
             if heading == SEEDS_HEADING:
                 continue
             csv_columns.append(heading)
-            if heading not in ("lr", ACTIVE_NODES_HEADING):  # all seeds share these
+            if heading not in shared_by_seeds:
                 csv_columns.append(f"{heading} std")
+        for column, differences in self.shown_differences().items():
+            keys = [f"{column} difference", f"{column} difference low", f"{column} difference high"]
+            csv_columns += keys
+            for line in lines:
+                line.update(zip(keys, differences.get(line["run"], (None, None, None)), strict=True))
         return csv_columns, [{key: line[key] for key in csv_columns} for line in lines]
 
     def curves(self, metric: str) -> dict[str, tuple[FloatArray, FloatArray]]:
@@ -277,6 +406,8 @@ class Runs:
             minor |= {"steps", "worst node"}
         if self.has(PREDICTED_SECONDS):
             minor.add(MB_SENT_HEADING)
+        if self.baseline is not None:
+            minor.add("worst node")
         return minor
 
     def _steps_of_shown_runs(self) -> list[Any]:
@@ -308,13 +439,33 @@ class Runs:
         readers: dict[str, Callable[[Record], Any]] = {"lr": lambda run: run.config.lr}
         if any(run.search for run in self.records):
             readers[ACTIVE_NODES_HEADING] = attrgetter("active")
+        for heading, option in self.chosen_options.items():
+            readers[heading] = partial(_chosen_value, option)
         readers["steps"] = _steps_cell
         for heading, metric in self._result_metrics().items():
             readers[heading] = partial(_final_metric, metric)
         readers["consensus"] = partial(_final_metric, "consensus_distance")
         readers[MB_SENT_HEADING] = lambda run: run.rows[-1]["bytes_sent_per_node"] / 1e6
         readers["seconds"] = partial(_final_metric, "seconds")
+        if any(run.skipped_messages is not None for run in self.records):
+            readers[SKIPPED_HEADING] = attrgetter("skipped_messages")
         return readers
+
+    @property
+    def chosen_options(self) -> dict[str, str]:
+        """The options of ``--choose``, by their headings."""
+        return {metric_in_words(name): name for run in self.records if run.choice for name in run.choice.values}
+
+    @property
+    def _setting_headings(self) -> set[str]:
+        return {*SETTING_HEADINGS, *self.chosen_options}
+
+    def _find_column(self, name: str) -> str:
+        """Return the heading or the metric that a name selects. A heading may be abbreviated."""
+        usual = self._column_getters()
+        if name in usual or name == SEEDS_HEADING or name in _metric_readers(self.records):
+            return name
+        return find_column(name, {heading: heading for heading in usual})
 
     def _default_latex_columns(self) -> list[str]:
         """Return the default columns in LaTeX. Rates and steps are shown if they differ, or if a run is unfinished."""
@@ -330,17 +481,12 @@ class Runs:
         return [key for key in read if shown.get(key, True) and key not in self.minor_columns]
 
     def _headings_and_rows(
-        self, columns: Sequence[str] | None, *, labelled: bool = False
+        self, columns: Sequence[str] | None, *, labelled: bool = False, with_differences: bool = True
     ) -> tuple[list[str], list[list[Any]]]:
         """Return the headings and the rows of the table, with a `Mean` where the seeds differ."""
         usual = self._column_getters()
         readers = _metric_readers(self.records) | usual
-        keys = []
-        for name in columns or ():
-            key = name
-            if key not in readers and key != SEEDS_HEADING:
-                key = find_column(key, {heading: heading for heading in usual})
-            keys.append(key)
+        keys = [self._find_column(name) for name in columns or ()]
         if not keys:
             rates_differ = len({run.config.lr for run in self.records}) > 1
             keys = [key for key in usual if key != "lr" or rates_differ]
@@ -356,7 +502,14 @@ class Runs:
                 else:
                     cells.append(_mean_over_seeds([readers[key](run) for run in runs]))
             rows.append([title, *cells])
-        return ["run", *keys], rows
+        headings = ["run", *keys]
+        shown = self.shown_differences() if with_differences else {}
+        for column, differences in shown.items():
+            place = headings.index(column) + 1 if column in headings else len(headings)
+            headings.insert(place, f"{column} difference")
+            for name, row in zip(self.methods, rows, strict=True):
+                row.insert(place, _difference_cell(differences.get(name)))
+        return headings, rows
 
     def __str__(self) -> str:
         return "\n".join(format_table(*self.table()))
@@ -382,17 +535,35 @@ def _metric_readers(records: Sequence[Record]) -> dict[str, Callable[[Record], A
     return readers
 
 
-def _rate_given_up(choices: Mapping[Hyperparameters, Sequence[Record]], trial_seeds: set[int]) -> float:
-    """Return the lowest rate at which a further seed has failed and then trained at a lower rate, or else infinity."""
-    lowest_rates: dict[int, float] = {}  # by seed
-    given_up = inf
-    for choice, runs in sorted(choices.items(), key=lambda item: item[0]):
-        trial = next((run for run in runs if run.config.seed in trial_seeds), None)
-        for run in runs:
-            has_retreated = lowest_rates.setdefault(run.config.seed, choice.lr) < choice.lr
-            if trial and run.config.seed not in trial_seeds and has_retreated and run.fails_beside(trial):
-                given_up = min(given_up, choice.lr)
-    return given_up
+def _ruled_out_by_first_seed(choices: Mapping[Hyperparameters, Sequence[Record]]) -> set[Hyperparameters]:
+    """Return the choices of a tuned row at which its search has not trained all seeds."""
+    seeds = {choice: sum(run.is_tuned for run in runs) for choice, runs in choices.items()}
+    return {choice for choice, number in seeds.items() if number < max(seeds.values())}
+
+
+def _chosen_value(option: str, run: Record) -> Any:
+    return run.choice.values.get(option) if run.choice else None
+
+
+class _Interval(Mean):
+    """A cell with a mean and its confidence interval. As text, it has only the digits that the interval supports."""
+
+    def __str__(self) -> str:
+        numbers = [self.value, *self.spread]
+        margin = self.spread[1] - self.value
+        if margin > 0:
+            decimals = 1 - floor(log10(margin))  # the margin has two significant digits
+            numbers = [round(number, decimals) for number in numbers]
+        return "{} ({} to {})".format(*map(format_for_display, numbers))
+
+
+def _difference_cell(difference: Difference | None) -> Any:
+    if difference is None:
+        return "baseline"
+    mean, low, high = difference
+    if mean is None or low is None or high is None:
+        return mean
+    return _Interval(mean, (low, high))
 
 
 def _notes_on_rows(methods: Mapping[str, Sequence[Record]]) -> list[str]:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from topokit.errors import InputError
+from topokit.errors import InputError, join_with_and
 from topokit.text.tables import (
     as_plain_label,
     make_labels_unique,
@@ -20,6 +20,8 @@ from topokit_trainer.runner.tables.row_names import row_label, row_name
 from topokit_trainer.runner.tables.run_record import Record
 from topokit_trainer.runner.tables.variants import variants_of
 
+MAX_LISTED_ROWS = 20
+
 
 class TableRow(NamedTuple):
     """The runs in one row of the table, which differ only in their seed."""
@@ -30,7 +32,7 @@ class TableRow(NamedTuple):
 
 
 def group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[Hyperparameters, list[Record]]]:
-    """Group the runs by table row, and within each row by learning rate and number of active nodes.
+    """Group the runs by table row, and within each row by learning rate, active nodes and chosen values.
 
     Runs whose data, model or code differ get rows of their own. So does each version of topokit that began runs,
     because the rules of training change, except in a tuned row, whose walk has compared all its trials.
@@ -41,8 +43,10 @@ def group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[
             keys.append(run.key_ignoring("seed", "lr", "active"))
         else:
             keys.append(run.key_ignoring("seed"))
-    named = {key: run.method for key, run in zip(keys, records, strict=True) if run.method}
-    methods = [run.method or named.get(key, "") for key, run in zip(keys, records, strict=True)]  # a lone seed joins
+    named = {key: run for key, run in zip(keys, records, strict=True) if run.method}
+    # A seed that was trained on its own joins the row that a sweep has named.
+    namesakes = [run if run.method else named.get(key, run) for key, run in zip(keys, records, strict=True)]
+    methods = [run.method for run in namesakes]
     places: dict[tuple[str, str], list[int]] = {}
     for place, key_and_method in enumerate(zip(keys, methods, strict=True)):
         places.setdefault(key_and_method, []).append(place)
@@ -55,13 +59,16 @@ def group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[
     rows: dict[tuple[str | int, ...], dict[Hyperparameters, list[Record]]] = {}
     seen = Counter[tuple[str, ...]]()
     for place, (key, method, run) in enumerate(zip(keys, methods, records, strict=True)):
-        origin = method, "" if (key, method) in tuned else run.version, variants[place]
+        version = "" if (key, method) in tuned else run.version
+        origin = method, version, variants[place]
         # A run that repeats a seed is not an independent sample, so it gets its own table row.
         seen[run.key_ignoring(), *origin] += 1
         repeat = seen[run.key_ignoring(), *origin]
-        joined = replace(run, method=method if repeat == 1 else run.method, variant=variants[place])
-        choices = rows.setdefault((key, *origin, repeat), {})
-        choices.setdefault(Hyperparameters(run.config.lr, run.active or 0), []).append(joined)
+        namesake = namesakes[place] if repeat == 1 else run
+        joined = replace(run, method=namesake.method, choice=namesake.choice, variant=variants[place])
+        row = (joined.choice.key, joined.choice.method) if joined.choice else (key, method)
+        choices = rows.setdefault((*row, version, variants[place], repeat), {})
+        choices.setdefault(joined.hyperparameters, []).append(joined)
     return list(rows.values())
 
 
@@ -74,7 +81,7 @@ def row_suffixes(runs: Sequence[Record]) -> list[str]:
 def _version_suffixes(runs: Sequence[Record]) -> list[str]:
     """Given one run of each row, return what the names of the rows need to tell a method's versions apart."""
     # Rows show the same method if they have the same settings, or the same name, whose defaults may have changed.
-    keys = [{run.key_ignoring("seed", "lr", "active"), run.method} - {""} for run in runs]
+    keys = [{run.key_ignoring("seed", "lr", "active"), run.row_name} - {""} for run in runs]
     versions = defaultdict(set)
     for own_keys, run in zip(keys, runs, strict=True):
         for key in own_keys:
@@ -92,14 +99,18 @@ def default_names_and_labels(rows: Sequence[TableRow]) -> tuple[list[str], list[
     options = _options_by_row(rows)
     differences = dict(zip(options, distinguishing_options(list(options.values())), strict=True))
     folders = [row.folder for row in rows]
-    methods = Counter(row.runs[0].method + row.suffix for row in rows)
+    methods = Counter(row.runs[0].row_name + row.suffix for row in rows)
     names = []
     labels = []
     for k, (row, is_numbered) in enumerate(zip(rows, are_only_numbered(folders), strict=True)):
-        method = row.runs[0].method
+        method = row.runs[0].row_name
         name = method or row.folder
         # A seed that was trained on its own has no label.
-        label = max(run.label for run in row.runs) or method or as_plain_label(row.folder)
+        label = (
+            max(run.choice.label if run.choice else run.label for run in row.runs)
+            or method
+            or as_plain_label(row.folder)
+        )
         is_named_by_sweep = method and methods[method + row.suffix] == 1  # several sweeps may use the same name
         if k in differences and not is_named_by_sweep:
             shown = differences[k]
@@ -128,14 +139,7 @@ def match_labels_to_rows(
     NAME may also be the name that a row's folders share, or its present label. That label may lack some settings, as
     long as only one row fits, because the settings in a label depend on the other rows.
     """
-    known = {}
-    for label in labels:
-        short = label.partition("=")[0]
-        fitting = [name for name, full in zip(names, row_labels, strict=True) if _is_short_for(short, full)]
-        if len(fitting) == 1:
-            known[short] = fitting[0]
-    for aliases in (row_labels, folders, names):
-        known.update(zip(aliases, names, strict=True))
+    known = _names_by_alias(names, row_labels, folders, [label.partition("=")[0] for label in labels])
     rows = [_row_named_in(label, list(known)) for label in labels]
     listed = ", ".join(names)
     if not any(rows):
@@ -150,6 +154,40 @@ def match_labels_to_rows(
             raise InputError(f"the row {row} has two labels; pass only one")
         renamed[known[row]] = label.removeprefix(f"{row}=")
     return renamed
+
+
+def find_row(wanted: str, names: Sequence[str], row_labels: Sequence[str]) -> str | None:
+    """Return the name of the row with a name or a label, which may lack some settings as long as only one row fits.
+
+    Examples
+    --------
+    >>> find_row("ring", ["ring-dsgd", "star-dsgd"], ["ring, D-SGD", "star, D-SGD"])
+    'ring-dsgd'
+    """
+    return _names_by_alias(names, row_labels, names, [wanted]).get(wanted)
+
+
+def _names_by_alias(
+    names: Sequence[str], row_labels: Sequence[str], folders: Sequence[str], short_labels: Sequence[str]
+) -> dict[str, str]:
+    """Map all that a row may be called to its name, including those of the `short_labels` that fit only one row."""
+    known = {}
+    for short in short_labels:
+        fitting = [name for name, full in zip(names, row_labels, strict=True) if _is_short_for(short, full)]
+        if len(fitting) == 1:
+            known[short] = fitting[0]
+    for aliases in (row_labels, folders, names):
+        known.update(zip(aliases, names, strict=True))
+    return known
+
+
+def require_row(wanted: str, names: Sequence[str], row_labels: Sequence[str]) -> str:
+    """Return the name of the row that ``--baseline`` means, or raise `InputError`."""
+    name = find_row(wanted, names, row_labels)
+    if name is None:
+        rows = join_with_and(map(repr, names), most=MAX_LISTED_ROWS)
+        raise InputError(f"--baseline {wanted!r} does not name one row; the rows are {rows}")
+    return name
 
 
 def _is_short_for(short: str, label: str) -> bool:
