@@ -164,7 +164,7 @@ def train(
     The table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest
     validation loss. With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run
     ends. With --lr tune, each row searches for its rate among ... 0.03, 0.1, 0.3, 1 ..., and --all shows those that it
-    tried. --choose lets other options compete in the same way. A row is called the winner only if it beats all others
+    tried. Other options compete in the same way with --choose. A row is called the winner only if it beats all others
     in a test that pairs their seeds. With --step-time, the table also predicts seconds, for the nodes' --speeds and a
     network.
 
