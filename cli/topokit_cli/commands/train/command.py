@@ -158,15 +158,14 @@ def train(
       topokit train ring base-2 -n 8,16 --lr tune --seed 0,1,2 --jobs all
 
     With several values, as in the last example, each combination is one run. With --out, repeating a command resumes
-    it, and after an edit, a sweep trains only the runs that have changed. You can also resume a run from its run.toml.
+    it, as does passing a run's run.toml. After an edit, a sweep trains only what has changed.
 
     To run a sweep, pass several schedules, or comma-separated values. A repeated option takes its last value.
     The table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest
     validation loss. With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run
     ends. With --lr tune, each row searches for its rate among ... 0.03, 0.1, 0.3, 1 ..., and --all shows those that it
-    tried. Other options compete in the same way with --choose. A row is called the winner only if it beats all others
-    in a test that pairs their seeds. With --step-time, the table also predicts seconds, for the nodes' --speeds and a
-    network.
+    tried. Other options compete in the same way with --choose. With --step-time, the table also predicts seconds, for
+    the nodes' --speeds and a network. A row wins only if it beats all others in a test that pairs their seeds.
 
     Each --seed draws its own random topology and failures. To use one topology with all seeds, pass a schedule file,
     or a name with a seed, such as random-regular:seed=3. Failures that a file stores are also the same for all seeds.
