@@ -164,8 +164,8 @@ def train(
     The table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest
     validation loss. With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run
     ends. With --lr tune, each row searches for its rate among ... 0.03, 0.1, 0.3, 1 ..., and --all shows those that it
-    tried. Other options compete in the same way with --choose. A row wins only if it beats all others in a paired
-    test. With --step-time, the table also predicts seconds, for the speeds of the nodes and a network.
+    tried. Other options compete in the same way with --choose. With --step-time, the table also predicts seconds, for
+    the speeds of the nodes and a network. A row wins only if it beats all others in a paired test.
 
     Each --seed draws its own random topology and failures. To use one topology with all seeds, pass a schedule file,
     or a name with a seed, such as random-regular:seed=3. Failures that a file stores are also the same for all seeds.
