@@ -50,8 +50,9 @@ def test_weights_reach_teleportation(tmp_path):
     (tmp_path / "star-seed0").rename(tmp_path / ".unused")
     options = RUN | {"nodes": 6, "weights": "laplacian"}
     assert sweep(["star", name], **options).methods[name][0].schedule == topokit.design(name, 6, weights="laplacian")
-    with pytest.raises(InputError, match="holds a run with schedule"):
-        sweep(["star", name], out=tmp_path, **options)
+    sweep(["star", name], out=tmp_path, **options)
+    stored = [topokit.Schedule.load(file) for file in tmp_path.glob("teleportation*/schedule.json")]
+    assert stored == [topokit.design(name, 6, weights="laplacian")]
 
 
 def test_a_search_for_active_nodes_keeps_parameters_and_weights():

@@ -461,6 +461,8 @@ class IdentityCheck:
             difference += describe_difference(schedule, self._schedule)
         message = f"{self._folder} holds a run with {name.replace('_', '-')} {difference}"
         change = f"the stored runs had {name.replace('_', '-')} {difference}"
+        if name == "schedule" and schedule is not None and schedule.name == self._schedule.name:
+            change = f"its schedule is not the stored one: {describe_difference(schedule, self._schedule)}"
         if _has_diverged(run):
             return OtherRunError(f"{message}. That run has diverged; {NEW_RUN_ADVICE}", change)
         message += "; pass its original settings, a different --out, or --overwrite"

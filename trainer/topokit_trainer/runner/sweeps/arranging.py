@@ -111,7 +111,7 @@ class SweepFolder:
                 kept = run.config.out.parent / EARLIER_RUNS_FOLDER
                 text = f" will train again, because {error.change}. The earlier runs are kept in {kept}"
                 if error.may_resume_anyway:
-                    text += "; if the change does not matter, pass --resume-anyway to use them"
+                    text += "; if the change does not matter, pass --resume-anyway (resume_anyway=True) to use them"
                 self._say(run, "note", text)
         return match
 
