@@ -7,16 +7,22 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
+import torch
 from scipy import stats
 
 from topokit.errors import InputError
 from topokit_trainer import compare_runs, sweep
 
+from support.cases.problems import blobs, linear
 from support.commands.quick_commands import leave_unpainted
 
 PROBLEM = {"nodes": 4, "problem": "quadratic:dimension=3,sigma=1,zeta=1", "steps": 6, "lr": 0.003, "seed": [0, 1]}
 MOMENTA = {"momentum": [0.0, 0.5], "choose": "momentum"}
 DIGITS = ("-n", 4, "--steps", 10, "--batch-size", 4, "--gradients", "loop", "--average-only")
+
+
+class Wrapped(torch.nn.Sequential):
+    pass
 
 
 @pytest.fixture(autouse=True)
@@ -129,6 +135,24 @@ def test_values_of_two_experiments_do_not_compete(tmp_path):
     for steps in (2, 4):
         sweep("ring", out=tmp_path / str(steps), **PROBLEM | MOMENTA | {"steps": steps})
     assert [row[1] for row in compare_runs([tmp_path / "2", tmp_path / "4"]).table(["steps"])[1]] == [2, 4]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("change", [{"nodes": 5}, {"weights": "laplacian"}, {"schedule": {"mine": "star"}}])
+def test_values_on_other_graphs_are_not_averaged_as_seeds(tmp_path, change):
+    options = PROBLEM | MOMENTA | {"schedule": {"mine": "path"}, "weights": "metropolis"}
+    tables = [sweep(out=tmp_path / "a", **options), sweep(out=tmp_path / "b", **options | change)]
+    joined = compare_runs([tmp_path / "a", tmp_path / "b"])
+    assert [row[1:] for row in cells(joined)[1]] == [cells(table)[1][0][1:] for table in tables]
+
+
+@pytest.mark.integration
+def test_values_with_other_models_are_not_averaged_as_seeds(tmp_path):
+    options = MOMENTA | {"nodes": 2, "steps": 2, "gradients": "loop", "data": blobs()}
+    sweep("ring", model=linear, out=tmp_path / "a", **options)
+    sweep("ring", model=lambda: Wrapped(linear()), out=tmp_path / "b", **options)
+    joined = compare_runs([tmp_path / "a", tmp_path / "b"])
+    assert [len(seeds) for seeds in joined.methods.values()] == [1, 1]
 
 
 @pytest.mark.integration

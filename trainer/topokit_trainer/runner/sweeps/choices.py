@@ -55,13 +55,13 @@ def require_passed(chosen: Sequence[str], passed: Collection[str], where: str = 
 
 
 def key_of_candidates(candidates: Sequence[tuple[str, str, TrainConfig]]) -> str:
-    """Return a hash of a row's candidates, each with its name, its topology and its settings.
+    """Return a hash of a row's candidates, each with its name, the hash of its schedule and its settings.
 
     A stored run then competes only with those that its sweep has compared it with.
     """
     descriptions = set()
-    for name, source, config in candidates:
+    for name, schedule, config in candidates:
         settings = config.trajectory() | {"seed": None, "lr": None}
-        descriptions.add(json.dumps([name, source, settings], sort_keys=True, default=str))
+        descriptions.add(json.dumps([name, schedule, settings], sort_keys=True, default=str))
     digest = hashlib.sha256("".join(sorted(descriptions)).encode())
     return digest.hexdigest()[:16]

@@ -252,13 +252,11 @@ def expand_to_runs(
 
 def _with_keys_of_choices(runs: list[SweepRun]) -> list[SweepRun]:
     """Mark the runs that compete for the same row."""
-    rows: dict[str, list[SweepRun]] = {}
+    rows: dict[str, list[tuple[str, str, TrainConfig]]] = {}
     for run in runs:
         if run.choice:
-            rows.setdefault(run.choice.method, []).append(run)
-    keys = {
-        name: key_of_candidates([(run.method, run.source, run.config) for run in row]) for name, row in rows.items()
-    }
+            rows.setdefault(run.choice.method, []).append((run.method, run.schedule.content_hash, run.config))
+    keys = {name: key_of_candidates(candidates) for name, candidates in rows.items()}
     return [replace(run, choice=run.choice and replace(run.choice, key=keys[run.choice.method])) for run in runs]
 
 
