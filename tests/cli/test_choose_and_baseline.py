@@ -168,3 +168,10 @@ def test_the_trigger_is_chosen_by_the_steps_to_the_target_and_shows_what_it_skip
         ["ring-dsgd", None, None],
         ["ring-squarm-sgd", best.config.trigger, best.skipped_messages],
     ]
+
+
+@pytest.mark.integration
+def test_close_values_compete_too():
+    table = sweep("ring", momentum=[0.9999, 0.99994], choose="momentum", **PROBLEM)
+    assert len(table.methods["ring"]) == 2
+    assert "momentum 0.99994: " in table.notes[0]

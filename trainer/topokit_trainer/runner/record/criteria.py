@@ -153,7 +153,12 @@ class Choice:
 
     def describe(self) -> str:
         """Return the values in words, such as "momentum 0.9 and local steps 5"."""
-        return join_with_and(f"{metric_in_words(name)} {format_for_display(x)}" for name, x in self.values.items())
+        return join_with_and(f"{metric_in_words(name)} {_unrounded(x)}" for name, x in self.values.items())
+
+
+def _unrounded(value: object) -> str:
+    """Format a value with the digits of a run's name, because this text tells the values of a row apart."""
+    return f"{value:g}" if isinstance(value, float) else format_for_display(value)
 
 
 class Hyperparameters(NamedTuple):
