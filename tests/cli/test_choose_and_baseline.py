@@ -175,3 +175,15 @@ def test_close_values_compete_too():
     table = sweep("ring", momentum=[0.9999, 0.99994], choose="momentum", **PROBLEM)
     assert len(table.methods["ring"]) == 2
     assert "momentum 0.99994: " in table.notes[0]
+
+
+@pytest.mark.integration
+def test_a_dropped_seed_stays_in_its_row_when_the_values_change(tmp_path):
+    def seeds_by_row(**changes):
+        sweep("ring", out=tmp_path, **PROBLEM | MOMENTA | changes)
+        return {name: len(seeds) for name, seeds in compare_runs(tmp_path).methods.items()}
+
+    assert seeds_by_row() == {"ring": 2}
+    more = {"seed": 0, "momentum": [0.0, 0.5, 0.1]}
+    assert seeds_by_row(**more) == {"ring": 2}
+    assert seeds_by_row(**more, choose=None) == {"ring-momentum=0": 2, "ring-momentum=0.5": 2, "ring-momentum=0.1": 1}

@@ -30,6 +30,7 @@ from topokit_trainer.runner.folder.sweep_record import stamp_of_run
 from topokit_trainer.runner.sweeps.finding import Entry, RunFinder
 from topokit_trainer.runner.sweeps.matching import Match, Verdict
 from topokit_trainer.runner.sweeps.planning import SweepRun
+from topokit_trainer.runner.tables.run_record import replace_stored_choice
 
 
 class ChangeNote(Note):
@@ -73,9 +74,12 @@ class SweepFolder:
         other_jobs = self._runs_of_jobs_for_other_seeds()
         for entry in self._current_entries():
             if entry.row in self._own_rows and (run := self._run_like(entry)):
-                is_planned = entry.folder.name in self._planned and not run.is_tuned
-                if not is_planned and entry not in other_jobs and not self._keep_in_row(run, entry):
+                if entry.folder.name in self._planned and not run.is_tuned:
+                    continue
+                if entry not in other_jobs and not self._keep_in_row(run, entry):
                     self._retire(entry.folder)
+                elif not is_locked(entry.folder):  # a dropped seed or rate follows the present values of --choose
+                    replace_stored_choice(entry.folder, run.choice)
             elif self._is_under_other_name(entry):
                 self._retire(entry.folder)
 

@@ -287,6 +287,19 @@ def write_method_file(
         row["tuned"] = True
     if choice:
         row["choice"] = asdict(choice)
+    _store_method(folder, row)
+
+
+def replace_stored_choice(folder: Path, choice: Choice | None) -> None:
+    """Let a stored run compete for another row, or for none. The rest of `write_method_file`'s record stays."""
+    stored = StoredRun(folder).method()
+    row = {key: value for key, value in stored.items() if key != "choice"}
+    if row and choice:
+        row["choice"] = asdict(choice)
+    _store_method(folder, row)
+
+
+def _store_method(folder: Path, row: dict[str, Any]) -> None:
     if StoredRun(folder).method() != row:
         with replacing(folder / METHOD_FILE) as file:
             write_text(file, json.dumps(row) + "\n")
