@@ -93,6 +93,10 @@ CELLS = [
     "class A(enum.Enum):\n b = 11\nf = lambda: A.b.value",
     "@torch.no_grad()\ndef f(): return 11",
     "@functools.cache\ndef f(): return 11",
+    "@functools.singledispatch\ndef g(x): pass\n@g.register\ndef _(x: int): return 11\nf = lambda x: g(x)",
+    "f = functools.singledispatch(lambda x: x)\n11 % 2 or f.register(int, lambda x: -x)",
+    "class f:\n @functools.singledispatchmethod\n def g(self, x): pass\n"
+    " @g.register\n def _(self, x: int): return 11\n @g.register\n def _(self, x: str): pass",
     "f = torch.func.vmap(torch.func.grad(lambda x: 11 * x))",
     "f = torch.func.vmap(torch.sin, in_dims=11)",
     "class A(Algorithm):\n a = 11\nclass f(A):\n 'Text 77.'\n def step(self): super().step()",

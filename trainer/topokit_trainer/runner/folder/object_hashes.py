@@ -28,11 +28,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, fields, is_dataclass
-from functools import cache, cached_property, partial
+from functools import cache, cached_property, partial, singledispatch
 from itertools import pairwise
 from pathlib import Path
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -44,6 +44,7 @@ from topokit_trainer.runner.config.train_config import TrainConfig
 LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
 PRIMITIVE_TYPES = {type(None), bool, int, float, complex, str, bytes}
 CACHED_FUNCTION_TYPE = type(cache(len))
+DISPATCHER_CODE = cast("FunctionType", singledispatch(len)).__code__
 MAX_SEARCHED_ITEMS = 100  # a longer container holds samples, and is not searched for code
 INITIAL_WEIGHTS_KEY = "initial weights"  # the name of the hash of all trainable parameters
 # Python adds these operations for the sake of line numbers, or of long jumps.
@@ -217,6 +218,10 @@ class FloatValues(NamedTuple):
     bits: object
 
 
+class _Registrations(list[tuple[type, Any]]):
+    """The types and functions that the user has registered with `functools.singledispatch`."""
+
+
 class _HashAndFloats(NamedTuple):
     """The result of hashing one object."""
 
@@ -263,13 +268,14 @@ class ObjectHashes:
         self._queued_names: deque[str] = deque()
         self._option_groups = 0
         self._weights: list[tuple[str, list[Any]]] = []  # the hash and the floats of each parameter
+        self._dispatchers: dict[FunctionType, bool] = {}  # of singledispatch, and whether each has been queued
         self._queue_for_hashing("", root)
-        while self._queued_names:
+        while self._queued_names or self._queue_registrations():
             name = self._queued_names.popleft()
             value = self._values_by_name[name]
             is_code = _is_user_code(value)
             digest, outline, floats = self._hash_object(value, name)
-            identity = 0 if is_code else id(value)
+            identity = 0 if is_code or type(value) is _Registrations else id(value)
             self.by_name[name] = ObjectHash(digest, identity)
             if floats and not is_code:  # a constant in code is exact
                 self.floats[name] = outline, floats
@@ -289,6 +295,19 @@ class ObjectHashes:
             self._values_by_name[unique_name] = value
             self._queued_names.append(unique_name)
         return unique_name
+
+    def _queue_registrations(self) -> bool:
+        """Queue the user's functions that `functools.singledispatch` may call, and return whether there are new ones.
+
+        They come last, and have hashes of their own, so that the names and hashes of all else do not depend on them.
+        """
+        for function, is_queued in self._dispatchers.items():
+            registry = {} if is_queued else vars(function)["registry"]
+            own = _Registrations(pair for pair in registry.items() if _is_user_code(inspect.unwrap(pair[1])))
+            if own:
+                self._queue_for_hashing(f"the registrations of {function.__qualname__}", own)
+        self._dispatchers = dict.fromkeys(self._dispatchers, True)
+        return bool(self._queued_names)
 
     def _hash_unnamed(self, root: Any) -> str:
         """Hash an object that has no name, such as a member of a set."""
@@ -410,6 +429,10 @@ class ObjectHashes:
             return self._record_weight(value, name)
         if type(value) in (list, tuple):
             return _parts_of_sequence(value)
+        if type(value) is _Registrations:
+            return list(value)
+        if isinstance(value, FunctionType) and value.__code__ is DISPATCHER_CODE:
+            self._dispatchers.setdefault(value, False)
         if type(value) in (dict, MappingProxyType):
             return [tuple(value), tuple(value.values())]
         if isinstance(value, set | frozenset):
