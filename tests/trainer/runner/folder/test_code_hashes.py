@@ -445,3 +445,20 @@ topokit_trainer.sweep("ring", algorithm=["dsgd", make()], seed=[0, 1], **options
 @pytest.mark.parametrize(("folder", "expected"), [("/apps/lib/site-packages", True), ("/home/ada/project", False)])
 def test_packages_of_another_environment_are_not_the_users_code(folder, expected):
     assert is_library({"__name__": "layers", "__file__": f"{folder}/layers.py"}) is expected
+
+
+@pytest.mark.parametrize("statement", ["import late.first", "from late import first", "from .first import x"])
+def test_an_import_inside_a_function_reaches_what_that_file_imports(cell, monkeypatch, tmp_path, statement):
+    package = tmp_path / "late"
+    package.mkdir()
+    files = {"__init__": "", "first": "import json\nfrom . import second", "second": "import late.first", "other": ""}
+    for name, text in files.items():
+        (package / f"{name}.py").write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    loss = cell(f"__package__ = 'late'\ndef f(): {statement}").f
+    stored = hashes_of(loss)
+    (package / "other.py").write_text("x = 1")
+    assert not changes(hashes_of(loss), stored)
+    (package / "second.py").write_text("x = (")
+    assert changes(hashes_of(loss), stored) == ["late.second"]
+    assert "late" not in sys.modules

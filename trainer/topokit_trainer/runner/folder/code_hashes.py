@@ -8,9 +8,11 @@ from __future__ import annotations
 import inspect
 import re
 import sys
+import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
+from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
@@ -22,7 +24,7 @@ from topokit_trainer.common.seeding import import_with_fixed_seed
 from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.compat.run_identities import EarlierRecord
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.object_hashes import INITIAL_WEIGHTS_KEY, ObjectHashes, is_library
+from topokit_trainer.runner.folder.object_hashes import INITIAL_WEIGHTS_KEY, ObjectHashes, imports_in, is_library
 from topokit_trainer.runner.folder.once import shared_readings
 from topokit_trainer.runner.folder.split import hash_of_file
 
@@ -290,17 +292,44 @@ def _add_module_hashes(value: Any, hashes: dict[str, str]) -> None:
 
 
 def _hash_module_files(modules: set[str]) -> dict[str, str]:
-    """Hash the files of the user's modules that may not be imported yet."""
+    """Hash the files of the user's modules that may not be imported yet, and of those that these import."""
     hashes = {}
-    for name in modules:
+    seen = set(modules)
+    waiting = list(modules)
+    while waiting:
+        name = waiting.pop()
+        spec = _find_without_import(name)
+        if spec is None or not _is_user_module(name, spec.origin):
+            continue
+        hashes[name] = hash_of_file(str(spec.origin))
+        package = name if spec.submodule_search_locations else name.rpartition(".")[0]
+        further = _imports_in_source(Path(str(spec.origin)).read_bytes(), package) - seen
+        seen |= further
+        waiting += further
+    return dict(sorted(hashes.items()))
+
+
+def _find_without_import(name: str) -> ModuleSpec | None:
+    """Find a module. Python's own search would import its packages."""
+    package, _, last = name.rpartition(".")
+    if not package or name in sys.modules:
         with suppress(ImportError, ValueError):
-            package = find_spec(name.partition(".")[0])
-            if package is None or is_library({"__name__": name, "__file__": package.origin}):
-                continue  # looking for a submodule would import the library
-            spec = find_spec(name)
-            if spec is not None and _is_user_module(name, spec.origin):
-                hashes[name] = hash_of_file(str(spec.origin))
-    return hashes
+            return find_spec(name)
+        return None
+    parent = _find_without_import(package)
+    if parent is None or not parent.submodule_search_locations:
+        return None
+    return PathFinder.find_spec(last, list(parent.submodule_search_locations))
+
+
+@cache
+def _imports_in_source(source: bytes, package: str) -> set[str]:
+    try:
+        with warnings.catch_warnings(action="ignore"):  # the import shows them
+            code = compile(source, "", "exec", dont_inherit=True)
+    except (SyntaxError, ValueError):  # it is being edited
+        return set()
+    return imports_in(code, package)
 
 
 def _is_user_module(module: str, file: str | None) -> bool:

@@ -29,6 +29,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, fields, is_dataclass
 from functools import cache, cached_property, partial, singledispatch
+from importlib.util import resolve_name
 from itertools import pairwise
 from pathlib import Path
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
@@ -377,8 +378,7 @@ class ObjectHashes:
                 path, value = _follow_attribute_access(name, scope[name], instructions[place + 1 :])
                 self.names.add_texts(value)
                 read.append(self._queue_for_hashing(path, value))
-            elif operation == "IMPORT_NAME":
-                self.imported.add(name)
+        self.imported.update(_imported_names(instructions, function.__globals__.get("__package__")))
         return read
 
     def _queue_options(self, options: dict[str, Any], name_of: Callable[[str], str]) -> list[Any]:
@@ -566,6 +566,27 @@ def _user_defined_members(owner: type | ModuleType) -> Iterator[tuple[str, Any]]
     for name, member in sorted(vars(owner).items()):
         if callable(member) or not name.startswith(("__", "_abc_")):
             yield name, member
+
+
+def imports_in(code: CodeType, package: str | None) -> set[str]:
+    """Return the full names of all that code in a package may import. Some may be attributes instead of modules.
+
+    Examples
+    --------
+    >>> sorted(imports_in(compile("import a.b; from . import c", "", "exec"), "mine"))
+    ['a.b', 'mine', 'mine.c']
+    """
+    return set(_imported_names(list(_canonical_instructions(code)), package))
+
+
+def _imported_names(instructions: list[tuple[str, Any]], package: str | None) -> Iterator[str]:
+    for place, (operation, name) in enumerate(instructions):
+        if operation == "IMPORT_NAME":
+            (_, level), (_, members) = instructions[place - 2 : place]
+            with suppress(ImportError):  # a relative import outside of a package
+                module = resolve_name("." * level + name, package)
+                yield module
+                yield from (f"{module}.{member}" for member in members or ())
 
 
 def _closure_variables(function: FunctionType) -> dict[str, Any]:
