@@ -20,6 +20,7 @@ from topokit_cli.main import main
 from topokit_trainer.common.outer.isotropy import SINGULAR_VALUE_FLOOR
 from topokit_trainer.elastic.connections.invitation import Invitation
 from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
+from topokit_trainer.runner.folder.moves import name_of_run
 
 from support.elastic.sites import FOREVER
 from support.processes.ranks import in_turn, run_ranks
@@ -161,10 +162,27 @@ def test_a_sweep_is_read_and_trains_only_what_it_lacks(stored, release, name, tm
     expected = read(folder / f"{name}.json")
     _, first, then = sweeps.SWEEPS[name]
     assert sweeps.read_sweep(out) == expected["stored"]
+    before = metrics_of_runs(out)
+    steps = sweeps.run_sweep(out, first)["steps"]
+    repeated = metrics_of_runs(out)
+    assert before.items() <= repeated.items()
+    assert steps == sweeps.STEPS * (len(repeated) - len(before))
+    # 0.18 tuned with the first seed alone, so its folders lack the other seeds at the neighbouring rates.
+    assert steps == 0 or (release, name) == (runs.TWELFTH, "tuned")
     assert sweeps.run_sweep(out, first)["steps"] == 0
+
     continued = sweeps.run_sweep(out, then)
-    assert continued["steps"] == expected["continued"]["steps"] > 0
-    assert continued["losses"] == pytest.approx(expected["continued"]["losses"], **CLOSE)
+    after = metrics_of_runs(out)
+    assert continued["steps"] == sweeps.STEPS * (len(after) - len(repeated)) > 0
+    losses = {run: json.loads(text.splitlines()[-1])["loss"] for run, text in after.items()}
+    assert {run: losses[run] for run in expected["continued"]["losses"]} == pytest.approx(
+        expected["continued"]["losses"], **CLOSE
+    )
+
+
+def metrics_of_runs(out):
+    """Return the metrics by the runs' names, also of the trials that have moved to the earlier runs."""
+    return {name_of_run(file.parent): file.read_text() for file in out.rglob("metrics.jsonl")}
 
 
 def mixer_tolerance(name, dtype, weights):

@@ -122,7 +122,10 @@ class RunFinder:
         if entry.folder not in self._schedules:
             self._schedules[entry.folder] = StoredRun(entry.folder).intact_schedule()
         schedule = self._schedules[entry.folder]
-        return schedule is None or is_same_design(schedule, run.schedule)
+        if schedule is None:
+            return True
+        # Two rows may compare two results of one search, so only a row's own runs may have another result.
+        return is_same_design(schedule, run.schedule) and (entry.row == run.row or schedule == run.schedule)
 
     def key_of(self, run: SweepRun) -> Hashable:
         """Return the `key_of_settings` of a run's row."""
