@@ -66,7 +66,7 @@ def test_require_exact_passes_exact_schedules_and_gives_a_counterexample_for_oth
 
 
 def test_require_exact_computes_no_further_metrics_to_say_why_it_is_not_known(run, monkeypatch):
-    monkeypatch.setattr("topokit.analysis.report.MAX_PROOF_WORK", 10)
+    monkeypatch.setattr("topokit.analysis.period_rates.MAX_PROOF_WORK", 10)
     monkeypatch.setattr("topokit.analysis.report.Report.notes", ("an unrelated note",))
     outcome = run("analyze", "base-2", "-n", 6, "--require", "exact")
     assert outcome.status == 3

@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 import topokit
+from topokit.analysis.table import columns_named
 from topokit.compat import load_pickle
 from topokit.compat.only_bound import OnlyBound
 from topokit.compat.pickles import MOVED_MODULES, MOVED_NAMES
@@ -23,6 +24,7 @@ from topokit.pictures import plot_active_nodes
 from topokit.text.tables import format_table
 from topokit.weights.optimal.solve import optimal_weights
 
+from support.cases.directed_graphs import with_jordan_block
 from support.released.commits import LAST_RELEASE, ROOT
 from support.released.pickled_results import RESULTS, plain_values
 
@@ -199,6 +201,31 @@ def test_an_old_table_has_todays_number_under_each_key(name):
 def test_a_stored_heading_keeps_its_settings():
     table = topokit.compare("ring", 4, goal="training", columns=["gap"], memory=0.5, rounds_per_step=2)
     assert str(unpickled(pickle.dumps(table))) == str(table)
+
+
+@pytest.mark.parametrize(
+    ("name", "stored"),
+    [
+        ("rounds", {"marked": "_rounds_cell"}),
+        ("rounds_to_agree", {"marked": "_rounds_cell"}),
+        ("worst_case_rounds", {"marked": ""}),
+        ("eigenvalues", {"marked": "", "path": "_eigenvalues_text"}),
+        ("exact", {"marked": "", "path": "_exactness"}),
+        ("seed", {"marked": ""}),
+    ],
+)
+def test_a_column_that_named_a_property_gets_its_function(name, stored):
+    (column,) = columns_named([name])
+    state = vars(column) | stored
+    del state["compute"]
+    assert unpickled(pickle.dumps(WithState(type(column), state))) == column
+
+
+def test_a_report_from_before_its_gap_was_read_does_not_claim_an_exact_gap():
+    lazy = topokit.Report.of(topokit.Schedule.cyclic([with_jordan_block(19)]).rule)
+    state = lazy.__getstate__() | {"_is_lower_bound": False, "_gap_error": 0.0}
+    loaded = unpickled(pickle.dumps(WithState(topokit.Report, state)))
+    assert (loaded.is_lower_bound, loaded.gap_error) == (lazy.is_lower_bound, lazy.gap_error) != (False, 0.0)
 
 
 def test_an_old_lower_bound_claims_nothing_about_more_peers():

@@ -8,7 +8,7 @@ import pytest
 
 import topokit
 from topokit import InputError, Schedule, ScheduleError, analyze, design, with_failures
-from topokit.analysis.report import answer
+from topokit.analysis.sentences import answer
 from topokit.convergence import failures
 from topokit.convergence.failing_round import FailingRound
 from topokit.convergence.failures import convergence_under_failures, expected_errors

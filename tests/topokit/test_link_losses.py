@@ -10,7 +10,7 @@ import pytest
 
 import topokit
 from topokit import InputError, Schedule, ScheduleError, analyze, design, with_failures
-from topokit.analysis.report import answer
+from topokit.analysis.sentences import answer
 from topokit.convergence import failing_round, failures
 from topokit.errors import InputWarning
 from topokit.kinds.failing import LinkLosses, describe_failures

@@ -13,8 +13,10 @@ import networkx as nx
 
 import topokit
 from topokit.analysis.bottleneck import GraphDetails
-from topokit.analysis.report import Goal, Report, check_goal, compute_full_report, shown_gap, stated_rounds_to_agree
+from topokit.analysis.cells import shown_gap
+from topokit.analysis.report import Goal, Report, check_goal, compute_full_report
 from topokit.analysis.round_rates import lower_bound_note, rough_gap_note, upper_bound_on_gap
+from topokit.analysis.sentences import stated_rounds_to_agree
 from topokit.analysis.single_metrics import are_matrices
 from topokit.analysis.trace_time import Timeline
 from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss

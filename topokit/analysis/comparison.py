@@ -8,6 +8,7 @@ from functools import partial
 from itertools import chain, product
 from typing import Any, Unpack, cast
 
+from topokit.analysis.cells import shown_gap
 from topokit.analysis.compared_items import (
     ComparedItem,
     RowName,
@@ -21,13 +22,7 @@ from topokit.analysis.compared_items import (
 )
 from topokit.analysis.in_steps import acid_variants, check_has_pairs, steps_note
 from topokit.analysis.line_registry import Column, metric_columns, with_distance_heading
-from topokit.analysis.report import (
-    Goal,
-    Report,
-    check_goal,
-    diverges_with_failures,
-    shown_gap,
-)
+from topokit.analysis.report import Goal, Report, check_goal, diverges_with_failures
 from topokit.analysis.round_rates import ESTIMATE_NOTE, PUSH_SUM_RATE_SUBJECT, lower_bound_note, rough_gap_note
 from topokit.analysis.shared_failures import (
     UNEQUAL_FAILURES_WARNING,

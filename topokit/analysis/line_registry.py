@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
+from functools import singledispatch
 from math import isfinite
 from typing import Any, NamedTuple, TypeVar
 
@@ -37,7 +38,9 @@ class Column:
     title
         Label in an HTML report, which has room for more words. Default: the heading.
     marked
-        The report attribute that tables for people show instead, which may have an error.
+        Returns what tables for people show instead of a report's value, which may have an error.
+    compute
+        Returns a report's value, if that is not an attribute.
     """
 
     key: str
@@ -47,10 +50,13 @@ class Column:
     of_row: bool = False
     last: bool = False
     title: str = ""
-    marked: str = ""
+    marked: Callable[[Any], Cell | Mean] | None = None
+    compute: Callable[[Any], Cell] | None = None
 
     def read(self, report: Any) -> Cell:
         """Return this column's value in a report, or None if there is no finite value."""
+        if self.compute is not None:
+            return self.compute(report)
         value = report
         for name in (self.path or self.key).split("."):
             value = getattr(value, name)
@@ -63,7 +69,7 @@ class Column:
 
     def shown(self, report: Any) -> Cell | Mean:
         """Return this column's value as people read it: marked if it is inexact, and in steps for pairs."""
-        value = getattr(report, self.marked) if self.marked else self.read(report)
+        value = self.read(report) if self.marked is None else self.marked(report)
         cell: Cell | Mean = cell_in_steps(self.key, value, report)
         return cell
 
@@ -92,6 +98,12 @@ def report_line(label: str, *columns: Column, metric: object = None) -> Callable
         return function
 
     return register
+
+
+@singledispatch
+def headline(report: object) -> str:
+    """Return the sentence above a report's lines. `sentences` registers it, because it imports `Report`."""
+    raise NotImplementedError
 
 
 def metric_columns() -> list[Column]:

@@ -12,19 +12,28 @@ from dataclasses import replace
 from decimal import Decimal
 from typing import TYPE_CHECKING, Protocol
 
+from topokit.analysis.cells import (
+    exactness_text,
+    mark_like_rounds,
+    rounds_with_failures,
+    shown_contraction,
+    shown_distance,
+    shown_gap,
+    shown_messages,
+    shown_neighbours,
+    shown_rounds_with_failures,
+    shown_seconds,
+    shown_transient,
+    shown_transient_iid,
+    shown_transient_non_iid,
+)
 from topokit.analysis.in_steps import qualified, shown_gap_per_step, shown_steps
 from topokit.analysis.line_registry import REPORT_LINES, Column, format_lines, report_line
 from topokit.analysis.node_loss import NodeLoss
-from topokit.analysis.report import (
-    Report,
-    costs_per_step,
-    has_long_run_rate,
-    mark_like_rounds,
-    shown_gap,
-    shown_transient,
-    steady_distance_text,
-)
+from topokit.analysis.report import Report, costs_per_step
 from topokit.analysis.round_rates import MAX_LISTED_ROUNDS
+from topokit.analysis.sentences import steady_distance_text
+from topokit.analysis.structure import is_one_sided
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.stability import MIXED_MOMENTUM_EIGENVALUE_THRESHOLD
 from topokit.errors import count, factor
@@ -76,6 +85,10 @@ def _repaired_loss(report: Report) -> NodeLoss | None:
 
 def _tree_bounds(report: Report) -> TreeBounds | None:
     return None if report.trees is None else report.trees.bounds
+
+
+def _has_long_run_rate(report: Report) -> bool:
+    return is_one_sided(report) and not report.exact_averaging
 
 
 def _error_target_phrase(report: Report) -> str:
@@ -194,7 +207,7 @@ def _describe_trace(report: Report) -> str | None:
 
 
 @report_line(
-    "spectral gap", Column("gap_per_round", "spectral gap", "gap", title="spectral gap per round", marked="_gap_cell")
+    "spectral gap", Column("gap_per_round", "spectral gap", "gap", title="spectral gap per round", marked=shown_gap)
 )
 def _describe_gap(report: Report) -> str | None:
     """How fast the nodes agree, from 0 (never) to 1 (exactly, after one or more rounds).
@@ -218,7 +231,7 @@ def _describe_gap(report: Report) -> str | None:
         return f"{gap:.4g} per round, in expectation"
     if report.slem is not None and report.beta is not None:
         return f"{gap:.4g} (SLEM {factor(report.slem)}, beta {factor(report.beta)})"
-    if has_long_run_rate(report) or report.beta is not None:
+    if _has_long_run_rate(report) or report.beta is not None:
         return f"{gap:.4g} per round, in the long run"
     gap_of_one_period = 1 - (report.contraction_per_round or 0)
     if gap > gap_of_one_period + GAP_TOLERANCE:
@@ -277,7 +290,7 @@ def _describe_spectrum_bounds(report: Report) -> str | None:
     return None
 
 
-@report_line("contraction", Column("contraction", "contraction", "contraction", marked="_contraction_cell"))
+@report_line("contraction", Column("contraction", "contraction", "contraction", marked=shown_contraction))
 def _describe_contraction(report: Report) -> str | None:
     """Worst-case factor by which the consensus error is multiplied: 0 means exact averaging, 1 means no progress.
 
@@ -286,7 +299,7 @@ def _describe_contraction(report: Report) -> str | None:
     if report.period is None or report.contraction is None or report.contraction_per_round is None:
         return None
     text = f"{factor(report.contraction_per_round)} per round"
-    if has_long_run_rate(report):
+    if _has_long_run_rate(report):
         text += " in the long run"
     if report.contraction_per_round and not 1e-299 < report.contraction < 1e299:  # beyond the range of floats
         return f"{Decimal(report.contraction_per_round) ** report.period:.4g} per period, {text}"
@@ -306,9 +319,9 @@ def _describe_expected_contraction(report: Report) -> str | None:
         "expected_rounds",
         "expected rounds",
         "expected rounds",
-        "_expected_rounds",
+        compute=rounds_with_failures,
         title="expected rounds",
-        marked="_expected_rounds_cell",
+        marked=shown_rounds_with_failures,
     ),
     Column("rounds_margin", "margin", "margin", "failures.margin", title="95% margin of the simulated rounds"),
     metric=Report.failures,
@@ -323,7 +336,9 @@ def _describe_drift(report: Report) -> str | None:
     return None if report.failures is None else report.failures.drift_sentence()
 
 
-@report_line("exact averaging", Column("exact_averaging", "exact", "exact", "_exactness", title="exact averaging"))
+@report_line(
+    "exact averaging", Column("exact_averaging", "exact", "exact", compute=exactness_text, title="exact averaging")
+)
 def _describe_exact_averaging(report: Report) -> str | None:
     """Whether the product of the rounds of one period is J, the matrix whose entries are all 1/n.
 
@@ -397,7 +412,7 @@ def _describe_bottleneck(report: Report) -> str | None:
         "$n_W(0.99)$",
         "effective_neighbours.value",
         title="effective neighbours",
-        marked="_neighbours_cell",
+        marked=shown_neighbours,
     ),
     metric=Report.effective_neighbours,
 )
@@ -407,9 +422,7 @@ def _describe_effective_neighbours(report: Report) -> str | None:
 
 @report_line(
     "steady distance",
-    Column(
-        "steady_distance", "distance", "steady distance", title="steady distance", last=True, marked="_distance_cell"
-    ),
+    Column("steady_distance", "distance", "steady distance", title="steady distance", last=True, marked=shown_distance),
 )
 def _describe_steady_distance(report: Report) -> str | None:
     """How far apart the nodes' models stay in training, from 0 (complete graph) to 1 (no communication).
@@ -482,7 +495,7 @@ def _describe_time_to_agree(report: Report) -> str | None:
         "messages",
         "messages to consensus",
         title="messages for 1000x less error, busiest node",
-        marked="_messages_cell",
+        marked=shown_messages,
     ),
     Column("bytes_per_node", "bytes/node", "bytes", of_row=True),
 )
@@ -504,7 +517,7 @@ def _describe_messages(report: Report) -> str:
         "seconds",
         "s to consensus",
         "prediction.consensus.seconds",
-        marked="_seconds_cell",
+        marked=shown_seconds,
         title="seconds for 1000x less error",
     ),
 )
@@ -548,7 +561,7 @@ def _describe_disagreement(report: Report) -> str | None:
         r"$T_\mathrm{iid}$",
         "transient.iid",
         title="transient iterations, i.i.d. data",
-        marked="_transient_iid_cell",
+        marked=shown_transient_iid,
     ),
     Column(
         "transient_non_iid",
@@ -556,7 +569,7 @@ def _describe_disagreement(report: Report) -> str | None:
         r"$T_\mathrm{non-iid}$",
         "transient.non_iid",
         title="transient iterations, non-i.i.d. data",
-        marked="_transient_non_iid_cell",
+        marked=shown_transient_non_iid,
     ),
     metric=Report.transient,
 )

@@ -9,6 +9,7 @@ from functools import cached_property
 from html import escape
 from typing import Any
 
+from topokit.analysis.cells import eigenvalues_text, shown_rounds
 from topokit.analysis.in_steps import COSTS_PER_ROUND, cell_in_steps, heading_with_unit, lockstep_cell_in_steps
 from topokit.analysis.line_registry import Cell, Column, metric_columns
 from topokit.analysis.report import Goal, Report
@@ -51,11 +52,11 @@ PER_STEP_COLUMNS = tuple(  # only with several rounds per step
 # Only if the rows were designed for different numbers.
 ROUNDS_PER_STEP_COLUMN = Column("rounds_per_step", "rounds/step", "rounds/step", of_row=True)
 COST_PER_ROUND_KEYS = dict(zip((column.key for column in PER_STEP_COLUMNS), COSTS_PER_ROUND, strict=True))
-EIGENVALUES_COLUMN = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
+EIGENVALUES_COLUMN = Column("eigenvalues", "eigenvalues", "eigenvalues", compute=eigenvalues_text)
 # Only the goal of agreement adds this column, which is also filled for random rounds.
-ROUNDS_TO_AGREE_COLUMN = Column("rounds_to_agree", "rounds to agree", "rounds", marked="_rounds_cell")
+ROUNDS_TO_AGREE_COLUMN = Column("rounds_to_agree", "rounds to agree", "rounds", marked=shown_rounds)
 # The heading "rounds". People read the rounds to agree in it, also those of random rounds, which have no worst case.
-ROUNDS_COLUMN = Column("worst_case_rounds", "rounds", "rounds", marked="_rounds_cell")
+ROUNDS_COLUMN = Column("worst_case_rounds", "rounds", "rounds", marked=shown_rounds)
 DISTANCE_ERROR_COLUMN = Column("steady_distance_error", "error", "error")
 # With pairwise schedules, rows and CSV keep these columns in rounds, and add them in steps under these keys.
 STEP_KEYS = {

@@ -8,17 +8,13 @@ from itertools import zip_longest
 from math import ceil, log, sqrt
 from typing import Any, NamedTuple
 
+from topokit.analysis.agreement import SIMULATED_VECTOR_LENGTH
 from topokit.analysis.analyzer import lazy_report, limit_blas_threads_for
 from topokit.analysis.compared_items import (
     RowName,
 )
 from topokit.analysis.line_registry import Cell, Column
-from topokit.analysis.report import (
-    SIMULATED_VECTOR_LENGTH,
-    Report,
-    compute_full_report,
-    costs_per_step,
-)
+from topokit.analysis.report import Report, compute_full_report, costs_per_step
 from topokit.analysis.shared_failures import (
     ScheduleAndFacts,
     describe_differing_failures,

@@ -6,8 +6,10 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
+from topokit.analysis.cells import mark_like_rounds
 from topokit.analysis.in_steps import lockstep_cell_in_steps, shown_steps
-from topokit.analysis.report import Goal, Report, mark_like_rounds, why_unfit_for_training
+from topokit.analysis.report import Goal, Report
+from topokit.analysis.sentences import why_unfit_for_training
 from topokit.analysis.table import CONDITIONS_COLUMN, FAILURE_COLUMNS, Compared, Comparison
 from topokit.errors import join_with_and
 from topokit.skew.decay_factors import append_distance_settings

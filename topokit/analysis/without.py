@@ -12,8 +12,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import topokit
+from topokit.analysis.cells import shown_gap
 from topokit.analysis.node_loss import MAX_LISTED_NODES, NodeLoss, reweight_remaining_links
-from topokit.analysis.report import Report, shown_gap
+from topokit.analysis.report import Report
 from topokit.building.facts import Facts
 from topokit.building.find_weighting import choose_weighting
 from topokit.building.source import Source

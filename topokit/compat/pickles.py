@@ -292,13 +292,18 @@ def _repair_candidate(state: State) -> None:
 def _repair_column(state: State) -> None:
     """Give a column the heading and the attributes of today's column of its key. Settings in the heading stay."""
     from topokit.analysis.line_registry import metric_columns
-    from topokit.analysis.table import HEADING_SUFFIX
+    from topokit.analysis.table import EIGENVALUES_COLUMN, HEADING_SUFFIX, ROUNDS_COLUMN, ROUNDS_TO_AGREE_COLUMN
 
+    columns = {column.key: column for column in (*metric_columns(), EIGENVALUES_COLUMN, ROUNDS_TO_AGREE_COLUMN)}
+    if state.get("marked"):  # only this tells it from the column of the worst case, which has the same key
+        columns[ROUNDS_COLUMN.key] = ROUNDS_COLUMN
+    state["marked"] = None  # up to 0.18, it was the name of a property, or empty
+    column = columns.get(state["key"])
+    if column is None:
+        return
     match = HEADING_SUFFIX.search(state["heading"])
     settings = match.group() if match else ""
-    for column in metric_columns():
-        if column.key == state["key"]:
-            state.update(heading=column.heading + settings, path=column.path, marked=column.marked)
+    state.update(heading=column.heading + settings, path=column.path, marked=column.marked, compute=column.compute)
 
 
 def _repair_config(state: State) -> None:
@@ -382,6 +387,12 @@ def _repair_lazy_report(state: State) -> None:
     state.setdefault("_label_counts", None)
     state.setdefault("_labels", None)
     state.setdefault("_graph_details", None)
+    if "gap_per_round" in state:
+        state.setdefault("_is_lower_bound", False)
+        state.setdefault("_gap_error", 0.0)
+    else:  # up to 0.18, these two had their defaults until the gap was read
+        state.pop("_is_lower_bound", None)
+        state.pop("_gap_error", None)
     bottleneck = state.get("bottleneck")
     if bottleneck is not None and bottleneck.pair_ids == bottleneck.pair_names and have_repeats(state["_labels"] or ()):
         del state["bottleneck"]  # it has only labels, which do not say which nodes are meant

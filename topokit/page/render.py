@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any
 from topokit.analysis.comparison import names_with_incomparable_transients
 from topokit.analysis.line_registry import REPORT_LINES, key_metrics_as_text
 from topokit.analysis.lines import THEORY_COLUMNS, main_lines, split_off_theory_lines
-from topokit.analysis.report import Report, answer
+from topokit.analysis.report import Report
+from topokit.analysis.sentences import answer
 from topokit.analysis.winners import best_for_goal_sentence
 from topokit.errors import InputError, count, join_with_and
 from topokit.graphs.provenance import read_stored_links

@@ -10,7 +10,7 @@ import networkx as nx
 import numpy as np
 
 from topokit.analysis.analyzer import lazy_report
-from topokit.analysis.report import stated_rounds_to_agree
+from topokit.analysis.sentences import stated_rounds_to_agree
 from topokit.building.apply_weights import design_links
 from topokit.building.given_graphs import links_in_schedule
 from topokit.convergence.self_weights import STABLE_WEIGHTS

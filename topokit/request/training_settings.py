@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from topokit.analysis.report import AMPLIFICATION_REASON
+from topokit.analysis.sentences import AMPLIFICATION_REASON
 from topokit.convergence.drift import MIN_GAIN_LIMIT, DriftRule, UncorrectableError, drift_rule
 from topokit.convergence.expectation import expected_contraction
 from topokit.kinds import Drawn, Kind

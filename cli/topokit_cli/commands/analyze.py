@@ -412,7 +412,7 @@ class ReportResult(Result):
 
     def headline(self) -> str:
         """Return how fast the schedule mixes."""
-        from topokit.analysis.report import answer
+        from topokit.analysis.sentences import answer
 
         return answer(self.report)
 
@@ -467,7 +467,7 @@ def _unmet_requirements(
     report: topokit.Report, required: list[RequiredProperty], min_gap: float | None, max_contraction: float | None
 ) -> list[str]:
     """Describe each requirement that is not met, with the value found."""
-    from topokit.analysis.report import shown_gap
+    from topokit.analysis.cells import shown_gap
 
     reasons = []
     for wanted in dict.fromkeys(required):

@@ -24,7 +24,8 @@ def spectral_gap_or_none(schedule: Schedule | None) -> float | None:
     """Return the spectral gap per round, or None if there is none or the schedule is too large."""
     if schedule is None or schedule.nodes > MAX_FAST_ANALYSIS_NODES:
         return None
-    from topokit.analysis.report import Report, shown_gap
+    from topokit.analysis.cells import shown_gap
+    from topokit.analysis.report import Report
 
     report = Report.of(schedule.rule)
     gap = shown_gap(report)

@@ -10,9 +10,10 @@ import pytest
 
 import topokit
 from topokit import Report, design
+from topokit.analysis.cells import shown_gap
 from topokit.analysis.line_registry import key_metrics_as_text
 from topokit.analysis.lines import main_lines
-from topokit.analysis.report import answer, shown_gap
+from topokit.analysis.sentences import answer
 from topokit.network import Network, consensus_seconds
 from topokit.spectral import spectrum
 from topokit.spectral.lanczos import LanczosSettings
@@ -115,8 +116,8 @@ def test_wide_bounds_of_a_symmetric_matrix_are_shown_as_a_bound(monkeypatch):
     true_gap = 1 - np.abs(np.linalg.eigvalsh(schedule.round(0).to_dense() - 1 / 1200)).max()
     stopped = spectrum(schedule.round(0), max_seconds=0)
     assert stopped.relative_width > 0.1
-    monkeypatch.setattr("topokit.analysis.report.spectrum", lambda _: stopped)
-    monkeypatch.setattr("topokit.analysis.report.spectrum_from_norm", lambda _: stopped)
+    monkeypatch.setattr("topokit.analysis.period_rates.spectrum", lambda _: stopped)
+    monkeypatch.setattr("topokit.analysis.period_rates.spectrum_from_norm", lambda _: stopped)
 
     report = Report.of(schedule.rule)
     assert 0 <= report.spectral_gap <= true_gap

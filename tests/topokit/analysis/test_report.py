@@ -149,10 +149,10 @@ def test_a_matrix_that_never_averages_says_so():
 
 
 def test_metrics_over_the_work_limit_are_skipped_with_a_note(monkeypatch):
-    monkeypatch.setattr("topokit.analysis.report.MAX_SIMULATED_WORK", 10)
+    monkeypatch.setattr("topokit.analysis.agreement.MAX_SIMULATED_WORK", 10)
     schedule = design("base-2", 6)
     with monkeypatch.context() as small:
-        small.setattr("topokit.analysis.report.MAX_PROOF_WORK", 10)
+        small.setattr("topokit.analysis.period_rates.MAX_PROOF_WORK", 10)
         report = analyze(schedule)
     assert (report.exact_averaging, report.simulated_rounds) == (None, None)
     assert report.contraction < 1e-12
@@ -166,7 +166,7 @@ def test_an_eigensolver_that_gives_up_leaves_a_note(monkeypatch):
     def give_up(_):
         raise ConvergenceError("the eigensolver gave up")
 
-    monkeypatch.setattr("topokit.analysis.report.spectrum", give_up)
+    monkeypatch.setattr("topokit.analysis.period_rates.spectrum", give_up)
     report = analyze(design("ring", 8))
     assert report.slem is None
     assert "the spectrum of a round is not known: the eigensolver gave up" in report.notes
@@ -205,7 +205,7 @@ def test_a_full_report_is_its_figures(name):
     rebuilt = Report(**report.figures())
     assert rebuilt == pickle.loads(pickle.dumps(report)) == report != report.having(seed=1)
     assert (str(rebuilt), rebuilt.to_dict()) == (str(report), report.to_dict())
-    assert not [name for name in vars(report) if name.startswith("_")]  # the rounds are not kept alive
+    assert [name for name in vars(report) if name.startswith("_")] == ["_notes"]  # the rounds are not kept alive
     assert Report(nodes=6).contraction is None
 
 
@@ -274,6 +274,28 @@ def test_reading_a_metric_does_not_change_the_notes():
     assert any("not normal" in note for note in notes)
     assert lazy.slem is None
     assert lazy.figures()["notes"] == lazy.notes == notes == analyze(schedule).notes
+
+
+GAP_NAMES = ("gap_per_round", "is_lower_bound", "gap_error")
+
+
+@pytest.mark.parametrize("name", GAP_NAMES)
+def test_each_part_of_the_gap_can_be_read_first_and_sets_no_other(name):
+    schedule = with_sensitive_slem()
+    full = analyze(schedule)
+    assert full.is_lower_bound or full.gap_error
+    lazy = pickle.loads(pickle.dumps(Report.of(schedule.rule)))
+    assert getattr(lazy, name) == getattr(full, name)
+    assert vars(lazy).keys() & GAP_NAMES == {name}
+
+
+def test_a_copy_takes_its_own_notes_on_rates_that_it_shares():
+    lazy = Report.of(with_sensitive_slem().rule)
+    assert not lazy.exact_averaging
+    assert lazy.having(name="other").slem is None
+    assert lazy.notes_so_far == ()
+    assert lazy.slem is None
+    assert len(lazy.notes_so_far) == 1
 
 
 def test_having_computes_nothing_and_leaves_the_original_unchanged():

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from topokit import Schedule, analyze, design, recommend
-from topokit.analysis.report import answer
+from topokit.analysis.sentences import answer
 from topokit.learned import learn_sequence
 from topokit.topologies import base_graph, euclid_sequence
 

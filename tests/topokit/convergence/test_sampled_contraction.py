@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit.analysis.report import Report, shown_gap, shown_transient
+from topokit.analysis.cells import shown_gap, shown_transient
+from topokit.analysis.report import Report
 from topokit.convergence.expectation import expected_eigenvalues
 from topokit.convergence.neighbours import effective_neighbours
 from topokit.convergence.sampled_contraction import estimate_contraction

@@ -14,7 +14,7 @@ import pytest
 from matplotlib.collections import EllipseCollection
 
 from topokit import __version__, add_edges, analyze, as_schedule, design, design_graph
-from topokit.analysis.report import answer
+from topokit.analysis.sentences import answer
 from topokit.errors import InputError
 from topokit.page import PageEntry, render_page, save_page
 from topokit.page.design_command import design_command

@@ -172,7 +172,9 @@ def test_errors_about_one_way_links(read):
 
 def test_a_long_trace_with_names_is_proved_only_once(monkeypatch):
     schedule = as_schedule([nx.path_graph("abc")] * 70)
-    monkeypatch.setattr("topokit.analysis.report.prove_exact_averaging", lambda *_, **__: pytest.fail("proved again"))
+    monkeypatch.setattr(
+        "topokit.analysis.period_rates.prove_exact_averaging", lambda *_, **__: pytest.fail("proved again")
+    )
     assert topokit.analyze(schedule).exact_averaging.labels == tuple("abc")
 
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
+from topokit.analysis.cells import mark_like_rounds
 from topokit.analysis.line_registry import Column
 from topokit.analysis.lines import THEORY_COLUMNS
-from topokit.analysis.report import mark_like_rounds
 from topokit.analysis.shared_failures import OWN_RATES_PREFIX
 from topokit.analysis.table import ROUNDS_COLUMN
 from topokit.analysis.winners import LOWER_BOUND_CAVEAT
