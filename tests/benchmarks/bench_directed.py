@@ -3,8 +3,8 @@
 OMP_NUM_THREADS=1 python tests/benchmarks/bench_directed.py [NODES]
 
 The gap is timed against SciPy's shift-invert, and the command against the same links read as undirected, with 10,000
-nodes. The effective neighbours are timed against Smith's doubling in NumPy, with a tenth of the nodes. It takes about
-a minute.
+nodes. The effective neighbours are timed against Smith's doubling in NumPy, with a tenth of the nodes. The command is
+also timed on one-way rings with short shortcuts and 6,000 nodes. It takes about two minutes.
 """
 
 import resource
@@ -21,6 +21,9 @@ from scipy.sparse.linalg import eigs
 import topokit
 from topokit.convergence.neighbours import effective_neighbours
 
+# Their number, and how many nodes ahead they may lead.
+SHORTCUTS = ((60, 20), (300, 100), (600, 10), (2000, 30), (6000, 5), (6000, 50))
+
 
 def ring_with_hubs(nodes, seed=1):
     rng = np.random.default_rng(seed)
@@ -29,6 +32,16 @@ def ring_with_hubs(nodes, seed=1):
     targets = rng.choice(nodes, 2 * nodes, p=popularity / popularity.sum()).tolist()
     graph = nx.cycle_graph(nodes, nx.DiGraph)
     graph.add_edges_from((u, v) for u, v in zip(sources, targets, strict=True) if u != v)
+    return graph
+
+
+def ring_with_shortcuts(nodes, shortcuts, reach, seed=1):
+    """Return a one-way ring with random links that lead at most `reach` nodes ahead."""
+    rng = np.random.default_rng(seed)
+    sources = rng.integers(nodes, size=shortcuts)
+    targets = (sources + rng.integers(2, reach + 1, size=shortcuts)) % nodes
+    graph = nx.cycle_graph(nodes, nx.DiGraph)
+    graph.add_edges_from(zip(sources.tolist(), targets.tolist(), strict=True))
     return graph
 
 
@@ -67,11 +80,11 @@ def measure_functions(nodes):
     yield "effective neighbours", ours, timed(neighbours_by_doubling, small)
 
 
-def measure_command(nodes):
+def measure_command(graph):
     """Return the seconds of `topokit analyze` for the directed and the undirected graph."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "links.csv")
-        file.write_text("source,target\n" + "".join(f"n{u},n{v}\n" for u, v in ring_with_hubs(nodes).edges))
+        file.write_text("source,target\n" + "".join(f"n{u},n{v}\n" for u, v in graph.edges))
         return command_seconds("analyze", file, "--directed"), command_seconds("analyze", file, "--undirected")
 
 
@@ -79,5 +92,9 @@ if __name__ == "__main__":
     nodes = int(sys.argv[1]) if sys.argv[1:] else 10_000
     for name, (ours, value), (reference, expected) in measure_functions(nodes):
         print(f"{name:21} {ours:6.2f} s / {reference:6.2f} s = {ours / reference:.2f}  ({value:.6g}, {expected:.6g})")
-    ours, reference = measure_command(nodes)
-    print(f"{'topokit analyze':21} {ours:6.2f} s / {reference:6.2f} s = {ours / reference:.2f}")
+    graphs = {"hubs": ring_with_hubs(nodes)}
+    for shortcuts, reach in SHORTCUTS:
+        graphs[f"{shortcuts} links <= {reach}"] = ring_with_shortcuts(nodes * 3 // 5, shortcuts, reach)
+    for name, graph in graphs.items():
+        ours, reference = measure_command(graph)
+        print(f"analyze, {name:18} {ours:6.2f} s / {reference:6.2f} s = {ours / reference:.2f}")

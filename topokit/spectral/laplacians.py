@@ -245,7 +245,7 @@ def lanczos_on_laplacian(
     known_fiedler = None
     if nonnegative and connected_components(weights, directed=False)[0] > 1:
         known_fiedler = Interval(0.0, 0.0)
-    elif nonnegative and _has_small_separators(L):
+    elif nonnegative and has_small_separators(L):
         known_fiedler = _bound_fiedler_by_inverse(L, gershgorin.upper, settings)
     # Further steps cannot narrow bounds that are already known, so their width must not keep the iteration running.
     fiedler_point = None
@@ -288,7 +288,7 @@ def _prove_bounds_by_inertia(
     return extremes
 
 
-def _has_small_separators(L: sparse.csr_array) -> bool:
+def has_small_separators(L: sparse.csr_array) -> bool:
     """Return whether a factorisation will have little fill-in: for trees, rings, and matrices of small bandwidth."""
     nodes = L.shape[0]
     if L.nnz < 3.02 * nodes:
@@ -316,7 +316,7 @@ def rough_fiedler_vector(L: sparse.csr_array, tolerance: float = EIGENVECTOR_TOL
     """Return roughly the eigenvector of mu_2 of a connected graph's Laplacian, or None if that takes too long."""
     nodes = L.shape[0]
     inverse = None
-    if nodes <= MAX_NODES_FOR_PROOF and _has_small_separators(L):
+    if nodes <= MAX_NODES_FOR_PROOF and has_small_separators(L):
         inverse = _factorized_inverse(L)
     if inverse is not None:
         solve, _ = inverse

@@ -28,6 +28,7 @@ from topokit.errors import ConvergenceError
 from topokit.graphs.adjacency import as_csr
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
 from topokit.spectral.intervals import DENSE_LIMIT
+from topokit.spectral.near_one import radii_near_one
 
 PERTURBATION_FACTOR = 1000  # the errors that test an eigenvalue are this many times larger than the solver's
 MAX_EIGENVALUE_ERROR = 1e-9  # an eigenvalue or a SLEM with a larger estimated error is not reported
@@ -137,6 +138,12 @@ def _estimates(W: sparse.csr_array, errors: list[float], max_power: int) -> Iter
             estimate = _estimate_densely(quotient.matrix.toarray() - quotient.shares, known_radius)
             yield estimate._replace(eigenvalues=None)
     if nodes > DENSE_LIMIT:
+        is_slow = errors[-1] > VANISHED_ERROR
+        if is_slow and _has_unit_sums(W):
+            radii = radii_near_one(W, _sparse_noise(nodes, np.random.default_rng(0)))
+            if radii is not None:
+                radius, perturbed = radii
+                yield SlemEstimate(radius, abs(radius - perturbed), is_dense=False)
         rounds = len(errors) - 1
         # The slower the matrix, the closer its largest eigenvalues are, and the higher the power that separates them.
         power = min(max(MIN_POWER, 8 * isqrt(rounds)), max_power)
@@ -179,9 +186,7 @@ def _estimate_iteratively(W: sparse.csr_array, power: int, rough_slem: float) ->
     """Estimate the SLEM from the largest eigenvalues of a power of W - J, without forming that matrix."""
     nodes = W.shape[0]
     rng = np.random.default_rng(0)
-    # The noise has one entry in each row, so that the matrix stays sparse.
-    positions = np.arange(nodes), rng.permutation(nodes)
-    noise = sparse.csr_array((rng.normal(0, PERTURBATION_FACTOR * EPS, nodes), positions), shape=W.shape)
+    noise = _sparse_noise(nodes, rng)
     try:
         radius, left_vector = _radius_by_arnoldi(W, power, rough_slem, rng.standard_normal(nodes))
         # From this start, the transpose need not separate the largest eigenvalues again, which takes most of the time.
@@ -189,6 +194,17 @@ def _estimate_iteratively(W: sparse.csr_array, power: int, rough_slem: float) ->
     except ConvergenceError:
         return SlemEstimate(nan, inf)
     return SlemEstimate(radius, abs(radius - perturbed), is_dense=False)
+
+
+def _sparse_noise(nodes: int, rng: np.random.Generator) -> sparse.csr_array:
+    """Return the errors that test an eigenvalue. With one entry in each row, the matrix stays sparse."""
+    positions = np.arange(nodes), rng.permutation(nodes)
+    return sparse.csr_array((rng.normal(0, PERTURBATION_FACTOR * EPS, nodes), positions), shape=(nodes, nodes))
+
+
+def _has_unit_sums(W: sparse.csr_array) -> bool:
+    """Return whether all rows or all columns sum to 1."""
+    return any(np.abs(W.sum(axis=axis) - 1).max() <= MAX_SUM_ERROR for axis in (0, 1))
 
 
 def _radius_by_arnoldi(W: sparse.csr_array, power: int, scale: float, start: FloatArray) -> tuple[float, FloatArray]:
@@ -249,8 +265,7 @@ def _rounds_between_centrings(W: sparse.csr_array, slem: float) -> int:
     If the rows or the columns sum to 1, then W^(k-1) (W - J) has the eigenvalues of (W - J)^k. The mean does not shrink
     with the error, so it is subtracted before it can hide the error's digits.
     """
-    sum_error = min(np.abs(W.sum(axis=axis) - 1).max() for axis in (0, 1))
-    if sum_error > MAX_SUM_ERROR or slem >= 1:
+    if not _has_unit_sums(W) or slem >= 1:
         return 1
     return max(1, int(0.5 / (1 - slem)))
 

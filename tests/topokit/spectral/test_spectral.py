@@ -71,7 +71,7 @@ def method(request, monkeypatch):
         for module in (one_matrix, laplacians):
             monkeypatch.setattr(module, "DENSE_LIMIT", 1)
             monkeypatch.setattr(module, "translation_group_shape", lambda W: None)
-        monkeypatch.setattr(laplacians, "_has_small_separators", lambda L: request.param == "factorised")
+        monkeypatch.setattr(laplacians, "has_small_separators", lambda L: request.param == "factorised")
     return request.param
 
 
