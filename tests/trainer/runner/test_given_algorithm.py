@@ -52,6 +52,13 @@ def test_all_forms_give_one_result_and_resume_each_other(tmp_path):
         distance(Echo(beta=0.4, local_steps=2), out=tmp_path)
 
 
+def test_instances_compete_and_resume_in_a_folder(tmp_path):
+    options = {"algorithm": [Echo(0.4, 2), Echo(0.4, 3)], "choose": "algorithm", "steps": 3, "out": tmp_path}
+    first = sweep("ring", **options, **TASK)
+    assert "beta=0.4,local_steps=" in str(first)
+    assert sweep("ring", **options, **TASK).methods.keys() == first.methods.keys()
+
+
 def test_a_sweep_has_a_row_for_each_setting():
     runs = sweep("ring", algorithm=[partial(Echo, beta=0.3), Echo(0.4, 2), Echo(0.4, 3)], steps=3, **TASK)
     names = [name.partition("Echo,")[2] for name in runs.methods]

@@ -17,7 +17,7 @@ import io
 import json
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from inspect import Parameter, signature
 from pathlib import Path, PurePath
@@ -179,8 +179,9 @@ def with_stored_order(schedule: Schedule, network: Network, folder: Path | None)
     return schedule, replace(network, is_unordered=False)
 
 
-class GivenAlgorithm(str):
-    """A class with its arguments, as the row of a sweep is named.
+@dataclass(frozen=True)
+class GivenAlgorithm:
+    """A class with its arguments. Its text names the row of a sweep.
 
     Attributes
     ----------
@@ -191,7 +192,10 @@ class GivenAlgorithm(str):
     """
 
     setting: str
-    options: dict[str, Any]
+    options: dict[str, Any] = field(hash=False)
+
+    def __str__(self) -> str:
+        return ",".join([self.setting, *(f"{name}={value}" for name, value in self.options.items())])
 
     def require_same(self, option: str, value: Any) -> None:
         """Raise `InputError` if the run sets one of the `options` to another value."""
@@ -207,7 +211,7 @@ def as_given_algorithm(algorithm: Any) -> Any:
     >>> from topokit_trainer.runner.algorithms import Algorithm
     >>> class Echo(Algorithm):
     ...     def __init__(self, beta=0.5): ...
-    >>> as_given_algorithm(partial(Echo, beta=0.3)).partition(",")[2]
+    >>> as_given_algorithm(partial(Echo, beta=0.3)).setting.partition(",")[2]
     'beta=0.3'
     """
     kind = algorithm.func if isinstance(algorithm, partial) else type(algorithm)
@@ -225,10 +229,7 @@ def as_given_algorithm(algorithm: Any) -> Any:
             words[name] = _as_word(kind, name, value)
     setting = ",".join([import_path_of(kind), *words.values()])
     options = {name: value for name, value in arguments.items() if name in kind.options}
-    given = GivenAlgorithm(setting + "".join(f",{name}={value}" for name, value in options.items()))
-    given.setting = setting
-    given.options = options
-    return given
+    return GivenAlgorithm(setting, options)
 
 
 def _arguments_of_partial(algorithm: partial[Any]) -> dict[str, Any]:

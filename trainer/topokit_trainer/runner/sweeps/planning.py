@@ -545,6 +545,7 @@ def _algorithm_of(options: Mapping[str, Any], schedules: ScheduleCache) -> str:
     if isinstance(given, GivenAlgorithm):  # `TrainConfig` cannot tell a swept value from its default
         for name in given.options.keys() & options.keys():
             given.require_same(name, options[name])
+        given = given.setting
     algorithm = TrainConfig(algorithm=given).algorithm  # TrainConfig rejects unknown names
     if algorithm == "auto" and options.get("search_active"):
         return "teleportation"
