@@ -35,8 +35,6 @@ DESCRIPTIONS = ("__str__", "__repr__", "_repr_html_", "to_dict", "lines", "sente
 FORMER_VALUES = {
     "selected": True,  # LaTeX showed all columns
     "most_steps": np.inf,  # plans had no limit
-    "has_default_lr": False,  # a config did not mark its default rate
-    "omits_batch_size": False,  # nor whether its batch size was passed
     "rounds_to_agree": 49,  # a report on pairs stored only the bound from one averaging
 }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from topokit.convergence.stability import (
     advice_on_amplification,
+    overlap_scaling,
     quasi_global_instability_warning,
     step_amplifies_error,
 )
@@ -19,7 +20,8 @@ def why_steps_diverge(
     name: str,
     rounds_per_step: int = 1,
     *,
-    scale: float = 1.0,
+    scales_weights: bool = False,
+    mixed_momentum: bool = False,
     quasi_global_momentum: float = 0.0,
     nesterov: bool = False,
     overlapped: bool = False,
@@ -38,8 +40,8 @@ def why_steps_diverge(
         The schedule's name.
     rounds_per_step : int
         The number of rounds between two gradient steps.
-    scale : float
-        The factor s, if the caller mixes with I + s (W - I) because that keeps plain steps stable.
+    scales_weights, mixed_momentum : bool
+        Whether overlapped rounds use the weights of `overlap_scaling`, and whether the momentum is mixed too.
     quasi_global_momentum : float
         The coefficient of that momentum, or 0 without it.
     nesterov, overlapped : bool
@@ -54,6 +56,9 @@ def why_steps_diverge(
     >>> why_steps_diverge(design("directed-ring", 16).rule, "it", quasi_global_momentum=0.9)  # doctest: +ELLIPSIS
     'quasi-global momentum can diverge on the schedule it, at any learning rate; ...'
     """
+    scale = 1.0
+    if overlapped and scales_weights:
+        scale = overlap_scaling(rule, mixed_momentum=mixed_momentum).scale
     reliable = rule.without_failures
     if scale == 1 and step_amplifies_error(reliable, rounds_per_step, factor=MAX_AMPLIFICATION):
         return (

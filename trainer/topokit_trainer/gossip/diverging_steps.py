@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from torch.optim import Optimizer
 
 from topokit.convergence.diverging_steps import why_steps_diverge
-from topokit.convergence.stability import overlap_scaling
 from topokit.errors import InputError
 from topokit_trainer.common.momentum import uses_nesterov
 from topokit_trainer.mixer.combinations import Combination
@@ -24,9 +23,6 @@ def refuse_diverging_steps(combination: Combination, optimizers: Sequence[Optimi
     # Compression and the drift correction choose a stable fraction of the weights.
     if schedule is None or combination.way != "round" or settings.correct_drift:
         return
-    scale = 1.0
-    if overlaps and settings.scale_weights:
-        scale = overlap_scaling(schedule.rule, mixed_momentum=settings.momentum_mixing == "mixed").scale
     momentum = 0.0
     if settings.momentum_mixing == "quasi-global":
         momentum = max(float(group["momentum"]) for optimizer in optimizers for group in optimizer.param_groups)
@@ -34,7 +30,8 @@ def refuse_diverging_steps(combination: Combination, optimizers: Sequence[Optimi
         schedule.rule,
         schedule.name,
         settings.rounds_per_step,
-        scale=scale,
+        scales_weights=settings.scale_weights,
+        mixed_momentum=settings.momentum_mixing == "mixed",
         quasi_global_momentum=momentum,
         nesterov=all(map(uses_nesterov, optimizers)),
         overlapped=overlaps,

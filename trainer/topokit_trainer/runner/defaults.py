@@ -86,7 +86,7 @@ def with_default_lr(
     """
     is_built_in = config.problem and parse_problem(config.problem)[0] in PROBLEM_SETTINGS
     # The steps of Adam do not grow with the curvature.
-    if not config.has_default_lr or not is_built_in or config.optimizer != "sgd" or optimizer:
+    if not config.omits("lr") or not is_built_in or config.optimizer != "sgd" or optimizer:
         return config.with_defaults("lr"), []
     curvature = _problem_curvature(config, schedule, stored)
     if DEFAULTS["lr"] * curvature <= MAX_LR_TIMES_CURVATURE:
@@ -131,7 +131,7 @@ def with_default_batch(
     29
     """
     may_have_loader = not config.problem and (data is not None or ":" in config.data)
-    if not config.omits_batch_size or may_have_loader:
+    if not config.omits("batch_size") or may_have_loader:
         return config, []
     config = config.with_defaults("partition", "alpha", "batch_size")
     if config.data != "digits" or config.problem:

@@ -20,6 +20,7 @@ from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.consensus import accumulation_dtype, consensus_distance, row_norms
 from topokit_trainer.common.mixing.rounding import Rounding, roundings_of
+from topokit_trainer.common.mixing.rounds import plan_round
 from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.common.seeding import keyed_seed
 from topokit_trainer.common.transport.broadcast_trees import (
@@ -38,7 +39,6 @@ from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.own_rounds import (
     Inbox,
     gather_mixing_matrix,
-    plan_round_on_device,
     require_working_links,
     split_into_inboxes,
 )
@@ -360,7 +360,7 @@ class Nodes(RoundEngine):
         matrix = gather_mixing_matrix(weights, self.living, self.world)
         if self.schedule.kind == "failures":
             require_working_links(matrix, self.rounds.round(round_number))
-        self.combine((plan_round_on_device(matrix, self.world), [x.view(len(x), -1) for x in tensors]))
+        self.combine((plan_round(matrix, self.world), [x.view(len(x), -1) for x in tensors]))
 
     def messages(self, round_number: int, tensor: Tensor) -> list[Inbox]:
         """Send each node's row of a tensor to its neighbours in a round of the schedule. All ranks must call this.

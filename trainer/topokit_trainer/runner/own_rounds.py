@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
@@ -12,7 +12,7 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.mixing.rounds import RoundPlan, off_diagonal_entries, plan_round
+from topokit_trainer.common.mixing.rounds import off_diagonal_entries
 from topokit_trainer.common.ranks.world import World
 
 
@@ -103,11 +103,3 @@ def require_working_links(chosen: MixingMatrix, working: MixingMatrix) -> None:
             f"mix_with got a weight for the link from node {source} to node {target}, which does not work in this "
             "round; with failures, choose among the senders that `messages` returns for the same round"
         )
-
-
-def plan_round_on_device(matrix: MixingMatrix, world: World) -> RoundPlan:
-    """Plan this rank's part in a round with chosen weights."""
-    plan = plan_round(matrix, world)
-    if plan.gain is None:
-        return plan
-    return replace(plan, gain=plan.gain.to(world.device))

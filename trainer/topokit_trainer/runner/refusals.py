@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from topokit.convergence.diverging_steps import why_steps_diverge
-from topokit.convergence.stability import overlap_scaling
 from topokit.convergence.steps import favours_some_nodes, why_mean_changes
 from topokit.errors import InputError
 from topokit.schedule import Schedule
@@ -37,10 +36,6 @@ def refuse_diverging_steps(nodes: Nodes, config: TrainConfig) -> None:
     if not _mixes_with_whole_weights(config) or config.lr == 0:  # without steps, the nodes only agree on values
         return
     schedule = nodes.schedule
-    is_overlapped = config.order == "awc"
-    scale = 1.0
-    if is_overlapped and config.scale_weights == "auto":
-        scale = overlap_scaling(schedule.rule, mixed_momentum=config.momentum_mixing == "mixed").scale
     momentum = 0.0
     if config.momentum_mixing == "quasi-global" and not config.outer_every:  # an exact mean ends the growth
         momentum = max(nodes.hyperparameter("momentum"))
@@ -48,10 +43,11 @@ def refuse_diverging_steps(nodes: Nodes, config: TrainConfig) -> None:
         schedule.rule,
         schedule.name,
         config.rounds_per_step,
-        scale=scale,
+        scales_weights=config.scale_weights == "auto",
+        mixed_momentum=config.momentum_mixing == "mixed",
         quasi_global_momentum=momentum,
         nesterov=uses_nesterov(nodes.optimizer.optimizer),
-        overlapped=is_overlapped,
+        overlapped=config.order == "awc",
     )
     if why:
         raise InputError(why)

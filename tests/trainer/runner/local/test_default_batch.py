@@ -85,8 +85,8 @@ class WithOwnArgument(Checked):
 
 @pytest.mark.parametrize("subclass", [Checked, WithOwnArgument])
 def test_a_subclass_adds_its_checks_and_keeps_the_default_batch(subclass):
-    assert replace(subclass(steps=2), steps=4).omits_batch_size
-    assert not subclass(steps=2, batch_size=8).omits_batch_size
+    assert replace(subclass(steps=2), steps=4).omits("batch_size")
+    assert not subclass(steps=2, batch_size=8).omits("batch_size")
     with pytest.raises(ValueError, match="odd steps"):
         subclass(steps=3)
     with pytest.raises(InputError, match="--lr must be at least 0"):

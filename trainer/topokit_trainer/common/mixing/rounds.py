@@ -123,7 +123,7 @@ def plan_round(matrix: MixingMatrix, world: World, copies: int = 1) -> RoundPlan
     is_row_stochastic = np.abs(gain).max() < 1e-9
     local_gain = None
     if not is_row_stochastic:
-        local_gain = torch.from_numpy(gain[rank_of == rank]).unsqueeze(1)
+        local_gain = to_device(torch.from_numpy(gain[rank_of == rank]).unsqueeze(1), world.device)
     return RoundPlan(operator, route, count_traffic(matrix, copies).messages, local_gain)
 
 
@@ -195,7 +195,4 @@ class RoundPlans:
         def upcoming_routes() -> Iterable[Route]:
             return (self(round_number + 1 + k).route for k in range(EARLY_REQUEST_ROUNDS))
 
-        plan = replace(plan, upcoming_routes=upcoming_routes)
-        if plan.gain is not None:
-            plan = replace(plan, gain=to_device(plan.gain, self._world.device))
-        return plan
+        return replace(plan, upcoming_routes=upcoming_routes)

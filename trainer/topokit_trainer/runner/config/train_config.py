@@ -208,16 +208,6 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         return getattr(self, name) is None
 
     @property
-    def has_default_lr(self) -> bool:
-        """Whether `lr` was left out, so that it depends on the optimizer and the problem."""
-        return self.omits("lr")
-
-    @property
-    def omits_batch_size(self) -> bool:
-        """Whether `batch_size` was left out, so that it depends on the data."""
-        return self.omits("batch_size")
-
-    @property
     def has_timed_clock(self) -> bool:
         """Whether the algorithm is asynchronous, and real ranks are simulated for it."""
         if self.algorithm not in ASYNCHRONOUS:

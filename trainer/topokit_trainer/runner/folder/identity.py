@@ -174,7 +174,7 @@ class IdentityCheck:
         self._hashes_code = writes and config.out is not None
         self._has_own_data = callable(parts.get("data")) or ":" in config.data or config.data_path is not None
         may_have_loader = parts.get("data") is not None or ":" in config.data
-        self._awaits_batch_size = may_have_loader and config.omits_batch_size
+        self._awaits_batch_size = may_have_loader and config.omits("batch_size")
         self._run = run or StoredRun(Path())  # it is read only if it has an identity
         self._folder = self._run.folder
         self.stored = None if run is None else stored_identity(run)

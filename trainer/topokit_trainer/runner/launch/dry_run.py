@@ -40,7 +40,7 @@ def check_run(
     setup = RunSetup(schedule, config, World(), Overrides(**parts), stored, writes=True)
     assembly = build_on_cpu(setup)
     setup.identity.require_same_data_and_model()
-    return assembly.config.batch_size if setup.config.omits_batch_size else None
+    return assembly.config.batch_size if setup.config.omits("batch_size") else None
 
 
 def build_on_cpu(setup: RunSetup) -> Assembly:

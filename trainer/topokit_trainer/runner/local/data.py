@@ -479,7 +479,7 @@ def with_workers(data: Data, config: TrainConfig, world: World) -> Data:
 def with_batch_size_of_loader(config: TrainConfig, data: Data) -> TrainConfig:
     """Return the settings with the batch size of the training DataLoader, unless they have their own."""
     size = Samples.of(data.train).batch_size
-    if not config.omits_batch_size or size in (None, 1):  # 1 is the default of a loader that only sets `collate_fn`
+    if not config.omits("batch_size") or size in (None, 1):  # 1 is the default of a loader that only sets `collate_fn`
         return config
     return replace(config, batch_size=size)
 

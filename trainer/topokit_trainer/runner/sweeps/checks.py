@@ -82,7 +82,7 @@ def _as_stored(run: SweepRun, finder: RunFinder) -> SweepRun:
 
 
 def _with_size_of_loader(run: SweepRun, size: int | None) -> SweepRun:
-    if size is None or not run.config.omits_batch_size:
+    if size is None or not run.config.omits("batch_size"):
         return run
     return replace(run, config=replace(run.config, batch_size=size))
 

@@ -121,7 +121,7 @@ class Matcher:
         if not (is_finished or stored.checkpoints() or stored.has_snapshots):
             change = f"the stored runs of {steps} steps have no checkpoints"
             return OtherRunError(f"{stored.folder} holds a run without checkpoints; use another --out", change)
-        if setup.config.omits_batch_size:  # it is that of the user's DataLoader, or else the default
+        if setup.config.omits("batch_size"):  # it is that of the user's DataLoader, or else the default
             config = replace(config, batch_size=identity.identity.settings["batch_size"])
         new_identity = identity if needs_record and is_finished else None
         return Match(stored.folder, config, schedule, has_same_steps, is_finished, stamp, new_identity=new_identity)
