@@ -23,6 +23,7 @@ from topokit_trainer.gossip import OuterStep
 from support.elastic import sites
 from support.elastic.sites import by_equations, fall_behind, train
 from support.elastic.threads import without_optimizer_hook
+from support.gossip import saving
 from support.processes.ranks import run_ranks
 
 pytestmark = pytest.mark.integration
@@ -290,3 +291,11 @@ def test_what_is_no_log_is_refused(tmp_path, capsys, text):
     (tmp_path / "a.jsonl").write_text(text)
     assert main(["sites", str(tmp_path)]) == main(["replay", str(tmp_path), "train.py"]) == 1
     assert capsys.readouterr().err.count("holds no log") == 2
+
+
+@needs_torchft
+@pytest.mark.dist
+def test_both_ranks_of_a_site_wait_for_the_saved_model(lighthouse, tmp_path):
+    for error, has_found_file in run_ranks(saving.two_ranks_of_a_site, 2, tmp_path, lighthouse(1)):
+        assert error.startswith("rank 0: cannot write")
+        assert has_found_file

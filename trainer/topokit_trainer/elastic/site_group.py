@@ -45,6 +45,7 @@ from topokit_trainer.mixer.core import Group
 from topokit_trainer.mixer.master_weights import MasterWeights
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.sampling import RandomStates
+from topokit_trainer.mixer.saving import SaveRequest, save_model
 from topokit_trainer.mixer.settings import Settings
 from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.mixer.state_keys import is_excerpt, packed, unpacked
@@ -336,7 +337,7 @@ class SiteGroup(Group):
         self._load(self._mean_model(exact=exact, final=True))
 
     @contextmanager
-    def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
+    def mean(self, *, exact: bool, final: bool, save: SaveRequest | None) -> Iterator[None]:
         """Put the mean of all sites' models into the model inside the context."""
         if self.participant.sync is not None and not (final or self.state.has_finished):
             yield  # the sites have one model
@@ -348,6 +349,8 @@ class SiteGroup(Group):
         try:
             self._load(mean)
             del mean  # it is as large as the model
+            if save is not None:
+                save_model(self._replica, save, self.ranks.world)
             yield
         finally:
             self._replica.put(own)

@@ -56,6 +56,7 @@ from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.ranks import timeout_of
 from topokit_trainer.mixer.checks.across_ranks import EqualSteps
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.saving import SaveRequest
 from topokit_trainer.mixer.settings import check_resumed
 
 # a rank compares its averagings with the schedule's rate once it should have had this many
@@ -309,11 +310,12 @@ class AsynchronousGroup(FixedGroup):
         return distance
 
     @contextmanager
-    def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
+    def mean(self, *, exact: bool, final: bool, save: SaveRequest | None) -> Iterator[None]:
         """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
         self._meet_all_ranks(Request(Purpose.AVERAGE))
         with self._mean_of_all():
             self._resume_after_meeting()
+            self._save_if_requested(save)
             yield
 
     def shadow_others(self) -> None:
@@ -365,7 +367,7 @@ class AsynchronousGroup(FixedGroup):
                 self._measure_consensus_distance(first.sample)
             else:
                 with self._mean_of_all():
-                    pass
+                    self._save_if_requested(None)
             if may_average:  # the other ranks may meet again right after their next step
                 self._resume_averaging()
 

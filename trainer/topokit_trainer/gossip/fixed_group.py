@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import weakref
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
@@ -17,6 +18,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.compat import formats
 from topokit_trainer.gossip.rank_share import RankShare
+from topokit_trainer.gossip.ranks import world_of_all_ranks
 from topokit_trainer.gossip.state_format import (
     SCHEDULE_FILE_KEY,
     file_to_save,
@@ -26,6 +28,7 @@ from topokit_trainer.gossip.state_format import (
 from topokit_trainer.mixer.agreement import plain
 from topokit_trainer.mixer.core import Group
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.saving import SaveRequest, save_model
 from topokit_trainer.mixer.settings import check_resumed
 
 
@@ -96,9 +99,18 @@ class FixedGroup(Group):
         """Return the distance of the only model from the mean."""
         return 0.0
 
-    def mean(self, *, exact: bool, final: bool) -> AbstractContextManager[None]:
-        """Return a context that changes nothing."""
-        return nullcontext()
+    @contextmanager
+    def mean(self, *, exact: bool, final: bool, save: SaveRequest | None) -> Iterator[None]:
+        """Leave the only model as it is."""
+        self._save_if_requested(save)
+        yield
+
+    def _save_if_requested(self, own: SaveRequest | None) -> None:
+        """Save the model if any rank asks for that. All ranks call this while they hold the mean, also in ``join``."""
+        requests = self.world.in_process_order().gather(own)
+        request = next(filter(None, requests), None)
+        if request is not None:
+            save_model(self._replica, request, world_of_all_ranks(self.world))
 
     def shadow_others(self) -> None:
         """Do nothing, as there are no peers."""

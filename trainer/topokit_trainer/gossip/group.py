@@ -46,6 +46,7 @@ from topokit_trainer.mixer.combinations import require_overlap_with_peers
 from topokit_trainer.mixer.explosions import Update, explosion
 from topokit_trainer.mixer.guard import Guard
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.saving import SaveRequest
 
 
 class _UpdateCounts(NamedTuple):
@@ -131,7 +132,8 @@ class GossipGroup(FixedGroup):
 
     **The averaged model.** After the meeting, `mean` enters `_mean_of_all`, which is collective. So does
     `shadow_others` if another rank has asked for the mean. Only one rank calls `_round_gives_consensus` there, so that
-    method must not communicate.
+    method must not communicate. Both then call `_save_if_requested`, which is collective; if it saves, it also involves
+    the other ranks of a mesh.
 
     **Saving.** `state_dict` calls no other overridden method, and is not collective. But it waits for the messages of
     an outer step in progress, which needs the peers and the other ranks of a site.
@@ -516,7 +518,7 @@ class GossipGroup(FixedGroup):
             return consensus_distance(stacks, weight, self.world)
 
     @contextmanager
-    def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
+    def mean(self, *, exact: bool, final: bool, save: SaveRequest | None) -> Iterator[None]:
         """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
         if self._awaits_finish:
             raise InputError("a round is in progress; call finish() before you request the averaged model")
@@ -524,6 +526,7 @@ class GossipGroup(FixedGroup):
         self._replica.tensors.require_same()
         self._meet_all_ranks(WAIT_TO_AVERAGE)
         with self.coordinator.naming_lost_rank(), self._mean_of_all(exact=exact):
+            self._save_if_requested(save)
             yield
 
     @contextmanager
@@ -571,7 +574,7 @@ class GossipGroup(FixedGroup):
             self._step_without_training(self.count_started_step, self.finish_round)
         while self._meet_all_ranks(WAIT_TO_JOIN):
             with self.coordinator.naming_lost_rank(), self._mean_of_all(exact=False):
-                pass
+                self._save_if_requested(None)
         missed_steps = self._missed_steps
         while self.under_way is not None:
             self._step_without_training(self.count_started_step, self.finish_round)

@@ -190,6 +190,17 @@ def world_of(group: dist.ProcessGroup, device: torch.device) -> World:
     return World(dist.get_rank(group), size, device, backend, group=group, routes=reachability_of(group))
 
 
+def world_of_all_ranks(gossiping: World) -> World:
+    """Return the `World` of the default process group. With a mesh, it has more ranks than those that gossip."""
+    if not dist.is_initialized() or gossiping.size == dist.get_world_size():
+        return gossiping
+    assert dist.group.WORLD is not None
+    device = torch.device("cpu")
+    if "cpu" not in backends_of(None):
+        device = torch.device("cuda", torch.cuda.current_device())
+    return world_of(dist.group.WORLD, device)
+
+
 def timeout_of(world: World) -> float:
     """Return the time-out of a world's process group in seconds, or PyTorch's default if the group does not tell."""
     device = world.device if world.backend == "nccl" else torch.device("cpu")

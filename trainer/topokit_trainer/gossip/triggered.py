@@ -25,6 +25,7 @@ from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.optimizer_state import LearningRates
 from topokit_trainer.gossip.ranks import shard_groups, sum_over_shards
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.saving import SaveRequest
 
 MAX_SILENT_ROUNDS = 30  # a rank warns once if it has skipped all its messages in this many consecutive rounds,
 # or in this fraction of all rounds. Recent rounds would not do: a run that converges skips as many
@@ -95,11 +96,11 @@ class TriggeredGroup(GossipGroup):
         return torch.tensor(whole, dtype=torch.float64, device="cpu")
 
     @contextmanager
-    def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
+    def mean(self, *, exact: bool, final: bool, save: SaveRequest | None) -> Iterator[None]:
         """Provide the mean of all models. Judge the trigger now, if the run has been too short for that."""
         if 0 < self.rounds < MAX_SILENT_ROUNDS:
             self._warn_of_silence(self._silent_rounds, self.rounds)
-        with super().mean(exact=exact, final=final):
+        with super().mean(exact=exact, final=final, save=save):
             yield
 
     def _warn_of_silence(self, silent: int, rounds: int) -> None:

@@ -13,15 +13,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-import torch.distributed as dist
 from torch import nn
 
 from topokit.errors import InputError
 from topokit.network import strategies
 from topokit_trainer.common.parameters.buffers import restoring_buffers
-from topokit_trainer.common.parameters.state_dicts import full_state_dict, with_separate_tensors, write_state_dict
+from topokit_trainer.common.parameters.state_dicts import with_separate_tensors
 from topokit_trainer.mixer.checks.undone_rounds import UndoneRounds
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.saving import SaveRequest
 from topokit_trainer.mixer.split.loading import SplitSource
 from topokit_trainer.mixer.split.share import BatchShare
 
@@ -103,10 +103,11 @@ class Group(ABC):
         """Make sure that the peers' `mean` includes this replica's steps since the last round."""
 
     @abstractmethod
-    def mean(self, *, exact: bool, final: bool) -> AbstractContextManager[None]:
+    def mean(self, *, exact: bool, final: bool, save: SaveRequest | None) -> AbstractContextManager[None]:
         """Return a context in which the model holds the mean of all replicas; see `Mixer.averaged`.
 
-        A `final` model must have the same bits on all replicas, even if that takes more bytes.
+        A `final` model must have the same bits on all replicas, even if that takes more bytes. If any rank passes
+        `save`, all ranks call `save_model` before they enter the context.
         """
 
     @abstractmethod
@@ -275,9 +276,9 @@ class Mixer(Generic[G]):
             yield
 
     @contextmanager
-    def _averaged(self, *, exact: bool, final: bool) -> Iterator[None]:
+    def _averaged(self, *, exact: bool, final: bool, save: SaveRequest | None = None) -> Iterator[None]:
         self._require_ready()
-        with self._group.mean(exact=exact, final=final):
+        with self._group.mean(exact=exact, final=final, save=save):
             self._holds_average = True
             self._replica.ignore_loads(True)
             try:
@@ -296,12 +297,13 @@ class Mixer(Generic[G]):
 
         Each name of a tied weight has its own copy, so that ``safetensors.torch.save_file`` accepts the result.
         """
-        return with_separate_tensors(self._tied_average(frozen=frozen, exact=exact))
+        with self._final_average(exact=exact):
+            state = self._replica.model_state_dict(frozen=frozen)
+        return with_separate_tensors(state)
 
-    def _tied_average(self, *, frozen: bool, exact: bool) -> dict[str, Any]:
-        """Return `average_state_dict`, but with one copy for all names of a tied weight."""
-        model = self._replica.tensors.model
-        if model is None:
+    def _final_average(self, *, exact: bool, save: SaveRequest | None = None) -> AbstractContextManager[None]:
+        """Share the last steps, and return a context in which all replicas hold the same mean."""
+        if self._replica.tensors.model is None:
             raise InputError(
                 "the mixer was given a list of parameters, not a model, so it cannot build a state dict; call "
                 "model.state_dict() inside `with mixer.averaged():`, and copy or save the result there"
@@ -309,19 +311,23 @@ class Mixer(Generic[G]):
         self._require_ready()
         self._replica.training.missed.end()
         self._group.share_last_steps()
-        with self._averaged(exact=exact, final=True):
-            return full_state_dict(model, without=() if frozen else self._replica.frozen_names())
+        return self._averaged(exact=exact, final=True, save=save)
 
     def save_average(self, path: str | Path, *, frozen: bool = True, exact: bool = False) -> None:
         """Save `average_state_dict` to a file: as safetensors if the suffix is ``.safetensors``, else with torch.save.
 
-        All ranks must call this, and rank 0 writes the file. The others do not wait for that, so call
-        ``torch.distributed.barrier()`` before they read it. ``torch.save`` stores a tied weight once, under all its
-        names. A safetensors file has a copy for each name.
+        All ranks must call this, except those that wait in `GossipMixer.join`. Rank 0 writes the file, even if it waits
+        there. When the call returns on any rank, the file is whole. In an elastic run, this applies to each site.
+
+        ``torch.save`` stores a tied weight once, under all its names. A safetensors file has a copy for each name.
+
+        Raises
+        ------
+        InputError
+            If the file cannot be written. All ranks raise an error then, including those in `GossipMixer.join`.
         """
-        state = self._tied_average(frozen=frozen, exact=exact)
-        if not dist.is_initialized() or dist.get_rank() == 0:  # only global rank 0 writes, even if the model is sharded
-            write_state_dict(path, state)
+        with self._final_average(exact=exact, save=SaveRequest(path, frozen)):
+            pass  # the group saves the model, because ranks that have not made this call must take part
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of ``state_dict``.

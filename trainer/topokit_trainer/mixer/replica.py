@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cached_property
+from typing import Any
 
 from torch import Tensor, nn
 
@@ -12,6 +13,7 @@ from topokit_trainer.common.mixing.rounding import Rounding, roundings_of
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.layout import Layout
 from topokit_trainer.common.parameters.rows import ParameterRows, mixing_device, real_values
+from topokit_trainer.common.parameters.state_dicts import full_state_dict
 from topokit_trainer.mixer.checks.training import Training
 from topokit_trainer.mixer.loaded_weights import LoadedWeights
 from topokit_trainer.mixer.master_weights import MasterWeights, masters_of
@@ -132,6 +134,11 @@ class Replica:
         """Return the parameters that have never been trained."""
         trained = set(self.trained_since_start())
         return [parameter for k, parameter in self.frozen.items() if k not in trained]
+
+    def model_state_dict(self, *, frozen: bool) -> dict[str, Any]:
+        """Return the model's `full_state_dict`. Unless `frozen` is set, the `frozen_names` are left out."""
+        assert self.tensors.model is not None
+        return full_state_dict(self.tensors.model, without=() if frozen else self.frozen_names())
 
     def frozen_names(self) -> set[str]:
         """Return the keys in the model's state dict of the parameters that are `still_frozen`, and have not changed."""

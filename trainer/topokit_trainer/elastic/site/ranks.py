@@ -16,6 +16,7 @@ from torch import Tensor
 
 from topokit_trainer.common.ranks.loopback import groups_on_loopback
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.elastic.connections.connection import in_background
 from topokit_trainer.elastic.connections.endpoint import Endpoint
 from topokit_trainer.elastic.connections.host_port import Address
@@ -59,6 +60,13 @@ class SiteRanks:
             self._group = dist.new_group(backend="gloo", timeout=timedelta(days=1)) if self.size > 1 else None
         self._layouts = {encoding.layout_of(p): p for p in parameters if hasattr(p, "placements")}
         self.shards = self.size if self._layouts else 1
+
+    @property
+    def world(self) -> World:
+        """The ranks of this site, for collective operations on the CPU."""
+        if self._group is None:
+            return World()
+        return World(self.rank, self.size, backend="gloo", group=self._group)
 
     @property
     def talks(self) -> bool:
