@@ -3,8 +3,8 @@
     OMP_NUM_THREADS=1 python tests/benchmarks/bench_added_links.py
     OMP_NUM_THREADS=1 python tests/benchmarks/bench_added_links.py karate mesh.csv --links 3
 
-Both get the weights that `add_edges` saves. The time is that of `add_edges` over that of its search for Laplacian
-weights, plus the saved weights of the graph before and after. A name that is no case is read as a graph's file. It
+Both get the weights of the search. The time is that of `add_edges` over that of its search for Laplacian
+weights, plus those weights for the graph before and after. A name that is no case is read as a graph's file. It
 takes a minute, and exits with 1 if a gap is below the greedy one, or the mean gain is below 5 %.
 """
 
@@ -43,15 +43,18 @@ def with_greedy_links(graph: nx.Graph, count: int) -> nx.Graph:
 
 
 def measure(graph: nx.Graph, count: int) -> tuple[str, float, float, float]:
-    """Return the saved weights, the gaps of `add_edges` and of the greedy links, and the ratio of CPU times."""
+    """Return the search's weights, the gaps of `add_edges` and of the greedy links, and the ratio of CPU times."""
     begin = time.process_time()
     result = add_edges(graph, count)
     middle = time.process_time()
-    weights = result.schedule.origin.weights
+    weights = result.schedule.origin.search.objective
     for links in ([], add_edges(graph, count, weights="laplacian").added):
         spectral_gap(nx.Graph([*graph.edges, *links]), weights=weights)
     ratio = (middle - begin) / (time.process_time() - middle)
-    return weights, result.gap_after, spectral_gap(with_greedy_links(graph, count), weights=weights), ratio
+    extended = graph.copy()
+    extended.add_edges_from(result.added)
+    gap = spectral_gap(extended, weights=weights)
+    return weights, gap, spectral_gap(with_greedy_links(graph, count), weights=weights), ratio
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -6,6 +6,7 @@ import shlex
 from pathlib import Path
 
 import networkx as nx
+import numpy as np
 import pytest
 
 import topokit
@@ -21,9 +22,14 @@ def path_file(run):
 
 def test_the_answer_names_the_links_with_the_figures_of_analyze(screen):
     outcome = screen("design", "path.csv", "--add-edges", 1, "-o", "better.json")
-    before, after = topokit.analyze("path.csv", weights="laplacian"), topokit.analyze("better.json")
+    laplacian, metropolis = (
+        np.asarray(topokit.design("path", 5, weights=rule)) for rule in ("laplacian", "metropolis")
+    )
+    before = topokit.analyze((laplacian + 2 * metropolis) / 3)
+    after = topokit.analyze("better.json")
     assert f"from {before.spectral_gap:.4g} to {after.spectral_gap:.4g}." in " ".join(outcome.stdout.split())
-    assert outcome.stdout.startswith("With laplacian weights, adding 1 link")
+    assert outcome.stdout.startswith("With laplacian+metropolis weights, adding 1 link")
+    assert "laplacian weights alone can train worse with momentum" in " ".join(outcome.stdout.split())
     assert re.search("new links +a - e\n", outcome.stdout)
     assert f"{after.rounds_to_agree} (before: {before.rounds_to_agree})" in outcome.stdout
 

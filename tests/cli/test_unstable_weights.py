@@ -69,10 +69,10 @@ def test_design_names_the_node_and_prints_a_command_for_nonnegative_weights(run,
 @pytest.mark.parametrize(
     ("line", "weights"),
     [
-        ("star -n 8 --add-edges 1", "fmmc"),
+        ("star -n 8 --add-edges 1", "fmmc+metropolis"),
         ("--learn -n 8 --edges 7", "fmmc"),
         ("learned:edges=7 -n 8", "fmmc"),
-        ("ring -n 8 --add-edges 1", "laplacian"),
+        ("ring -n 8 --add-edges 1", "laplacian+metropolis"),
         ("learned:degree=3 -n 8", "laplacian"),
     ],
 )
@@ -80,7 +80,7 @@ def test_the_default_weights_of_a_search_do_not_diverge(run, rough_bounds, line,
     outcome = run("design", *line.split(), "-o", "s.json")
     schedule = Schedule.load("s.json")
     assert (schedule.origin.weights, "diverge" in outcome.stderr) == (weights, False)
-    assert np.asarray(schedule).diagonal().min() >= (-1e-9 if weights == "fmmc" else -0.4)
+    assert np.asarray(schedule).diagonal().min() >= (-1e-9 if "fmmc" in weights else -0.4)
 
 
 def star_matrix(nodes):

@@ -59,8 +59,9 @@ def add_edges(
     weights : str or function, optional
         The rule for the weights, as in `topokit.design`. The search maximizes the gap with ``"laplacian"``,
         ``"metropolis-hastings"`` or optimal weights. For other rules, it uses Laplacian weights. Your own function
-        gets the new links without attributes. Default: ``"laplacian"``. As soon as these give a node of the best graph
-        so far a self weight with which training can diverge, the search and the result use ``"fmmc"``.
+        gets the new links without attributes. By default, the search uses ``"laplacian"``, and turns to ``"fmmc"`` as
+        soon as a node of the best graph so far gets a self weight with which training can diverge. The result has
+        one third of these weights and two thirds of Metropolis-Hastings weights, which trains better with momentum.
     max_degree : int, optional
         Maximum number of links of each node, including the given ones.
     allowed : list of pairs, networkx.Graph, Network, str or Path, optional
@@ -110,7 +111,7 @@ def add_edges(
     >>> import networkx as nx
     >>> result = add_edges(nx.path_graph("abcde"), 1)
     >>> result.added, result.rounds_before, result.rounds_after
-    ([('a', 'e')], 33, 9)
+    ([('a', 'e')], 43, 11)
     """
     require_integer("count", count)
     if count < 1:

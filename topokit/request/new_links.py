@@ -15,23 +15,28 @@ from topokit.building.apply_weights import design_links
 from topokit.building.given_graphs import links_in_schedule
 from topokit.convergence.self_weights import STABLE_WEIGHTS
 from topokit.errors import GraphError, count, join_with_and
+from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Links
 from topokit.graphs.provenance import added_link_provenance, graph_provenance, node_names_of
 from topokit.graphs.strays import node_labels_or_numbers
 from topokit.learned.added_edges import LimitsWithFixedEdges, NewEdges, learn_added_edges
 from topokit.learned.moves import EdgeListGraph
-from topokit.matrix import Graph, IntArray
+from topokit.matrix import Graph, IntArray, MixingMatrix
 from topokit.node_names import NamePair, describe_links
-from topokit.registry import WEIGHTS
+from topokit.registry import WEIGHTS, Weighting
 from topokit.request.allowed_pairs import ALLOWED_PAIRS, read_allowed_pairs
 from topokit.request.model import SEARCH_TIME_SHARE, Request
 from topokit.request.searches import OBJECTIVE_BY_WEIGHTS, worker_count
 from topokit.schedule import Schedule
-from topokit.schedule.notes import without_advice
+from topokit.schedule.notes import was_interrupted, without_advice
 from topokit.system.search import STOP_REASON_SUFFIXES, Stopped
 from topokit.text.answers import format_number
+from topokit.weights.by_degree import metropolis_hastings_weights
 
 DEFAULT_WEIGHTS = "laplacian"  # as for other learned graphs
+BLEND_SUFFIX = "+metropolis"  # ends the name of the weights that are saved by default
+# The share of the search's weights in that blend. With 1/2, momentum raised the consensus error on some hubs.
+SEARCH_WEIGHTS_SHARE = 1 / 3
 MAX_LINKS_IN_SENTENCE = 12
 # The notes on a graph's file advise these options, which are refused beside --add-edges, or have another meaning.
 UNSUITABLE_OPTION_PATTERN = re.compile("--(directed|weights|links)")
@@ -82,6 +87,19 @@ class AddedEdges:
         """Write each new link so that its nodes can be identified."""
         return describe_links(self.added_names, self.added_ids)
 
+    def describe_weights(self) -> str:
+        """Say how the schedule's weights differ from those of the search, or return an empty string."""
+        origin = self.schedule.origin
+        objective = origin.search.objective
+        if origin.weights == f"{objective}{BLEND_SUFFIX}":
+            return (
+                f"they are one third {objective} and two thirds Metropolis-Hastings, because {objective} weights "
+                "alone can train worse with momentum"
+            )
+        if self.added and origin.weights != objective:
+            return f"the search compared links with {objective} weights"
+        return ""
+
     def sentence(self) -> str:
         """Describe the new links and their effect in one line."""
         weights = f"with {self.schedule.origin.weights} weights"
@@ -121,11 +139,18 @@ def design_added_edges(request: Request) -> AddedEdges:
     before = _design_with(links, limits.fixed_edges[:0], request) if is_connected else None
 
     added, objective, stopped = _search(limits, request)
-    if request.weights is None and objective == STABLE_WEIGHTS:
+    has_default_weights = request.weights is None
+    if has_default_weights and objective == STABLE_WEIGHTS:
         request = replace(request, weights=STABLE_WEIGHTS)
         before = _design_with(links, added[:0], request) if is_connected else None
     why_fewer = _why_fewer_links(limits, added, request, stopped)
     after = before if before is not None and not len(added) else _design_with(links, added, request)
+    if has_default_weights:
+        if was_interrupted(after):  # the blend has no certificate that would record this
+            stopped = "interrupt"
+        after = _blend_with_metropolis(after, _extended(links, added))
+        if before is not None:
+            before = _blend_with_metropolis(before, links)
 
     gap_before, rounds_before = _gap_and_rounds(before)
     gap_after, rounds_after = _gap_and_rounds(after)
@@ -254,8 +279,29 @@ def _design_with(links: Links, added: IntArray, request: Request) -> Schedule:
     options = request.weight_options
     if "time_limit" in options:  # the graphs before and after share the time that the search leaves
         options["time_limit"] *= (1 - SEARCH_TIME_SHARE) / 2
-    extended = replace(links, graph=_with_edges(links.as_one_graph(), added))
-    return design_links(extended, request.weighting or WEIGHTS[DEFAULT_WEIGHTS], options)
+    return design_links(_extended(links, added), request.weighting or WEIGHTS[DEFAULT_WEIGHTS], options)
+
+
+def _extended(links: Links, added: IntArray) -> Links:
+    return replace(links, graph=_with_edges(links.as_one_graph(), added))
+
+
+def _blend_with_metropolis(fast: Schedule, links: Links) -> Schedule:
+    """Blend the links' weights in `fast` with their Metropolis-Hastings weights.
+
+    The weights with the largest gap leave some nodes a self weight of 0 or less, and fmmc weights leave some links
+    unused. With SGD's momentum, the nodes can then end further apart than without any new links. The blend uses every
+    link. Its gap is at least the same blend of the two gaps, because the SLEM is convex in symmetric weights.
+    """
+
+    def build(graph: GraphLike) -> MixingMatrix:
+        fast_part = SEARCH_WEIGHTS_SHARE * fast.round(0).to_csr()
+        metropolis_part = (1 - SEARCH_WEIGHTS_SHARE) * metropolis_hastings_weights(graph).to_csr()
+        return MixingMatrix.from_matrix(fast_part + metropolis_part)
+
+    name = f"{fast.origin.weights}{BLEND_SUFFIX}"
+    rule = Weighting(name, summary="a blend of two rules", source="topokit", build=build, exact=False, sparse=True)
+    return design_links(links, rule)
 
 
 def _gap_and_rounds(schedule: Schedule | None) -> tuple[float, int | None]:

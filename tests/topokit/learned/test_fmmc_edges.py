@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit import add_edges
+from topokit import add_edges, design, spectral_gap
 from topokit.learned import Limits
 from topokit.learned.fmmc_edges import improve_for_fmmc
 from topokit.learned.fmmc_race import Contender, unbeaten
@@ -61,12 +61,16 @@ def test_bounds_find_the_best_graph_without_solving_all():
     assert [1 - each.slem() for each in contenders] == pytest.approx(gaps, rel=1e-3)
 
 
-def test_links_on_hubs_beat_the_greedy_rule_with_the_saved_weights(few_moves):
-    result = add_edges(HUBS, 5)
-    assert result.schedule.origin.weights == result.schedule.provenance["search"]["objective"] == "fmmc"
+def test_links_on_hubs_beat_the_greedy_rule_with_fmmc_weights(few_moves):
+    result = add_edges(HUBS, 5, weights="fmmc")
     assert result.gap_after == pytest.approx(fmmc_gap(HUBS, *result.added), rel=1e-3)
     assert result.gap_after > 1.01 * greedy_gap(HUBS, 5)
-    assert add_edges(HUBS, 5, weights="fmmc").added == result.added
+
+    default = add_edges(HUBS, 5)
+    assert (default.added, default.schedule.origin.weights) == (result.added, "fmmc+metropolis")
+    metropolis = design(nx.Graph([*HUBS.edges, *result.added]), weights="metropolis")
+    assert default.gap_after >= (result.gap_after + 2 * spectral_gap(metropolis)) / 3
+    assert np.asarray(default.schedule).diagonal().min() > 0
 
 
 @pytest.mark.integration
@@ -117,7 +121,7 @@ def test_without_time_the_start_is_kept():
 def test_a_short_time_limit_gives_links():
     result = add_edges(HUBS, 5, time_limit=0.2)
     assert result.stopped == "time"
-    assert result.schedule.origin.weights == "fmmc"
+    assert result.schedule.origin.weights == "fmmc+metropolis"
 
 
 def test_ctrl_c_keeps_the_best_graph_so_far():

@@ -30,6 +30,17 @@ def gaps(graph, choices, weights="laplacian"):
     return 2 * mu[:, 1] / (mu[:, 1] + mu[:, -1])
 
 
+def blended_matrix(graph, added):
+    """Return one third of the Laplacian weights plus two thirds of the Metropolis-Hastings weights."""
+    A = nx.to_numpy_array(nx.Graph([*graph.edges, *added]), nodelist=list(graph))
+    degree = A.sum(axis=1)
+    mu = np.linalg.eigvalsh(np.diag(degree) - A)
+    laplacian = 2 * A / (mu[1] + mu[-1])
+    metropolis = A / (1 + np.maximum.outer(degree, degree))
+    edges = (laplacian + 2 * metropolis) / 3
+    return edges + np.diag(1 - edges.sum(axis=1))
+
+
 def all_choices(pairs, most):
     return [choice for size in range(most + 1) for choice in combinations(pairs, size)]
 
@@ -49,8 +60,9 @@ def lab():
 
 
 def test_the_result_keeps_all_links_and_states_true_figures(lab):
-    assert lab.gap_after == pytest.approx(best_gap(LAB, 2))
-    assert [lab.gap_before, lab.gap_after] == pytest.approx(gaps(LAB, [(), lab.added]))
+    assert gaps(LAB, [lab.added])[0] == pytest.approx(best_gap(LAB, 2))
+    for gap, links in ((lab.gap_before, []), (lab.gap_after, lab.added)):
+        assert gap == pytest.approx(1 - np.linalg.norm(blended_matrix(LAB, links) - 1 / len(LAB), 2))
     assert lab.rounds_before == np.ceil(np.log(1000) / -np.log(1 - lab.gap_before))
     assert lab.rounds_after == np.ceil(np.log(1000) / -np.log(1 - lab.gap_after))
     W = lab.schedule.round(0)
@@ -58,6 +70,17 @@ def test_the_result_keeps_all_links_and_states_true_figures(lab):
     links = {frozenset((names[u], names[v])) for u, v in zip(W.source, W.target, strict=True) if u != v}
     assert links == set(map(frozenset, [*LAB.edges, *lab.added]))
     assert LAB.number_of_edges() == 12
+
+
+def test_the_default_weights_are_a_blend_and_the_result_says_why(lab):
+    assert np.asarray(lab.schedule) == pytest.approx(blended_matrix(LAB, lab.added))
+    assert "one third laplacian and two thirds Metropolis-Hastings, because" in lab.describe_weights()
+
+
+def test_chosen_weights_are_not_blended():
+    result = add_edges(nx.path_graph(5), 1, weights="laplacian")
+    assert np.asarray(result.schedule) == pytest.approx(np.asarray(topokit.design("ring", 5, weights="laplacian")))
+    assert result.describe_weights() == ""
 
 
 def test_the_picture_marks_the_new_links_also_after_renumbering(lab):
@@ -90,7 +113,7 @@ def test_up_to_three_links_are_the_best_of_all_choices(seed, weights):
 
 @pytest.mark.parametrize("graph", [nx.cycle_graph(24), nx.grid_2d_graph(4, 4)], ids=["lower", "equal"])
 def test_a_link_that_does_not_raise_the_gap_is_left_out(graph):
-    result = add_edges(graph, 1)
+    result = add_edges(graph, 1, weights="laplacian")
     assert best_gap(graph, 1) == pytest.approx(result.gap_before)
     assert (result.added, result.gap_after) == ([], result.gap_before)
     assert "no link that raises the gap" in result.sentence()
@@ -112,7 +135,7 @@ def test_the_degree_and_the_allowed_pairs_limit_the_choices():
     result = add_edges(LAB, 3, max_degree=3, allowed=allowed)
     choices = all_choices(allowed[:-1], 3)
     fitting = [each for each in choices if max(dict(nx.Graph([*LAB.edges, *each]).degree).values()) <= 3]
-    assert result.gap_after == pytest.approx(gaps(LAB, fitting).max())
+    assert gaps(LAB, [result.added])[0] == pytest.approx(gaps(LAB, fitting).max())
     assert set(map(frozenset, result.added)) <= set(map(frozenset, allowed))
 
 
@@ -128,8 +151,9 @@ def test_a_disconnected_graph_gets_connected_in_the_best_way():
     graph.add_node(5)
     result = add_edges(graph, 3)
     assert (result.gap_before, result.rounds_before) == (0, None)
-    assert result.gap_after == pytest.approx(best_gap(graph, 3))
-    assert add_edges(graph, 2, max_degree=2).gap_after == pytest.approx(gaps(nx.path_graph(6), [()])[0])
+    assert gaps(graph, [result.added])[0] == pytest.approx(best_gap(graph, 3))
+    graph.add_edges_from(add_edges(graph, 2, max_degree=2).added)
+    assert nx.is_isomorphic(graph, nx.path_graph(6))
 
 
 def test_links_that_do_not_help_with_the_users_rule_are_left_out():
@@ -231,7 +255,7 @@ def test_measured_pairs_of_some_numbered_nodes_are_allowed(tmp_path):
 
 
 def test_a_disconnected_graph_of_a_function_gets_connected():
-    result = add_edges(lambda nodes: nx.Graph([(0, 1), (2, 3)]), 1, nodes=4)
+    result = add_edges(lambda nodes: nx.Graph([(0, 1), (2, 3)]), 1, nodes=4, weights="laplacian")
     assert (result.gap_before, result.gap_after) == (0, pytest.approx(gaps(nx.path_graph(4), [()])[0]))
 
 

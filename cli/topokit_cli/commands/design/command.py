@@ -79,7 +79,8 @@ def design(options: DesignOptions) -> None:
     --label-counts, --learn and --place design for the nodes' data.
 
     With --add-edges, it keeps all links of an undirected graph, and adds those that raise its spectral gap the most.
-    --links may list the allowed pairs. As with --learn, the default weights are Laplacian.
+    --links may list the allowed pairs. The default weights blend Metropolis-Hastings weights with those of
+    the search, which are Laplacian, or fmmc on graphs with hubs.
 
     To compare gossip with DDP and outer steps on your network, run `topokit plan`.
 

@@ -206,9 +206,8 @@ class AddedLinksResult(Result):
             facts.append(("new links", ", ".join(links.describe_added())))
             rounds += f" (before: {_format_rounds(links.rounds_before)})"
             weights += ", both before and after"
-            objective = self.schedule.origin.search.objective
-            if objective != self.schedule.origin.weights:
-                weights += f"; the search compared links with {objective} weights"
+        if links.describe_weights():
+            weights += f"; {links.describe_weights()}"
         if links.why_fewer:
             facts.append(("why not more" if links.added else "why", links.why_fewer))
         facts += [("rounds to agree", rounds), ("weights", weights)]
