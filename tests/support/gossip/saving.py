@@ -139,7 +139,10 @@ def two_ranks_of_a_site(folder, lighthouse):
     from topokit_trainer.elastic import ElasticMixer
 
     init_process_group("gloo")
-    with slow_disk(), ElasticMixer(nn.Linear(4, 4), "ring", lighthouse=lighthouse, site="a", every=2) as mixer:
+    model = nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    mixer = ElasticMixer(model, "ring", lighthouse=lighthouse, site="a", every=2, state=[optimizer])
+    with slow_disk(), mixer:
         error = error_of(mixer.save_average, folder)
         mixer.save_average(folder / "site.pt")
         return error, (folder / "site.pt").exists()
