@@ -49,7 +49,7 @@ def test_answers_for_a_networkx_graph_hold_its_nodes(names, labels, removes):
     report = topokit.analyze(graph, **options)
     assert set(*report.bottleneck.pairs) == {names[3], names[4]}
     json.dumps(report.to_dict())
-    result = topokit.add_edges(graph, 1, **options)
+    result = topokit.add_edges(graph, 1, **options, weights="laplacian")
     graph.remove_nodes_from(options.get("without", ()))
     graph.add_edges_from(result.added)
     assert topokit.spectral_gap(graph, weights="laplacian") == pytest.approx(result.gap_after)
