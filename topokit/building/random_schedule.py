@@ -144,7 +144,7 @@ def design_random_rounds(
     # Push-sum's weights stay push-sum's, even on rounds in which their rows also sum to 1.
     mixing = rule.mixing if rule.mixing == "column-stochastic" else None
     source = WeightedRounds(function, rule, has_adjacency_matrices)
-    kind = FromFunction(function.name, function.nodes, source, provenance["parameters"], function.seed, mixing)
+    kind = FromFunction.probe(function.name, function.nodes, source, provenance["parameters"], function.seed, mixing)
 
     recorded = {**provenance, "seed": kind.seed}
     record_weighting(recorded, rule)

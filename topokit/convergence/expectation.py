@@ -23,7 +23,6 @@ from topokit.errors import ConvergenceError
 from topokit.graphs.adjacency import as_csr, weighted_laplacian
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
 from topokit.kinds.failing import Failing
-from topokit.kinds.function import FromFunction
 from topokit.kinds.samplers import equidyn_peer_weight
 from topokit.matrix import FloatArray, IntArray
 from topokit.spectral import DENSE_LIMIT
@@ -124,7 +123,7 @@ def expectation_or_reason(kind: Kind) -> Expectation | str:
         return Expectation(float(squares.max()), "enumeration", is_tight=True)
     if isinstance(kind, Drawn):
         return _expected_contraction_of_sampler(kind)
-    if isinstance(kind, FromFunction):
+    if kind.is_black_box:
         return _estimate_or_reason(kind)
     if not isinstance(kind, Sampled | Matchings | Pairwise):
         return "has no closed form for this kind of schedule"
@@ -135,7 +134,7 @@ def expectation_or_reason(kind: Kind) -> Expectation | str:
     return Expectation(value, "enumeration" if isinstance(kind, Sampled) else "closed form")
 
 
-def _estimate_or_reason(kind: FromFunction) -> Expectation | str:
+def _estimate_or_reason(kind: Kind) -> Expectation | str:
     """Return the estimate, or its bound if the gap is uncertain by more than a tenth, or why there is neither."""
     try:
         estimate = estimate_contraction(kind)
@@ -188,7 +187,7 @@ def expected_eigenvalues(kind: Kind) -> tuple[FloatArray, int] | None:
     largest = expected_contraction(kind)
     if largest is None:
         return None
-    if isinstance(kind, FromFunction):
+    if kind.is_black_box:
         return estimate_eigenvalues(kind).clip(0, largest.value), 1
     if isinstance(kind, Sampled | Matchings | Pairwise):
         return np.linalg.eigvalsh(_expected_gram_matrix(kind).toarray() - 1 / kind.nodes)[1:].clip(min=0), 1

@@ -25,7 +25,6 @@ from topokit.errors import count as counted
 from topokit.kinds import Kind
 from topokit.kinds.failing import Failing, LinkLosses, describe_failures, serialize_link_failures
 from topokit.kinds.faults import find_property_violation
-from topokit.kinds.function import FromFunction
 from topokit.matrix import FloatArray, MixingMatrix
 
 DIVERGENCE_THRESHOLD = 1e30
@@ -186,7 +185,7 @@ def _extrapolate_rounds(rule: Failing, unfinished: UnderFailures) -> UnderFailur
 @lru_cache(maxsize=8)  # the runs of a sweep share their schedules
 def diverges_under_failures(rule: Kind, *, thorough: bool = False) -> bool:
     """Return whether failures are known to make the expected error grow. Finding a slow growth needs `thorough`."""
-    if not isinstance(rule, Failing) or not _has_negative_weights(rule.base):
+    if not isinstance(rule, Failing) or not rule.base.violates("nonnegative"):
         return False  # only negative weights can do that
     if thorough:  # this can take a minute
         return convergence_under_failures(rule, rough=True).diverges
@@ -198,12 +197,6 @@ def diverges_under_failures(rule: Kind, *, thorough: bool = False) -> bool:
     return any(
         error > DIVERGENCE_THRESHOLD for error in islice(_simulate_group_errors(rule, 0, 1), MIN_FOLLOWED_ROUNDS)
     )
-
-
-def _has_negative_weights(rule: Kind) -> bool:
-    if isinstance(rule, FromFunction):
-        return "nonnegative" in rule.lacks
-    return find_property_violation(rule.connections() or (), "nonnegative") is not None
 
 
 def slow_convergence_warning(chosen: Failing, default: Failing, name: str, default_name: str) -> str:
@@ -379,7 +372,7 @@ def _mixing_matrix_of_run(rule: Failing, run: int, t: int) -> MixingMatrix:
 
 @lru_cache(maxsize=1)
 def _rounds_between_runs(rule: Failing) -> int:
-    if isinstance(rule.base, FromFunction):  # a user's function may take long for a huge t, as with 2**t
+    if rule.base.is_black_box:  # a user's function may take long for a huge t, as with 2**t
         return _max_simulated_rounds(rule)
     return PERIODS_BETWEEN_RUNS * (rule.base.period or 1)
 

@@ -13,7 +13,6 @@ import numpy as np
 from topokit.convergence.round_sample import sample_of
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled, Trees
 from topokit.kinds.failing import Failing
-from topokit.kinds.function import FromFunction
 from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.trace import Trace
 from topokit.matrix.traffic import count_traffic
@@ -47,7 +46,7 @@ def message_counts_by_round(kind: Kind) -> Counts:
         return Counts(messages, messages, max_in_degree, max_out_degree)
     rows = []
     for t in measured_round_indices(kind):
-        if isinstance(kind, FromFunction):  # the estimates need the same rounds
+        if kind.is_black_box:  # the estimates need the same rounds
             flow = count_traffic(sample_of(kind).round(t))
             num_messages = flow.messages
         else:
@@ -81,7 +80,7 @@ def expected_messages(kind: Kind) -> FloatArray:
         return np.asarray(np.array(kind.probabilities, dtype=np.float64) @ sent)
     if isinstance(kind, Matchings | Pairwise):
         return np.bincount(kind.edges.ravel(), kind.chances.repeat(2), kind.nodes).astype(np.float64)
-    if isinstance(kind, FromFunction):
+    if kind.is_black_box:
         sample = sample_of(kind)
         return np.asarray(
             sum(sample.round(t).out_degree / NUM_ROUNDS_FOR_EACH_NODE for t in range(NUM_ROUNDS_FOR_EACH_NODE))

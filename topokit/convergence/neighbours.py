@@ -27,7 +27,6 @@ from topokit.convergence.round_sample import sample_of
 from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
 from topokit.kinds.faults import find_property_violation, find_wrong_sum
-from topokit.kinds.function import FromFunction
 from topokit.kinds.kind import HasRule
 from topokit.matrix import FloatArray, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace
@@ -183,7 +182,7 @@ def effective_neighbours(
     if not 0 < confidence < 1:
         raise InputError(f"confidence must be between 0 and 1, got {confidence}")
     kind = _as_supported_kind(what)
-    if isinstance(kind, FromFunction):
+    if kind.is_black_box:
         return _estimate_by_random_walks(kind, decay, confidence, seed)
     symmetric_round = _single_symmetric_round(kind)
     if (
@@ -328,7 +327,7 @@ def _estimate_by_stochastic_trace(
     return EffectiveNeighbours(value, float(decay), "stochastic trace", (low, high), confidence, probes)
 
 
-def _estimate_by_random_walks(kind: FromFunction, decay: float, confidence: float, seed: int) -> EffectiveNeighbours:
+def _estimate_by_random_walks(kind: Kind, decay: float, confidence: float, seed: int) -> EffectiveNeighbours:
     """Estimate the variance by running the walk on a function's rounds, which need not be independent."""
     burn_in = ceil(log(WALK_BURN_IN_TOLERANCE, decay)) if decay else 0
     batch_rounds = max(WALK_ROUNDS - burn_in, 2 * burn_in) // WALK_BATCHES
@@ -345,7 +344,7 @@ def _estimate_by_random_walks(kind: FromFunction, decay: float, confidence: floa
         _require_stationary(squares[-1] < 1e100, decay)
     batches = np.reshape(squares[burn_in:], (WALK_BATCHES, -1)).mean(axis=1)
     value, low, high = _neighbours_with_interval(batches, kind.nodes, decay, confidence)
-    if "nonnegative" in kind.lacks:  # a walk that misses their rare bursts of variance also has too small a spread
+    if kind.violates("nonnegative"):  # a walk that misses their rare bursts of variance also has too small a spread
         low = value * (low / value) ** BURST_WIDENING
     if not Estimated.between(value, low, high).is_usable:
         raise ConvergenceError(f"{len(squares):,} rounds show only that it is between {low:.3g} and {high:.3g}")

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from scipy import sparse
 
 from topokit.errors import ConvergenceError
-from topokit.kinds.function import FromFunction
+from topokit.kinds import Kind
 from topokit.matrix import FloatArray, MixingMatrix
 
 CONFIDENCE = 0.99  # of an estimate's interval
@@ -28,7 +28,7 @@ MIN_DENSE_SHARE = 1 / 8  # rounds with this share of nonzero weights multiply fa
 class RoundSample:
     """The rounds of a function from round 0 on, as far as they have been needed and fit into memory."""
 
-    def __init__(self, kind: FromFunction) -> None:
+    def __init__(self, kind: Kind) -> None:
         self.kind = kind
         self._stacks: list[sparse.csr_array] = []
         self._weights = 0
@@ -37,7 +37,7 @@ class RoundSample:
         self._is_too_large = kind.round(0).nonzeros * MIN_SAMPLED_ROUNDS > MAX_SAMPLED_WEIGHTS
 
     def stacks(self, rounds: int) -> list[sparse.csr_array]:
-        """Return up to that many rounds as an even number of `FromFunction.stacked` matrices of equal height."""
+        """Return up to that many rounds as an even number of `Kind.stacked` matrices of equal height."""
         self._draw(rounds)
         count = min(len(self._stacks), rounds // ROUNDS_PER_STACK)
         if count * ROUNDS_PER_STACK < min(rounds, MIN_SAMPLED_ROUNDS):
@@ -91,7 +91,7 @@ def _dense_if_faster(W: sparse.csr_array) -> FloatArray | sparse.csr_array:
 
 
 @lru_cache(maxsize=1)  # the metrics of a report share it, and a table of many schedules keeps only one in memory
-def sample_of(kind: FromFunction) -> RoundSample:
+def sample_of(kind: Kind) -> RoundSample:
     """Return the sample of a function's rounds."""
     return RoundSample(kind)
 

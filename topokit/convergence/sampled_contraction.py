@@ -32,7 +32,7 @@ from topokit.convergence.round_sample import (
     upper_limits,
 )
 from topokit.errors import ConvergenceError
-from topokit.kinds.function import FromFunction
+from topokit.kinds import Kind
 from topokit.matrix import FloatArray
 from topokit.text.inexact import Estimated
 
@@ -67,10 +67,10 @@ class _Fit(NamedTuple):
     squares: FloatArray
 
 
-_ESTIMATES: WeakKeyDictionary[FromFunction, SampledContraction] = WeakKeyDictionary()
+_ESTIMATES: WeakKeyDictionary[Kind, SampledContraction] = WeakKeyDictionary()
 
 
-def estimate_contraction(kind: FromFunction) -> SampledContraction:
+def estimate_contraction(kind: Kind) -> SampledContraction:
     """Estimate the expected contraction of doubly stochastic rounds. Raise `ConvergenceError` if they are too large.
 
     Examples
@@ -92,7 +92,7 @@ def estimate_contraction(kind: FromFunction) -> SampledContraction:
     return _ESTIMATES[kind]
 
 
-def estimate_eigenvalues(kind: FromFunction) -> FloatArray:
+def estimate_eigenvalues(kind: Kind) -> FloatArray:
     """Estimate all eigenvalues of E[W^T W] but that of the mean, in ascending order.
 
     The sample's own eigenvalues are spread by its noise, so those of its first half are measured on the second.
@@ -102,7 +102,7 @@ def estimate_eigenvalues(kind: FromFunction) -> FloatArray:
     return np.sort(np.einsum("ij,ij->j", vectors, second @ vectors))
 
 
-def _estimate_until_precise(kind: FromFunction) -> SampledContraction:
+def _estimate_until_precise(kind: Kind) -> SampledContraction:
     whole: _Fit | None = None
     for rounds in SAMPLE_SIZES:
         stacks = sample_of(kind).stacks(rounds)

@@ -15,7 +15,7 @@ from topokit.convergence.round_sample import standard_errors
 from topokit.errors import count
 from topokit.kinds import Cyclic, Kind, Sampled
 from topokit.kinds.failing import Failing
-from topokit.kinds.function import LATER_ROUNDS, FromFunction
+from topokit.kinds.function import LATER_ROUNDS
 from topokit.kinds.steps import MAX_ROUNDS_PER_STEP, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.matrix.factors import divisors
@@ -65,12 +65,12 @@ def favours_some_nodes(rule: Kind, rounds_per_step: int = 1) -> bool:
         sums = [W.operator.T @ np.ones(W.nodes) for W in reliable.rounds]
         expected_sums = np.average(sums, axis=0, weights=[float(p) for p in reliable.probabilities])
         return bool(np.abs(expected_sums - 1).max() > COLUMN_SUM_TOLERANCE)
-    if isinstance(reliable, FromFunction):
+    if reliable.is_black_box:
         return _sampled_column_sums_differ_from_one(reliable, rounds_per_step)
     return isinstance(reliable, Cyclic) and not preserves_mean(reliable, rounds_per_step)
 
 
-def _sampled_column_sums_differ_from_one(rule: FromFunction, rounds_per_step: int) -> bool:
+def _sampled_column_sums_differ_from_one(rule: Kind, rounds_per_step: int) -> bool:
     """Sample steps that are far apart, because a function may keep a graph for many rounds."""
     num_steps = max(max(LATER_ROUNDS) // rounds_per_step, NUM_STEPS_FOR_COLUMN_SUMS)
     steps = np.sort(np.random.default_rng(0).choice(num_steps, NUM_STEPS_FOR_COLUMN_SUMS, replace=False))

@@ -5,7 +5,8 @@ and the claims, and writes files.
 """
 
 from topokit.kinds.edges import Matchings, Pairwise
-from topokit.kinds.kind import Kind, Mixing
+from topokit.kinds.faults import Mixing
+from topokit.kinds.kind import Kind
 from topokit.kinds.sequences import Cyclic, Drawn, Sampled
 from topokit.kinds.teleport import Team, Teleport
 from topokit.kinds.trees import Tree, Trees

@@ -7,7 +7,6 @@ from collections.abc import Callable, Hashable
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from topokit.kinds.function import FromFunction
 from topokit.kinds.kind import Kind, round_definition
 from topokit.matrix import MixingMatrix
 
@@ -38,9 +37,7 @@ def cached_by_rounds(
 
     @wraps(function)
     def cached(rule: Kind, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
-        reliable = rule.without_failures
-        # The hash of a function covers only some of its rounds.
-        if isinstance(reliable, FromFunction) or (reliable.period or 0) > MAX_HASHED_ROUNDS:
+        if not rule.can_be_saved or (rule.without_failures.period or 0) > MAX_HASHED_ROUNDS:
             return function(rule, *args, **kwargs)
         key = (function, _hash_rule(rule), args, tuple(kwargs.items()))
         result: Result

@@ -13,10 +13,7 @@ from numpy.typing import ArrayLike
 from topokit.errors import InputError, ScheduleError
 from topokit.kinds.draws import Words, check_seed
 from topokit.kinds.edges import Pairwise
-from topokit.kinds.faults import find_asymmetry, find_property_violation
-from topokit.kinds.function import FromFunction
 from topokit.kinds.kind import Kind, RoundEncoder, found_value, round_content
-from topokit.kinds.sequences import Drawn
 from topokit.kinds.teleport import Teleport
 from topokit.kinds.trees import Trees
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
@@ -53,7 +50,7 @@ class Failing(Kind):
         self.mixing = base.mixing
         can_fail = bool(self.link_failures or node_failures)
         # The receiver adds a lost weight to its self weight. That preserves the column sums only in symmetric rounds.
-        if base.mixing == "doubly-stochastic" and can_fail and not _is_symmetric(base):
+        if base.mixing == "doubly-stochastic" and can_fail and base.violates("symmetric"):
             self.mixing = "row-stochastic"
 
     @property
@@ -64,8 +61,8 @@ class Failing(Kind):
     def round(self, t: int) -> MixingMatrix:
         """Draw round t."""
         W = self.base.round(t)
-        if isinstance(self.base, FromFunction) and self.mixing == "doubly-stochastic":
-            self._require_symmetric(t, W, self.base.title)
+        if self.mixing == "doubly-stochastic":
+            self._require_symmetric(t, W)
         (entries, link, ends), rates = _links_with_rates(self, W)
         words = Words(self.seed, t, FAILURE_RANDOM_STREAM)
         is_node_down = words.happen(self.node_failures, self.nodes)
@@ -84,13 +81,11 @@ class Failing(Kind):
             np.concatenate((W.weight[arrived], np.bincount(credited_nodes, undelivered_weights, self.nodes))),
         )
 
-    def _require_symmetric(self, t: int, W: MixingMatrix, title: str) -> None:
+    def _require_symmetric(self, t: int, W: MixingMatrix) -> None:
         """Refuse a late round of a function in which failures would change the mean, unlike in its first rounds."""
-        fault = find_asymmetry(W) if self.link_failures or self.node_failures else None
+        fault = self.base.find_late_asymmetry(t, W) if self.link_failures or self.node_failures else None
         if fault is not None:
-            raise ScheduleError(
-                f"{title}, round {t}: {fault}; its first rounds are symmetric, so with failures, all rounds must be"
-            )
+            raise ScheduleError(f"{fault}; its first rounds are symmetric, so with failures, all rounds must be")
 
     def traffic(self, t: int) -> Traffic:
         """Count the peers and messages of round t. A lost message costs as much as one that arrives."""
@@ -173,7 +168,7 @@ def _validate_link_failures(link_failures: float | LinkLosses, base: Kind) -> fl
         return check_failure_probability(link_failures, "link")
     if link_failures.nodes != base.nodes:
         raise InputError(f"the loss rates are for {link_failures.nodes} nodes, but the schedule has {base.nodes}")
-    if isinstance(base, FromFunction):  # its links are not known in advance, so each round looks up its own
+    if base.is_black_box:  # its links are not known in advance, so each round looks up its own
         return link_failures
     rounds = base.connections()
     if rounds is not None:
@@ -198,14 +193,6 @@ def _why_failures_unsupported(base: Kind) -> str | None:
     if base.copies > 1:
         return f"a schedule with two copies per node, where no own value can replace a lost message; {gossip}"
     return None
-
-
-def _is_symmetric(base: Kind) -> bool:
-    if isinstance(base, Drawn):
-        return base.sampler.symmetric
-    if isinstance(base, FromFunction):
-        return "symmetric" not in base.lacks
-    return find_property_violation(base.connections() or (), "symmetric") is None
 
 
 class LinkLosses:

@@ -8,15 +8,16 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from fractions import Fraction
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
 from topokit.errors import GraphError, ScheduleError
 from topokit.graphs.message_lists import require_connected
-from topokit.kinds import Mixing
 from topokit.matrix import MixingMatrix
 from topokit.matrix.trace import Trace, union_adjacency
+
+Mixing = Literal["doubly-stochastic", "column-stochastic", "row-stochastic", "push-pull"]
 
 FLOAT_TOLERANCE = 1e-12
 SMALL_MATRIX_ENTRIES = 2000  # below this many entries, the fixed costs of SciPy and np.unique dominate

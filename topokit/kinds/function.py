@@ -12,8 +12,8 @@ from scipy import sparse
 from topokit.errors import GraphError, InputError, ScheduleError
 from topokit.graphs.message_lists import require_connected
 from topokit.kinds.draws import check_seed
-from topokit.kinds.faults import FAULT_FINDERS, FLOAT_TOLERANCE, find_mixing_violation
-from topokit.kinds.kind import Kind, Mixing, RoundEncoder, round_content
+from topokit.kinds.faults import FAULT_FINDERS, FLOAT_TOLERANCE, Mixing, find_asymmetry, find_mixing_violation
+from topokit.kinds.kind import Kind, RoundEncoder, round_content
 from topokit.kinds.rounding import detect_mixing, repair_if_sums_differ
 from topokit.matrix import MixingMatrix
 
@@ -52,8 +52,7 @@ def probed_rounds(nodes: int) -> list[int]:
 class FromFunction(Kind):
     """Rounds that a function of the nodes, the round and a seed returns. `topokit.design` creates them.
 
-    The `probed_rounds` are drawn twice, to check that the function repeats them. They also decide which sums are 1.
-    Every later round is checked when it is drawn.
+    `probe` creates them from a function. Every round is checked when it is drawn.
 
     Parameters
     ----------
@@ -63,11 +62,8 @@ class FromFunction(Kind):
         The function.
     parameters : mapping
         Its arguments other than the nodes, the round and the seed, as JSON values.
-    mixing : {"doubly-stochastic", "column-stochastic", "row-stochastic"}, optional
-        Default: the sums that are 1 in all probed rounds.
-
-    Attributes
-    ----------
+    mixing : {"doubly-stochastic", "column-stochastic", "row-stochastic"}
+        The sums that must be 1.
     lacks : frozenset of str
         Those of ``symmetric``, ``doubly_stochastic`` and ``nonnegative`` that a probed round violates.
     fingerprint : str
@@ -84,6 +80,7 @@ class FromFunction(Kind):
     """
 
     name: ClassVar[str] = "function"
+    is_black_box = True
     copies = 1
 
     def __init__(
@@ -93,21 +90,44 @@ class FromFunction(Kind):
         source: RoundSource,
         parameters: Mapping[str, Any],
         seed: int,
-        mixing: Mixing | None = None,
+        mixing: Mixing,
+        lacks: Iterable[str] = (),
+        fingerprint: str = "",
     ) -> None:
         self.title = title
         self.nodes = nodes
         self.source = source
         self.parameters = dict(parameters)
         self.seed = check_seed(seed)
+        self.mixing = mixing
+        self.lacks = frozenset(lacks)
+        self.fingerprint = fingerprint
+
+    @classmethod
+    def probe(
+        cls,
+        title: str,
+        nodes: int,
+        source: RoundSource,
+        parameters: Mapping[str, Any],
+        seed: int,
+        mixing: Mixing | None = None,
+    ) -> FromFunction:
+        """Draw the `probed_rounds` twice, to check that the function repeats them, and find their properties.
+
+        By default, `mixing` has the sums that are 1 in all of them.
+        """
+        seed = check_seed(seed)
         drawn = {t: source.round(t) for t in probed_rounds(nodes)}
-        self._require_repeatable(drawn)
+        _require_repeatable(title, source, drawn)
         # If neither sum is 1, the check of the rounds names one that is wrong.
-        self.mixing = mixing or detect_mixing(list(drawn.values())) or "doubly-stochastic"
-        rounds = [self._with_checked_sums(t, W) for t, W in drawn.items()]
-        self.lacks = frozenset(name for name, find_fault in FAULT_FINDERS.items() if any(map(find_fault, rounds)))
-        self.fingerprint = hash_rounds(rounds)
-        self._require_connected()
+        mixing = mixing or detect_mixing(list(drawn.values())) or "doubly-stochastic"
+        kind = cls(title, nodes, source, parameters, seed, mixing)
+        rounds = [kind._with_checked_sums(t, W) for t, W in drawn.items()]
+        kind.lacks = frozenset(name for name, find_fault in FAULT_FINDERS.items() if any(map(find_fault, rounds)))
+        kind.fingerprint = hash_rounds(rounds)
+        kind._require_connected()
+        return kind
 
     def round(self, t: int) -> MixingMatrix:
         """Call the function for round t."""
@@ -121,6 +141,17 @@ class FromFunction(Kind):
         columns = np.concatenate([W.source for W in blocks]) % self.nodes
         weights = np.concatenate([W.weight for W in blocks])
         return sparse.csr_array((weights, columns, row_starts), shape=(len(rounds) * self.nodes, self.nodes))
+
+    def violates(self, what: str) -> bool:
+        """Return whether a probed round lacks the property."""
+        return what in self.lacks
+
+    def find_late_asymmetry(self, t: int, W: MixingMatrix) -> str | None:
+        """Describe an asymmetry of round t."""
+        fault = find_asymmetry(W)
+        if fault is None:
+            return None
+        return f"{self.title}, round {t}: {fault}"
 
     def content(self, encode: RoundEncoder = round_content) -> dict[str, Any]:
         """Return what identifies the rounds. The function's name and its code do not count."""
@@ -156,17 +187,6 @@ class FromFunction(Kind):
             message += f"; its first rounds are {self.mixing}, so all rounds must be"
         raise ScheduleError(message)
 
-    def _require_repeatable(self, drawn: Mapping[int, MixingMatrix]) -> None:
-        """Refuse a function that has a state. The other order also shows one that depends on its previous call."""
-        backwards = reversed(list(drawn))
-        changed = [t for t in backwards if hash_rounds([self.source.round(t)]) != hash_rounds([drawn[t]])]
-        if changed:
-            raise InputError(
-                f"{self.title} returned two different results for round {min(changed)}, so ranks would disagree on "
-                "their peers; create its random generator in each call, from the seed and the round, as in "
-                "`rng = np.random.default_rng([seed, t])`, and pass it to networkx as `seed=rng`"
-            )
-
     def _require_connected(self) -> None:
         """Draw rounds until they connect all nodes. Raise `GraphError` if they do not."""
         max_rounds = max(MIN_ROUNDS_TO_CONNECT, ROUNDS_TO_CONNECT_PER_NODE * self.nodes)
@@ -185,6 +205,18 @@ class FromFunction(Kind):
             except GraphError as error:
                 if rounds >= max_rounds or messages >= MAX_MESSAGES_TO_CONNECT:
                     raise GraphError(f"{self.title}: {error} in any of the first {rounds:,} rounds") from None
+
+
+def _require_repeatable(title: str, source: RoundSource, drawn: Mapping[int, MixingMatrix]) -> None:
+    """Refuse a function that has a state. The other order also shows one that depends on its previous call."""
+    backwards = reversed(list(drawn))
+    changed = [t for t in backwards if hash_rounds([source.round(t)]) != hash_rounds([drawn[t]])]
+    if changed:
+        raise InputError(
+            f"{title} returned two different results for round {min(changed)}, so ranks would disagree on "
+            "their peers; create its random generator in each call, from the seed and the round, as in "
+            "`rng = np.random.default_rng([seed, t])`, and pass it to networkx as `seed=rng`"
+        )
 
 
 def hash_rounds(rounds: Iterable[MixingMatrix]) -> str:

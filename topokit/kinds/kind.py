@@ -8,16 +8,17 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from fractions import Fraction
 from types import MappingProxyType
-from typing import Any, ClassVar, Literal, Protocol, TypeAlias
+from typing import Any, ClassVar, Protocol, TypeAlias
 
 import numpy as np
+from scipy import sparse
 
 from topokit.errors import ScheduleError
+from topokit.kinds.faults import Mixing, find_property_violation
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
 from topokit.matrix.traffic import MessageList, Traffic, count_traffic, messages_of_matrix
 from topokit.text.frames import align_frames_by_name
 
-Mixing = Literal["doubly-stochastic", "column-stochastic", "row-stochastic", "push-pull"]
 Number: TypeAlias = Fraction | float
 
 MIN_MAGNITUDE = 1e-100  # the smallest nonzero magnitude that is accepted
@@ -72,9 +73,13 @@ class Kind(ABC):
         that do not mix, the rows of the first (pull) and the columns of the second (push).
     remarks : mapping
         Additional results of the builder, such as optimality bounds, as JSON values for the provenance.
+    is_black_box : bool
+        Whether the rounds can be known only by drawing them, as those of a user's function. Their metrics are then
+        estimated from a sample, and a later round may differ from all that were checked.
     """
 
     name: ClassVar[str]
+    is_black_box: ClassVar[bool] = False
     nodes: int
     copies: int
     mixing: Mixing
@@ -90,9 +95,26 @@ class Kind(ABC):
         """The rule to which failures were added, or else this rule."""
         return self
 
+    @property
+    def can_be_saved(self) -> bool:
+        """Whether `content` determines all rounds, so that a file can hold them and a hash identifies them."""
+        return not self.without_failures.is_black_box
+
     @abstractmethod
     def round(self, t: int) -> MixingMatrix:
         """Return the mixing matrix of round t, for any t >= 0."""
+
+    def stacked(self, rounds: Sequence[int]) -> sparse.csr_array:
+        """Return the matrices of many rounds, one above the other."""
+        return sparse.csr_array(sparse.vstack([self.round(t).to_csr() for t in rounds]))
+
+    def violates(self, what: str) -> bool:
+        """Return whether the rounds are known to lack a property, such as "symmetric" or "nonnegative"."""
+        return find_property_violation(self.connections() or (), what) is not None
+
+    def find_late_asymmetry(self, t: int, W: MixingMatrix) -> str | None:
+        """Describe an asymmetry in round t that `violates` could not foresee. Only a black box can have one."""
+        return None
 
     def phases(self, t: int) -> list[MessageList]:
         """Return the messages of round t, grouped into phases that run one after the other."""

@@ -17,8 +17,8 @@ from scipy import sparse
 from scipy.sparse import csgraph
 from scipy.sparse.linalg import cg
 
-from topokit.kinds.faults import find_mixing_violation
-from topokit.kinds.kind import Mixing, is_matrix, rounds_of
+from topokit.kinds.faults import Mixing, find_mixing_violation
+from topokit.kinds.kind import is_matrix, rounds_of
 from topokit.matrix import MixingMatrix
 from topokit.matrix.trace import Trace
 

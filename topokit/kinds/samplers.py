@@ -16,7 +16,8 @@ import numpy as np
 
 from topokit.errors import ScheduleError, prefixing_errors
 from topokit.kinds.draws import Words
-from topokit.kinds.kind import Mixing, found_value, fraction_of_text, means_within, round_of_parts, shortened
+from topokit.kinds.faults import Mixing
+from topokit.kinds.kind import found_value, fraction_of_text, means_within, round_of_parts, shortened
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
 
 

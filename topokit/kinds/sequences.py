@@ -181,6 +181,15 @@ class Drawn(Kind):
         """Draw round t."""
         return self.sampler.sample(self.nodes, Words(self.seed, t), **self.parameters)
 
+    def violates(self, what: str) -> bool:
+        """Answer from the sampler's definition."""
+        holds = {
+            "symmetric": self.sampler.symmetric,
+            "doubly_stochastic": self.mixing == "doubly-stochastic",
+            "nonnegative": True,
+        }
+        return not holds[what]
+
     def content(self, encode: RoundEncoder = round_content) -> dict[str, Any]:
         """Return mixing, sampler, parameters and seed as JSON values."""
         return {

@@ -18,7 +18,6 @@ from topokit.errors import ConvergenceError, ScheduleError
 from topokit.kinds import Cyclic, Drawn, Kind, Pairwise, Sampled, Teleport
 from topokit.kinds.failing import Failing
 from topokit.kinds.faults import EXPECTED_TEXT_BY_PROPERTY, find_property_violation
-from topokit.kinds.function import FromFunction
 from topokit.matrix import MixingMatrix
 from topokit.matrix.trace import Trace
 from topokit.spectral.periods import squared_fourier_moduli
@@ -94,7 +93,7 @@ def compute_claims(kind: Kind, *, proves: bool = True) -> Claims:
             if proof is not None:
                 claims["exact_averaging"] = EXACTNESS_BY_PROOF_STATUS[proof.status]
                 claims["period_contraction"] = proof.contraction
-    elif not isinstance(kind, FromFunction):  # an estimate is no claim
+    elif not kind.is_black_box:  # an estimate is no claim
         expected = expected_contraction(kind)
         if expected is not None:
             claims["expected_contraction"] = expected.value
@@ -113,8 +112,8 @@ def _compute_matrix_claims(kind: Kind) -> dict[str, Any]:
             "doubly_stochastic": kind.mixing == "doubly-stochastic",
             "nonnegative": True,
         }
-    if isinstance(kind, FromFunction):  # every round's sums are checked, but other properties can only be refuted
-        refuted = {name: False if name in kind.lacks else None for name in EXPECTED_TEXT_BY_PROPERTY}
+    if kind.is_black_box:  # every round's sums are checked, but other properties can only be refuted
+        refuted = {name: False if kind.violates(name) else None for name in EXPECTED_TEXT_BY_PROPERTY}
         if kind.mixing == "doubly-stochastic":
             return refuted | {"doubly_stochastic": True}
         return refuted

@@ -26,7 +26,6 @@ from topokit.graphs.provenance import read_stored_links, read_stored_positions
 from topokit.kinds import Cyclic, Kind, Mixing, Sampled, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing, describe_failures
 from topokit.kinds.faults import check_connected, find_mixing_violation
-from topokit.kinds.function import FromFunction
 from topokit.kinds.kind import RoundEncoder, round_content
 from topokit.kinds.rounding import convert_user_rounds, notes_on_rounding, repair_if_sums_differ
 from topokit.kinds.steps import MAX_ROUNDS_PER_STEP, check_rounds_per_step
@@ -286,7 +285,7 @@ class Schedule(PickledWithoutCaches):
     @property
     def has_function(self) -> bool:
         """Whether a user's function draws the rounds. A file can then keep only some of them; see `save`."""
-        return isinstance(self.rule.without_failures, FromFunction)
+        return not self.rule.can_be_saved
 
     def dumps(self) -> str:
         """Return the text of the schedule file."""

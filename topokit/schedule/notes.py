@@ -88,7 +88,7 @@ def describe_difference(first: Schedule, second: Schedule) -> str:
         other = second_facts.get(name)
         if value is not None and other is not None and value != other:
             return f"they differ in {name}: {value} and {other}"
-    if first.kind == second.kind == "function":
+    if first.rule.is_black_box and second.rule.is_black_box:
         return "their functions return other rounds"
     if first.kind == "failures" or second.kind == "failures":
         return "their links, weights or failures differ"

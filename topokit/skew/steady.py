@@ -26,7 +26,6 @@ from topokit.convergence.steps import why_mean_changes
 from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Drawn, Kind, Pairwise, Teleport, Trees
 from topokit.kinds.faults import find_wrong_sum
-from topokit.kinds.function import FromFunction
 from topokit.kinds.steps import LazyMatrixProduct, check_rounds_per_step, period_in_steps, rounds_of_step
 from topokit.kinds.teleport import MOVING_MODELS_NOTE, SEVERAL_TEAMS_NOTE
 from topokit.matrix import FloatArray
@@ -182,7 +181,7 @@ def estimate_distance(
     if closed_form is not None:
         noise_response, bias_response = closed_form
         return Estimate(float(scale * noise_response ** (1 - bias_exponent) * bias_response**bias_exponent))
-    if not isinstance(rule, FromFunction):
+    if not rule.is_black_box:
         return _ResponseSampler(rule, memory, rounds_per_step).distance(counts, bias_exponent, scale)
     for rounds_factor in FUNCTION_ROUNDS_FACTORS:
         sampler = _ResponseSampler(rule, memory, rounds_per_step, rounds_factor)
@@ -312,7 +311,7 @@ class _ResponseSampler:
         # Batches consist of whole periods, and are long enough to be nearly independent.
         batches = NUM_SAMPLE_BATCHES
         batch_rounds = max(self.settling / 6, MIN_RANDOM_ROUNDS / batches)
-        if isinstance(rule, FromFunction):  # a short measurement could miss its rare rounds, and so seem precise
+        if rule.is_black_box:  # a short measurement could miss its rare rounds, and so seem precise
             batches = round_sample.NUM_BATCHES
             batch_rounds = max(self.settling / 3, self.max_rounds / rounds_per_step / 2 // batches, 1)
         self.draws = batches * self.period * ceil(batch_rounds / self.period)
@@ -394,7 +393,7 @@ class _ResponseSampler:
 
     def _mean_over_rounds(self, samples: FloatArray) -> Estimate:
         """Return the mean of one value for each measured round, with its error."""
-        if not isinstance(self.rule, FromFunction):
+        if not self.rule.is_black_box:
             return _mean_with_error(samples)
         error = round_sample.NUM_STANDARD_ERRORS * round_sample.standard_errors(samples.ravel())
         return Estimate(float(samples.mean()), float(error))
@@ -424,7 +423,7 @@ class _ResponseSampler:
     def _round_matrix(self, round_number: int) -> Any:
         """Return a round in the form that multiplies fastest."""
         dense_work = self.nodes**2 / DENSE_SPEEDUP
-        if isinstance(self.rule, FromFunction) and self.rule.mixing != "column-stochastic":  # its rows are checked
+        if self.rule.is_black_box and self.rule.mixing != "column-stochastic":  # its rows are checked
             operator = round_sample.sample_of(self.rule).operator(round_number)
             self.multiplications += min(dense_work, operator.size)  # a sparse matrix counts only its nonzeros
             return operator

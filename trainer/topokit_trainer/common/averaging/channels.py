@@ -20,7 +20,6 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.kinds import Drawn, Kind, Matchings
 from topokit.kinds.failing import Failing
-from topokit.kinds.function import FromFunction
 from topokit.kinds.kind import pair_averages
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule import Schedule
@@ -162,7 +161,7 @@ class ChannelPlans:
         rank = self._world.rank
         matrix = self._schedule.round(round_number)
         # Only some of a function's rounds were checked before the run. All ranks draw this one, so all raise.
-        if isinstance(self._schedule.rule, FromFunction) and not is_symmetric(matrix):
+        if self._schedule.rule.is_black_box and not is_symmetric(matrix):
             raise InputError(
                 f"compressed gossip needs symmetric mixing matrices, and round {round_number} of {self._schedule.name} "
                 "is asymmetric; return an undirected graph or a symmetric matrix in every round"
@@ -242,7 +241,7 @@ class LinkEnds:
 
 def links_any_pair(rule: Kind) -> bool:
     """Return whether the rounds are drawn by a sampler or a user's function, and not from given graphs."""
-    return isinstance(rule, Drawn | FromFunction)
+    return isinstance(rule, Drawn) or rule.is_black_box
 
 
 def require_symmetric_rounds(schedule: Schedule, algorithm: str) -> None:
@@ -253,10 +252,8 @@ def require_symmetric_rounds(schedule: Schedule, algorithm: str) -> None:
             f"{algorithm} keeps state that all neighbours must update alike, so it cannot use {schedule.name}; omit "
             "the failures, or use plain gossip"
         )
-    if isinstance(rule, Drawn):
-        has_symmetric_rounds = rule.sampler.symmetric
-    elif isinstance(rule, FromFunction):
-        has_symmetric_rounds = "symmetric" not in rule.lacks
+    if links_any_pair(rule):
+        has_symmetric_rounds = not rule.violates("symmetric")
     else:  # TELEPORTATION has no connections, and its hand-overs go one way
         has_symmetric_rounds = rule.connections() is not None and all(map(is_symmetric, _edge_group_matrices(schedule)))
     if not has_symmetric_rounds:

@@ -69,14 +69,16 @@ class RecordedFunction(FromFunction):
     """The rule of a stored run. It has the hash of the function's rule, but only its first rounds."""
 
     def __init__(self, record: Mapping[str, Any], rounds_file: Path) -> None:
-        self.title = record["function"]
-        self.nodes = record["nodes"]
-        self.source = _FirstRounds(self.title, rounds_file)
-        self.parameters = record["parameters"]
-        self.seed = record["seed"]
-        self.mixing = record["mixing"]
-        self.lacks = frozenset(record["lacks"])
-        self.fingerprint = record["probed"]
+        super().__init__(
+            title=record["function"],
+            nodes=record["nodes"],
+            source=_FirstRounds(record["function"], rounds_file),
+            parameters=record["parameters"],
+            seed=record["seed"],
+            mixing=record["mixing"],
+            lacks=record["lacks"],
+            fingerprint=record["probed"],
+        )
 
 
 def record_of_function(schedule: Schedule, rounds: int) -> dict[str, Any]:
