@@ -2,20 +2,27 @@
 
     OMP_NUM_THREADS=1 python tests/benchmarks/bench_functions.py
     OMP_NUM_THREADS=1 python tests/benchmarks/bench_functions.py analyze --forms graph --nodes 1000
+    OMP_NUM_THREADS=1 python tests/benchmarks/bench_functions.py --tensors
 
 The function draws a ring in a random order, and returns a graph, a dense matrix or a sparse one. A ratio is topokit's
 CPU time over that of the loop, and over that of the function's own calls within topokit. The loop for `analyze` and
 `compare` only brackets the gap, from as many rounds as topokit draws. It takes about two minutes.
+
+`--tensors` instead compares `round @ x` with PyTorch's dense and sparse products, whose matrices are built beforehand.
 """
 
 import argparse
 import io
 import json
 import time
+import timeit
 from collections.abc import Sequence
+from functools import partial
+from operator import matmul
 
 import networkx as nx
 import numpy as np
+import torch
 from matplotlib.figure import Figure
 from scipy import sparse
 
@@ -28,6 +35,15 @@ EXPORTED_ROUNDS = 500
 PLOTTED_ROUNDS = 100
 STEPS = 1000
 DIMENSION = 50
+TENSOR_CASES = [  # topology, nodes, columns
+    ("ring", 8, 100),
+    ("ring", 16, 10_000),
+    ("one-peer-exponential", 8, 3_000_001),
+    ("exponential", 32, 100_000),
+    ("ring", 50, 1000),
+    ("torus", 400, 1000),
+    ("complete", 64, 10_000),
+]
 
 
 def graph(nodes, t, seed):
@@ -169,13 +185,37 @@ def measure(task, function, nodes, sampled_rounds):
     return seconds_of(ours, timed, nodes), sum(calls), seconds_of(by_hand, function, nodes, sampled_rounds)
 
 
+def fastest_seconds(function):
+    """Return the CPU seconds of one call, from the fastest of five runs of about 20 ms."""
+    calls = 1 + int(0.02 / max(seconds_of(function), 1e-5))
+    return min(timeit.repeat(function, timer=time.process_time, number=calls, repeat=5)) / calls
+
+
+def print_tensor_products():
+    print("| topology | nodes | columns | type | microseconds | over dense | over sparse |")
+    print(f"|{'---|' * 7}")
+    for name, nodes, columns in TENSOR_CASES:
+        W = topokit.design(name, nodes).round(0)
+        for dtype in (torch.float32, torch.float64):
+            x = torch.rand(nodes, columns, dtype=dtype)
+            matrix = torch.tensor(W.to_dense(), dtype=dtype)
+            products = [partial(matmul, each, x) for each in (W, matrix, matrix.to_sparse())]
+            ours, as_dense, as_sparse = map(fastest_seconds, products)
+            figures = f"{ours * 1e6:.0f} | {ours / as_dense:.2f} | {ours / as_sparse:.2f}"
+            print(f"| {name} | {nodes} | {columns} | {dtype} | {figures} |", flush=True)
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("tasks", nargs="*", default=list(TASKS))
     parser.add_argument("--forms", nargs="+", default=list(FORMS), choices=FORMS)
     parser.add_argument("--nodes", nargs="+", type=int, default=[50, 500])
+    parser.add_argument("--tensors", action="store_true")
     options = parser.parse_args(arguments)
+    if options.tensors:
+        print_tensor_products()
+        return
     for task in options.tasks:
         measure(task, dense, 4, 2)  # loads the modules
     print("| task | nodes | form | CPU seconds | over the loop | over the calls |")

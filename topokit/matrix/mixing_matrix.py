@@ -6,6 +6,7 @@ as 1/3 must survive saving and loading, so that exact averaging can be proved fr
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
@@ -20,6 +21,7 @@ from scipy import sparse
 from topokit.errors import InputError
 from topokit.matrix.arrays import mix_first_axis
 from topokit.matrix.null_filter import NullFilter
+from topokit.matrix.tensors import Entries, mix_tensor
 from topokit.system.pickling import PickledWithoutCaches
 from topokit.text.frames import align_frames_by_name
 
@@ -123,25 +125,9 @@ class MixingMatrix(PickledWithoutCaches):
             raise InputError(
                 f"target, source and weight must have the same length, got {rows.size}, {cols.size} and {vals.size}"
             )
-        for name, ids in (("target", rows), ("source", cols)):
-            invalid_indices = ((ids < 0) | (ids >= nodes)).nonzero()[0]
-            if invalid_indices.size:
-                k = int(invalid_indices[0])
-                raise InputError(f"{name}[{k}] is node {ids[k]}, but nodes are numbered 0 to {nodes - 1}")
-        invalid_indices = np.flatnonzero(~np.isfinite(vals))
-        if invalid_indices.size:
-            k = int(invalid_indices[0])
-            raise InputError(f"weight[{k}] (target {rows[k]}, source {cols[k]}) is {vals[k]}; weights must be finite")
-        if nodes > MAX_NODES_FOR_PACKED_KEYS:
-            order = np.lexsort((cols, rows))
-        else:
-            # One key for each entry sorts faster than two.
-            order = np.argsort(rows * nodes + cols, kind="stable")
+        _check_entries(nodes, rows, cols, vals)
+        order = _order_of_entries(nodes, rows, cols)
         rows, cols, vals = rows[order], cols[order], vals[order]
-        duplicates = ((rows[1:] == rows[:-1]) & (cols[1:] == cols[:-1])).nonzero()[0]
-        if duplicates.size:
-            k = int(duplicates[0])
-            raise InputError(f"the entry (target {rows[k]}, source {cols[k]}) is given twice; list each edge once")
         num = den = None
         if numerator is not None and denominator is not None:
             num, den = (np.asarray(part, dtype=np.int64).ravel()[order] for part in (numerator, denominator))
@@ -304,6 +290,10 @@ class MixingMatrix(PickledWithoutCaches):
         return sparse.csr_array((self.weight, self.source, indptr), shape=(self.nodes, self.nodes))
 
     @cached_property
+    def _entries_for_tensors(self) -> Entries:
+        return Entries(self.nodes, self.target, self.source, self.weight)
+
+    @cached_property
     def operator(self) -> Any:
         """W in the form that multiplies fastest: a dense array if it is tiny, else a sparse one. Do not modify it."""
         return self.to_dense() if self.nodes <= MAX_DENSE_ROWS else self._csr
@@ -311,8 +301,9 @@ class MixingMatrix(PickledWithoutCaches):
     @cached_property
     def sum_errors(self) -> tuple[float, float]:
         """The largest distance from 1 of a row sum, and of a column sum, in floating point."""
-        rows, columns = (np.bincount(ids, self.weight, self.nodes) for ids in (self.target, self.source))
-        return float(np.abs(rows - 1).max()), float(np.abs(columns - 1).max())
+        row_errors = np.abs(np.bincount(self.target, self.weight, self.nodes) - 1)
+        column_errors = np.abs(np.bincount(self.source, self.weight, self.nodes) - 1)
+        return float(row_errors.max()), float(column_errors.max())
 
     @cached_property
     def denominators(self) -> list[int]:
@@ -364,6 +355,9 @@ class MixingMatrix(PickledWithoutCaches):
         """
         if isinstance(other, MixingMatrix):
             return MixingMatrix.from_matrix(self._csr @ other._csr)
+        torch = sys.modules.get("torch")  # whoever has a tensor has imported it
+        if torch is not None and isinstance(other, torch.Tensor):
+            return mix_tensor(self._entries_for_tensors, other)
         return mix_first_axis(self._csr, other)
 
     def __str__(self) -> str:
@@ -425,7 +419,36 @@ class MixingMatrix(PickledWithoutCaches):
     @property
     def messages(self) -> int:
         """Number of point-to-point messages of the round: entries off the diagonal that are not 0."""
-        return int(self.in_degree.sum())
+        return int(np.count_nonzero((self.target != self.source) & (self.weight != 0)))
+
+
+def _check_entries(nodes: int, target: IntArray, source: IntArray, weight: FloatArray) -> None:
+    """Raise `InputError` for an unknown node or a weight that is not finite."""
+    for name, ids in (("target", target), ("source", source)):
+        is_unknown = ids.view(np.uint64) >= nodes  # a negative number becomes a huge one
+        if np.count_nonzero(is_unknown):
+            k = is_unknown.argmax()
+            raise InputError(f"{name}[{k}] is node {ids[k]}, but nodes are numbered 0 to {nodes - 1}")
+    is_finite = np.isfinite(weight)
+    if np.count_nonzero(is_finite) < weight.size:
+        k = is_finite.argmin()
+        raise InputError(f"weight[{k}] (target {target[k]}, source {source[k]}) is {weight[k]}; weights must be finite")
+
+
+def _order_of_entries(nodes: int, target: IntArray, source: IntArray) -> NDArray[np.intp]:
+    """Return the indices that sort entries by target and source. Raise `InputError` if one is repeated."""
+    if nodes > MAX_NODES_FOR_PACKED_KEYS:
+        order = np.lexsort((source, target))
+        is_repeated = (np.diff(target[order]) == 0) & (np.diff(source[order]) == 0)
+    else:
+        keys = target * nodes + source  # one key for each entry sorts faster than two
+        order = keys.argsort(kind="stable")
+        keys = keys[order]
+        is_repeated = keys[1:] == keys[:-1]
+    if np.count_nonzero(is_repeated):
+        k = order[is_repeated.argmax()]
+        raise InputError(f"the entry (target {target[k]}, source {source[k]}) is given twice; list each edge once")
+    return order
 
 
 def _as_numpy_array(matrix: Any) -> NDArray[Any]:
