@@ -89,7 +89,7 @@ def _read_sparse_matrix(matrix: Any) -> MixingMatrix:
     """Like `MixingMatrix.from_matrix`, without SciPy's conversions, which take longer than most functions do."""
     nodes = matrix.shape[0]
     if matrix.format == "csr" and matrix.has_canonical_format:  # no cell has two entries
-        target = np.arange(nodes).repeat(np.diff(matrix.indptr))
+        target = np.arange(nodes).repeat(matrix.indptr[1:] - matrix.indptr[:-1])
         source = matrix.indices[: len(target)]
         weights = matrix.data[: len(target)]
     else:
@@ -98,7 +98,9 @@ def _read_sparse_matrix(matrix: Any) -> MixingMatrix:
         target, source = np.divmod(cells, nodes)
         weights = np.bincount(cell_of_entry, entries.data, len(cells))
     is_nonzero = weights != 0
-    return MixingMatrix.from_entries(nodes, target[is_nonzero], source[is_nonzero], weights[is_nonzero])
+    if np.count_nonzero(is_nonzero) < len(weights):
+        target, source, weights = target[is_nonzero], source[is_nonzero], weights[is_nonzero]
+    return MixingMatrix.from_entries(nodes, target, source, weights)
 
 
 def messages_of_round(graph: Graph, nodes: int) -> Messages:

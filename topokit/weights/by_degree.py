@@ -7,6 +7,8 @@ directed graph. Other graphs raise `GraphError`. One round of several is passed 
 
 from __future__ import annotations
 
+from math import lcm
+
 import numpy as np
 from scipy import sparse
 
@@ -14,6 +16,7 @@ from topokit.errors import GraphError
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.message_lists import Messages, messages_of
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix, quotients
+from topokit.matrix.mixing_matrix import MAX_EXACT_FLOAT_INTEGER
 from topokit.registry import weighting
 from topokit.spectral import laplacian_bounds
 from topokit.spectral.laplacians import laplacian_of
@@ -242,6 +245,12 @@ def one_over(denominator: IntArray | int, messages: Messages) -> MixingMatrix:
 
 def _self_weight_fractions(messages: Messages, denominators: IntArray) -> tuple[IntArray, IntArray]:
     """Return 1 minus the weights that each node receives, as numerators and denominators in lowest terms."""
+    shared_denominator = lcm(*np.bincount(denominators).nonzero()[0].tolist())
+    if shared_denominator * denominators.size < MAX_EXACT_FLOAT_INTEGER:  # then the sums are exact in floating point
+        received = np.bincount(messages.target, shared_denominator // denominators, messages.nodes)
+        numerators = shared_denominator - received.astype(np.int64)
+        divisor = np.gcd(numerators, shared_denominator)
+        return numerators // divisor, shared_denominator // divisor
     # A node has few distinct denominators, so its sum has one term count / denominator for each.
     base = denominators.max(initial=0) + 1
     terms, count = np.unique(messages.target * base + denominators, return_counts=True)

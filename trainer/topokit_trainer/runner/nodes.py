@@ -36,12 +36,7 @@ from topokit_trainer.runner.local.gradient_engines import GradientEngine, LoopGr
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.local.pace import Slowdown
 from topokit_trainer.runner.local.stacks import NodeStacks
-from topokit_trainer.runner.own_rounds import (
-    Inbox,
-    gather_mixing_matrix,
-    require_working_links,
-    split_into_inboxes,
-)
+from topokit_trainer.runner.own_rounds import Inbox, gather_mixing_matrix, require_working_links, split_into_inboxes
 from topokit_trainer.runner.ranks.recovery import Recovery
 
 

@@ -55,7 +55,7 @@ class MixingOperator:
         self._indptr = np.ascontiguousarray(indptr, np.int64)
         self._index = np.ascontiguousarray(index, np.int64)
         self._weight = np.asarray(weight, dtype=np.float64)
-        self._degrees = np.diff(self._indptr)
+        self._degrees = self._indptr[1:] - self._indptr[:-1]
         self.received_rows = max(int(self._index.max(initial=-1)) + 1 - rows, 0)
         self._cache: dict[Any, Any] = {}
 

@@ -104,33 +104,39 @@ def plan_round(matrix: MixingMatrix, world: World, copies: int = 1) -> RoundPlan
     copies : int
         The number of model copies per node. The local rows are copy 0 of the rank's nodes, followed by copy 1.
     """
-    rank = world.rank
-    split = world.split(matrix.nodes // copies)
-    copy, node = np.divmod(np.arange(matrix.nodes), split.nodes)
-    # For each row of the matrix: the rank that holds it, and its index among the rows of that rank.
-    rank_of = split.rank_of[node]
-    row_of = copy * split.sizes[rank_of] + split.row_of[node]
-    rows = copies * len(split.nodes_of(rank))
-
     target, source, weight = off_diagonal_entries(matrix)
-    route, neighbour_index = route_rows(rank, rank_of[source], row_of[source], rank_of[target], rows)
-    is_local_target = rank_of[target] == rank
-    indptr = np.searchsorted(row_of[target[is_local_target]], np.arange(rows + 1))
-    operator = MixingOperator(rows, indptr, neighbour_index, weight[is_local_target])
-
     gain = np.bincount(matrix.target, weights=matrix.weight, minlength=matrix.nodes) - 1
     # Allow for rounding errors, and for the tolerance of a schedule's weights.
     is_row_stochastic = np.abs(gain).max() < 1e-9
-    local_gain = None
-    if not is_row_stochastic:
-        local_gain = to_device(torch.from_numpy(gain[rank_of == rank]).unsqueeze(1), world.device)
-    return RoundPlan(operator, route, count_traffic(matrix, copies).messages, local_gain)
+    messages = len(target) if copies == 1 else count_traffic(matrix, copies).messages
+
+    route = Route({}, {})
+    rows = matrix.nodes
+    if world.size > 1:  # otherwise, the rows of the matrix are the local rows
+        rank = world.rank
+        split = world.split(matrix.nodes // copies)
+        copy, node = np.divmod(np.arange(matrix.nodes), split.nodes)
+        # For each row of the matrix: the rank that holds it, and its index among the rows of that rank.
+        rank_of = split.rank_of[node]
+        row_of = copy * split.sizes[rank_of] + split.row_of[node]
+        rows = copies * len(split.nodes_of(rank))
+        is_local_target = rank_of[target] == rank
+        route, source = route_rows(rank, rank_of[source], row_of[source], rank_of[target], rows)
+        target = row_of[target[is_local_target]]
+        weight = weight[is_local_target]
+        gain = gain[rank_of == rank]
+
+    indptr = np.bincount(target + 1, minlength=rows + 1).cumsum()
+    operator = MixingOperator(rows, indptr, source, weight)
+    if is_row_stochastic:
+        return RoundPlan(operator, route, messages)
+    return RoundPlan(operator, route, messages, to_device(torch.from_numpy(gain).unsqueeze(1), world.device))
 
 
 def off_diagonal_entries(matrix: MixingMatrix) -> tuple[IntArray, IntArray, FloatArray]:
     """Return targets, sources and weights of the nonzero entries between different nodes."""
-    is_link = (matrix.target != matrix.source) & (matrix.weight != 0)
-    return matrix.target[is_link], matrix.source[is_link], matrix.weight[is_link]
+    (links,) = ((matrix.target != matrix.source) & (matrix.weight != 0)).nonzero()  # indices select faster than a mask
+    return matrix.target[links], matrix.source[links], matrix.weight[links]
 
 
 def route_rows(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cmath
 from collections.abc import Sequence
 
 from torch import Tensor
@@ -15,4 +16,4 @@ def are_finite(tensors: Sequence[Tensor]) -> bool:
     (True, False)
     """
     # A sum is faster and needs no memory, but it can overflow.
-    return all(tensor.detach().sum().isfinite() or tensor.isfinite().all() for tensor in tensors)
+    return all(cmath.isfinite(tensor.detach().sum().item()) or tensor.isfinite().all() for tensor in tensors)
