@@ -81,10 +81,7 @@ def expected_messages(kind: Kind) -> FloatArray:
     if isinstance(kind, Matchings | Pairwise):
         return np.bincount(kind.edges.ravel(), kind.chances.repeat(2), kind.nodes).astype(np.float64)
     if kind.is_black_box:
-        sample = sample_of(kind)
-        return np.asarray(
-            sum(sample.round(t).out_degree / NUM_ROUNDS_FOR_EACH_NODE for t in range(NUM_ROUNDS_FOR_EACH_NODE))
-        )
+        return sample_of(kind).mean_out_degree(NUM_ROUNDS_FOR_EACH_NODE)
     # Samplers and TELEPORTATION treat all nodes alike, so the mean over the nodes is used. A fifth of the rounds is
     # enough if all those rounds have the same number of messages.
     counts = [kind.messages(t) for t in range(NUM_SAMPLED_ROUNDS // 5)]

@@ -335,11 +335,16 @@ def _estimate_by_random_walks(kind: Kind, decay: float, confidence: float, seed:
     sample = sample_of(kind)
     sample.stacks(WALK_ROUNDS)  # this refuses rounds that are too large
     rng = np.random.default_rng(seed)
+    mean_weights = np.full(kind.nodes, 1 / kind.nodes)
     state = np.zeros((kind.nodes, walks))
     squares = []
     for t in range(burn_in + WALK_BATCHES * batch_rounds):
-        noise = sqrt(12) * rng.random(state.shape)  # of variance 1
-        state = sample.operator(t) @ (sqrt(decay) * state + noise - noise.mean(axis=0))
+        noise = rng.random(state.shape)
+        noise -= mean_weights @ noise  # much faster than np.mean along this axis
+        noise *= sqrt(12)  # for the variance 1
+        state *= sqrt(decay)
+        state += noise
+        state = sample.operator(t) @ state
         squares.append(np.vdot(state, state) / walks)
         _require_stationary(squares[-1] < 1e100, decay)
     batches = np.reshape(squares[burn_in:], (WALK_BATCHES, -1)).mean(axis=1)

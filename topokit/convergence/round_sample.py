@@ -70,6 +70,21 @@ class RoundSample:
             self._dense_stack = self._stacks[number].toarray()
         return self._dense_stack[place * nodes : (place + 1) * nodes]
 
+    def mean_out_degree(self, rounds: int) -> FloatArray:
+        """Return the mean number of peers to which each node sends. `rounds` is a multiple of a stack's rounds."""
+        self._draw(rounds)
+        nodes = self.kind.nodes
+        own_columns = np.tile(np.arange(nodes), ROUNDS_PER_STACK)
+        total = np.zeros(nodes)
+        for number in range(rounds // ROUNDS_PER_STACK):
+            stack = self._stacks[number] if number < len(self._stacks) else self._new_stack(number)
+            is_message = (stack.indices != own_columns.repeat(np.diff(stack.indptr))) & (stack.data != 0)
+            total += np.bincount(stack.indices, is_message, nodes)
+        return total / rounds
+
+    def _new_stack(self, number: int) -> sparse.csr_array:
+        return self.kind.stacked(range(number * ROUNDS_PER_STACK, (number + 1) * ROUNDS_PER_STACK))
+
     def _stored_arrays(self, number: int, place: int) -> tuple[FloatArray, NDArray[Any], NDArray[Any]]:
         """Return one round of a stack in the format CSR. SciPy's slicing takes several times as long."""
         stack = self._stacks[number]
@@ -80,8 +95,7 @@ class RoundSample:
 
     def _draw(self, rounds: int) -> None:
         while len(self._stacks) * ROUNDS_PER_STACK < rounds and not self._is_too_large:
-            first = len(self._stacks) * ROUNDS_PER_STACK
-            self._stacks.append(self.kind.stacked(range(first, first + ROUNDS_PER_STACK)))
+            self._stacks.append(self._new_stack(len(self._stacks)))
             self._weights += self._stacks[-1].nnz
             self._is_too_large = self._weights > MAX_SAMPLED_WEIGHTS
 

@@ -15,6 +15,7 @@ gap, and the interval is wide.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from math import sqrt
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
@@ -39,7 +40,11 @@ from topokit.text.inexact import Estimated
 SAMPLE_SIZES = (2048, 4096, 8192)  # rounds
 TARGET_GAP_ERROR = 0.05  # relative to the gap; with a larger error, more rounds are drawn
 NUM_SLOW_VECTORS = 32  # the slowest vectors of the sample, any of which may be the true one
-MAX_SAMPLED_NODES = 4096  # the three dense eigenproblems then take about half a minute
+MAX_SAMPLED_NODES = 6000  # the dense means of W^T W then take about 1 GB together
+MIN_LANCZOS_NODES = 2000  # from here on, the Lanczos method is faster than a full reduction of the matrix
+LANCZOS_TOLERANCE = 1e-6  # of the residuals, relative to the gap
+LANCZOS_VECTORS = 128
+MAX_LANCZOS_RESTARTS = 15  # more would take about as long as the full reduction
 ROUNDING_ERROR = 1e-13
 
 
@@ -167,6 +172,9 @@ def _mean_gram_matrix(stacks: Sequence[sparse.csr_array]) -> FloatArray:
 def _slowest_vectors(gram: FloatArray, count: int) -> tuple[float, FloatArray]:
     """Return the largest eigenvalue among the vectors without a mean, and the vectors of the `count` largest."""
     nodes = len(gram)
+    if nodes >= MIN_LANCZOS_NODES and count <= NUM_SLOW_VECTORS:
+        with suppress(scipy.sparse.linalg.ArpackError):  # it does not converge if the gap is tiny
+            return _slowest_vectors_by_lanczos(gram, count)
     without_mean = gram - 2 / nodes  # the constant vector then has the eigenvalue -1, below all others
     values, vectors = scipy.linalg.eigh(without_mean, subset_by_index=(nodes - count, nodes - 1))
     if len(values) < count:  # LAPACK cannot select among eigenvalues that are all equal
@@ -174,7 +182,23 @@ def _slowest_vectors(gram: FloatArray, count: int) -> tuple[float, FloatArray]:
     return float(values[-1]), np.asarray(vectors[:, -count:], dtype=np.float64)
 
 
+def _slowest_vectors_by_lanczos(gram: FloatArray, count: int) -> tuple[float, FloatArray]:
+    """Like `_slowest_vectors`. The eigenvalues are shifted by -1, because ARPACK's tolerance is relative to them."""
+
+    def multiply(vector: FloatArray) -> FloatArray:
+        product: FloatArray = scipy.linalg.blas.dsymv(1.0, gram.T, vector)  # it reads only half of the matrix
+        return product - 2 * vector.mean() - vector
+
+    operator = scipy.sparse.linalg.LinearOperator(gram.shape, multiply, dtype=np.float64)
+    start = np.random.default_rng(0).standard_normal(len(gram))
+    values, vectors = scipy.sparse.linalg.eigsh(
+        operator, count, which="LA", v0=start, ncv=LANCZOS_VECTORS, maxiter=MAX_LANCZOS_RESTARTS, tol=LANCZOS_TOLERANCE
+    )
+    return float(values.max()) + 1, np.asarray(vectors, dtype=np.float64)
+
+
 def _squared_lengths(stacks: Sequence[sparse.csr_array], vectors: FloatArray) -> FloatArray:
     """Return |W v|^2, with one row for each round W and one column for each vector v."""
+    vectors = np.ascontiguousarray(vectors)  # otherwise, each product would copy them
     mixed = ((stack @ vectors).reshape(-1, *vectors.shape) for stack in stacks)
     return np.concatenate([np.einsum("tij,tij->tj", each, each) for each in mixed])

@@ -14,6 +14,7 @@ from topokit.analysis.cells import shown_gap, shown_transient
 from topokit.analysis.report import Report
 from topokit.convergence.expectation import expected_eigenvalues
 from topokit.convergence.neighbours import effective_neighbours
+from topokit.convergence.round_sample import RoundSample
 from topokit.convergence.sampled_contraction import estimate_contraction
 from topokit.errors import ConvergenceError
 from topokit.kinds.kind import pair_averages
@@ -178,6 +179,24 @@ def test_rounds_without_chance_have_no_error():
 def test_the_estimated_spectrum_of_random_pairs_is_flat():
     values, _ = expected_eigenvalues(all_pairings(6).schedule(0).rule)
     assert values == pytest.approx(np.full(5, 2 / 5), rel=0.08)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("restarts", [1, 1000], ids=["gives up", "converges"])
+@pytest.mark.parametrize("lottery", [all_equidyn_rounds(100), Lottery([topokit.design("hypercube", 64).round(0)])])
+def test_the_lanczos_method_gives_the_estimate_of_the_full_reduction(monkeypatch, lottery, restarts):
+    expected = estimate_contraction(lottery.schedule(0).rule)
+    for name, value in {"MIN_LANCZOS_NODES": 0, "LANCZOS_VECTORS": 48, "MAX_LANCZOS_RESTARTS": restarts}.items():
+        monkeypatch.setattr(f"topokit.convergence.sampled_contraction.{name}", value)
+    assert estimate_contraction(lottery.schedule(0).rule) == pytest.approx(expected, rel=1e-5)
+
+
+@pytest.mark.parametrize("max_weights", [2e7, 1], ids=["stored", "drawn again"])
+def test_the_mean_out_degree_is_that_of_the_single_rounds(monkeypatch, max_weights):
+    monkeypatch.setattr("topokit.convergence.round_sample.MAX_SAMPLED_WEIGHTS", max_weights)
+    for rule in (topokit.design(epidemic, 7).rule, topokit.design("random-matching", 7).rule):
+        peers = [np.count_nonzero(rule.round(t).to_dense() * (1 - np.eye(7)), axis=0) for t in range(64)]
+        assert np.array_equal(RoundSample(rule).mean_out_degree(64), np.mean(peers, axis=0))
 
 
 def test_rounds_that_are_too_large_to_sample_have_no_gap(monkeypatch):
