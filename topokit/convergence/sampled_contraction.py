@@ -186,8 +186,8 @@ def _slowest_vectors_by_lanczos(gram: FloatArray, count: int) -> tuple[float, Fl
     """Like `_slowest_vectors`. The eigenvalues are shifted by -1, because ARPACK's tolerance is relative to them."""
 
     def multiply(vector: FloatArray) -> FloatArray:
-        product: FloatArray = scipy.linalg.blas.dsymv(1.0, gram.T, vector)  # it reads only half of the matrix
-        return product - 2 * vector.mean() - vector
+        product = scipy.linalg.blas.dsymv(1.0, gram.T, vector)  # it reads only half of the matrix
+        return np.asarray(product - 2 * vector.mean() - vector)
 
     operator = scipy.sparse.linalg.LinearOperator(gram.shape, multiply, dtype=np.float64)
     start = np.random.default_rng(0).standard_normal(len(gram))

@@ -12,9 +12,9 @@ from typing import Any, ClassVar
 
 from topokit.errors import ScheduleError
 from topokit.kinds.draws import Words, check_seed, thresholds
+from topokit.kinds.faults import Mixing
 from topokit.kinds.kind import (
     Kind,
-    Mixing,
     RoundEncoder,
     number_content,
     one_each,
