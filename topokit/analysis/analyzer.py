@@ -389,7 +389,7 @@ def spectral_gap(
             why = report.notes_so_far[-1]
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
     gap = shown_gap(report)
-    if schedule.kind == "function":
+    if schedule.rule.is_black_box:
         warnings.warn(
             f"{schedule.name}: the spectral gap is estimated from drawn rounds: {gap}", RuntimeWarning, stacklevel=3
         )

@@ -25,7 +25,7 @@ def shown_gap(report: Report) -> float | None:
     if report.pairwise is not None:
         return shown_gap_per_step(report.pairwise)
     gap = report.gap_per_round
-    if gap is not None and report.kind == "function" and not report.is_lower_bound:
+    if gap is not None and report.is_from_drawn_rounds and not report.is_lower_bound:
         return Estimated(gap, report.gap_error)
     return qualify_gap(gap, report.is_lower_bound, report.gap_error)
 
@@ -60,7 +60,7 @@ def mark_like_rounds(report: Report, cost: float | None) -> float | None:
         return AtLeast(cost) if report.failures.worst_case is None else cost
     if report.pairwise is not None:
         return qualified(cost, report.pairwise)
-    if report.kind == "function":  # without an expectation, the rounds are those of one simulation
+    if report.is_from_drawn_rounds:  # without an expectation, the rounds are those of one simulation
         return About(cost) if report.expectation is None else _mark_sampled_cost(cost, report.expectation)
     if report.expectation is not None and not report.expectation.is_tight:
         return AtMost(cost)
@@ -69,7 +69,7 @@ def mark_like_rounds(report: Report, cost: float | None) -> float | None:
 
 def shown_distance(report: Report) -> float | Mean | None:
     """Return the steady distance, with its error if that is above 5 %, or if it comes from a function's rounds."""
-    if report.kind == "function" and report.steady_distance:
+    if report.is_from_drawn_rounds and report.steady_distance:
         return Estimated(report.steady_distance, report.steady_distance_error or 0.0)
     return distance_cell(report.steady_distance, report.steady_distance_error)
 
@@ -84,7 +84,7 @@ def shown_neighbours(report: Report) -> float | None:
     neighbours = report.effective_neighbours
     if neighbours is None:
         return None
-    if report.kind == "function" and neighbours.interval is not None:
+    if report.is_from_drawn_rounds and neighbours.interval is not None:
         return Estimated.between(neighbours.value, *neighbours.interval)
     return neighbours.value
 

@@ -504,7 +504,7 @@ def _notes_on_estimates(rows: Sequence[Compared]) -> list[str]:
     """Return the notes on the estimates for functions, because CSV and plots do not mark them."""
     notes = []
     for row in rows:
-        if row.report is not None and row.report.kind == "function":
+        if row.report is not None and row.report.is_from_drawn_rounds:
             notes.append(ESTIMATE_NOTE)
             notes += [f"{row.name} on {row.report.nodes} nodes: {why}" for why in row.report.unknown.values()]
     return list(dict.fromkeys(notes))

@@ -466,7 +466,7 @@ def _describe_rounds_to_shrink(report: Report) -> str | None:
     if report.pairwise is not None:
         rounds = qualified(report.pairwise.rounds, report.pairwise)
         parts.append(f"{rounds} ({format_count(shown_steps(report.pairwise), 'step')}) expected in the worst case")
-    if report.kind == "function" and report.expectation is not None and report.rounds_to_agree is not None:
+    if report.is_from_drawn_rounds and report.expectation is not None and report.rounds_to_agree is not None:
         parts.append(f"{mark_like_rounds(report, report.rounds_to_agree)} expected in the worst case")
     if simulated is not None:
         parts.append(f"{simulated} simulated")

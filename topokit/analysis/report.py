@@ -451,7 +451,7 @@ class Report:
         if isinstance(result, str):
             note = f"the expected contraction {result}"
             self._notes.add(note)
-            if self.kind == "function":
+            if self.is_from_drawn_rounds:
                 self._notes.unknown = {**self.unknown, "the expected contraction": note}
             return None
         if result.interval is not None and result.rounds is not None:
@@ -589,13 +589,18 @@ class Report:
             )
         except (InputError, ConvergenceError) as error:
             self._raise_if_function_failed(error)
-            if self.kind == "function" and isinstance(error, ConvergenceError):
+            if self.is_from_drawn_rounds and isinstance(error, ConvergenceError):
                 self._notes.add_unknown("the steady distance", str(error))
             return None  # D-SGD cannot use the schedule, or its period is too large
 
+    @property
+    def is_from_drawn_rounds(self) -> bool:
+        """Whether the metrics are estimated from a sample of the rounds, because a user's function draws them."""
+        return self.kind == FromFunction.name  # a report that was loaded has no rule to ask
+
     def _raise_if_function_failed(self, error: Exception) -> None:
         """Raise an error about a round that the user's function returned. It does not mean that a metric is missing."""
-        if isinstance(self._rule.without_failures, FromFunction) and isinstance(error, GraphError | ScheduleError):
+        if self._rule.without_failures.is_black_box and isinstance(error, GraphError | ScheduleError):
             raise error
 
     @cached_property
