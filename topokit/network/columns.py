@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 from difflib import get_close_matches
-from functools import lru_cache
-from itertools import takewhile
+
+import numpy as np
 
 from topokit.errors import InputError, join_with_and
 from topokit.network.parts import RESERVED_HOST_NAMES
@@ -15,6 +15,7 @@ from topokit.text import columns as roles
 from topokit.text.cells import Row
 from topokit.text.columns import IGNORED_ROLE, MEASUREMENT_ROLES, InputColumn, assign_roles_by_heading
 from topokit.text.files import MISSING_VALUE_WORDS
+from topokit.text.flat_rows import FlatRows, is_among
 from topokit.text.pairs import with_endpoint_roles
 
 HOST_COLUMNS = ("host", "nodes", "send", "receive", "both", "inside")
@@ -81,9 +82,31 @@ def _may_be_measurement(column: InputColumn) -> bool:
     return column.role in MEASUREMENT_ROLES or roles.possible_role(column.heading) in MEASUREMENT_ROLES
 
 
+def find_table_headers(rows: FlatRows) -> list[int]:
+    """Return the positions of the rows that `table_of_header` accepts, without calling it for each row."""
+    initials = rows.column(2).astype("U1")
+    may_be_header = ~np.strings.isdigit(initials) | is_among(rows.column(0), RESERVED_HOST_NAMES)
+    candidates = rows[may_be_header]
+    has_key_heading = np.zeros(len(candidates), dtype=bool)
+    for position in range(candidates.sizes.max(initial=0)):
+        is_long_enough = candidates.sizes > position
+        cells = candidates[is_long_enough].column(position)
+        key_headings = {cell for cell in set(cells) if not cell[:1].isdigit() and _is_key_heading(cell)}
+        has_key_heading[is_long_enough] |= is_among(cells, key_headings)
+    positions = np.flatnonzero(may_be_header)[has_key_heading].tolist()
+    return [k for k in positions if table_of_header(rows[k][1])]
+
+
+def _is_key_heading(cell: str) -> bool:
+    """Return whether a cell names a table or the source of a link. Every header has such a cell."""
+    return cell.lower() in COLUMNS_BY_TABLE or roles.parse_heading(cell, ["source"]).role == "source"
+
+
 def rows_of_table(rows: Sequence[Row], k: int) -> list[Row]:
     """Return the rows between the header in row k and the next header."""
-    return list(takewhile(lambda row: table_of_header(row[1]) is None, rows[k + 1 :]))
+    below = rows[k + 1 :]
+    headers = find_table_headers(below if isinstance(below, FlatRows) else FlatRows.of(below))
+    return list(below[: min(headers, default=len(below))])
 
 
 def find_unnamed_link_columns(rows: Sequence[Row], k: int) -> list[InputColumn]:
@@ -135,6 +158,19 @@ def validate_columns(
     return [_normalise_column_unit(column) for column in columns]
 
 
+def require_column_for_each_cell(num_cells: int, columns: Sequence[InputColumn]) -> None:
+    """Refuse a row that is longer than its header."""
+    if num_cells > len(columns):
+        headings = ",".join(column.heading for column in columns)
+        raise InputError(f"there are {num_cells} cells under {len(columns)} columns ({headings})")
+
+
+def require_value(role: str, is_filled: bool) -> None:
+    """Refuse an empty cell in one of the `REQUIRED_COLUMNS`."""
+    if not is_filled:
+        raise InputError(f"the column {role} is empty; expected a value")
+
+
 def _refuse_misspelled_headings(ignored: Sequence[str], used: Collection[str], absent_roles: Sequence[str]) -> None:
     """Refuse an ignored heading that repeats a used one, or resembles a role that no column has."""
     for heading in ignored:
@@ -159,7 +195,6 @@ def _normalise_column_unit(column: InputColumn) -> InputColumn:
     return column._replace(unit=unit)
 
 
-@lru_cache(maxsize=1024)  # every row asks whether its first cell begins a matrix
 def find_unit(corner: str) -> str:
     """Return the unit in the first cell of a matrix, or an empty string. In "min RTT (ms)", the unit is ms."""
     units = [
@@ -170,7 +205,6 @@ def find_unit(corner: str) -> str:
     return min(units, key=lambda unit: unit.lower() == "min", default="")
 
 
-@lru_cache(maxsize=1024)
 def is_rate_unit(unit: str) -> bool:
     """Return whether the text is a unit of rate, ignoring case."""
     return (

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import product
+from itertools import chain, product
 from typing import Any
 
 import numpy as np
@@ -14,14 +15,16 @@ from topokit.errors import InputError, prefixing_errors
 from topokit.network.columns import FABRIC_COLUMNS, HOST_COLUMNS, LINK_COLUMNS, SITE_COLUMNS
 from topokit.network.logs import is_measurement_log, read_log
 from topokit.network.measurements import Measurements, parse_node_range
+from topokit.network.pairs import Pairs
 from topokit.network.parts import DEFAULT_TCP_WINDOW_BYTES, Host, Link, LinkEnd, LinkTable, Site, group_index_per_node
 from topokit.network.quantities import format_rate, format_seconds, format_size, parse_rate, parse_seconds, parse_window
 from topokit.network.tables import Rows, read_tables, record_unique_key
 from topokit.node_names import names_give_an_order
 from topokit.system.garbage import garbage_collector_paused
 from topokit.system.sizes import LINKS_FILE_NODES_LIMIT, PAIRWISE_LINKS_NODES_LIMIT
-from topokit.text.cells import Table, read_table
+from topokit.text.cells import Table
 from topokit.text.files import decode_text
+from topokit.text.flat_rows import FlatTable, read_flat_table
 from topokit.text.tables import escape_formulas_in_plain_csv
 
 
@@ -98,20 +101,19 @@ def parse_network(
     hosts = _parse_host_rows(tables["host"])
     sites = tuple(_parse_site_row(*row) for row in tables["site"])
     fabric, overhead, window = _parse_fabric_rows(tables["fabric"])
-    measurements.add_ways_back(exact=bool(hosts))
     default_bandwidth = None if bandwidth is None else parse_rate(bandwidth)
     default_latency = None if latency is None else parse_seconds(latency)
-    lines = measurements.links(default_bandwidth, default_latency)
+    pairs = measurements.links(default_bandwidth, default_latency, exact=bool(hosts))
     has_ordered_hosts = bool(hosts or measurements.names)  # a table of hosts or a matrix gives their order
     hosts = hosts or _hosts_from_link_names(measurements)
     is_unordered = not has_ordered_hosts and not names_give_an_order([host.name for host in hosts])
     names = {host.name for host in hosts}
     hosts = hosts or _one_host_per_node(measurements, sites, nodes)
     host_of = _host_name_by_node(hosts, nodes)
-    lines = _resolve_links(lines, len(host_of), names)
+    ends = _resolve_link_ends(list(measurements.ends), pairs, len(host_of), names)
     _require_all_nodes(host_of)
-    links = tuple(link for _, link in lines)
-    if overridden := _describe_overridden_link(lines, hosts):
+    links = _create_links(ends, pairs)
+    if overridden := _describe_overridden_link(ends, pairs, hosts):
         # `Network.save` writes every link of a network, and what it wrote must open again.
         has_all_rates = not any(math.isnan(host.send + host.receive) for host in hosts)
         saved = format_network(format_tables(hosts, sites, fabric, overhead, links, window)) if has_all_rates else ""
@@ -119,7 +121,7 @@ def parse_network(
             raise InputError(overridden)
         notes.append(overridden)
     return {
-        "hosts": _fill_missing_host_rates(hosts, links),
+        "hosts": _fill_missing_host_rates(hosts, ends, pairs),
         "links": links,
         "fabric": fabric,
         "overhead": overhead,
@@ -134,16 +136,16 @@ def _read_tables_or_log(
     text: str | Table, measurements: Measurements, header: str | None, given: Collection[str]
 ) -> dict[str, Rows]:
     if isinstance(text, Table):
-        return read_tables(text, measurements, header, given)
+        return read_tables(FlatTable.of(text), measurements, header, given)
     if header is not None or not is_measurement_log(text):
-        return read_tables(read_table(text), measurements, header, given)
+        return read_tables(read_flat_table(text), measurements, header, given)
     read_log(text, measurements)
     return {"host": [], "site": [], "fabric": []}
 
 
 def _hosts_from_link_names(measurements: Measurements) -> list[Host]:
     """Return one single-node host per name, in file order. Return no hosts if any link uses a node number."""
-    ends = [end for pair in measurements.pairs for end in pair if end is not None]
+    ends = [end for end in measurements.ends if end is not None]
     if not all(map(str.isdecimal, measurements.names)):
         ends = [*measurements.names, *ends]
     first_spellings: dict[str, str] = {}
@@ -157,14 +159,14 @@ def _hosts_from_link_names(measurements: Measurements) -> list[Host]:
 def _one_host_per_node(measurements: Measurements, sites: Sequence[Site], nodes: int | None) -> list[Host]:
     """Return one host per node. If `nodes` is None, the highest node number in the file determines the count."""
     if nodes is None:
-        numbers = [end for pair in measurements.pairs for end in pair if isinstance(end, int)]
+        numbers = [end for end in measurements.ends if isinstance(end, int)]
         numbers += [node for site in sites for node in site.nodes]
         if not numbers:
             raise InputError(
                 "the file does not state the number of nodes; add a table with the header 'host,nodes,send,receive'"
             )
         nodes = max(numbers) + 1
-    if list(measurements.pairs) == [(None, None)]:  # a single wildcard needs no table of all pairs
+    if list(measurements.ends) == [None]:  # a single wildcard needs no table of all pairs
         LINKS_FILE_NODES_LIMIT.check(nodes)
     else:
         PAIRWISE_LINKS_NODES_LIMIT.check(nodes)
@@ -249,16 +251,26 @@ def _parse_node_ranges(text: str) -> tuple[int, ...]:
     return tuple(node for nodes in ranges for node in nodes)
 
 
-def _resolve_links(lines: Sequence[tuple[int, Link]], nodes: int, hosts: Collection[str]) -> list[tuple[int, Link]]:
-    """Apply `_resolve_link_end` to both ends of each line's link."""
-    resolved = []
-    for line, link in lines:
-        if link.source not in hosts or link.target not in hosts:  # most links of a large file need no copy
-            with prefixing_errors(f"line {line}"):
-                source, target = (_resolve_link_end(end, nodes, hosts) for end in (link.source, link.target))
-            link = replace(link, source=source, target=target)
-        resolved.append((line, link))
+def _resolve_link_ends(ends: Sequence[LinkEnd], links: Pairs, nodes: int, hosts: Collection[str]) -> list[LinkEnd]:
+    """Apply `_resolve_link_end` to the ends. An error names the first link, so ends without links cause none."""
+    resolved = list(ends)
+    errors = {}
+    for index, end in enumerate(ends):
+        try:
+            resolved[index] = _resolve_link_end(end, nodes, hosts)
+        except InputError as error:
+            errors[index] = error
+    invalid = links.select(np.isin(links.source, list(errors)) | np.isin(links.target, list(errors)))
+    if invalid.line.size:
+        raise InputError(f"line {invalid.line[0]}: {errors.get(invalid.source[0]) or errors[invalid.target[0]]}")
     return resolved
+
+
+def _create_links(ends: Sequence[LinkEnd], links: Pairs) -> tuple[Link, ...]:
+    end_objects = np.array(ends, dtype=object)
+    sources = end_objects[links.source].tolist()
+    targets = end_objects[links.target].tolist()
+    return tuple(map(Link, sources, targets, links.bandwidth.tolist(), links.latency.tolist()))
 
 
 def _resolve_link_end(end: LinkEnd, nodes: int, hosts: Collection[str]) -> LinkEnd:
@@ -278,36 +290,42 @@ def _resolve_link_end(end: LinkEnd, nodes: int, hosts: Collection[str]) -> LinkE
     return matches[0]
 
 
-def _describe_overridden_link(lines: Sequence[tuple[int, Link]], hosts: Sequence[Host]) -> str:
+def _describe_overridden_link(ends: Sequence[LinkEnd], links: Pairs, hosts: Sequence[Host]) -> str:
     """Describe the first row that a later row overrides completely, or return an empty string."""
     # Apart from the wildcard, a node is also matched by its host, and a host by its only node.
     same_end: dict[LinkEnd, LinkEnd] = {node: host.name for host in hosts for node in host.nodes}
     same_end |= {host.name: host.nodes[0] for host in hosts if len(host.nodes) == 1}
+    # Only a link with an end that matches another end can override one. Such links usually come first.
+    spellings = Counter(ends)
+    wide_ends = {None, *map(same_end.get, ends)}
+    is_wide = np.array([end in wide_ends or spellings[end] > 1 for end in ends])
+    last_wide_link = np.flatnonzero(is_wide[links.source] | is_wide[links.target]).max(initial=-1)
     later_lines: dict[tuple[LinkEnd, LinkEnd], int] = {}
     description = ""
-    for line, link in reversed(lines):
-        ends = link.source, link.target
-        wider = [{end, None, same_end.get(end)} for end in ends]
+    for k in range(last_wide_link, -1, -1):
+        line = links.line[k]
+        link_ends = ends[links.source[k]], ends[links.target[k]]
+        wider = [{end, None, same_end.get(end)} for end in link_ends]
         overriding_lines = [later_lines[pair] for pair in product(*wider) if pair in later_lines]
         if overriding_lines:
             description = (
                 f"line {line} has no effect: line {min(overriding_lines)} overrides it, because the last matching row "
                 "applies; put general lines first, or delete one of the two"
             )
-        later_lines[ends] = line
+        later_lines[link_ends] = line
     return description
 
 
-def _fill_missing_host_rates(hosts: Sequence[Host], links: Sequence[Link]) -> tuple[Host, ...]:
+def _fill_missing_host_rates(hosts: Sequence[Host], ends: Sequence[LinkEnd], links: Pairs) -> tuple[Host, ...]:
     """Fill in missing send and receive rates with the rate of the host's fastest link to or from another host."""
     if not any(math.isnan(host.send + host.receive) for host in hosts):
         return tuple(hosts)
-    table = LinkTable(hosts, links)
+    table = LinkTable(hosts, ends, links)
     host_of = group_index_per_node(hosts, sum(len(host.nodes) for host in hosts))
     fastest = np.zeros((2, len(hosts)))
     send, receive = fastest  # views of its rows
     # If every link is a wildcard, all pairs of nodes are equal, so it is enough to look up the links of one node.
-    uniform = all(link.source is None and link.target is None for link in links)
+    uniform = all(ends[index] is None for index in chain(links.source, links.target))
     if uniform:
         sender_hosts = host_of[:1]
     else:

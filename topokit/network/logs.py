@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections import defaultdict
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from typing import Any
 
 from topokit.errors import InputError, prefixing_errors
 from topokit.network.measurements import Measurements
+from topokit.network.pairs import Pairs
 from topokit.network.quantities import parse_rate, parse_seconds
 
 DECIMAL_REGEX = r"[0-9]+(?:\.[0-9]+)?"
@@ -83,6 +85,8 @@ def is_measurement_log(text: str) -> bool:
     """Return whether a text is the output of iperf3, ping or fping rather than a table."""
     if re.match(r"\s*(\[\s*)?\{", text):
         return True
+    if not any(word in text for word in ("PING ", "xmt/rcv", "] local ")):  # this spares the search in a long table
+        return False
     lines = (_split_host_prefix(line)[1] for line in text.split("\n"))
     return any(
         pattern.match(line) for line in lines for pattern in (PING_START_PATTERN, FPING_PATTERN, IPERF_START_PATTERN)
@@ -105,7 +109,7 @@ def read_log(text: str, measurements: Measurements) -> None:
             else:
                 _read_iperf_report(part, line, measurements, nat)
     nat.check_ambiguous_hosts(measurements.notes)
-    if not measurements.pairs:
+    if not measurements.ends:
         raise InputError("the file has no successful run; expected the output of iperf3, ping or fping")
 
 
@@ -167,12 +171,12 @@ def _read_iperf_report(report: Any, line: int, measurements: Measurements, nat: 
     if protocol == "UDP":
         raise InputError(UDP_RUN_MESSAGE)
     for direction, rate in rates.items():
-        measured = measurements.of(*direction, line)
+        measured = measurements.add(*direction, line)
         if rate:
-            measured.bandwidths.append(parse_rate(rate, "bits_per_second"))
+            measured.bandwidth[0] = parse_rate(rate, "bits_per_second")
     if any(trips):
         shortest = parse_seconds(min(filter(None, trips)), "min_rtt")
-        measurements.of(*pair, line).add_round_trip(shortest)
+        measurements.add(*pair, line, round_trip=shortest)
 
 
 @dataclass
@@ -183,8 +187,7 @@ class _RunParser:
     pair: tuple[str, str] | None = None
     server_name: str = ""  # the name that iperf3 was told to connect to
     reverse: bool = False
-    # For each direction, the index of this run's rate in the list of measured bandwidths.
-    rate_index: dict[tuple[str, str], int] = field(default_factory=dict)
+    rates: dict[tuple[str, str], Pairs] = field(default_factory=dict)  # this run's measurement of each direction
 
     def read_line(self, text: str, host: str, line: int, measurements: Measurements) -> None:
         """Parse one line of output. Lines without a link measurement are skipped."""
@@ -194,18 +197,18 @@ class _RunParser:
                 self.pair = (_strip_trailing_colon(source), address)
             else:
                 self.pair = _ping_pair(host, name)
-            measurements.of(*self.pair, line)
+            measurements.add(*self.pair, line)
         elif (match := PING_SUMMARY_PATTERN.match(text)) and self.pair:
-            measurements.of(*self.pair, line).add_round_trip(parse_seconds(f"{match[1]}ms"))
+            measurements.add(*self.pair, line, round_trip=parse_seconds(f"{match[1]}ms"))
         elif text.startswith("PING"):  # if skipped, this ping's summary would be assigned to the previous pair of hosts
             raise InputError(
                 "this output format of ping is not supported; write its times into a table with the header "
                 "'from,to,rtt'"
             )
         elif match := FPING_PATTERN.match(text):
-            measured = measurements.of(*_ping_pair(host, match[1]), line)
-            if match[2]:
-                measured.add_round_trip(parse_seconds(f"{match[2]}ms"))
+            pair = _ping_pair(host, match[1])
+            round_trip = parse_seconds(f"{match[2]}ms") if match[2] else math.nan
+            measurements.add(*pair, line, round_trip=round_trip)
         else:
             self._read_iperf(text, host, line, measurements)
 
@@ -222,8 +225,8 @@ class _RunParser:
         elif match := IPERF_START_PATTERN.match(text):
             client, server = self.nat.resolve_host_names(match[1], match[2], host, self.server_name)
             self.pair = (server, client) if self.reverse else (client, server)
-            self.rate_index = {}
-            measurements.of(*self.pair, line)
+            self.rates = {}
+            measurements.add(*self.pair, line)
         elif (match := IPERF_SUMMARY_PATTERN.match(text)) and self.pair:
             stream, role, number, prefix, unit, rest = match.groups()
             if "%" in rest:  # only UDP runs report a percentage of lost datagrams
@@ -238,12 +241,10 @@ class _RunParser:
             else:
                 rate = parse_rate(f"{number}B/s")
             direction = self.pair[::-1] if role == "[RX-C]" else self.pair
-            bandwidths = measurements.of(*direction, line).bandwidths
-            if direction not in self.rate_index:
-                self.rate_index[direction] = len(bandwidths)
-                bandwidths.append(rate)
+            if direction not in self.rates:
+                self.rates[direction] = measurements.add(*direction, line, bandwidth=rate)
             elif stream == "SUM":  # the total of parallel streams replaces the rate of the first stream
-                bandwidths[self.rate_index[direction]] = rate
+                self.rates[direction].bandwidth[0] = rate
 
 
 def _strip_trailing_colon(source: str) -> str:

@@ -3,139 +3,158 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, field
-from statistics import median
+
+import numpy as np
+from numpy.typing import ArrayLike
 
 from topokit.errors import InputError, count
+from topokit.matrix import BoolArray
 from topokit.network.columns import LINK_COLUMNS
-from topokit.network.parts import Link, LinkEnd
+from topokit.network.pairs import Pairs, concatenate_pairs, find_keys, merge_repeated_pairs
+from topokit.network.parts import LinkEnd
 from topokit.system.sizes import LINKS_FILE_NODES_LIMIT
 
-Pair = tuple[LinkEnd, LinkEnd]
 
-
-@dataclass
-class PairMeasurements:
-    """The measurements from one source to one target: bandwidths in bytes per second, one-way latencies in seconds."""
-
-    line: int  # the line in the file where this pair first appears
-    bandwidths: list[float] = field(default_factory=list)
-    latencies: list[float] = field(default_factory=list)
-
-    def add_round_trip(self, seconds: float) -> None:
-        """Record half of a round-trip time as a one-way latency."""
-        self.latencies.append(seconds / 2)
-
-
-@dataclass
 class Measurements:
-    """All link measurements that were read from a file, in file order."""
+    """All link measurements that were read from a file, in file order.
 
-    notes: list[str]
-    pairs: dict[Pair, PairMeasurements] = field(default_factory=dict)
-    names: list[str] = field(default_factory=list)  # the host names in column order, if the file has a matrix
-    header: int | None = None  # the line number of the link table's header
-    only_pairs: bool = False  # whether the values only say which pairs are linked, and so need no units
+    With `only_pairs`, the values only say which pairs are linked, and so need no units.
+    """
 
-    def of(self, source: str, target: str, line: int) -> PairMeasurements:
-        """Return the record of measurements from `source` to `target`, creating it if necessary.
+    def __init__(self, notes: list[str], *, only_pairs: bool = False) -> None:
+        self.notes = notes
+        self.only_pairs = only_pairs
+        self.names: list[str] = []  # the host names in column order, if the file has a matrix
+        self.header: int | None = None  # the line number of the link table's header
+        self.ends: dict[LinkEnd, int] = {}  # the index of each source or target, in file order
+        self.parts: list[Pairs] = []
 
-        A pair whose record stays empty gets no link.
-        """
-        return self.pairs.setdefault((parse_link_end(source), parse_link_end(target)), PairMeasurements(line))
+    def parse_pairs(self, sources: ArrayLike, targets: ArrayLike, lines: ArrayLike) -> Pairs:
+        """Return these pairs without values, for `add_pairs`. A pair that never gets a value gets no link."""
+        texts = np.array([sources, targets], dtype=object).T.ravel().tolist()
+        index_of = {text: self.ends.setdefault(parse_link_end(text), len(self.ends)) for text in dict.fromkeys(texts)}
+        indices = np.fromiter(map(index_of.__getitem__, texts), np.int64)
+        lines = np.asarray(lines, dtype=np.int64)
+        return Pairs(
+            source=indices[0::2],
+            target=indices[1::2],
+            line=lines,
+            bandwidth=np.full(len(lines), np.nan),
+            latency=np.full(len(lines), np.nan),
+        )
 
-    def links(self, bandwidth: float | None, latency: float | None) -> list[tuple[int, Link]]:
-        """Convert the measurements to links, and return each link with its line number in the file.
+    def add_pairs(self, pairs: Pairs) -> None:
+        """Record the result of `parse_pairs`."""
+        self.parts.append(pairs)
+
+    def add(
+        self, source: str, target: str, line: int, *, bandwidth: float = math.nan, round_trip: float = math.nan
+    ) -> Pairs:
+        """Record one measurement, and return it. Half of a round trip is the one-way latency."""
+        pair = self.parse_pairs([source], [target], [line])
+        pair.bandwidth[0] = bandwidth
+        pair.latency[0] = round_trip / 2
+        self.add_pairs(pair)
+        return pair
+
+    @property
+    def has_bandwidths(self) -> bool:
+        """Whether any pair has a bandwidth."""
+        return not all(np.isnan(part.bandwidth).all() for part in self.parts)
+
+    def has_wildcard(self, pairs: Pairs) -> BoolArray:
+        """Return for each pair whether its source or its target is ``*``."""
+        wildcard = self.ends.get(None, -1)
+        return np.logical_or(pairs.source == wildcard, pairs.target == wildcard)
+
+    def links(self, bandwidth: float | None, latency: float | None, *, exact: bool) -> Pairs:
+        """Return the links, whose sources and targets are indices into `ends`.
 
         `bandwidth` is used for all links if the file has no bandwidths, and `latency` for the links that have none.
+        If `exact`, a row never applies to the reverse direction. This is for files with a table of hosts, such as those
+        that `Network.save` writes.
         """
         self._require_rows()
-        has_bandwidths = any(measured.bandwidths for measured in self.pairs.values())
-        has_latencies = any(measured.latencies for measured in self.pairs.values())
+        measured = concatenate_pairs(self.parts)
+        pairs, is_repeated = merge_repeated_pairs(measured)
+        if self._lists_each_pair_once(pairs):
+            if exact:
+                self.notes.append(
+                    "each pair is listed once, and a row applies to one direction; add rows for the reverse directions"
+                )
+            else:
+                pairs, is_repeated = merge_repeated_pairs(_with_ways_back(measured, pairs))
+        has_bandwidths = not np.isnan(pairs.bandwidth).all()
+        has_latencies = not np.isnan(pairs.latency).all()
         if self.only_pairs and not has_bandwidths:
             bandwidth = math.inf
-        linked = dict.fromkeys(self._linked_pairs())
         _check_default_values(has_bandwidths, has_latencies, bandwidth)
-        self._check_default_latency(list(linked), has_latencies, latency)
-        links = []
-        for pair in linked:
-            measured = self.pairs[pair]
-            rate = bandwidth
-            if rate is None:
-                rate = median(measured.bandwidths)
-            delay = median(self._latencies_or_reverse(pair) or [latency or 0.0])
-            links.append((measured.line, Link(*pair, rate, delay)))
-        failed = [pair for pair in self.pairs if pair not in linked]
-        self._refuse_hidden_failures(failed, list(linked))
+        links = pairs.select(pairs.is_linked)
+        failed = pairs.select(~pairs.is_linked)
+        if bandwidth is not None:
+            links.bandwidth[:] = bandwidth
+        is_untimed = np.isnan(links.latency)
+        links.latency[is_untimed] = pairs.latencies_of(links.select(is_untimed).reverse())
+        is_untimed = np.isnan(links.latency)
+        self._check_default_latency(links.select(is_untimed), has_latencies, latency)
+        links.latency[is_untimed] = latency or 0.0
+        self._refuse_hidden_failures(failed, links)
         if not has_latencies and latency is None:
             if self.names:
                 advice = "add a second matrix with ms in its first cell"
             else:
                 advice = "pass --latency or add a latency column"
             self.notes.append(f"latencies are assumed to be 0; to set them, {advice}")
-        self._note_missing_and_repeated(failed)
+        self._note_missing_and_repeated(failed, pairs.select(is_repeated))
         return links
 
-    def add_ways_back(self, *, exact: bool) -> None:
-        """Copy each link to the reverse direction, if the file has no ``*``, and no pair in both directions.
-
-        Parameters
-        ----------
-        exact : bool
-            If true, never add reverse links. This applies to files with a table of hosts, such as those that
-            `Network.save` writes.
-        """
-        listed = [pair for pair in self._linked_pairs() if pair[0] != pair[1]]
-        failed = [pair for pair, measured in self.pairs.items() if not measured.bandwidths and not measured.latencies]
-        if not listed or any(None in pair for pair in self.pairs):
-            return
+    def _lists_each_pair_once(self, pairs: Pairs) -> bool:
+        """Return whether the file has no ``*``, and no pair in both directions."""
+        is_listed = pairs.is_linked & (pairs.source != pairs.target)
+        if not is_listed.any() or None in self.ends:
+            return False
+        has_failed = np.isnan(pairs.bandwidth) & np.isnan(pairs.latency)
         # Host names are compared case-insensitively.
-        directions = set(map(_casefold_pair, listed))
-        if any(_casefold_pair(pair)[::-1] in directions for pair in listed + failed):
-            return
-        if exact:
-            self.notes.append(
-                "each pair is listed once, and a row applies to one direction; add rows for the reverse directions"
-            )
-            return
-        for pair in listed:
-            forward = self.pairs[pair]
-            reverse = self.pairs.setdefault(pair[::-1], PairMeasurements(forward.line))
-            reverse.bandwidths = forward.bandwidths
-            reverse.latencies = reverse.latencies or forward.latencies
+        spellings: dict[str, int] = {}
+        folded = np.array([spellings.setdefault(str(end).casefold(), k) for k, end in enumerate(self.ends)])
+        folded_pairs = pairs._replace(source=folded[pairs.source], target=folded[pairs.target])
+        directions = folded_pairs.keys[is_listed]
+        reverse_directions = folded_pairs.reverse().keys[is_listed | has_failed]
+        return not (find_keys(directions, reverse_directions) >= 0).any()
 
-    def _linked_pairs(self) -> list[Pair]:
-        """Return the pairs that have a bandwidth; in a file without bandwidths, the pairs that have a latency."""
-        with_bandwidth = [pair for pair, measured in self.pairs.items() if measured.bandwidths]
-        return with_bandwidth or [pair for pair, measured in self.pairs.items() if measured.latencies]
-
-    def _check_default_latency(self, linked: Sequence[Pair], has_latencies: bool, latency: float | None) -> None:
+    def _check_default_latency(self, untimed: Pairs, has_latencies: bool, latency: float | None) -> None:
         """Raise `InputError` if no link needs `latency`, or if it is None although only some links have their own."""
-        untimed = [pair for pair in linked if not self._latencies_or_reverse(pair)]
-        if latency is not None and not untimed:
+        if latency is not None and not untimed.line.size:
             raise InputError("the file already has latencies: remove --latency")
-        missing = [(u, v) for u, v in untimed if u != v or u is None]  # a host needs no latency to itself
-        if missing and has_latencies and latency is None and not self.only_pairs:
+        missing = self._without_loops(untimed)  # a host needs no latency to itself
+        if missing.line.size and has_latencies and latency is None and not self.only_pairs:
             raise InputError(
-                f"line {self.pairs[missing[0]].line}: the link {_format_pair(missing[0])} has no latency, unlike other "
+                f"line {missing.line[0]}: the link {self._format_pair(missing)} has no latency, unlike other "
                 "links; write it into the file, or pass --latency for all links without one"
             )
 
-    def _refuse_hidden_failures(self, failed: Sequence[Pair], linked: Sequence[Pair]) -> None:
+    def _refuse_hidden_failures(self, failed: Pairs, links: Pairs) -> None:
         """Raise `InputError` if a pair's measurement failed, but a row with ``*`` would still give it a link."""
-        wildcard_pairs = {pair for pair in linked if None in pair}
-        for source, target in failed:
-            for wider in ((source, None), (None, target), (None, None)):
-                if wider in wildcard_pairs and (source != target or source is None):
+        if None not in self.ends:
+            return
+        wildcard = self.ends[None]
+        wide = links.select(self.has_wildcard(links))
+        wide_lines = {(source, target): line for source, target, line, _, _ in zip(*wide, strict=True)}
+        failed = self._without_loops(failed)
+        for k, (source, target) in enumerate(zip(failed.source, failed.target, strict=True)):
+            for wider in ((source, wildcard), (wildcard, target), (wildcard, wildcard)):
+                if wider in wide_lines:
                     raise InputError(
-                        f"line {self.pairs[source, target].line}: the link {_format_pair((source, target))} has no "
-                        f"bandwidth, but line {self.pairs[wider].line} gives it one through the wildcard '*'; write "
+                        f"line {failed.line[k]}: the link {self._format_pair(failed, k)} has no "
+                        f"bandwidth, but line {wide_lines[wider]} gives it one through the wildcard '*'; write "
                         "the link's bandwidth, or replace the wildcard by a list of the links that exist"
                     )
 
+    def _without_loops(self, pairs: Pairs) -> Pairs:
+        return pairs.select((pairs.source != pairs.target) | self.has_wildcard(pairs))
+
     def _require_rows(self) -> None:
-        if self.pairs:
+        if self.ends:
             return
         if self.header is None:
             raise InputError(
@@ -143,19 +162,29 @@ class Measurements:
             )
         raise InputError(f"line {self.header}: the table of links is empty; expected rows such as '*,*,1Gbit/s,50us'")
 
-    def _latencies_or_reverse(self, pair: Pair) -> list[float]:
-        """Return the latencies of a pair or, if it has none, those of the reverse direction."""
-        return self.pairs[pair].latencies or self.pairs.get(pair[::-1], PairMeasurements(0)).latencies
-
-    def _note_missing_and_repeated(self, failed: Sequence[Pair]) -> None:
-        if failed:
-            first = f"{_format_pair(failed[0])} in line {self.pairs[failed[0]].line}"
-            self.notes.append(f"{count(len(failed), 'pair')} without a measurement skipped, the first {first}")
-        repeated = [pair for pair, each in self.pairs.items() if max(len(each.bandwidths), len(each.latencies)) > 1]
-        if repeated:
+    def _note_missing_and_repeated(self, failed: Pairs, repeated: Pairs) -> None:
+        if failed.line.size:
+            first = f"{self._format_pair(failed)} in line {failed.line[0]}"
+            self.notes.append(f"{count(failed.line.size, 'pair')} without a measurement skipped, the first {first}")
+        if repeated.line.size:
             self.notes.append(
-                f"repeated measurements are replaced by their median, for example {_format_pair(repeated[0])}"
+                f"repeated measurements are replaced by their median, for example {self._format_pair(repeated)}"
             )
+
+    def _format_pair(self, pairs: Pairs, entry: int = 0) -> str:
+        names = ["*" if end is None else end for end in self.ends]
+        return f"from {names[pairs.source[entry]]} to {names[pairs.target[entry]]}"
+
+
+def _with_ways_back(measured: Pairs, pairs: Pairs) -> Pairs:
+    """Copy the measurements of each link to its reverse direction, which keeps any latencies of its own.
+
+    `pairs` has each pair of `measured` once.
+    """
+    listed = pairs.select(pairs.is_linked & (pairs.source != pairs.target))
+    back = measured.select(find_keys(listed.keys, measured.keys) >= 0).reverse()
+    back.latency[~np.isnan(pairs.latencies_of(back))] = np.nan
+    return concatenate_pairs([measured, back])
 
 
 def _check_default_values(has_bandwidths: bool, has_latencies: bool, bandwidth: float | None) -> None:
@@ -168,15 +197,6 @@ def _check_default_values(has_bandwidths: bool, has_latencies: bool, bandwidth: 
         )
     if has_bandwidths and bandwidth is not None:
         raise InputError("the file already has bandwidths: remove --bandwidth")
-
-
-def _casefold_pair(pair: Pair) -> tuple[str, str]:
-    return str(pair[0]).casefold(), str(pair[1]).casefold()
-
-
-def _format_pair(pair: Pair) -> str:
-    source, target = ("*" if end is None else end for end in pair)
-    return f"from {source} to {target}"
 
 
 def parse_link_end(text: str) -> LinkEnd:

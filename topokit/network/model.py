@@ -94,16 +94,7 @@ class Network(PickledWithoutCaches):
         _check_seconds(self.overhead, "the overhead")
         if not self.window > 0:
             raise InputError(f"the TCP window is {self.window}; expected a positive number of bytes")
-        names = {host.name for host in self.hosts}
-        for link in self.links:
-            for end in (link.source, link.target):
-                if isinstance(end, str) and end not in names:
-                    raise InputError(f"a link names the host {end}, which is not among the {len(names)} hosts")
-                if isinstance(end, int) and not 0 <= end < self.nodes:
-                    raise InputError(f"a link names node {end}, but nodes are numbered 0 to {self.nodes - 1}")
-            source, target = ("*" if end is None else end for end in (link.source, link.target))
-            _check_rate(link.bandwidth, f"the bandwidth of the link from {source} to {target}")
-            _check_seconds(link.latency, f"the latency of the link from {source} to {target}")
+        _check_links(self.links, {host.name for host in self.hosts}, self.nodes)
 
     @classmethod
     @converts_numpy_arguments
@@ -255,7 +246,7 @@ class Network(PickledWithoutCaches):
 
     @cached_property
     def _table(self) -> LinkTable:
-        return LinkTable(self.hosts, self.links)
+        return LinkTable.of(self.hosts, self.links)
 
     def link(self, source: ArrayLike, target: ArrayLike) -> tuple[FloatArray, FloatArray]:
         """Return the bandwidth (bytes per second) and the latency (seconds) of one connection between pairs of nodes.
@@ -338,6 +329,21 @@ def _check_rate(rate: float, what: str) -> None:
 def _check_seconds(seconds: float, what: str) -> None:
     if not 0 <= seconds < math.inf:
         raise InputError(f"{what} is {seconds}; expected seconds, 0 or more")
+
+
+def _check_links(links: Sequence[Link], names: set[str], nodes: int) -> None:
+    ends = {None, *names, *range(nodes)}
+    for link in links:
+        if link.source in ends and link.target in ends and link.bandwidth > 0 and 0 <= link.latency < math.inf:
+            continue  # a valid link needs none of the texts below
+        for end in (link.source, link.target):
+            if isinstance(end, str) and end not in names:
+                raise InputError(f"a link names the host {end}, which is not among the {len(names)} hosts")
+            if isinstance(end, int) and not 0 <= end < nodes:
+                raise InputError(f"a link names node {end}, but nodes are numbered 0 to {nodes - 1}")
+        source, target = ("*" if end is None else end for end in (link.source, link.target))
+        _check_rate(link.bandwidth, f"the bandwidth of the link from {source} to {target}")
+        _check_seconds(link.latency, f"the latency of the link from {source} to {target}")
 
 
 def _check_sites(sites: Sequence[Site], nodes: int) -> None:

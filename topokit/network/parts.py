@@ -10,6 +10,7 @@ from typing import Literal
 import numpy as np
 
 from topokit.matrix import FloatArray, IntArray
+from topokit.network.pairs import Pairs
 
 Duplex = Literal["full", "half"]
 LinkEnd = int | str | None  # a link's source or target: a node number, a host name, or None for all nodes
@@ -103,22 +104,41 @@ def group_index_per_node(groups: Sequence[Host | Site], nodes: int) -> IntArray:
 class LinkTable:
     """An index of links for many look-ups at once. If several links match a pair of nodes, the last one applies."""
 
-    def __init__(self, hosts: Sequence[Host], links: Sequence[Link]) -> None:
+    @classmethod
+    def of(cls, hosts: Sequence[Host], links: Sequence[Link]) -> LinkTable:
+        """Index a list of links."""
+        ends: dict[LinkEnd, int] = {}
+        columns = Pairs(
+            source=np.array([ends.setdefault(link.source, len(ends)) for link in links], dtype=np.int64),
+            target=np.array([ends.setdefault(link.target, len(ends)) for link in links], dtype=np.int64),
+            line=np.arange(len(links)),
+            bandwidth=np.array([link.bandwidth for link in links], dtype=np.float64),
+            latency=np.array([link.latency for link in links], dtype=np.float64),
+        )
+        return cls(hosts, list(ends), columns)
+
+    def __init__(self, hosts: Sequence[Host], ends: Sequence[LinkEnd], links: Pairs) -> None:
         n = sum(len(host.nodes) for host in hosts)
         # Number all possible link endpoints: first the nodes, then the hosts, and last the wildcard "all nodes".
         end_index: dict[LinkEnd, int] = {end: n + k for k, end in enumerate([*(host.name for host in hosts), None])}
         self._ends = n + len(end_index)
         # Three endpoints match each node: the node itself, its host, and the wildcard.
         self._fitting = np.arange(n), n + group_index_per_node(hosts, n), np.full(n, end_index[None])
-        # A sentinel above all real keys keeps the binary search within the array.
-        last_link_by_key = {self._ends**2: -1}
-        for k, link in enumerate(links):
-            source, target = (end if isinstance(end, int) else end_index[end] for end in (link.source, link.target))
-            last_link_by_key[source * self._ends + target] = k
-        self._keys, self._links = np.array(sorted(last_link_by_key.items())).T
-        self._values = np.array([*((link.bandwidth, link.latency) for link in links), (np.nan, np.nan)])
-        kinds = [int, str, type(None)]
-        self._kinds = {(kinds.index(type(link.source)), kinds.index(type(link.target))) for link in links}
+        # An end that only failed measurements name may be no host.
+        numbers = np.array([end if isinstance(end, int) else end_index.get(end, -1) for end in ends], dtype=np.int64)
+        sources = numbers[links.source]
+        targets = numbers[links.target]
+        # A sentinel above all real keys keeps the binary search within the array. Its values are NaN.
+        keys = np.append(sources * self._ends + targets, self._ends**2)
+        order = np.argsort(keys, kind="stable")
+        is_last_of_key = np.diff(keys[order], append=-1) != 0
+        self._links = order[is_last_of_key]
+        self._keys = keys[self._links]
+        self._bandwidths = np.append(links.bandwidth, np.nan)
+        self._latencies = np.append(links.latency, np.nan)
+        kind_of_end = np.repeat([0, 1, 2], [n, len(hosts), 1])
+        kinds = np.flatnonzero(np.bincount(3 * kind_of_end[sources] + kind_of_end[targets]))
+        self._kinds = [divmod(kind, 3) for kind in kinds.tolist()]
 
     def find(self, source: IntArray, target: IntArray) -> tuple[FloatArray, FloatArray]:
         """Return the bandwidth and the latency for each pair of nodes. Both are NaN if no link matches the pair."""
@@ -127,4 +147,4 @@ class LinkTable:
             keys = self._fitting[source_kind][source] * self._ends + self._fitting[target_kind][target]
             place = np.searchsorted(self._keys, keys)
             link_index = np.maximum(link_index, np.where(self._keys[place] == keys, self._links[place], -1))
-        return self._values[link_index, 0], self._values[link_index, 1]
+        return self._bandwidths[link_index], self._latencies[link_index]

@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import re
+from bisect import bisect_right
 from collections.abc import Collection, Sequence
+from functools import cached_property
+from itertools import repeat
 from typing import Any, TypeAlias
+
+import numpy as np
 
 from topokit.errors import InputError, prefixing_errors
 from topokit.network.columns import (
@@ -13,48 +18,50 @@ from topokit.network.columns import (
     QUANTITY_COLUMNS,
     REQUIRED_COLUMNS,
     explain_missing_header,
+    find_table_headers,
     find_unit,
     find_unnamed_link_columns,
     is_rate_unit,
     normalise_quantity,
     normalise_unit,
+    require_column_for_each_cell,
+    require_value,
     table_of_header,
     validate_columns,
 )
-from topokit.network.measurements import Measurements, PairMeasurements, parse_link_end
+from topokit.network.link_rows import LinkRowsReader
+from topokit.network.measurements import Measurements
+from topokit.network.pairs import Pairs
+from topokit.network.plain_quantities import read_plain_quantities
 from topokit.network.quantities import TIME_UNITS, parse_rate, parse_seconds
 from topokit.network.unclear_columns import require_clear_measurements
-from topokit.text.cells import Row, Table, match_rows_to_column_names
+from topokit.text.cells import Row, match_rows_to_column_names
 from topokit.text.columns import (
     HEADING_PATTERNS,
     IGNORED_ROLE,
     LINK_ROLES,
-    MEASUREMENT_ROLES,
     InputColumn,
     apply_header_roles,
     assign_roles_by_heading,
     describe_titles,
     find_header,
-    format_header_with_role,
     parse_heading,
-    parse_on_off,
     read_columns,
     refuse_totals_in_matrix,
 )
 from topokit.text.files import read_number
-from topokit.text.pairs import may_mean_no_link, numbers_the_columns, read_link_state
+from topokit.text.flat_rows import Cells, FlatRows, FlatTable, is_among
+from topokit.text.pairs import numbers_the_columns
 from topokit.text.words import names_a_total
 
 Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # a table's rows: each row's line number and cells by column
 
-# If only a column's name implies bit/s, a lower rate suggests a different unit.
-MIN_PLAUSIBLE_BYTES_PER_SECOND = 1000
 NO_MATRIX_UNIT_MESSAGE = "without a unit; write the unit into the first cell of the matrix, such as Mbit/s or ms"
 UNITS_OF_UNUSED_VALUES = {"bandwidth": "Mbit/s", "latency": "ms", "rtt": "ms"}  # any will do
 
 
 def read_tables(
-    table: Table, measurements: Measurements, header: str | None = None, given: Collection[str] = ()
+    table: FlatTable, measurements: Measurements, header: str | None = None, given: Collection[str] = ()
 ) -> dict[str, Rows]:
     """Return the rows of the tables of hosts, sites and the fabric, and add the links to `measurements`.
 
@@ -81,36 +88,33 @@ def record_unique_key(lines: dict[Any, int], key: Any, line: int, what: str) -> 
 class _LinksFileParser:
     """A parser that reads the rows of a links file in order, and tracks which table the current row belongs to."""
 
-    def __init__(self, file: Table, measurements: Measurements, given: Collection[str]) -> None:
+    def __init__(self, file: FlatTable, measurements: Measurements, given: Collection[str]) -> None:
         self.file = file
         self.given = given
         self.rows = file.rows
-        commas = (re.search("[0-9],[0-9]", cell) for _, cells in file.rows for cell in cells)
-        self.decimal_comma = file.separator == ";" or (file.separator != "," and any(commas))
+        self.decimal_comma = _has_decimal_commas(file)
         self.measurements = measurements
         self.notes = measurements.notes
         self.tables: dict[str, Rows] = {"host": [], "site": [], "fabric": []}
         self.header_lines: dict[str, int] = {}  # the line number of each table's header
         self.table = ""
         self.columns: list[InputColumn] = []
-        self.has_given_roles = False  # whether the user named the roles of the columns
-        self.link_lines: dict[Any, int] = {}  # the line number of each link, to detect duplicates
+        self.link_rows: LinkRowsReader  # set by the header of the links
         self.unnamed_times_line = 0  # the header of a matrix that does not say whether its times are round trips
 
     def read_with_roles(self, header: str) -> None:
         """Read all rows as one table of links, with the roles of ``--header``."""
-        data = read_columns(self.file, lambda rows, k: _is_table_start(rows, k) or numbers_the_columns(rows, k))
+        data = read_columns(
+            self.file.as_table(), lambda rows, k: _is_table_start(rows, k) or numbers_the_columns(rows, k)
+        )
         self.notes += data.notes
-        self.table = "from"
-        self.has_given_roles = True
         columns = apply_header_roles(data.columns, header, LINK_ROLES)
-        self.columns = validate_columns(self.table, columns, self.notes, is_given=True)
-        for line, cells in data.rows:
-            with prefixing_errors(f"line {line}"):
-                self._read_row(line, cells)
+        columns = self._with_needed_units(validate_columns("from", columns, self.notes, is_given=True))
+        reader = LinkRowsReader(columns, self.measurements, decimal_comma=self.decimal_comma, has_given_roles=True)
+        reader.read(self._without_totals(FlatRows.of(data.rows)))
 
     def read_at(self, position: int) -> int:
-        """Read the row at `position`, or the whole matrix that starts there. Return the number of rows consumed."""
+        """Read the row at `position`, or the matrix or the links that start there. Return the number of rows read."""
         line, cells = self.rows[position]
         if matrix := match_rows_to_column_names(self.rows, position):
             self._read_matrix(line, cells, matrix)
@@ -118,15 +122,47 @@ class _LinksFileParser:
         with prefixing_errors(f"line {line}"):
             if self.table != "from" and (columns := find_unnamed_link_columns(self.rows, position)):
                 self._begin_table("from", position, columns)
-            elif table := table_of_header(cells):
+                return 1
+            if table := table_of_header(cells):
                 self._begin_table(table, position, assign_roles_by_heading(cells, COLUMNS_BY_TABLE[table]))
-            elif titles := self._find_titles(position):
+                return 1
+            if titles := self._find_titles(position):
                 self.notes += describe_titles(titles)
                 return len(titles)
-            else:
-                self._refuse_broken_matrix(position)
+            self._refuse_broken_matrix(position)
+        return self._read_data(position)
+
+    def _read_data(self, position: int) -> int:
+        """Read one row of a small table, or all links up to the next row that may begin something else."""
+        if self.table == "from":
+            end = self._possible_starts[bisect_right(self._possible_starts, position)]
+            self.link_rows.read(self._without_totals(self.rows[position:end]))
+            return end - position
+        for line, cells in self._without_totals(self.rows[position : position + 1]):
+            with prefixing_errors(f"line {line}"):
                 self._read_row(line, cells)
         return 1
+
+    @cached_property
+    def _possible_starts(self) -> list[int]:
+        """The positions of all headers, titles and matrices, among a few others, and the end of the file."""
+        first_cells = self.rows.column(0)
+        distinct_first_cells = set(first_cells)
+        starts = {*find_table_headers(self.rows), len(self.rows)}
+        starts.update(np.flatnonzero(self.rows.sizes == 1).tolist())
+        # Each name of a matrix's column also begins a row.
+        row_names = set(map(str.casefold, distinct_first_cells))
+        last_cells = map(str.casefold, self.rows.last_cells())
+        ends_in_name = np.fromiter(map(row_names.__contains__, last_cells), bool)
+        for k in np.flatnonzero(ends_in_name).tolist():
+            if not first_cells[k][:1].isdigit() and match_rows_to_column_names(self.rows, k):
+                starts.add(k)
+        # In a broken matrix, at least one name does.
+        corners = {cell for cell in distinct_first_cells if "b" in cell.lower() and is_rate_unit(find_unit(cell))}
+        for k in np.flatnonzero(is_among(first_cells, corners)).tolist():
+            if not distinct_first_cells.isdisjoint(self.rows[k][1][1:]):
+                starts.add(k)
+        return sorted(starts)
 
     def _begin_table(self, table: str, position: int, columns: Sequence[InputColumn]) -> None:
         require_clear_measurements(
@@ -140,14 +176,21 @@ class _LinksFileParser:
         line, _ = self.rows[position]
         self.table = table
         record_unique_key(self.header_lines, table, line, f"the table with the column {table}")
-        self.columns = validate_columns(table, columns, self.notes)
+        self.columns = self._with_needed_units(validate_columns(table, columns, self.notes))
+        if table == "from":
+            self.link_rows = LinkRowsReader(self.columns, self.measurements, decimal_comma=self.decimal_comma)
+
+    def _with_needed_units(self, columns: list[InputColumn]) -> list[InputColumn]:
+        """Give the measurements a unit, if they have none and their values do not matter."""
+        if not self.measurements.only_pairs:
+            return columns
+        return [column._replace(unit=column.unit or UNITS_OF_UNUSED_VALUES.get(column.role, "")) for column in columns]
 
     def finish(self) -> None:
         """Refuse a matrix of times that may be round trips. Beside bandwidths, such a matrix has one-way times."""
         self.measurements.header = self.header_lines.get("from")
-        has_bandwidths = any(measured.bandwidths for measured in self.measurements.pairs.values())
         # Times without bandwidths often come from ping or a cloud provider's table, which both report round trips.
-        if self.unnamed_times_line and not (has_bandwidths or self.measurements.only_pairs):
+        if self.unnamed_times_line and not (self.measurements.has_bandwidths or self.measurements.only_pairs):
             raise InputError(
                 f"line {self.unnamed_times_line}: these times may be round trips or one way; write 'RTT ms' or "
                 "'latency ms' into the first cell, with their unit"
@@ -161,7 +204,7 @@ class _LinksFileParser:
         if not is_first and len(self.rows[position][1]) > 1:
             return []
         rows = self.rows[position:]
-        titles, header, _ = find_header(self.file._replace(rows=rows), _is_table_start)
+        titles, header, _ = find_header(self.file._replace(rows=rows).as_table(), _is_table_start)
         if header is None or not _is_table_start(rows, len(titles)):
             return []
         # A row with several cells and a number is a link that lacks its header.
@@ -172,80 +215,35 @@ class _LinksFileParser:
     def _is_total(self, name: str, cells: Sequence[str]) -> bool:
         """Return whether neither a row's first word nor the next one names a host of another row."""
         words = {cell for cell in cells[cells.index(name) :][:2] if cell[:1].isalpha()}
-        return sum(not words.isdisjoint(other) for _, other in self.rows) == 1
+        places = np.flatnonzero(is_among(self.rows.cells, words))
+        return len(np.unique(np.searchsorted(self.rows.starts, places, side="right"))) == 1
+
+    def _without_totals(self, rows: FlatRows) -> FlatRows:
+        """Leave out the rows of totals, with a note."""
+        names = rows.column(0)
+        for k in np.flatnonzero(names == "").tolist():
+            names[k] = next(filter(None, rows[k][1]))
+        total_names = {name for name in set(names) if not name[:1].isdigit() and names_a_total(name)}
+        is_total = is_among(names, total_names)
+        for k in np.flatnonzero(is_total).tolist():
+            is_total[k] = self._is_total(names[k], rows[k][1])
+        self.notes += [f"line {line} was skipped as a total" for line in rows.lines[is_total]]
+        return rows[~is_total]
 
     def _read_row(self, line: int, cells: Sequence[str]) -> None:
-        name = next(filter(None, cells))
-        if names_a_total(name) and self._is_total(name, cells):
-            self.notes.append(f"line {line} was skipped as a total")
-            return
+        """Read a row of the hosts, the sites or the fabric."""
         if not self.table:
             raise InputError(explain_missing_header(cells))
-        if len(cells) > len(self.columns):
-            headings = ",".join(column.heading for column in self.columns)
-            raise InputError(f"there are {len(cells)} cells under {len(self.columns)} columns ({headings})")
+        require_column_for_each_cell(len(cells), self.columns)
         cells_by_role = {}
-        has_success = any(column.role in ("success", "connected") for column in self.columns)
-        may_hide_failures = self.table == "from" and not self.has_given_roles and not has_success
         for column, cell in zip(self.columns, cells, strict=False):
-            if column.role != IGNORED_ROLE and cell:
-                if column.role in QUANTITY_COLUMNS:
-                    cells_by_role[column.role] = self._read_quantity(column, cell)
-                else:
-                    cells_by_role[column.role] = cell
-            elif may_hide_failures and may_mean_no_link(column.heading, cell):
-                raise InputError(
-                    f"{column.heading!r} is {cell}, so the link may not exist; pass "
-                    f"{format_header_with_role(self.columns, column, IGNORED_ROLE)} to ignore that column, or "
-                    f"{format_header_with_role(self.columns, column, 'success')} to leave out such links"
-                )
-        for name in REQUIRED_COLUMNS[self.table]:
-            if name not in cells_by_role:
-                raise InputError(f"the column {name} is empty; expected a value")
-        if self.table == "from":
-            self._read_link(line, cells_by_role)
-        else:
-            self.tables[self.table].append((line, cells_by_role))
-
-    def _read_quantity(self, column: InputColumn, cell: str) -> str:
-        if self.measurements.only_pairs and not column.unit:
-            column = column._replace(unit=UNITS_OF_UNUSED_VALUES.get(column.role, ""))
-        return normalise_quantity(column, cell, self.decimal_comma)
-
-    def _read_link(self, line: int, cells_by_role: dict[str, str]) -> None:
-        source, target = cells_by_role["source"], cells_by_role["target"]
-        # A link may appear twice only if the table has extra columns, such as a date, that distinguish the rows.
-        if all(column.role != IGNORED_ROLE for column in self.columns) or "*" in (source, target):
-            record_unique_key(
-                self.link_lines, (parse_link_end(source), parse_link_end(target)), line, f"the link {source},{target}"
-            )
-        measured = self.measurements.of(source, target, line)
-        if cells_by_role.get("success") and parse_on_off(cells_by_role["success"]) is False:
-            return
-        states = (column for column in self.columns if column.role == "connected")
-        if not all(read_link_state(column.heading, cells_by_role.get("connected", "")) for column in states):
-            return
-        values = {
-            name: cells_by_role[name]
-            for name in MEASUREMENT_ROLES
-            if cells_by_role.get(name, "").lower() not in MISSING_MEASUREMENT_WORDS
-        }
-        if "bandwidth" in values:
-            measured.bandwidths.append(self._parse_bandwidth(values["bandwidth"]))
-        if "latency" in values:
-            measured.latencies.append(parse_seconds(values["latency"], "the column latency"))
-        elif "rtt" in values:
-            measured.add_round_trip(parse_seconds(values["rtt"], "the column rtt"))
-
-    def _parse_bandwidth(self, text: str) -> float:
-        rate = parse_rate(text, "the column bandwidth")
-        heading = next(column.heading for column in self.columns if column.role == "bandwidth")
-        if rate < MIN_PLAUSIBLE_BYTES_PER_SECOND and heading.lower() in ("throughput_sent", "throughput_received"):
-            raise InputError(
-                f"the values in the column {heading} are too small to be in bit/s; add its unit, as in {heading} "
-                "[Mbit/s]"
-            )
-        return rate
+            if column.role in QUANTITY_COLUMNS and cell:
+                cells_by_role[column.role] = normalise_quantity(column, cell, self.decimal_comma)
+            elif column.role != IGNORED_ROLE and cell:
+                cells_by_role[column.role] = cell
+        for role in REQUIRED_COLUMNS[self.table]:
+            require_value(role, role in cells_by_role)
+        self.tables[self.table].append((line, cells_by_role))
 
     def _read_matrix(self, line: int, header: Sequence[str], matrix: Sequence[Row]) -> None:
         corner, *names = header
@@ -253,6 +251,8 @@ class _LinksFileParser:
         roles = [parse_heading(word, LINK_ROLES[:2]).role for word in words]
         ends = [role for role in roles if role != IGNORED_ROLE]
         transposed = ends == ["target", "source"]  # with "To \ From" in the corner, rows are receivers
+        is_round_trip = any(map(HEADING_PATTERNS["rtt"].fullmatch, words))
+        is_one_way = any(map(HEADING_PATTERNS["latency"].fullmatch, words))
         with prefixing_errors(f"line {line}"):
             refuse_totals_in_matrix(names)
             unit = find_unit(corner)
@@ -265,30 +265,37 @@ class _LinksFileParser:
                     raise InputError(
                         f"this matrix row has {len(cells)} values, but the header names {len(names)} hosts"
                     )
-                for column_name, cell in zip(names, cells, strict=False):
-                    if cell.strip("-") and column_name != row_name:
-                        pair = (column_name, row_name) if transposed else (row_name, column_name)
-                        text = normalise_quantity(column._replace(role=column_name), cell, self.decimal_comma)
-                        measured = self.measurements.of(*pair, row_line)
-                        self._read_cell(measured, text, f"the column {column_name}", (line, words))
+                others = np.array(names[: len(cells)], dtype=object)
+                values = np.array(cells, dtype=object)
+                is_link = np.fromiter(map(str.strip, cells, repeat("-")), object).astype(bool) & (others != row_name)
+                pairs = self._read_matrix_row(row_line, row_name, others[is_link], values[is_link], column, transposed)
+            if is_round_trip:
+                pairs.latency[:] /= 2
+            elif not is_one_way and not np.isnan(pairs.latency).all():
+                self.unnamed_times_line = line
+            self.measurements.add_pairs(pairs)
 
-    def _read_cell(self, measured: PairMeasurements, text: str, what: str, corner: Row) -> None:
-        """Read a cell of a matrix. `corner` has the line and the words of the matrix's first cell."""
-        if text.lower() in MISSING_MEASUREMENT_WORDS:
-            return
-        if text[-1].isdigit():
-            raise InputError(f"{what} is {text!r}, {NO_MATRIX_UNIT_MESSAGE}")
-        if text.lstrip("0123456789.,eE+- ") not in TIME_UNITS:
-            measured.bandwidths.append(parse_rate(text, what))
-            return
-        line, words = corner
-        seconds = parse_seconds(text, what)
-        if any(map(HEADING_PATTERNS["rtt"].fullmatch, words)):
-            measured.add_round_trip(seconds)
-            return
-        measured.latencies.append(seconds)
-        if not any(map(HEADING_PATTERNS["latency"].fullmatch, words)):
-            self.unnamed_times_line = line
+    def _read_matrix_row(
+        self, line: int, name: str, others: Cells, cells: Cells, corner: InputColumn, transposed: bool
+    ) -> Pairs:
+        """Read the cells between the host `name` and the `others`. Each cell may be a rate or a time."""
+        ends = (others, [name] * len(others)) if transposed else ([name] * len(others), others)
+        pairs = self.measurements.parse_pairs(*ends, [line] * len(others))
+        are_rates = corner.unit not in TIME_UNITS
+        values = pairs.bandwidth if are_rates else pairs.latency
+        values[:] = read_plain_quantities(cells, corner.unit, self.decimal_comma, are_rates=are_rates)
+        for k in np.flatnonzero(np.isnan(values)).tolist():
+            text = normalise_quantity(corner._replace(role=others[k]), cells[k], self.decimal_comma)
+            what = f"the column {others[k]}"
+            if text.lower() in MISSING_MEASUREMENT_WORDS:
+                continue
+            if text[-1].isdigit():
+                raise InputError(f"{what} is {text!r}, {NO_MATRIX_UNIT_MESSAGE}")
+            if text.lstrip("0123456789.,eE+- ") in TIME_UNITS:
+                pairs.latency[k] = parse_seconds(text, what)
+            else:
+                pairs.bandwidth[k] = parse_rate(text, what)
+        return pairs
 
     def _refuse_broken_matrix(self, position: int) -> None:
         """Raise `InputError` if the rows look like a matrix, but its row names differ from its column names."""
@@ -320,7 +327,14 @@ class _LinksFileParser:
             )
 
 
-def _is_table_start(rows: list[Row], k: int) -> bool:
+def _has_decimal_commas(file: FlatTable) -> bool:
+    if file.separator in ",;":
+        return file.separator == ";"
+    text = "\n".join(file.rows.cells.tolist())
+    return "," in text and bool(re.search("[0-9],[0-9]", text))
+
+
+def _is_table_start(rows: Sequence[Row], k: int) -> bool:
     return bool(
         table_of_header(rows[k][1]) or match_rows_to_column_names(rows, k) or find_unnamed_link_columns(rows, k)
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import re
+from collections.abc import Sequence
 from typing import NamedTuple, TypeAlias
 
 from topokit.errors import InputError
@@ -43,6 +44,22 @@ class Table(NamedTuple):
     header_rows: int | None = None  # known only for Python objects: 1 for a frame, and 0 for a list
 
 
+class TableLines(NamedTuple):
+    """The lines of a table without comments and markup, its separator, and notes on skipped lines."""
+
+    lines: list[str]
+    separator: str
+    notes: list[str]
+
+    def split(self) -> Table:
+        """Split the lines into cells."""
+        rows = split_rows(self.lines, self.separator)
+        if _lacks_heading_of_row_numbers(self.lines, rows):
+            line, headings = rows[0]
+            rows[0] = line, ["", *headings]
+        return Table(rows, self.separator, self.notes)
+
+
 def read_table(text: str) -> Table:
     r"""Read a table. Its separator is the tab, semicolon, ``|`` or comma that most lines have, or else a space.
 
@@ -59,6 +76,11 @@ def read_table(text: str) -> Table:
     >>> read_table("a b 0,25").rows
     [(1, ['a', 'b', '0,25'])]
     """
+    return clean_table_lines(text).split()
+
+
+def clean_table_lines(text: str) -> TableLines:
+    """Do the first half of `read_table`."""
     text = unwrap_numpy_scalars(text)
     if "(" in text and TUPLE_EDGE_PATTERN.search(text):
         text = TUPLE_CELL_PATTERN.sub(_quote_tuple, text)
@@ -72,12 +94,8 @@ def read_table(text: str) -> Table:
         content[0] = ""
     if "\"'" in text:
         content = [ESCAPED_FORMULA_PATTERN.sub('"', line) for line in content]
-    rows = split_rows(content, separator)
-    if _lacks_heading_of_row_numbers(content, rows):
-        line, headings = rows[0]
-        rows[0] = line, ["", *headings]
     notes = _notes_on_comments(lines, separator) if has_comments else []
-    return Table(rows, separator, notes)
+    return TableLines(content, separator, notes)
 
 
 def unwrap_numpy_scalars(text: str) -> str:
@@ -170,7 +188,7 @@ def _notes_on_comments(lines: list[str], separator: str) -> list[str]:
     ]
 
 
-def match_rows_to_column_names(rows: list[Row], first: int = 0) -> list[Row]:
+def match_rows_to_column_names(rows: Sequence[Row], first: int = 0) -> list[Row]:
     r"""Detect a matrix with row and column names whose header is ``rows[first]``, and return its data rows.
 
     Return an empty list if there is no such matrix.
