@@ -81,7 +81,8 @@ def as_schedule(
           ``receiver``), ``weight``, ``connected``, ``round``, ``date``, ``time`` (or ``start``), ``end``, ``duration``,
           ``state``, and ``delivery`` or ``loss``, twice if each direction has a column; ``-`` ignores a column. Links
           that never deliver are left out. For a matrix of rates from each row to each column, pass ``"delivery"`` or
-          ``"loss"`` alone. A list has one header for each table: the graph, the loss rates and the label counts. If
+          ``"loss"`` alone. A list has one header for each table: the graph, the loss rates and the label counts.
+          ``"source=a,target=b"`` names columns by their headings; the others are then read as without `header`. If
           `link_failures` is a table, the last header with rates describes it. A row is no link if ``connected`` is 0,
           false, no or empty. A skipped ``round``, or a row without nodes, is an empty round. A ``time`` is seconds, a
           time of day on its ``date``, or a date and time (by default UTC); ``time_ms`` or ``time[h]`` sets another

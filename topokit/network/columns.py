@@ -8,7 +8,7 @@ from difflib import get_close_matches
 
 import numpy as np
 
-from topokit.errors import InputError, join_with_and
+from topokit.errors import InputError
 from topokit.network.parts import RESERVED_HOST_NAMES
 from topokit.network.quantities import RATE_UNITS, TIME_UNITS
 from topokit.text import columns as roles
@@ -46,7 +46,8 @@ AMBIGUOUS_HEADINGS |= dict.fromkeys(("speed", "rate", "capacity"), "bandwidth")
 BIT_RATE_HEADINGS = {"bits_per_second", "throughput_sent", "throughput_received"}
 NO_MEASUREMENT_MESSAGE = (
     "no column is named as a bandwidth or a latency; pass an edge list in place of the topology, without --links, or "
-    "name the columns of measured links, as in --header source,target,bandwidth_mbps,latency_ms"
+    "name the columns of measured links, as in --header source,target,bandwidth_mbps,latency_ms, or by their headings, "
+    "as in --header source=HEADING,target=HEADING,bandwidth_mbps=HEADING"
 )
 MISSING_MEASUREMENT_WORDS = MISSING_VALUE_WORDS | {"", "timeout", "unreachable", "failed"}
 
@@ -130,12 +131,11 @@ def find_unnamed_link_columns(rows: Sequence[Row], k: int) -> list[InputColumn]:
 
 def explain_missing_header(cells: Sequence[str]) -> str:
     """Explain why the first row of a file is not the header of a table."""
-    if any(map(_may_be_measurement, assign_roles_by_heading(cells, roles.LINK_ROLES))):
-        headings = join_with_and([repr(cell[:20]) for cell in cells], most=6)
-        return (
-            f"it is unclear which of the columns {headings} hold a link's two ends; call them source and target, or "
-            "name each column in --header, with - for unused ones"
-        )
+    columns = filter(_may_be_measurement, assign_roles_by_heading(cells, roles.LINK_ROLES))
+    measured = [roles.possible_role(each.heading) if each.role == IGNORED_ROLE else each.role for each in columns]
+    if measured:
+        advice = roles.offer_header_names(cells, ["source", "target", measured[0]])
+        return f"it is unclear which columns hold a link's two ends; call them source and target, or {advice}"
     return NO_MEASUREMENT_MESSAGE
 
 
@@ -147,7 +147,8 @@ def validate_columns(
     ignored = [column.heading for column in columns if column.role == IGNORED_ROLE and column.heading]
     absent = [role for role in COLUMNS_BY_TABLE[table] if role not in (*used, "rtt", "success", "connected")]
     if not is_given:
-        _refuse_misspelled_headings(ignored, used.values(), absent)
+        unnamed = [each.heading for each in columns if each.heading in ignored and not each.is_named]
+        _refuse_misspelled_headings(unnamed, used.values(), absent)
     if missing := [role for role in REQUIRED_COLUMNS[table] if role in absent]:
         raise InputError(f"the column {missing[0]} is missing; expected {', '.join(COLUMNS_BY_TABLE[table])}")
     if table == "from" and used.keys().isdisjoint(MEASUREMENT_ROLES):

@@ -91,7 +91,7 @@ class LinkRowsReader:
             cells_by_role[column.role] = cells
             if column.role in MEASUREMENT_ROLES:
                 quantities[column.role] = _QuantityColumn(column, cells, self.decimal_comma)
-            elif column.role == IGNORED_ROLE and self.may_hide_failures:
+            elif column.role == IGNORED_ROLE and self.may_hide_failures and not column.is_named:
                 self._refuse_hidden_failures(column, cells)
         for role in ENDPOINT_ROLES:
             require_value(role, all(cells_by_role[role]))

@@ -30,6 +30,9 @@ from topokit.text.columns import (
     assign_roles,
     describe_column_roles,
     format_header_with_role,
+    header_test_for,
+    is_header_by_name,
+    offer_header_names,
     parse_on_off,
     read_columns,
     require_headings_for_all_cells,
@@ -229,7 +232,7 @@ def _table_from_frame(frame: Any, header: str | None = None) -> LossTable:
 
 
 def _parse_loss_table(origin: str, table: Table, header: str | None) -> LossTable:
-    data = read_columns(table, is_edge_header)
+    data = read_columns(table, header_test_for(header, is_edge_header))
     rows = data.rows
     if not rows:
         raise InputError("the table has no links; expected rows of source,target,loss")
@@ -276,8 +279,10 @@ def _assign_loss_roles(data: ColumnTable, header: str | None) -> list[InputColum
     """Give the columns their roles. Without a header, three columns are the source, the target and the loss."""
     if header is not None:
         # The header may also describe the table as a graph, whose weights are ignored.
-        named = apply_header_roles(data.columns, header, (*LOSS_TABLE_ROLES, "weight"))
+        named = apply_header_roles(data, header, (*LOSS_TABLE_ROLES, "weight"))
         columns = [column._replace(role=IGNORED_ROLE) if column.role == "weight" else column for column in named]
+        if is_header_by_name(header):
+            columns = [column if column.is_named else _ignore_other_states(column) for column in columns]
     elif has_named_columns(data):
         require_headings_for_all_cells(data)
         by_heading = assign_roles(data.columns, LOSS_TABLE_ROLES)
@@ -288,13 +293,14 @@ def _assign_loss_roles(data: ColumnTable, header: str | None) -> list[InputColum
         columns = []
     roles = {"loss" if column.role in RATE_ROLES else column.role for column in columns}
     if missing := [role for role in DEFAULT_COLUMNS if role not in roles]:
-        headings = join_with_and([repr(column.heading[:20]) for column in data.columns], most=6)
+        advice = "pass one role for each column in --header, with - for unused ones"
+        if data.headings:
+            advice = offer_header_names(data.headings, DEFAULT_COLUMNS)
         raise InputError(
-            f"no column has the role {missing[0]} among {headings}; name the columns source, target, and loss or "
-            "delivery, or pass one role for each column in --header, with - for unused ones; the loss is the share of "
-            "messages that do not arrive"
+            f"no column has the role {missing[0]}; call the columns source, target, and loss or delivery, or "
+            f"{advice}; the loss is the share of messages that do not arrive"
         )
-    if header is None and roles.isdisjoint(STATE_ROLES):
+    if (header is None or is_header_by_name(header)) and roles.isdisjoint(STATE_ROLES):
         _refuse_unread_link_states(columns)
     return columns
 
@@ -309,7 +315,8 @@ def _ignore_other_states(column: InputColumn) -> InputColumn:
 def _refuse_unread_link_states(columns: list[InputColumn]) -> None:
     for column in columns:
         cells = set(column.cells)
-        if column.role != IGNORED_ROLE or not any(may_mean_no_link(column.heading, cell) for cell in cells):
+        has_role = column.is_named or column.role != IGNORED_ROLE
+        if has_role or not any(may_mean_no_link(column.heading, cell) for cell in cells):
             continue
         advice = "delete the rows of such links"
         if None not in map(parse_on_off, cells):

@@ -65,7 +65,7 @@ class Measurements:
     def has_wildcard(self, pairs: Pairs) -> BoolArray:
         """Return for each pair whether its source or its target is ``*``."""
         wildcard = self.ends.get(None, -1)
-        return np.logical_or(pairs.source == wildcard, pairs.target == wildcard)
+        return np.asarray((pairs.source == wildcard) | (pairs.target == wildcard))
 
     def links(self, bandwidth: float | None, latency: float | None, *, exact: bool) -> Pairs:
         """Return the links, whose sources and targets are indices into `ends`.

@@ -173,7 +173,8 @@ class Network(PickledWithoutCaches):
         bandwidth, latency : str or float, optional
             The bandwidth of all links, if the file has only latencies, and the latency of the links that have none.
         header : str, optional
-            The roles of the columns of a single table of links, such as ``"source,target,-,rtt_ms"``.
+            The roles of the columns of a single table of links, such as ``"source,target,-,rtt_ms"``, or by their
+            headings, ``"source=a,target=b,rtt_ms=c"``.
 
         Notes
         -----

@@ -45,6 +45,8 @@ from topokit.text.columns import (
     assign_roles_by_heading,
     describe_titles,
     find_header,
+    header_test_for,
+    is_header_by_name,
     parse_heading,
     read_columns,
     refuse_totals_in_matrix,
@@ -104,13 +106,19 @@ class _LinksFileParser:
 
     def read_with_roles(self, header: str) -> None:
         """Read all rows as one table of links, with the roles of ``--header``."""
-        data = read_columns(
-            self.file.as_table(), lambda rows, k: _is_table_start(rows, k) or numbers_the_columns(rows, k)
-        )
+        is_header = header_test_for(header, lambda rows, k: _is_table_start(rows, k) or numbers_the_columns(rows, k))
+        data = read_columns(self.file.as_table(), is_header)
         self.notes += data.notes
-        columns = apply_header_roles(data.columns, header, LINK_ROLES)
-        columns = self._with_needed_units(validate_columns("from", columns, self.notes, is_given=True))
-        reader = LinkRowsReader(columns, self.measurements, decimal_comma=self.decimal_comma, has_given_roles=True)
+        columns = apply_header_roles(data, header, LINK_ROLES)
+        is_by_name = is_header_by_name(header)
+        if is_by_name:  # the other columns are read as without the option
+            rows = [(data.header_line, data.headings), *data.rows]
+            only_pairs = self.measurements.only_pairs
+            require_clear_measurements("from", columns, rows, given=self.given, only_pairs=only_pairs, is_first=True)
+        columns = self._with_needed_units(validate_columns("from", columns, self.notes, is_given=not is_by_name))
+        reader = LinkRowsReader(
+            columns, self.measurements, decimal_comma=self.decimal_comma, has_given_roles=not is_by_name
+        )
         reader.read(self._without_totals(FlatRows.of(data.rows)))
 
     def read_at(self, position: int) -> int:
@@ -279,8 +287,9 @@ class _LinksFileParser:
         self, line: int, name: str, others: Cells, cells: Cells, corner: InputColumn, transposed: bool
     ) -> Pairs:
         """Read the cells between the host `name` and the `others`. Each cell may be a rate or a time."""
-        ends = (others, [name] * len(others)) if transposed else ([name] * len(others), others)
-        pairs = self.measurements.parse_pairs(*ends, [line] * len(others))
+        names = np.full(len(others), name, dtype=object)
+        sources, targets = (others, names) if transposed else (names, others)
+        pairs = self.measurements.parse_pairs(sources, targets, np.full(len(others), line))
         are_rates = corner.unit not in TIME_UNITS
         values = pairs.bandwidth if are_rates else pairs.latency
         values[:] = read_plain_quantities(cells, corner.unit, self.decimal_comma, are_rates=are_rates)

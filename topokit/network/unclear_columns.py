@@ -12,7 +12,7 @@ from topokit.text.columns import (
     MEASUREMENT_ROLES,
     InputColumn,
     fill_columns,
-    format_header_option,
+    format_header_of,
     possible_role,
     roles_left,
     split_name_and_unit,
@@ -39,7 +39,8 @@ def require_clear_measurements(
     if table == "from":  # the options do not apply to sites
         taken.update(given)
     free_roles = roles_left(COLUMNS_BY_TABLE[table], taken)
-    positions = [k for k, column in enumerate(columns) if possible_role(column.heading) in free_roles]
+    unnamed = [k for k, column in enumerate(columns) if not column.is_named]
+    positions = [k for k in unnamed if possible_role(columns[k].heading) in free_roles]
     if not positions:
         return
     below = rows_of_table(rows, 0)
@@ -81,7 +82,7 @@ def _advice_on_using(columns: Sequence[InputColumn], unclear: Sequence[InputColu
     plain = join_with_and([repr(_plain_heading(heading, role)) for heading, role in role_of.items()])
     advice = f"to use {uses}, write {plain} instead"  # this also works where a function takes only the file's path
     if is_only_table and not may_hide_failures:
-        option = format_header_option([role_of.get(column.heading, column.role) for column in columns])
+        option = format_header_of([each._replace(role=role_of.get(each.heading, each.role)) for each in columns])
         advice += f", or pass {option}"
     return advice
 

@@ -32,13 +32,18 @@ from topokit.text.columns import (
     assign_roles_by_heading,
     fill_columns,
     find_header,
+    format_header_of,
     format_header_option,
     has_sender_heading,
+    header_test_for,
+    is_header_by_name,
     is_index_sequence,
     is_number_cell,
+    offer_header_names,
     parse_on_off,
     read_columns,
     require_headings_for_all_cells,
+    split_header,
 )
 from topokit.text.pairs import (
     ENDPOINT_ROLES,
@@ -99,8 +104,9 @@ def build_edge_table(table: Table, options: ReadOptions, notes: list[str]) -> Ed
     """Give the columns their roles. Raise `GraphError`, with a value for ``--header``, if they are unclear."""
     rows = table.rows
     is_file = table.header_rows is None
+    is_by_name = is_header_by_name(options.header)
     if table.separator == " " and has_signs_between_nodes(rows):
-        headings = options.header.split(",") if options.header else find_edge_headings(table)
+        headings = options.header.split(",") if options.header and not is_by_name else find_edge_headings(table)
         rows = join_words_of_targets(rows, len(headings))
     is_simulated = is_one_simulator_trace(rows)
     if is_simulated:
@@ -110,7 +116,7 @@ def build_edge_table(table: Table, options: ReadOptions, notes: list[str]) -> Ed
     attributes = {line: table.separator.join(cells[2:]) for line, cells in rows if has_attribute_dict(cells)}
     if attributes:
         rows = [(line, cells[:2] if line in attributes else cells) for line, cells in rows]
-    data = read_columns(table._replace(rows=rows), is_edge_header)
+    data = read_columns(table._replace(rows=rows), header_test_for(options.header, is_edge_header))
     notes += data.notes
     if not data.rows:
         raise GraphError("the file contains no edges")
@@ -118,8 +124,13 @@ def build_edge_table(table: Table, options: ReadOptions, notes: list[str]) -> Ed
     if header is None and is_simulated:
         header = "time,-,source,target,state" + ",-" * (len(data.columns) - 5)
     if header is not None:
-        columns = _check_role_combination(apply_header_roles(data.columns, header, EDGE_ROLES), data)
-        edges = EdgeTable(data.rows, columns, attributes, is_given=True, one_way="sender" in header.lower())
+        columns = apply_header_roles(data, header, EDGE_ROLES)
+        if is_by_name:
+            columns = _without_conflicting_roles(columns, options)
+        columns = _check_role_combination(columns, data)
+        says_sender = any("sender" in role.lower() for role, _ in split_header(header))
+        one_way = says_sender or (is_by_name and has_sender_heading(columns))
+        edges = EdgeTable(data.rows, columns, attributes, is_given=True, one_way=one_way)
     else:
         has_header = has_named_columns(data)
         if has_header:
@@ -129,7 +140,7 @@ def build_edge_table(table: Table, options: ReadOptions, notes: list[str]) -> Ed
         columns = _with_direction_of_arrows(columns)
         edges = EdgeTable(data.rows, columns, attributes, has_header=has_header, one_way=has_sender_heading(columns))
     require_known_edge_types(edges)
-    if not edges.is_given:
+    if is_by_name or not edges.is_given:
         require_roles_for_deciding_columns(edges, options)
     return edges
 
@@ -152,12 +163,17 @@ def _unknown_roles_error(data: ColumnTable, reason: str) -> GraphError:
 
 
 def _assign_roles_by_headings(data: ColumnTable, options: ReadOptions) -> list[InputColumn]:
-    """Give the columns the roles of their headings. A role that needs another one, or excludes it, is left out."""
+    """Give the columns the roles of their headings."""
     require_headings_for_all_cells(data)
     columns = with_endpoint_roles(assign_roles(data.columns, EDGE_ROLES))
     if not columns:
-        headings = join_with_and([repr(column.heading[:20]) for column in data.columns], most=6)
-        raise _unknown_roles_error(data, f"line {data.header_line} does not name the two node columns among {headings}")
+        advice = offer_header_names(data.headings, ENDPOINT_ROLES)
+        raise GraphError(f"line {data.header_line} does not name the two node columns; {advice}")
+    return _without_conflicting_roles(columns, options)
+
+
+def _without_conflicting_roles(columns: list[InputColumn], options: ReadOptions) -> list[InputColumn]:
+    """Leave out a heading's role if it needs another one, or excludes it. Those from ``--header`` stay."""
     by_role = {column.role: column for column in columns}
     unused = {column.role for column in columns if column.heading.lower() in EVENT_COUNT_HEADINGS}
     if "round" in by_role and not by_role.keys().isdisjoint({"time", "date"}):
@@ -170,6 +186,7 @@ def _assign_roles_by_headings(data: ColumnTable, options: ReadOptions) -> list[I
         unused |= {"end", "duration"}
     elif "end" in roles:
         unused.add("duration")
+    unused -= {column.role for column in columns if column.is_named}
     columns = [column._replace(role=IGNORED_ROLE) if column.role in unused else column for column in columns]
     _require_cells_of_role(columns, roles)
     return columns
@@ -178,6 +195,8 @@ def _assign_roles_by_headings(data: ColumnTable, options: ReadOptions) -> list[I
 def _require_cells_of_role(columns: list[InputColumn], roles: Collection[str]) -> None:
     """Refuse the cells that a heading with several meanings does not explain."""
     for column in columns:
+        if column.is_named:
+            continue
         if column.role == "state":
             wrong = next((cell for cell in column.cells if cell and cell.lower() not in LINK_EVENT_WORDS), None)
             if wrong is not None:
@@ -231,8 +250,7 @@ def _quote_headings(columns: Sequence[InputColumn], roles: Collection[str]) -> s
 
 
 def _header_without(columns: Sequence[InputColumn], roles: Collection[str]) -> str:
-    remaining = [IGNORED_ROLE if column.role in roles else column.role for column in columns]
-    return format_header_option(remaining, has_sender_heading(columns))
+    return format_header_of([each._replace(role=IGNORED_ROLE) if each.role in roles else each for each in columns])
 
 
 def _assign_roles_by_position(data: ColumnTable, options: ReadOptions, is_file: bool) -> list[InputColumn]:
@@ -243,6 +261,8 @@ def _assign_roles_by_position(data: ColumnTable, options: ReadOptions, is_file: 
         raise GraphError(f"line {line}: an edge needs source,target, found {cells[0][:40]!r}")
     if width > 2:
         _require_regular_rows(data, is_file)
+    if is_file and not data.headings and len(data.rows) > 1:
+        _refuse_numbers_of_columns(line, cells)
     has_only_data = width == len(data.columns)  # an index or an arrow shows where the nodes are
     if is_file and has_only_data and _may_number_the_rows(data.columns):
         raise _row_numbers_error(data)
@@ -252,6 +272,18 @@ def _assign_roles_by_position(data: ColumnTable, options: ReadOptions, is_file: 
     if width == 3:
         _require_clear_weights(data, columns, options, is_file)
     return columns
+
+
+def _refuse_numbers_of_columns(line: int, cells: Sequence[str]) -> None:
+    """Refuse a first line 0,1,2, which pandas writes above unnamed columns. The line 0,1 is an edge, as in networkx."""
+    if len(cells) < 3 or list(cells) != list(map(str, range(len(cells)))):
+        return
+    roles = [*ENDPOINT_ROLES, "weight", *[IGNORED_ROLE] * (len(cells) - 3)]
+    as_header = format_header_option([f"{role}={cell}" for role, cell in zip(roles, cells, strict=True)])
+    raise GraphError(
+        f"line {line} may number the columns, as pandas does, or be an edge from 0 to 1 of weight 2; if it is a "
+        f"header, pass {as_header}, and if it is an edge, pass {format_header_option(roles)} (in Python, header=)"
+    )
 
 
 def _require_regular_rows(data: ColumnTable, is_file: bool) -> None:

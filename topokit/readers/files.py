@@ -103,12 +103,14 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
     - A line such as ``hub - Room 1``, in which 1 may be a weight; write ``hub - "Room 1"``.
     - An edge list without a header whose first column may only number the rows, or whose weight may be a second
       neighbour, as in ``1 -> 2, 4``.
+    - An edge list whose first line is ``0,1,2``, which may be the header that pandas writes.
     - An edge list with both directions of most edges, but not of all.
     - An unknown column that may say which nodes are linked or when, and an empty latency.
     - A heading such as ``build_step`` or ``disk_latency_ms``, whose last word suggests a role that nothing else
       supplies, if its cells fit that role.
     - Label counts of five or more rows with a column that is the sum of the others, or that stands beside percentages
       which sum to 100.
+    - Label counts in JSON that are complete and not symmetric, with the same numbers as keys on both levels.
 
     Examples
     --------

@@ -36,7 +36,9 @@ class RateMatrix(NamedTuple):
 
 def is_rate_matrix_header(header: str | None) -> bool:
     """Return whether ``--header`` has only one role, delivery or loss, which then applies to all cells."""
-    return header is not None and "," not in header and parse_heading(header.strip(), RATE_ROLES).role in RATE_ROLES
+    if header is None or "," in header or "=" in header:
+        return False
+    return parse_heading(header.strip(), RATE_ROLES).role in RATE_ROLES
 
 
 def read_rate_matrix(what: Any, header: str, suffix: str = "") -> RateMatrix:

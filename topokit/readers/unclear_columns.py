@@ -45,6 +45,8 @@ def require_roles_for_deciding_columns(table: EdgeTable, options: ReadOptions) -
     """Refuse to pass over a column that may say which links exist, when, or how reliably."""
     doubts = {}
     for k, column in enumerate(table.columns):
+        if column.is_named:
+            continue
         doubt = None
         if column.role == "weight":
             doubt = _doubt_about_weights(table, column)

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import combinations
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -41,6 +42,10 @@ from topokit.text.words import is_total_heading, names_a_total
 LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
 EXPECTED_SHAPE_TEXT = "expected one row per node and one column per class"
 JSON_FORMAT_TEXT = 'JSON of the form {node: {label: count}}, such as {"0": {"cat": 30, "dog": 5}, "1": {"dog": 20}}'
+JSON_ORIENTATION_ADVICE = (
+    "for {node: {label: count}}, pass --header node,label,count, and for {label: {node: count}}, which pandas' "
+    "to_json() writes by default, pass --header label,node,count (in Python, header=)"
+)
 PRINTED_DICT_PATTERN = re.compile(r"\{\s*([0-9]+|'[^']*')\s*:")  # the start of a dictionary, as Python prints it
 NUMBERED_NODE_PATTERN = re.compile(r"(?i)(node|client|worker|rank|site|host|machine|party|user|device)[\W_]?[0-9]+")
 SAVED_COUNTS_START = b'"node",'  # topokit quotes the headings of the counts that it saves, and pandas does not
@@ -191,9 +196,11 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
         indices are left out by their headings. If a class has such a name, begin it with ``class_``. Beside numbered
         classes, any other column, such as ``seed`` or ``other``, is an error unless `header` gives its role.
         Convert a frame with ``to_json(orient="index")`` or ``to_dict(orient="index")``. By default, pandas puts the
-        classes first. With as many classes as nodes, that is noticed only if the nodes have names other than numbers.
+        classes first. A JSON file that could be either, because both levels have the same numbers as keys, needs a
+        `header`. A mapping is always read with the nodes first.
     header : str, optional
-        The roles of a text table's columns, such as ``"node,-,count,count"`` or ``"label,node,count"``.
+        The roles of a text table's columns, such as ``"node,-,count,count"`` or ``"node=site,-=seed"``. For JSON,
+        ``"node,label,count"`` or ``"label,node,count"`` says whether the outer keys are the nodes or the labels.
 
     Raises
     ------
@@ -234,8 +241,7 @@ def read_label_counts(what: LabelCountsLike, header: str | None = None) -> Label
         if header is None:
             raw = _check_rows_are_nodes(_parse_counts_file(data))
         else:
-            text = decode_text(data)
-            raw = counts_from_table(read_table(text), text.split("\n"), header)
+            raw = _parse_counts_with_roles(decode_text(data), header)
         return replace(_validate_counts(raw), origin=os.fspath(what))
 
 
@@ -256,7 +262,9 @@ def _parse_counts_file(data: bytes) -> RawLabelCounts:
     text = decode_text(data)
     try:
         if text.lstrip().startswith(("{", "[")):
-            return _counts_from_object(read_json(text))
+            content = read_json(text)
+            _refuse_square_json(content)
+            return _counts_from_object(content)
         return counts_from_table(read_table(text), text.split("\n"))
     except InputError:
         if PRINTED_DICT_PATTERN.search(text):
@@ -264,6 +272,39 @@ def _parse_counts_file(data: bytes) -> RawLabelCounts:
                 f"the file has a printed dictionary; use json.dump to save it as {JSON_FORMAT_TEXT}"
             ) from None
         raise
+
+
+def _parse_counts_with_roles(text: str, header: str) -> RawLabelCounts:
+    """Read a table with the roles of ``--header``. In JSON, they are those of the outer keys, then the inner ones."""
+    if not text.lstrip().startswith("{"):
+        return counts_from_table(read_table(text), text.split("\n"), header)
+    content = read_json(text)
+    roles = [role.strip() for role in header.split(",")]
+    if roles not in (["node", "label", "count"], ["label", "node", "count"]) or not _is_table_of_keys(content):
+        raise InputError(f"--header can only say which keys of a JSON table are the nodes; {JSON_ORIENTATION_ADVICE}")
+    if roles[0] == "label":
+        nodes: dict[str, dict[str, Any]] = {}
+        for label, counts in content.items():
+            for node, number in counts.items():
+                nodes.setdefault(node, {})[label] = number
+        content = nodes
+    return _with_summary(_counts_from_object(content))
+
+
+def _is_table_of_keys(content: Any) -> bool:
+    return isinstance(content, dict) and all(isinstance(row, dict) for row in content.values())
+
+
+def _refuse_square_json(content: Any) -> None:
+    """Refuse a complete table with the same numbers as keys on both levels, unless both readings are the same."""
+    if not _is_table_of_keys(content) or any(name_as_integer(key) is None for key in content):
+        return
+    if any(row.keys() != content.keys() for row in content.values()):
+        return
+    if any(content[outer][inner] != content[inner][outer] for outer, inner in combinations(content, 2)):
+        raise InputError(
+            f"both levels of keys are the same numbers, so either may be the nodes; {JSON_ORIENTATION_ADVICE}"
+        )
 
 
 def counts_of_csv(data: bytes, header: str | None = None) -> LabelCounts:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,13 +20,19 @@ from topokit.text.columns import (
     IGNORED_ROLE,
     LABEL_COUNT_ROLES,
     ColumnTable,
+    HeaderTest,
     InputColumn,
+    apply_header_names,
     apply_header_roles,
     are_mostly_words,
+    assign_roles,
     describe_column_roles,
     fill_columns,
+    header_test_for,
+    is_header_by_name,
     is_index_sequence,
     is_number_cell,
+    offer_header_names,
     parse_heading,
     read_columns,
 )
@@ -69,15 +75,18 @@ def _role_of_heading(heading: str) -> str:
 
 def counts_from_table(table: Table, lines: Sequence[str] = (), roles: str | None = None) -> RawLabelCounts:
     """Read the label counts in a table. `lines` are the lines of its file, and `roles` is ``--header``."""
-    data = _read_count_columns(table)
+    data = _read_count_columns(table, header_test_for(roles, _is_header))
     if not any(is_number_cell(cell) for _, cells in data.rows for cell in cells):
         raise InputError("the file has no row of counts; expected one row per node and one column per class")
     if lines:
         _require_full_rows(data.rows, len(data.headings), lines, table.separator)
     notes = list(data.notes)
     given_roles = roles or long_format_roles(data.headings)
-    if given_roles:
-        columns = apply_header_roles(data.columns, given_roles, LABEL_COUNT_ROLES)
+    if roles and is_header_by_name(roles):
+        columns = _assign_roles_by_name(data, roles)
+        notes.append(describe_column_roles(columns))
+    elif given_roles:
+        columns = apply_header_roles(data, given_roles, LABEL_COUNT_ROLES)
         notes.append(describe_column_roles(columns))
     else:
         if _is_transposed(data):
@@ -91,13 +100,13 @@ def counts_from_table(table: Table, lines: Sequence[str] = (), roles: str | None
     return raw._replace(notes=notes)
 
 
-def _read_count_columns(table: Table) -> ColumnTable:
+def _read_count_columns(table: Table, is_header: HeaderTest) -> ColumnTable:
     """Split a table into its header and its data. The margins that pandas calls "All" are totals."""
     rows = [(line, [cell.replace("\n", " ") for cell in cells]) for line, cells in table.rows]
-    data = read_columns(table._replace(rows=rows), _is_header, of_numbers=True)
+    data = read_columns(table._replace(rows=rows), is_header, of_numbers=True)
     if data.rows and data.headings[-1:] == data.rows[-1][1][:1] == ["All"]:
         rows = [(line, ["Total" if cell == "All" else cell for cell in cells]) for line, cells in rows]
-        return read_columns(table._replace(rows=rows), _is_header, of_numbers=True)
+        return read_columns(table._replace(rows=rows), is_header, of_numbers=True)
     return data
 
 
@@ -170,7 +179,7 @@ def _assign_wide_format_roles(data: ColumnTable) -> list[InputColumn]:
         refuse_long_table(data)
         raise InputError(
             f"the labels are in one column, but no column is known to hold their counts; {PER_SAMPLE_ROWS_ADVICE}; "
-            "otherwise, name the roles node, label and count with --header"
+            f"otherwise, {offer_header_names(headings, LABEL_COUNT_ROLES)}"
         )
     roles = ["count"] * len(data.columns)
     for k, heading in enumerate(headings):
@@ -182,6 +191,28 @@ def _assign_wide_format_roles(data: ColumnTable) -> list[InputColumn]:
     columns = [column._replace(role=role) for column, role in zip(data.columns, roles, strict=True)]
     require_clear_count_columns(columns, data, are_classes=not is_transposed)
     return columns
+
+
+def _assign_roles_by_name(data: ColumnTable, header: str) -> list[InputColumn]:
+    """Give the columns that ``--header`` names their roles. Unless it names counts, the other columns hold them."""
+    columns = apply_header_names(data, header, LABEL_COUNT_ROLES, _assign_unnamed_roles)
+    roles = {column.role for column in columns}
+    has_named_counts = any(column.is_named and column.role == "count" for column in columns)
+    if not has_named_counts and not {"node", "label"} <= roles:
+        require_clear_count_columns(columns, data, are_classes="label" not in roles)
+    return columns
+
+
+def _assign_unnamed_roles(columns: Sequence[InputColumn], roles: Collection[str]) -> list[InputColumn]:
+    """Give the `roles` that ``--header`` has left to the columns that it does not name."""
+    is_long = "node" not in roles and "label" not in roles
+    result = []
+    for column in assign_roles(columns, [role for role in roles if role != "count"]):
+        is_total = is_total_heading(column.heading) and not is_long
+        is_index = INDEX_HEADING_PATTERN.fullmatch(column.heading) or column.heading == "column 1"
+        is_count = "count" in roles and column.role == IGNORED_ROLE and not (is_total or is_index)
+        result.append(column._replace(role="count") if is_count else column)
+    return result
 
 
 def _find_name_column(data: ColumnTable) -> int | None:

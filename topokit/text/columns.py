@@ -6,11 +6,12 @@ The rules are stated in docs/own-topology.md. A role comes from a heading, from 
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Callable, Collection, Sequence
 from itertools import zip_longest
 from typing import NamedTuple, TypeAlias
 
-from topokit.errors import InputError, count, describe_choices
+from topokit.errors import InputError, count, describe_choices, join_with_and
 from topokit.text.cells import Row, Table
 from topokit.text.files import MISSING_VALUE_WORDS, read_number
 from topokit.text.words import NUMBERING_WORDS, heading_words, main_word, names_a_total
@@ -105,12 +106,19 @@ HeaderTest: TypeAlias = Callable[[list[Row], int], object]  # whether row k has 
 
 
 class InputColumn(NamedTuple):
-    """One column of a table. Its `unit` applies to the cells that have none."""
+    """One column of a table. Its `unit` applies to the cells that have none.
+
+    It `is_named` if ``--header`` has given it its role by its heading, as in ``source=a``.
+    """
 
     heading: str
     role: str = IGNORED_ROLE
     unit: str = ""
     cells: Sequence[str] = ()
+    is_named: bool = False
+
+
+RoleAssigner: TypeAlias = Callable[[Sequence[InputColumn], Collection[str]], list[InputColumn]]
 
 
 class ColumnTable(NamedTuple):
@@ -246,10 +254,94 @@ def _heading_vagueness(column: InputColumn) -> int:
     return 0 if name == column.role else 1
 
 
-def apply_header_roles(file_columns: Sequence[InputColumn], header: str, roles: Collection[str]) -> list[InputColumn]:
-    """Give a table's columns the roles in ``--header``. They keep their headings, and by default their units."""
-    width = len(file_columns)
-    columns = [parse_heading(word.strip(), roles) for word in header.split(",")]
+def is_header_by_name(header: str | None) -> bool:
+    """Return whether ``--header`` names columns by their headings, as in ``source=a,target=b``."""
+    return header is not None and "=" in header
+
+
+def split_header(header: str) -> list[tuple[str, str]]:
+    """Return the role and the heading in each entry of ``--header``. Roles by position have no headings.
+
+    Examples
+    --------
+    >>> split_header("source=a, target=city, state"), split_header("source,-")
+    ([('source', 'a'), ('target', 'city, state')], [('source', ''), ('-', '')])
+    """
+    if not is_header_by_name(header):
+        return [(word.strip(), "") for word in header.split(",")]
+    # A comma belongs to a heading, unless the next role follows it.
+    entries = [entry.partition("=") for entry in re.split(",(?=[^,]*=)", header)]
+    if not all(role.strip() and heading.strip() for role, _, heading in entries):
+        raise InputError(
+            f"--header {header[:80]!r} needs a role and a heading in each entry, as in source=a,target=b, or else only "
+            "roles, one for each column"
+        )
+    return [(role.strip(), " ".join(heading.split())) for role, _, heading in entries]
+
+
+def header_test_for(header: str | None, is_header: HeaderTest) -> HeaderTest:
+    """Return the test for the row that has the headings in ``--header``, or `is_header` if that names none."""
+    if header is None or not is_header_by_name(header):
+        return is_header
+    names = {heading.casefold() for _, heading in split_header(header)}
+
+    def has_named_headings(rows: list[Row], k: int) -> bool:
+        _, cells = rows[k]
+        if not names <= {" ".join(cell.split()).casefold() for cell in cells}:
+            return False
+        # Below other rows of this length, these words may be data.
+        return all(len(above) != len(cells) for _, above in rows[:k]) or bool(is_header(rows, k))
+
+    return has_named_headings
+
+
+def apply_header_names(
+    data: ColumnTable, header: str, roles: Collection[str], assign_others: RoleAssigner = assign_roles
+) -> list[InputColumn]:
+    r"""Give the columns that ``--header`` names their roles. The others get what is left by `assign_others`.
+
+    Examples
+    --------
+    >>> from topokit.text.cells import read_table
+    >>> data = read_columns(read_table("km,b,a,weight\n7,x,y,1"), lambda rows, k: k == 0)
+    >>> [column.role for column in apply_header_names(data, "source=a,target=b", EDGE_ROLES)]
+    ['-', 'target', 'source', 'weight']
+    """
+    require_headings_for_all_cells(data)
+    columns = list(data.columns)
+    for (_, heading), given in zip(split_header(header), _parse_header_roles(header, roles), strict=True):
+        position = _find_column(data, heading)
+        if columns[position].is_named:
+            raise InputError(f"--header names the column {heading!r} twice")
+        columns[position] = _with_given_role(columns[position], given)._replace(is_named=True)
+    taken = {column.role for column in columns}
+    if not taken.isdisjoint(RATE_ROLES):
+        taken.update(RATE_ROLES)
+    left = roles_left(roles, taken)
+    others = [column for column in columns if not column.is_named]
+    assigned = iter(assign_others(others, [role for role in roles if role in left]))
+    return [column if column.is_named else next(assigned) for column in columns]
+
+
+def _find_column(data: ColumnTable, heading: str) -> int:
+    """Return the position of a heading. Letter case matters only between columns that differ in nothing else."""
+    headings = [column.heading for column in data.columns] if data.headings else []
+    positions = [k for k, each in enumerate(headings) if each == heading]
+    positions = positions or [k for k, each in enumerate(headings) if each.casefold() == heading.casefold()]
+    if len(positions) == 1:
+        return positions[0]
+    if positions:
+        problem = "which several columns have"
+    elif headings:
+        problem = f"but the headings are {join_with_and([repr(each[:40]) for each in headings], most=12)}"
+    else:
+        problem = "but no header has all of its headings"
+    raise InputError(f"--header names {heading[:40]!r}, {problem}; correct it, or pass only roles, one for each column")
+
+
+def _parse_header_roles(header: str, roles: Collection[str]) -> list[InputColumn]:
+    """Return the role and the unit in each entry of ``--header``."""
+    columns = [parse_heading(word, roles) for word, _ in split_header(header)]
     given_roles = [column.role for column in columns]
     for word, role, *_ in columns:
         if role == IGNORED_ROLE and word != IGNORED_ROLE:
@@ -259,6 +351,17 @@ def apply_header_roles(file_columns: Sequence[InputColumn], header: str, roles: 
             raise InputError(f"--header gives the role {role} to several columns; write - for a column to ignore")
     if set(RATE_ROLES) <= set(given_roles):
         raise InputError("--header may name either delivery or loss; name it twice if each direction has a column")
+    return columns
+
+
+def apply_header_roles(data: ColumnTable, header: str, roles: Collection[str]) -> list[InputColumn]:
+    """Give a table's columns the roles in ``--header``. They keep their headings, and by default their units."""
+    if is_header_by_name(header):
+        return apply_header_names(data, header, roles)
+    file_columns = data.columns
+    width = len(file_columns)
+    columns = _parse_header_roles(header, roles)
+    given_roles = [column.role for column in columns]
     surplus_roles = set(given_roles[width:]) - {IGNORED_ROLE, "end"}  # the last columns may be empty
     if len(columns) < width or surplus_roles:
         raise InputError(
@@ -267,16 +370,17 @@ def apply_header_roles(file_columns: Sequence[InputColumn], header: str, roles: 
     table_columns = list(file_columns)
     if file_columns:
         table_columns += [column._replace(cells=[""] * len(file_columns[0].cells)) for column in columns[width:]]
-    result = []
-    for column, named in zip(table_columns, columns, strict=False):
-        if named.unit:
-            unit = named.unit
-        elif PERCENT_PATTERN.search(named.heading):
-            unit = "%"
-        else:
-            unit = _unit_from_heading(named.role, column.heading)
-        result.append(column._replace(role=named.role, unit=unit))
-    return result
+    return list(map(_with_given_role, table_columns, columns))
+
+
+def _with_given_role(column: InputColumn, given: InputColumn) -> InputColumn:
+    if given.unit:
+        unit = given.unit
+    elif PERCENT_PATTERN.search(given.heading):
+        unit = "%"
+    else:
+        unit = _unit_from_heading(given.role, column.heading)
+    return column._replace(role=given.role, unit=unit)
 
 
 def _unit_from_heading(role: str, heading: str) -> str:
@@ -295,9 +399,8 @@ def _time_unit_in_words(role: str, heading: str) -> str:
 
 def table_kind_from_header(header: str) -> str:
     """Return whether the roles in ``--header`` describe "edges", "links" or "label_counts". Edges may have rates."""
-    roles = {
-        parse_heading(word.strip(), (*LINK_ROLES, *EDGE_ROLES, *LABEL_COUNT_ROLES)).role for word in header.split(",")
-    } - {IGNORED_ROLE}
+    all_roles = (*LINK_ROLES, *EDGE_ROLES, *LABEL_COUNT_ROLES)
+    roles = {parse_heading(word, all_roles).role for word, _ in split_header(header)} - {IGNORED_ROLE}
     if roles and roles <= set(LABEL_COUNT_ROLES):
         return "label_counts"
     if roles <= set(LINK_ROLES) and not roles.isdisjoint(MEASUREMENT_ROLES):
@@ -307,7 +410,7 @@ def table_kind_from_header(header: str) -> str:
 
 def header_has_rate_role(header: str | None) -> bool:
     """Return whether ``--header`` has a role of `RATE_ROLES`, and so may describe the file of ``--link-failures``."""
-    return any(parse_heading(word.strip(), RATE_ROLES).role != IGNORED_ROLE for word in (header or "").split(","))
+    return any(parse_heading(word, RATE_ROLES).role != IGNORED_ROLE for word, _ in split_header(header or ""))
 
 
 def read_columns(table: Table, is_header: HeaderTest, *, of_numbers: bool = False) -> ColumnTable:
@@ -489,9 +592,38 @@ def format_header_option(roles: Sequence[str], one_way: bool = False) -> str:
     value = ",".join(roles)
     if one_way:
         value = value.replace("source", "sender").replace("target", "receiver")
-    if value.startswith("-"):
+    if is_header_by_name(value):
+        value = shlex.quote(value)
+    if value.lstrip("'").startswith("-"):
         return f"--header={value}"
     return f"--header {value}"
+
+
+def format_header_of(columns: Sequence[InputColumn]) -> str:
+    """Write the option that gives the columns their roles: by name if the user has named any, or else by position."""
+    roles = [column.role for column in columns]
+    if has_sender_heading(columns):
+        roles = [{"source": "sender", "target": "receiver"}.get(role, role) for role in roles]
+    if not any(column.is_named for column in columns):
+        return format_header_option(roles)
+    entries = []
+    for role, column in zip(roles, columns, strict=True):
+        has_own_unit = column.unit and column.unit != _unit_from_heading(column.role, column.heading)
+        entries.append(f"{role}[{column.unit}]={column.heading}" if has_own_unit else f"{role}={column.heading}")
+    return format_header_option(entries)
+
+
+def offer_header_names(headings: Sequence[str], roles: Sequence[str]) -> str:
+    """Return advice on naming the columns that have the `roles`. Which columns these are is left to the user.
+
+    Examples
+    --------
+    >>> offer_header_names(["x", "y", "z"], ["source", "target"])
+    "name the columns, as in --header source=HEADING,target=HEADING, where each HEADING is one of 'x', 'y' and 'z'"
+    """
+    option = format_header_option([f"{role}=HEADING" for role in roles])
+    choices = join_with_and([repr(heading[:40]) for heading in headings if heading], most=8)
+    return f"name the columns, as in {option}, where each HEADING is one of {choices}"
 
 
 def format_header_with_role(columns: Sequence[InputColumn], column: InputColumn, role: str) -> str:
@@ -503,8 +635,7 @@ def format_header_with_role(columns: Sequence[InputColumn], column: InputColumn,
     >>> format_header_with_role(columns, columns[3], "connected")
     '--header source,target,-,connected'
     """
-    roles = [role if each is column else each.role for each in columns]
-    return format_header_option(roles, has_sender_heading(columns))
+    return format_header_of([each._replace(role=role) if each is column else each for each in columns])
 
 
 def has_sender_heading(columns: Sequence[InputColumn]) -> bool:

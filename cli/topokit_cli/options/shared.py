@@ -144,7 +144,8 @@ DIRECTED = option(
 HEADER = option(
     [],
     "--header",
-    "Role of each column of a table, such as time,source,target,- (a '-' ignores one). Further roles: weight, "
+    "Role of each column of a table, such as time,source,target,- (a '-' ignores one), or of some columns by their "
+    "headings, such as source=a,target=b. Further roles: weight, "
     "delivery, loss, connected, round, date, end, duration, state; for --links, bandwidth, latency, rtt; for "
     "label counts, node, label, count. If the file is a square matrix of delivery or loss rates, pass just "
     "'delivery' or 'loss'. Repeat the option to describe several files, such as an edge list and "
