@@ -178,6 +178,8 @@ class _Unpickler(pickle._Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if module.startswith("topokit_trainer.") and name in OLD_DEFAULT_MARKS:  # they have been in several modules
             return OLD_DEFAULT_MARKS[name]
+        if module.startswith("topokit_trainer.") and name in ("GivenPartition", "GivenNetwork"):
+            return _OldFileName
         try:
             if (module, name) in MOVED_NAMES:
                 return resolve_name(MOVED_NAMES[module, name])
@@ -244,6 +246,10 @@ OLD_DEFAULT_MARKS = {
     "AutomaticSize": _OldDefaultNumber,
     "DefaultRounds": _OldDefaultNumber,
 }
+
+
+class _OldFileName(str):
+    """The name of a split or a network, which had the file's content as an attribute up to 0.18."""
 
 
 class _OldPlanMethod:
@@ -317,6 +323,10 @@ def _repair_config(state: State) -> None:
     for name, value in state.items():
         if isinstance(value, _OldDefaultText | _OldDefaultNumber):
             state[name] = None
+        elif isinstance(value, _OldFileName):
+            kind = "PartitionFile" if name == "partition" else "LinksFile"
+            file_class = resolve_name(f"topokit_trainer.runner.config.given_objects:{kind}")
+            state[name] = file_class(str(value), **vars(value))
 
 
 def _repair_exact_mean_ranking(state: State) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from topokit import InputError, design
 from topokit.compat import load_pickle
+from topokit.network import Network
 from topokit_cli.commands.train.sweep import merge_method_settings, plan_runs
 from topokit_trainer import TrainConfig, Trainer, sweep, train
 from topokit_trainer.runner.algorithms import Algorithm
@@ -139,6 +140,22 @@ def test_a_run_that_has_stored_an_ignored_alpha_resumes(tmp_path):
     train(run.schedule, run.config, steps=2, report=lines.append)
     train(RING, problem="logistic", steps=3, out=tmp_path, report=lines.append)
     assert {"resuming after step 1", "resuming after step 2"} <= set(lines)
+
+
+def test_the_split_and_the_network_of_an_old_pickle_keep_their_contents(tmp_path, monkeypatch):
+    module = "topokit_trainer.runner.given_objects"
+    classes = {name: type(name, (str,), {"__module__": module}) for name in ("GivenPartition", "GivenNetwork")}
+    config = TrainConfig(partition=[[0, 1], [2]], links=Network.uniform(2, "1Gbit/s"), step_time="1s")
+    old = replace(config)
+    for name, kind in zip(("partition", "links"), classes.values(), strict=True):
+        vars(old)[name] = kind(getattr(config, name).name)
+        vars(old)[name].content = getattr(config, name).content
+    with monkeypatch.context() as released:
+        released.setitem(sys.modules, module, SimpleNamespace(**classes))
+        (tmp_path / "config").write_bytes(pickle.dumps(old))
+    loaded = load_pickle(tmp_path / "config")
+    assert loaded == config
+    assert (loaded.partition.content, loaded.links.content) == (b"[[0, 1], [2]]", config.links.content)
 
 
 def test_the_marked_defaults_of_an_old_pickle_stay_defaults(tmp_path, monkeypatch):

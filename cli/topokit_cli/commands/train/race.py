@@ -180,7 +180,7 @@ def race_intro_line(runs: Sequence[SweepRun]) -> str:
     """Return the line that says what the race trains on, and where its runs are."""
     config = runs[0].config
     assert config.out is not None
-    task = config.problem or f"{config.data} with {PARTITION_DESCRIPTIONS.get(config.partition, 'your labels')}"
+    task = config.problem or f"{config.data} with {PARTITION_DESCRIPTIONS.get(str(config.partition), 'your labels')}"
     return f"racing on {task}; the runs are kept in {config.out.parent}"
 
 

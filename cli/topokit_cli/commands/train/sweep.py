@@ -11,7 +11,6 @@ from topokit_cli.options.shared import parse_node_counts, parse_probabilities, r
 from topokit_cli.options.sources import combine_sources, design_source, read_source
 from topokit_cli.printing.output import out
 from topokit_trainer.runner.config.file import FAILURE_OPTIONS, TOML_KEY_TYPES, UNSWEPT_OPTIONS
-from topokit_trainer.runner.config.given_objects import GivenPartition
 from topokit_trainer.runner.config.option_values import TUNE
 from topokit_trainer.runner.config.settings import option_flag
 from topokit_trainer.runner.config.train_config import SETTING_CHOICES, SETTING_TYPES
@@ -111,7 +110,7 @@ def parse_sweep_values(name: str, given: Any) -> list[Any]:
         return parse_node_counts([str(word) for word in words])
     if name in FAILURE_OPTIONS:
         return parse_probabilities(name, ",".join(map(str, words)))
-    if isinstance(given, str) and name not in UNSPLIT_OPTIONS and not isinstance(given, GivenPartition):
+    if isinstance(given, str) and name not in UNSPLIT_OPTIONS:
         words = [word.strip() for word in re.split(SEPARATOR_PATTERNS.get(name, ","), given)]
     if name == "algorithm" and (match := CLASS_SETTING_LIST_PATTERN.search(str(given))):
         start, first, second = match.groups()

@@ -1,8 +1,8 @@
-"""Turn the objects that a script passes as settings into short texts, which a run can store and compare.
+"""Turn the objects that a script passes as settings into values that a run can store and compare.
 
 - A split of the data (lists, arrays, dictionaries or a DataFrame) becomes JSON, or CSV if it is a frame. A network
-  becomes a links file. The setting is a file name with the hash of that content, and a run saves the file in its
-  folder.
+  becomes a links file. The file's name has the hash of its content. A run stores that name as the setting, and saves
+  the file in its folder.
 - ``Echo(beta=0.3)`` and ``partial(Echo, beta=0.3)`` become ``module:Echo,beta=0.3``. Each run builds its own algorithm
   from that text.
 
@@ -40,16 +40,22 @@ LINKS_FILE_PATTERN = re.compile(r"links-[0-9a-f]{16}\.csv")
 PlainValue = bool | int | float | str
 
 
-class GivenPartition(str):
-    """The file name of a split, which carries the file's content."""
+@dataclass(frozen=True)
+class PartitionFile:
+    """A split as a file in memory. `origin` is the user's file, if the split was read from one."""
 
-    content: bytes
-    origin = ""  # the user's file, if the split was read from one
+    name: str
+    content: bytes = field(repr=False, compare=False)  # the name has its hash
+    origin: str = field(default="", repr=False, compare=False)
+
+    def __str__(self) -> str:
+        """Return the name."""
+        return self.name
 
 
-def as_partition(value: Any) -> str:
+def as_partition(value: Any) -> str | PartitionFile:
     """Return the setting for a name, a path or a split."""
-    if isinstance(value, str):  # it may be a `GivenPartition`, which must keep its content
+    if isinstance(value, str | PartitionFile):
         return value
     if isinstance(value, PurePath):
         return str(value)
@@ -63,42 +69,36 @@ def as_partition(value: Any) -> str:
     return _partition_named_by_hash(json.dumps(plain).encode(), "json")
 
 
-def partition_of_counts(label_counts: LabelCounts) -> GivenPartition:
+def partition_of_counts(label_counts: LabelCounts) -> PartitionFile:
     """Return the setting for label counts that were already read."""
     text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n")
     writer.writerow(["node", *(label_counts.classes or range(label_counts.counts.shape[1]))])
     names = label_counts.names or range(label_counts.nodes)
     writer.writerows([name, *row] for name, row in zip(names, label_counts.counts.tolist(), strict=True))
-    partition = _partition_named_by_hash(text.getvalue().encode(), "csv")
-    partition.origin = label_counts.origin
-    return partition
+    return _partition_named_by_hash(text.getvalue().encode(), "csv", label_counts.origin)
 
 
-def _partition_named_by_hash(content: bytes, extension: str) -> GivenPartition:
-    name = GivenPartition(f"partition-{hashlib.sha256(content).hexdigest()[:16]}.{extension}")
-    name.content = content
-    return name
+def _partition_named_by_hash(content: bytes, extension: str, origin: str = "") -> PartitionFile:
+    return PartitionFile(f"partition-{hashlib.sha256(content).hexdigest()[:16]}.{extension}", content, origin)
 
 
-def save_partition(partition: str, folder: Path) -> None:
+def save_partition(partition: str | PartitionFile, folder: Path) -> None:
     """Write the file of a split that a script has passed."""
-    if isinstance(partition, GivenPartition):
-        write_bytes(folder / partition, partition.content)
+    if isinstance(partition, PartitionFile):
+        write_bytes(folder / partition.name, partition.content)
 
 
-def load_partition(partition: str, folder: Path) -> str:
-    """Return the setting of a stored run. A split that `save_partition` wrote to `folder` carries its content again."""
+def load_partition(partition: str, folder: Path) -> str | PartitionFile:
+    """Return the setting of a stored run, with the split that `save_partition` has written to `folder`."""
     if not PARTITION_FILE_PATTERN.fullmatch(partition) or not (folder / partition).is_file():
         return partition
-    name = GivenPartition(partition)
-    name.content = read_bytes(folder / partition)
-    return name
+    return PartitionFile(partition, read_bytes(folder / partition))
 
 
-def is_given_partition(partition: str) -> bool:
+def is_given_partition(partition: str | PartitionFile) -> bool:
     """Return whether a setting names such a split, also after it was read back as plain text."""
-    return bool(PARTITION_FILE_PATTERN.fullmatch(PurePath(partition).name))
+    return bool(PARTITION_FILE_PATTERN.fullmatch(PurePath(str(partition)).name))
 
 
 def _to_json_value(value: Any, depth: int = 0) -> Any:
@@ -118,16 +118,22 @@ def _to_json_value(value: Any, depth: int = 0) -> Any:
     return [_to_json_value(entry, depth + 1) for entry in value]
 
 
-class GivenNetwork(str):
-    """The file name of a network, which carries the file's content."""
+@dataclass(frozen=True)
+class LinksFile:
+    """A network as a file in memory."""
 
-    content: str
-    is_unordered: bool = False  # see `Network`; the content lists the hosts in an order
+    name: str
+    content: str = field(repr=False, compare=False)  # the name has its hash
+    is_unordered: bool = field(default=False, repr=False, compare=False)  # see `Network`; the content has an order
+
+    def __str__(self) -> str:
+        """Return the name."""
+        return self.name
 
 
-def as_links(value: Any) -> str | None:
+def as_links(value: Any) -> str | LinksFile | None:
     """Return the setting for a path or a `Network`."""
-    if value is None or isinstance(value, str):  # it may be a `GivenNetwork`, which must keep its content
+    if value is None or isinstance(value, str | LinksFile):
         return value
     if isinstance(value, PurePath):
         return str(value)
@@ -136,16 +142,13 @@ def as_links(value: Any) -> str | None:
     if not isinstance(value, Network):
         raise InputError(f"links must be a links file or a topokit.network.Network, got {type(value).__name__}")
     content = value.dumps()
-    name = GivenNetwork(f"links-{hashlib.sha256(content.encode()).hexdigest()[:16]}.csv")
-    name.content = content
-    name.is_unordered = value.is_unordered
-    return name
+    return LinksFile(f"links-{hashlib.sha256(content.encode()).hexdigest()[:16]}.csv", content, value.is_unordered)
 
 
-def save_links(links: str | None, folder: Path) -> None:
+def save_links(links: str | LinksFile | None, folder: Path) -> None:
     """Write the file of a network that was passed as an object."""
-    if isinstance(links, GivenNetwork):
-        write_text(folder / links, links.content)
+    if isinstance(links, LinksFile):
+        write_text(folder / links.name, links.content)
 
 
 def links_path(links: str, folder: Path | None) -> str:
@@ -155,13 +158,13 @@ def links_path(links: str, folder: Path | None) -> str:
     return links
 
 
-def load_network(links: str | None, nodes: int, folder: Path | None) -> Network | None:
+def load_network(links: str | LinksFile | None, nodes: int, folder: Path | None) -> Network | None:
     """Return the network that the setting of the run in `folder` stands for."""
     from topokit.network import Network
 
     if links is None:
         return None
-    if isinstance(links, GivenNetwork):
+    if isinstance(links, LinksFile):
         return replace(Network.loads(links.content, "links", nodes=nodes), is_unordered=links.is_unordered)
     return Network.load(links_path(links, folder), nodes=nodes)
 

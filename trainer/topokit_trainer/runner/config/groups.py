@@ -20,6 +20,7 @@ from topokit_trainer.runner.config.conditions import (
     SGD,
     no_problem,
 )
+from topokit_trainer.runner.config.given_objects import LinksFile
 from topokit_trainer.runner.config.option_values import (
     check_partition,
     parse_algorithm,
@@ -390,7 +391,7 @@ class ClockSettings:
         changeable=True,
     )
     step_time: str | None = option(None, "compute time of a step at speed 1, such as 120ms", changeable=True)
-    links: str | None = option(
+    links: str | LinksFile | None = option(
         None, "links file, or in Python a Network; without it, simulated messages take no time", changeable=True
     )
     model_size: str | None = option(None, "size of the model on those links; default: the trained one", changeable=True)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, Optional, TypeVar
 
 from topokit.errors import InputError
 from topokit.system.own_code import import_path_of, with_module_name
+from topokit_trainer.runner.config.given_objects import PartitionFile
 from topokit_trainer.runner.config.option_values import TUNE
 
 Value = TypeVar("Value")
@@ -35,11 +36,11 @@ if TYPE_CHECKING:
         def __set__(self, instance: object, value: str | Callable[..., Any]) -> None: ...
 
     class NameOrSplit:
-        """The type of a setting that also accepts a path, lists, arrays or a dictionary, and stores a name."""
+        """The type of a setting that also accepts a path, lists, arrays or a dictionary."""
 
-        def __get__(self, instance: object, owner: object) -> str: ...
+        def __get__(self, instance: object, owner: object) -> str | PartitionFile: ...
 
-        def __set__(self, instance: object, value: Path | Iterable[Any] | None) -> None: ...
+        def __set__(self, instance: object, value: Path | PartitionFile | Iterable[Any] | None) -> None: ...
 
 else:
     Deferred = Optional
@@ -130,8 +131,8 @@ def validate_setting(setting: Field[Any], value: Any, kind: type, choices: Seque
     """Validate the value of a setting of type `kind`, and return it in its stored form. `choices` may be empty."""
     name = option_flag(setting.name)
     rules = setting.metadata
-    if value is None:
-        return None
+    if value is None or isinstance(value, PartitionFile):
+        return value
     if kind in (int, float):
         number = _to_finite_number(name, value, is_integer=kind is int)
         _check_bounds(name, number, rules)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import Field, asdict, dataclass, fields, replace
+from dataclasses import Field, dataclass, fields, replace
 from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
@@ -16,7 +16,14 @@ from topokit.errors import InputError, join_with_and
 from topokit_trainer.common.specs import as_compressor_text, name_of_function
 from topokit_trainer.runner.config import groups
 from topokit_trainer.runner.config.catalog import ALGORITHMS
-from topokit_trainer.runner.config.given_objects import GivenAlgorithm, as_given_algorithm, as_links, as_partition
+from topokit_trainer.runner.config.given_objects import (
+    GivenAlgorithm,
+    LinksFile,
+    PartitionFile,
+    as_given_algorithm,
+    as_links,
+    as_partition,
+)
 from topokit_trainer.runner.config.option_values import canonical_model_size, canonical_step_time, parse_outer_step
 from topokit_trainer.runner.config.problem_specs import check_problem_settings
 from topokit_trainer.runner.config.settings import (
@@ -330,8 +337,9 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as plain JSON values."""
-        values = asdict(self) | {"node": None}  # each rank has its own, so a run does not store it
-        return {name: str(v) if isinstance(v, Path) else v for name, v in values.items()}
+        values = {f.name: getattr(self, f.name) for f in fields(self)}
+        values["node"] = None  # each rank has its own, so a run does not store it
+        return {name: str(v) if isinstance(v, Path | PartitionFile | LinksFile) else v for name, v in values.items()}
 
     def trajectory(self) -> dict[str, Any]:
         """Return the settings that determine the training results. A run can only resume if they are unchanged."""

@@ -30,7 +30,7 @@ from topokit_trainer.compat.run_identities import (
 )
 from topokit_trainer.compat.stored_settings import todays_settings
 from topokit_trainer.runner.config.data_records import DataRecord, StoredReading
-from topokit_trainer.runner.config.given_objects import GivenPartition
+from topokit_trainer.runner.config.given_objects import PartitionFile
 from topokit_trainer.runner.config.kept import Split
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
@@ -284,7 +284,7 @@ class IdentityCheck:
 
     def _file_behind_header(self) -> str | None:
         partition = self._config.partition
-        if self.stored is None or not isinstance(partition, GivenPartition):
+        if self.stored is None or not isinstance(partition, PartitionFile):
             return None
         return self._earlier.file_behind_header(self.stored.settings.get("partition", ""), partition.origin)
 

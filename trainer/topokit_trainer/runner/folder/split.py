@@ -36,12 +36,13 @@ def save_split(split: Split, folder: Path) -> None:
 
 def kept_split(config: TrainConfig, stored: StoredRun | None = None) -> KeptSplit:
     """Return what decides how a run reads its partition. `stored` is the run that it continues, if any."""
-    if config.partition in PARTITIONS:
-        return KeptSplit(config.partition)
+    partition = str(config.partition)
+    if partition in PARTITIONS:
+        return KeptSplit(partition)
     if stored is None:
-        return KeptSplit(_partition_hash(config.partition, None))
+        return KeptSplit(_partition_hash(partition, None))
     split = _stored_split(stored, config.seed)
-    source = _partition_hash(config.partition, split)
+    source = _partition_hash(partition, split)
     return KeptSplit(source, split, stored.kept_choices(), stored.has_metrics, stored.kept_label_counts)
 
 

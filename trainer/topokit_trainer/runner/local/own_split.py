@@ -22,7 +22,7 @@ from topokit.skew.counts import counts_of_csv
 from topokit.skew.partitions import SampleLists, partition_of_json, read_partition
 from topokit.text.files import read_bytes
 from topokit_trainer.common.seeding import keyed_generator
-from topokit_trainer.runner.config.given_objects import GivenPartition, is_given_partition
+from topokit_trainer.runner.config.given_objects import PartitionFile, is_given_partition
 from topokit_trainer.runner.config.kept import KeptSplit, Split
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import TrainConfig
@@ -102,7 +102,7 @@ def _is_validation_sample(data: Data, config: TrainConfig) -> np.ndarray:
 
 
 def _name_in_messages(config: TrainConfig) -> str:
-    return "partition" if isinstance(config.partition, GivenPartition) else config.partition
+    return "partition" if isinstance(config.partition, PartitionFile) else config.partition
 
 
 def _select_rows(split: LabelCounts | SampleLists, rows: list[int]) -> LabelCounts | SampleLists:
@@ -156,12 +156,12 @@ def restrict_to_trained_classes(
 
 
 def _read_partition_file(config: TrainConfig, kept: KeptSplit, classes: Callable[[], int]) -> LabelCounts | SampleLists:
-    name = config.partition
+    name = str(config.partition)
     path: str | Path = name
     if is_given_partition(name) and config.out and not Path(name).exists():
         path = config.out / name
-    if isinstance(name, GivenPartition):
-        content = name.content
+    if isinstance(config.partition, PartitionFile):
+        content = config.partition.content
     else:
         content = read_bytes(path)
     if counts := kept.read_counts(content):

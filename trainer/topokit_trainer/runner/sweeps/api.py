@@ -21,7 +21,7 @@ from topokit.text.tables import make_labels_unique
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES
 from topokit_trainer.runner.config.file import SCHEDULE_OPTIONS, UNSWEPT_OPTIONS, require_known_option, without_omitted
-from topokit_trainer.runner.config.given_objects import as_given_algorithm, as_partition, load_network
+from topokit_trainer.runner.config.given_objects import PartitionFile, as_given_algorithm, as_partition, load_network
 from topokit_trainer.runner.config.labelled import Labelled
 from topokit_trainer.runner.config.train_config import SETTING_TYPES, TrainConfig, changed_settings
 from topokit_trainer.runner.jobs.workers import Jobs, parse_jobs
@@ -252,7 +252,9 @@ def _is_list_of_values(name: str, given: Any) -> bool:
     if name == "link_failures":
         return not _is_loss_rate_matrix(given)
     if name in ("data", "partition"):  # a pair of datasets, or each node's indices, is a single value
-        return all(isinstance(item, str | PurePath) or callable(item) or is_frame(item) for item in given)
+        return all(
+            isinstance(item, str | PurePath | PartitionFile) or callable(item) or is_frame(item) for item in given
+        )
     return True
 
 

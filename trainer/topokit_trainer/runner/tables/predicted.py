@@ -143,7 +143,8 @@ def _require_same_timing(run: Record, network: Network | None, compute: float, s
     config = run.config
     own_size = run.rows[-1]["model_bytes"]
     has_same_size = config.message_bytes(own_size) == (size or own_size)
-    if config.step_seconds == compute and config.links == as_links(network) and has_same_size:
+    has_same_links = str(config.links) == str(as_links(network))  # a stored run has only the file's name
+    if config.step_seconds == compute and has_same_links and has_same_size:
         return
     options = f"--step-time {config.step_time}"
     if config.model_size is not None:

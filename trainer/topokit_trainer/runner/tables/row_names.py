@@ -12,7 +12,7 @@ from typing import Any
 from topokit.errors import count, join_with_and
 from topokit.text.tables import as_plain_label
 from topokit_trainer.common.specs import COMPRESSORS
-from topokit_trainer.runner.config.given_objects import GivenAlgorithm
+from topokit_trainer.runner.config.given_objects import GivenAlgorithm, PartitionFile
 from topokit_trainer.runner.config.labelled import Labelled
 
 # The spellings of the papers. Other algorithms, optimizers, models, datasets and weightings keep their names.
@@ -180,7 +180,7 @@ def _schedule_name(source: Any) -> str:
 
 
 def _format_value(value: Any) -> str:
-    has_text = isinstance(value, str | Number | Path | Labelled | GivenAlgorithm | None)
+    has_text = isinstance(value, str | Number | Path | Labelled | GivenAlgorithm | PartitionFile | None)
     if not has_text:  # a script's own class, function or object
         return getattr(value, "__name__", type(value).__name__)
     if isinstance(value, float):
