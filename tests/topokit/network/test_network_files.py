@@ -167,7 +167,7 @@ LINKS = "from,to,bandwidth,latency\n"
         ("", "the file has no table of links"),
         (LINKS, "line 1: the table of links is empty"),
         ("0,1,1Gbit,1ms\n", "line 1: no column is named as a bandwidth or a latency"),
-        ("run,a,b,rtt_ms\n1,x,y,5\n", "line 1: it is unclear which of the columns 'run', 'a', 'b' and 'rtt_ms' hold"),
+        ("run,a,b,rtt_ms\n1,x,y,5\n", "line 1: it is unclear which columns hold a link's two ends"),
         (LINKS + "*,*,1Gbit,1ms\n", "the file does not state the number of nodes"),
         (LINKS + "0,1,1G,1ms\n", "line 2: the column bandwidth is '1G'; expected a number with bit/s or B/s"),
         (LINKS + "0,1,0Gbit,1ms\n", "line 2: the column bandwidth is '0Gbit'; expected a rate above 0"),

@@ -285,7 +285,7 @@ def archive(matrix):
         (
             "g.csv",
             "id,left,right\n0,a,b\n",
-            "line 1 does not name the two node columns.* each of the 3 columns in --header",
+            "line 1 does not name the two node columns.* --header source=HEADING,target=HEADING",
         ),
         ("g.csv", "0,1,{1\n", "line 1: '{1' cannot be read as edge attributes"),
         ("g.csv", "source,target,type\n0,1,Mutual\n", "line 2: the type of an edge must be 'Directed' or 'Undirected'"),

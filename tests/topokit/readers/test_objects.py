@@ -104,7 +104,7 @@ def test_the_header_of_an_object_is_never_guessed():
         ([MATRIX, pd.DataFrame(W)], "in all rounds"),
         (
             TABLE.set_axis(["left", "right"], axis=1).assign(side=1)[["side", "left", "right"]],
-            "each of the 3 columns in --header",
+            "--header source=HEADING,target=HEADING",
         ),
         ({0: [1], 1: [2], 2: [0]}, "1 does not list 0; pass --undirected"),
         ([[1, 4], [0, 2], [1, 3], [2, 4], [3, 0]], r"dict\(enumerate"),

@@ -209,7 +209,7 @@ def test_label_counts_are_neither_swapped_nor_invented(file):
 
 
 def test_whole_weights_that_resemble_nodes_stay_weights(file):
-    assert read_input(file("0 1 2", "0 2 3", "0 3 4", "0 4 1")).graph.edges[0, 3]["weight"] == 4
+    assert read_input(file("0 2 3", "0 1 2", "0 3 4", "0 4 1")).graph.edges[0, 3]["weight"] == 4
 
 
 def test_the_clock_and_the_columns_survive_saving(file):
