@@ -178,7 +178,10 @@ def check_edge_list_options(inputs: Iterable[object], header: str | None, round_
     """Refuse a header or a round length that applies to none of the inputs, as `read_input` returned them."""
     edge_lists = [each for each in inputs if isinstance(each, Links)]
     if header is not None and not any(links.has_columns for links in edge_lists):
-        raise InputError("--header names the columns of an edge list in a text file, but none was passed")
+        raise InputError(
+            "--header names the columns of an edge list in a text file, but none was passed; for a links file, give "
+            "the role of a bandwidth or a latency too"
+        )
     if round_length is not None and not any(links.has_times for links in edge_lists):
         raise InputError(
             "--round-length needs an edge list with times; name its columns as in --header time,source,target; "

@@ -106,16 +106,18 @@ HeaderTest: TypeAlias = Callable[[list[Row], int], object]  # whether row k has 
 
 
 class InputColumn(NamedTuple):
-    """One column of a table. Its `unit` applies to the cells that have none.
-
-    It `is_named` if ``--header`` has given it its role by its heading, as in ``source=a``.
-    """
+    """One column of a table. Its `unit` applies to the cells that have none."""
 
     heading: str
     role: str = IGNORED_ROLE
     unit: str = ""
     cells: Sequence[str] = ()
-    is_named: bool = False
+    named_as: str = ""  # "rtt_ms" for the column c of --header rtt_ms=c
+
+    @property
+    def is_named(self) -> bool:
+        """Whether ``--header`` names this column by its heading."""
+        return bool(self.named_as)
 
 
 RoleAssigner: TypeAlias = Callable[[Sequence[InputColumn], Collection[str]], list[InputColumn]]
@@ -313,7 +315,7 @@ def apply_header_names(
         position = _find_column(data, heading)
         if columns[position].is_named:
             raise InputError(f"--header names the column {heading!r} twice")
-        columns[position] = _with_given_role(columns[position], given)._replace(is_named=True)
+        columns[position] = _with_given_role(columns[position], given)._replace(named_as=given.heading)
     taken = {column.role for column in columns}
     if not taken.isdisjoint(RATE_ROLES):
         taken.update(RATE_ROLES)
@@ -608,8 +610,9 @@ def format_header_of(columns: Sequence[InputColumn]) -> str:
         return format_header_option(roles)
     entries = []
     for role, column in zip(roles, columns, strict=True):
-        has_own_unit = column.unit and column.unit != _unit_from_heading(column.role, column.heading)
-        entries.append(f"{role}[{column.unit}]={column.heading}" if has_own_unit else f"{role}={column.heading}")
+        # The user's word may also give a unit or a direction.
+        keeps_role = role != IGNORED_ROLE and parse_heading(column.named_as, [column.role]).role == column.role
+        entries.append(f"{column.named_as if keeps_role else role}={column.heading}")
     return format_header_option(entries)
 
 

@@ -96,6 +96,12 @@ def test_wrong_names_are_explained(write, header, message):
         read_graph(write("x,y,z\na,b,7\nb,c,9\n"), header=header)
 
 
+def test_advice_keeps_the_direction_that_was_given(write):
+    file = write("p,q,on\na,b,1\nb,c,1\nc,a,1\na,c,0\n")
+    for header in offered_headers(read_graph, file, header="sender=p,receiver=q"):
+        assert read_graph(file, header=header).is_directed()
+
+
 def test_links_by_name():
     text = "p,q,r,latency_ms,alive\n8,a,b,3,1\n16,b,c,4,0\n8,a,c,5,1\n"
     ignoring, using = offered_headers(Network.loads, text, header="source=q,target=r,bandwidth_mbps=p")
