@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from topokit.errors import InputError
 from topokit_trainer.common.notes import Note
 from topokit_trainer.runner.config.file import FAILURE_OPTIONS, GRAPH_READING_OPTIONS, SCHEDULE_OPTIONS
-from topokit_trainer.runner.config.given_objects import as_partition, partition_of_counts
+from topokit_trainer.runner.config.given_objects import PartitionFile, as_partition, partition_of_counts
 from topokit_trainer.runner.config.labelled import Labelled
 from topokit_trainer.runner.config.option_values import PARTITIONS
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
@@ -202,7 +202,7 @@ def with_label_counts(options: Mapping[str, Any]) -> dict[str, Any]:
             "the roles of --header are for label counts; pass their file with --partition or --label-counts"
         )
     counts = inputs.label_counts  # a file with a header is saved again, so that the run resumes without the header
-    partition: PurePath | str
+    partition: PurePath | PartitionFile | str
     if counts.origin and not has_roles:
         partition = PurePath(counts.origin)
     elif counts.row_names is None and _has_nodes_out_of_order(options.get("schedule")):

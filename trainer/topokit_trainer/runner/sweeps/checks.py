@@ -153,7 +153,7 @@ def _warn_if_test_classes_differ(runs: Sequence[SweepRun], note: NoteCallback) -
         if not config.problem and "data" not in run.parts:
             examples = splits.setdefault(config.data, {})
             examples.setdefault(
-                (config.partition, tests_only_trained_classes(config, kept_split(config, run.stored))), run
+                (str(config.partition), tests_only_trained_classes(config, kept_split(config, run.stored))), run
             )
     for data, examples in splits.items():
         if len(examples) == 1:
