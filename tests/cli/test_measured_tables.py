@@ -111,15 +111,15 @@ BRANCHES = [
 @pytest.mark.parametrize(
     ("lines", "advice"),
     [
-        (["id,x,y", "s01,74.7,59.3", "s02,95.4,75.4", "s03,88.8,73.8"], "each of the 3 columns in --header"),
-        (["Line,From Bus,To Bus,Normal,Emergency", *BRANCHES], "each of the 5 columns in --header"),
+        (["id,x,y", "s01,74.7,59.3", "s02,95.4,75.4", "s03,88.8,73.8"], "--header source=HEADING,target=HEADING"),
+        (["Line,From Bus,To Bus,Normal,Emergency", *BRANCHES], "--header source=HEADING,target=HEADING"),
     ],
 )
 def test_an_error_suggests_no_role_that_the_cells_do_not_show(run, lines, advice):
     Path("table.csv").write_text("\n".join(lines))
     error = run("design", "table.csv", "--for", "training").stderr
     assert advice in error
-    assert not re.search(r"--header[ =]", error)
+    assert re.findall(r"--header[ =]\S+", error) == [f"{advice},"]  # it names no column
 
 
 def test_no_header_is_suggested_that_drops_a_column_of_rates(run):
