@@ -1,6 +1,7 @@
 """Ranks that read the averaged model as soon as `save_average` returns, while rank 0 has a slow disk."""
 
 import time
+from datetime import timedelta
 from functools import partial
 from unittest import mock
 
@@ -15,6 +16,7 @@ from support.processes.ranks import error_of
 
 RANKS = 4
 WRITE_SECONDS = 0.1  # a rank that did not wait would find no file; one that waits passes at any speed
+TIMEOUT_SECONDS = 3
 METHODS = {
     "ring": ("ring", {}),
     "asynchronous": ("pairwise", {}),
@@ -26,11 +28,11 @@ METHODS = {
 }
 
 
-def slow_disk():
+def slow_disk(seconds=WRITE_SECONDS):
     write = saving.write_state_dict
 
     def write_slowly(path, state):
-        time.sleep(WRITE_SECONDS)
+        time.sleep(seconds)
         write(path, state)
 
     return mock.patch.object(saving, "write_state_dict", write_slowly)
@@ -132,6 +134,32 @@ def all_cases(folder):
     cases |= {"hooks": save_with_hooks, "odd object": save_an_odd_object}
     with slow_disk():
         return {name: case(folder) for name, case in cases.items()}
+
+
+def shorten_timeout():
+    dist.barrier()
+    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=TIMEOUT_SECONDS))
+
+
+def save_for_longer_than_the_timeout(folder):
+    init_process_group("gloo")
+    mixer = GossipMixer(nn.Linear(4, 4), "ring")
+    mixer.save_average(folder / "first.pt")  # this imports what saving needs
+    shorten_timeout()
+    with slow_disk(TIMEOUT_SECONDS + 1):
+        mixer.save_average(folder / "slow.pt")
+    return (folder / "slow.pt").exists()
+
+
+def save_only_on_rank_0_of_a_site(folder):
+    """Return the error of rank 0. The other rank does not gossip with it, and ends."""
+    from torch.distributed.device_mesh import init_device_mesh
+
+    init_process_group("gloo")
+    mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("gossip", "shard"))
+    mixer = GossipMixer(nn.Linear(4, 4), "ring", mesh=mesh["gossip"])
+    shorten_timeout()
+    return error_of(mixer.save_average, folder / "alone.pt") if dist.get_rank() == 0 else ""
 
 
 def two_ranks_of_a_site(folder, lighthouse):

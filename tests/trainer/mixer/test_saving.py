@@ -42,3 +42,13 @@ def test_every_rank_raises_an_error_of_torch_save(ranks):
 
 def test_every_rank_finds_the_file_when_hooks_gossip(ranks):
     assert all(rank["hooks"] for rank in ranks)
+
+
+def test_writing_may_take_longer_than_the_timeout(tmp_path):
+    assert all(run_ranks(saving.save_for_longer_than_the_timeout, 2, tmp_path))
+
+
+def test_a_rank_that_does_not_call_it_is_named_as_the_cause(tmp_path):
+    error, _ = run_ranks(saving.save_only_on_rank_0_of_a_site, 2, tmp_path)
+    assert "a rank has not called it" in error
+    assert "call it on all 2 ranks" in error
