@@ -14,6 +14,7 @@ from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit.node_names import Name, NamePair, describe_links
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
+from topokit.schedule.origin import BLEND_SUFFIX
 from topokit.schedule.unused_links import UnusedLinks, find_unused_links
 from topokit.spectral.cuts import sparsest_cut
 
@@ -103,7 +104,7 @@ def _has_given_weights(schedule: Schedule) -> bool:
     """Return whether the weights come from the user's matrix, edges or function."""
     origin = schedule.origin
     if origin.weights is not None:
-        return origin.weights == "given" or origin.weights not in WEIGHTS
+        return origin.weights == "given" or origin.weights.removesuffix(BLEND_SUFFIX) not in WEIGHTS
     is_designed = TOPOLOGIES.knows(origin.topology or "") or origin.search.summary or len(schedule.graph_links)
     return not is_designed
 

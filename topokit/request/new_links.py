@@ -29,12 +29,12 @@ from topokit.request.model import SEARCH_TIME_SHARE, Request
 from topokit.request.searches import OBJECTIVE_BY_WEIGHTS, worker_count
 from topokit.schedule import Schedule
 from topokit.schedule.notes import was_interrupted, without_advice
+from topokit.schedule.origin import BLEND_SUFFIX
 from topokit.system.search import STOP_REASON_SUFFIXES, Stopped
 from topokit.text.answers import format_number
 from topokit.weights.by_degree import metropolis_hastings_weights
 
 DEFAULT_WEIGHTS = "laplacian"  # as for other learned graphs
-BLEND_SUFFIX = "+metropolis"  # ends the name of the weights that are saved by default
 # The share of the search's weights in that blend. With 1/2, momentum raised the consensus error on some hubs.
 SEARCH_WEIGHTS_SHARE = 1 / 3
 MAX_LINKS_IN_SENTENCE = 12

@@ -8,6 +8,7 @@ from typing import Any
 
 RECIPE_KEY = "recipe"  # see `topokit.schedule.recipe`
 MODIFICATION_KEYS = {"labels", "of", "optimality", "packing", "search", "without"}
+BLEND_SUFFIX = "+metropolis"  # follows the name of weights that `add_edges` has blended with Metropolis-Hastings
 
 
 @dataclass(frozen=True)

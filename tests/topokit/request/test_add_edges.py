@@ -77,6 +77,11 @@ def test_the_default_weights_are_a_blend_and_the_result_says_why(lab):
     assert "one third laplacian and two thirds Metropolis-Hastings, because" in lab.describe_weights()
 
 
+def test_the_bottleneck_of_the_blend_is_that_of_its_links(lab):
+    unblended = add_edges(LAB, 2, weights="laplacian")
+    assert topokit.analyze(lab.schedule).bottleneck == topokit.analyze(unblended.schedule).bottleneck
+
+
 def test_chosen_weights_are_not_blended():
     result = add_edges(nx.path_graph(5), 1, weights="laplacian")
     assert np.asarray(result.schedule) == pytest.approx(np.asarray(topokit.design("ring", 5, weights="laplacian")))
