@@ -146,6 +146,14 @@ def test_the_suggested_trigger_sends_some_messages_and_skips_some(run):
 
 
 @integration
+def test_runs_are_compared_without_pytorch(run, start):
+    training = "train ring -n 4 --problem quadratic --steps 2 --seed 0,1 -o runs"
+    assert run(*training.split()).status == 0
+    code = "import sys; from topokit_cli.main import main; print(main(sys.argv[1:]), 'torch' in sys.modules)"
+    assert start("compare-runs", "runs", code=code).communicate()[0].endswith("0 False\n")
+
+
+@integration
 def test_options_that_fit_no_model_are_refused_without_pytorch(start):
     wrong = [
         "--acid",

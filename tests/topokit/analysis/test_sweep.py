@@ -44,7 +44,8 @@ def test_only_the_selected_columns_are_computed(monkeypatch):
     def refuse(*_, **__):
         pytest.fail("nobody asked for this")
 
-    for name in ("report.worst_case_rounds", "report.simulated_rounds", "report.fiedler_value", "report.eigenvalues"):
+    costly = ["agreement.worst_case_rounds", "agreement.simulated_rounds", "period_rates.eigenvalues"]
+    for name in [*costly, "report.fiedler_value"]:
         monkeypatch.setattr(f"topokit.analysis.{name}", refuse)
     assert len(topokit.compare("ring", [8, 16]).rows) == 2
     assert topokit.compare("ring", 8, columns=["gap", "symmetric"]).rows[0]["symmetric"] is True

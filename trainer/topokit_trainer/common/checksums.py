@@ -9,15 +9,17 @@ from __future__ import annotations
 
 import hashlib
 import math
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from topokit.matrix import FloatArray
+
+if TYPE_CHECKING:  # tables compare stored checksums without PyTorch, which takes seconds to import
+    from torch import Tensor
 
 HASH_DIGITS = 16
 MAX_SUMS = 16  # a change would have to cancel in all of them to go unnoticed
@@ -88,6 +90,7 @@ def project(tensors: Iterable[Tensor]) -> FloatArray:
 
     Examples
     --------
+    >>> import torch
     >>> x = torch.randn(100_000, generator=torch.Generator().manual_seed(0))
     >>> bool(0.4 < np.linalg.norm(project([x])) / x.norm().item() < 1)
     True
@@ -161,7 +164,7 @@ class _FloatSums:
 
     @np.errstate(all="ignore")
     def add(self, piece: Any) -> None:
-        if isinstance(piece, Tensor):
+        if _is_tensor(piece):
             values = piece.double().numpy()
         else:
             values = piece.astype(np.float64)
@@ -190,7 +193,7 @@ def with_finite_values(values: FloatArray) -> FloatArray:
 
 def _rounding_tolerance(piece: Any, values: FloatArray) -> float:
     """Return the relative error that another processor may cause in a piece, which `values` holds in float64."""
-    finfo: Any = torch.finfo if isinstance(piece, Tensor) else np.finfo
+    finfo: Any = sys.modules["torch"].finfo if _is_tensor(piece) else np.finfo
     precision = finfo(piece.dtype)
     if precision.bits < 32:  # they were computed in float32, so only a few have another last bit
         return float(precision.eps) * (0.25 + 2 / math.sqrt(len(values)))
@@ -202,10 +205,10 @@ def _rounding_tolerance(piece: Any, values: FloatArray) -> float:
 def _pieces(array: Any) -> Iterator[Any]:
     """Yield an array's values in flat, real and contiguous pieces on the CPU."""
     flat: Any
-    if isinstance(array, Tensor):
+    if _is_tensor(array):
         flat = array.detach().reshape(-1)
         if flat.is_complex():
-            flat = torch.view_as_real(flat.resolve_conj()).reshape(-1)
+            flat = sys.modules["torch"].view_as_real(flat.resolve_conj()).reshape(-1)
     else:
         flat = np.ravel(array)
         if np.iscomplexobj(flat):
@@ -213,20 +216,24 @@ def _pieces(array: Any) -> Iterator[Any]:
     size = min(max(math.ceil(len(flat) / MAX_SUMS), MIN_PIECE_SIZE), MAX_PIECE_SIZE)
     for start in range(0, len(flat), size):
         piece = flat[start : start + size]
-        if isinstance(piece, Tensor):
-            piece = torch.empty(piece.shape, dtype=piece.dtype, device="cpu").copy_(piece)
+        if _is_tensor(piece):
+            piece = piece.new_empty(piece.shape, device="cpu").copy_(piece)
         yield piece
 
 
 def _bytes_of(piece: Any) -> bytes:
-    if isinstance(piece, Tensor):
-        return piece.view(torch.uint8).numpy().tobytes()
+    if _is_tensor(piece):
+        return bytes(piece.view(sys.modules["torch"].uint8).numpy().tobytes())
     return bytes(piece.tobytes())
 
 
+def _is_tensor(value: object) -> bool:
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
+
+
 def _is_float(piece: Any) -> bool:
-    if isinstance(piece, Tensor):
-        return piece.is_floating_point()
+    if _is_tensor(piece):
+        return bool(piece.is_floating_point())
     return bool(piece.dtype.kind == "f")
 
 

@@ -23,7 +23,8 @@ from topokit_trainer.common.timing import synchronized_time
 from topokit_trainer.runner.assembly import Overrides
 from topokit_trainer.runner.config.train_config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.divergence import FiniteCheck
-from topokit_trainer.runner.folder.lock import locking_folder, locking_folder_for_ranks
+from topokit_trainer.runner.folder.lock import locking_folder
+from topokit_trainer.runner.folder.rank_lock import locking_folder_for_ranks
 from topokit_trainer.runner.folder.stored_run import FolderInUseError, why_diverged
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.losses import cross_entropy

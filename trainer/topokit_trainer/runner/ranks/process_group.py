@@ -48,7 +48,7 @@ from topokit_trainer.common.ranks.world import (
 )
 from topokit_trainer.runner.config.option_values import WORKER_VARIABLE
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.lock import locking_folder_for_ranks
+from topokit_trainer.runner.folder.rank_lock import locking_folder_for_ranks
 from topokit_trainer.runner.ranks.threads import using_threads
 
 ROLL_CALL_SECONDS = 3.0  # seconds to wait for a lost rank's process to exit, and for the other ranks to check in

@@ -22,6 +22,21 @@ ErrorsByMethod = dict[str, InputError]  # each method with its error
 RunCheck = Callable[[SweepRun], int | None]  # returns the batch size that the run's DataLoader sets, if any
 
 
+def check_sweep_settings(runs: Sequence[SweepRun]) -> None:
+    """Raise an error for settings that fit no model. This does not need PyTorch."""
+    _raise_faults(_find_settings_errors(runs), runs)
+
+
+def _raise_faults(faults: ErrorsByMethod, runs: Sequence[SweepRun]) -> None:
+    if not faults:
+        return
+    lines: dict[str, str] = {}
+    for method, error in faults.items():
+        lines.setdefault(str(error), f"{method}: {error}")
+    message = "\n".join([*lines.values(), f"none of the {len(runs)} runs was started"])
+    raise InputError(message) from next(iter(faults.values()))
+
+
 def check_sweep_runs(
     runs: Sequence[SweepRun], check: RunCheck, note: NoteCallback, own: Collection[str], finder: RunFinder
 ) -> list[SweepRun]:
@@ -29,8 +44,6 @@ def check_sweep_runs(
 
     Only the runs named in `own` are built, because the others belong to other shards.
     """
-    faults = _find_settings_errors(runs)
-    left_out: ErrorsByMethod = {}
     loader_sizes: dict[str, int] = {}  # by method
     checked: set[str] = set()
 
@@ -45,17 +58,11 @@ def check_sweep_runs(
         if size:
             loader_sizes[run.method] = size
 
-    if not faults:
-        faults, left_out = _find_startup_errors([run for run in runs if run.name in own], check_unless_finished)
+    faults, left_out = _find_startup_errors([run for run in runs if run.name in own], check_unless_finished)
     runnable = [run for run in runs if run.method not in left_out]
     if not runnable:
         faults |= left_out
-    if faults:
-        lines: dict[str, str] = {}
-        for method, error in faults.items():
-            lines.setdefault(str(error), f"{method}: {error}")
-        message = "\n".join([*lines.values(), f"none of the {len(runs)} runs was started"])
-        raise InputError(message) from next(iter(faults.values()))
+    _raise_faults(faults, runs)
     for method, reason in left_out.items():
         note(Note(f"{method} is left out: {reason}"))
     as_stored = [_as_stored(run, finder) for run in runnable]

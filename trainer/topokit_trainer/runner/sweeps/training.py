@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from topokit.errors import InputError, count, join_with_and
 from topokit_trainer.common.notes import DivergenceNote, Note
@@ -17,20 +17,23 @@ from topokit_trainer.runner.folder.stored_run import FolderInUseError, StoredRun
 from topokit_trainer.runner.folder.sweep_record import SweepRecord
 from topokit_trainer.runner.jobs.job import Evaluations, Job, Outcome, train_job
 from topokit_trainer.runner.jobs.workers import Jobs, Listener, Trainer, Workers
-from topokit_trainer.runner.sweeps.arranging import SweepFolder
 from topokit_trainer.runner.sweeps.checks import (
     RunCheck,
     check_sweep_runs,
+    check_sweep_settings,
     record_of_run,
 )
-from topokit_trainer.runner.sweeps.finding import RunFinder
-from topokit_trainer.runner.sweeps.matching import Match
 from topokit_trainer.runner.sweeps.planning import SweepRun
 from topokit_trainer.runner.sweeps.progress import SweepProgress
 from topokit_trainer.runner.sweeps.shards import Shard
 from topokit_trainer.runner.sweeps.tasks import Stage, Task, divide_into_tasks
 from topokit_trainer.runner.tables.run_record import Record, write_method_file
 from topokit_trainer.runner.tables.runs import Runs
+
+if TYPE_CHECKING:
+    from topokit_trainer.runner.sweeps.arranging import SweepFolder
+    from topokit_trainer.runner.sweeps.finding import RunFinder
+    from topokit_trainer.runner.sweeps.matching import Match
 
 RunState = Literal["finished", "begun", "in use", "missing"]
 TRIALS_AT_START = 3  # the default rate and its neighbours
@@ -124,6 +127,11 @@ def train_sweep(
     """
     if shard is not None and runs[0].config.out is None:
         raise InputError("--shard needs --out, a folder that all shards share")
+    check_sweep_settings(runs)
+    # These import PyTorch, for which an error in the settings should not wait.
+    from topokit_trainer.runner.sweeps.arranging import SweepFolder
+    from topokit_trainer.runner.sweeps.finding import RunFinder
+
     # The shares are fixed before the checks, which may leave out rows.
     own = _names_in_shard(divide_into_tasks(runs, is_race=is_race), shard)
     overwrite = runs[0].config.overwrite
@@ -140,7 +148,8 @@ def train_sweep(
             folder = SweepFolder(finder, runs, own)
             sweep = _Sweep(runs, folder, observer, None if dry_run else workers)
             sweep.progress.workers = workers.size
-            overview = _Overview(runs, divide_into_tasks(runs, is_race=is_race), own, sweep, finder)
+            tasks = divide_into_tasks(runs, is_race=is_race)
+            overview = _Overview(runs, tasks, own, sweep, finder, SweepFolder(finder, runs, own=()))
             if not dry_run and finder.root is not None:
                 if overwrite:
                     folder.delete_runs()
@@ -404,7 +413,13 @@ class _Overview:
     """The tasks of all shards. It follows those of the others as far as their stored runs lead."""
 
     def __init__(
-        self, runs: Sequence[SweepRun], tasks: Sequence[Task], own: Collection[str], sweep: _Sweep, finder: RunFinder
+        self,
+        runs: Sequence[SweepRun],
+        tasks: Sequence[Task],
+        own: Collection[str],
+        sweep: _Sweep,
+        finder: RunFinder,
+        folder: SweepFolder,
     ) -> None:
         self.own_tasks = [task for task in tasks if task.planned[0].name in own]
         self._other_tasks = [task for task in tasks if task.planned[0].name not in own]
@@ -412,7 +427,7 @@ class _Overview:
         self._runs = runs
         self._sweep = sweep
         self._finder = finder
-        self._folder = SweepFolder(finder, runs, own=())
+        self._folder = folder
 
     def _look(self) -> tuple[dict[Task, dict[SweepRun, Record]], set[Task]]:
         """Return the finished runs of each task, and the tasks that are not complete."""
