@@ -52,6 +52,13 @@ def test_wide_and_complex_tensors_and_empty_rows(monkeypatch):
         torch.testing.assert_close(MixingMatrix.from_matrix(dense) @ values, dense.to(values.dtype) @ values)
 
 
+@pytest.mark.filterwarnings("ignore::torch.jit.TracerWarning", "ignore:`torch.jit")
+def test_a_traced_product_can_be_saved(tmp_path):
+    x = torch.arange(10.0, dtype=torch.float64).reshape(5, 2)
+    torch.jit.trace(lambda values: W @ values, torch.ones_like(x)).save(str(tmp_path / "mix.pt"))
+    torch.testing.assert_close(torch.jit.load(tmp_path / "mix.pt")(x), DENSE @ x)
+
+
 def test_autocast_does_not_round_the_parameters():
     x = torch.nn.Parameter(torch.linspace(1, 1.001, 10).reshape(5, 2))
     with torch.autocast("cpu"):

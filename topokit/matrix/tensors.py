@@ -67,7 +67,7 @@ def mix_tensor(entries: Entries, values: Any) -> Any:
 def _fits_embedding_bag(rows: Any) -> bool:
     """Return whether these are ordinary real values on a CPU or a CUDA device, outside compilers and `torch.func`."""
     torch = sys.modules["torch"]
-    if torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active():
+    if torch.compiler.is_compiling() or torch.jit.is_tracing() or torch._C._are_functorch_transforms_active():
         return False
     is_ordinary = type(rows) in (torch.Tensor, torch.nn.Parameter)
     return is_ordinary and (rows.is_cpu or rows.is_cuda) and rows.is_floating_point() and rows.numel() > 0
