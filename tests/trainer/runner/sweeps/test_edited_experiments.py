@@ -14,6 +14,7 @@ import torch
 from filelock import FileLock
 from torch.utils.data import TensorDataset, random_split
 
+from topokit import design_matrix
 from topokit.errors import InputError
 from topokit_trainer import compare_runs, sweep, train
 from topokit_trainer.runner.folder import moves
@@ -401,3 +402,12 @@ def test_random_edits_interrupts_and_shards_end_like_an_empty_folder(tmp_path, m
         if run.method in last.methods and run.name not in {each.name for each in last.records}:
             assert now["lr"] != "tune"
             assert (run.variant, run.config.steps) == ("", now["steps"])
+
+
+def test_a_renamed_row_is_found_although_its_weights_are_rounded_otherwise(run):
+    def row(weight):
+        return {"schedule": design_matrix([[1 - weight, weight], [weight, 1 - weight]])}
+
+    run({"Old": row(0.3)}, nodes=2)
+    run.assert_shows(run({"New": row(0.3 + 1e-15)}, nodes=2))
+    assert run.steps == 0

@@ -10,7 +10,7 @@ from typing import Any
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.same_design import is_same_design
+from topokit_trainer.common.same_design import differ_by_rounding, is_same_design
 from topokit_trainer.compat.stored_settings import FORMER_DEFAULTS, todays_settings
 from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.defaults import with_run_defaults
@@ -124,8 +124,10 @@ class RunFinder:
         schedule = self._schedules[entry.folder]
         if schedule is None:
             return True
+        if not is_same_design(schedule, run.schedule):
+            return False
         # Two rows may compare two results of one search, so only a row's own runs may have another result.
-        return is_same_design(schedule, run.schedule) and (entry.row == run.row or schedule == run.schedule)
+        return entry.row == run.row or schedule == run.schedule or differ_by_rounding(schedule, run.schedule)
 
     def key_of(self, run: SweepRun) -> Hashable:
         """Return the `key_of_settings` of a run's row."""
