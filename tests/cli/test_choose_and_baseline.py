@@ -10,7 +10,9 @@ import pytest
 import torch
 from scipy import stats
 
+from topokit import design_matrix
 from topokit.errors import InputError
+from topokit.schedule.recipe import with_recipe
 from topokit_trainer import compare_runs, sweep
 
 from support.cases.problems import blobs, linear
@@ -187,3 +189,25 @@ def test_a_dropped_seed_stays_in_its_row_when_the_values_change(tmp_path):
     more = {"seed": 0, "momentum": [0.0, 0.5, 0.1]}
     assert seeds_by_row(**more) == {"ring": 2}
     assert seeds_by_row(**more, choose=None) == {"ring-momentum=0": 2, "ring-momentum=0.5": 2, "ring-momentum=0.1": 1}
+
+
+def result_of_search(weight):
+    """Return what one request has given on some machine."""
+    return {"mine": with_recipe(design_matrix([[1 - weight, weight], [weight, 1 - weight]]), "one request")}
+
+
+@pytest.mark.integration
+def test_values_compete_although_their_shards_have_other_results_of_a_search(tmp_path):
+    options = PROBLEM | MOMENTA | {"nodes": 2, "seed": 0}
+    for shard, weight in enumerate((0.3, 0.31)):
+        sweep(result_of_search(weight), out=tmp_path / "shards", shard=f"{shard}/2", **options)
+    assert list(compare_runs(tmp_path / "shards").methods) == ["mine"]
+
+
+@pytest.mark.integration
+def test_two_results_of_a_search_are_not_averaged_as_seeds(tmp_path):
+    options = PROBLEM | MOMENTA | {"nodes": 2, "seed": 0}
+    sweep(result_of_search(0.3), out=tmp_path / "a", **options)
+    sweep(result_of_search(0.31), out=tmp_path / "b", **options)
+    joined = compare_runs([tmp_path / "a", tmp_path / "b"])
+    assert [len(seeds) for seeds in joined.methods.values()] == [1, 1]

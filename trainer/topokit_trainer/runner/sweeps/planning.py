@@ -252,10 +252,14 @@ def expand_to_runs(
 
 def _with_keys_of_choices(runs: list[SweepRun]) -> list[SweepRun]:
     """Mark the runs that compete for the same row."""
+    from topokit.schedule.recipe import hash_of_inputs
+
     rows: dict[str, list[tuple[str, str, TrainConfig]]] = {}
     for run in runs:
         if run.choice:
-            rows.setdefault(run.choice.method, []).append((run.method, run.schedule.content_hash, run.config))
+            # A solver or a search counts by its request, because each shard may get another result.
+            schedule = hash_of_inputs(run.schedule) or run.schedule.content_hash
+            rows.setdefault(run.choice.method, []).append((run.method, schedule, run.config))
     keys = {name: key_of_candidates(candidates) for name, candidates in rows.items()}
     return [replace(run, choice=run.choice and replace(run.choice, key=keys[run.choice.method])) for run in runs]
 

@@ -161,11 +161,17 @@ class Record:
         """A key that is equal for runs with the same schedule."""
         return self.name if self.schedule is None else self.schedule.content_hash
 
+    @property
+    def topology_of_all_seeds(self) -> str:
+        """Like `topology`, but also equal for the draws of one schedule, and for the runs of one `search`."""
+        if self.search:
+            return self.search
+        return self.name if self.schedule is None else hash_of_seed_0_draw(self.schedule)
+
     def key_ignoring(self, *settings: str) -> str:
         """Return a key that is equal for finished runs that differ only in the named settings."""
         others = self.config.trajectory() | {"active": self.active} | dict.fromkeys(settings)
-        schedule = self.name if self.schedule is None else hash_of_seed_0_draw(self.schedule)
-        return json.dumps([self.search or schedule, others, self.given, self.finished or self.name])
+        return json.dumps([self.topology_of_all_seeds, others, self.given, self.finished or self.name])
 
     def candidates(self) -> list[Record]:
         """Return one record for each number of active nodes that a search tried in this run, or else the run itself."""

@@ -58,7 +58,7 @@ def group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[
             tuned.add(key_and_method)
     rows: dict[tuple[str | int, ...], dict[Hyperparameters, list[Record]]] = {}
     seen = Counter[tuple[str, ...]]()
-    given_by_candidate = defaultdict[tuple[str, str], list[object]](list)
+    inputs_by_candidate = defaultdict[tuple[str, str], list[object]](list)
     for place, (key, method, run) in enumerate(zip(keys, methods, records, strict=True)):
         version = "" if (key, method) in tuned else run.version
         origin = method, version, variants[place]
@@ -69,11 +69,12 @@ def group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[
         joined = replace(run, method=namesake.method, choice=namesake.choice, variant=variants[place])
         row: tuple[str | int, ...] = key, method
         if joined.choice:
-            # Only stored runs name the classes that a script has built, so the key of a choice lacks them.
-            known = given_by_candidate[joined.choice.key, method]
-            if run.given not in known:
-                known.append(run.given)
-            row = joined.choice.key, joined.choice.method, known.index(run.given)
+            # The key of a choice lacks the classes that a script has built, and the result of a search.
+            inputs = run.given, run.topology_of_all_seeds
+            known = inputs_by_candidate[joined.choice.key, method]
+            if inputs not in known:
+                known.append(inputs)
+            row = joined.choice.key, joined.choice.method, known.index(inputs)
         choices = rows.setdefault((*row, version, variants[place], repeat), {})
         choices.setdefault(joined.hyperparameters, []).append(joined)
     return list(rows.values())
