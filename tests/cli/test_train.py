@@ -46,7 +46,11 @@ def test_runs_in_a_sweep_equal_the_same_runs_alone(run, tmp_path):
         ("ring-seed3", "ring.json", 3),
     ]
     assert again[1]["loss"] == found["ring-seed3"][-1]["loss"]
-    assert run(*words, "--lr", "0.2").status == 1, "what has ended is not taken for what is asked for now"
+
+    # What has ended is not taken for what is asked for now.
+    changed = json.loads(run(*words, "--lr", "0.2", "--json").stdout)
+    run("train", "ring.json", "--seed", "3", *OPTIONS, "--lr", "0.2", "--out", "changed")
+    assert changed[1]["loss"] == read_metrics(tmp_path / "changed")[-1]["loss"] != again[1]["loss"]
 
 
 def test_failed_run_is_reported_and_the_sweep_continues(run, tmp_path):

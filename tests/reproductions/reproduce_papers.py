@@ -20,7 +20,8 @@ from results_file import add_results_option
 from results_page import RAW_PAGE, command, documented
 from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Spread, Table
 
-from topokit.pictures.figures import PLAIN_LINE_STYLE, add_legend, given_or_new_axes
+from topokit.pictures.figures import add_legend, given_or_new_axes
+from topokit.pictures.row_styles import PLAIN_LINE_STYLE
 from topokit.pictures.style import figure_style, save_figure
 from topokit_trainer.runner.sweeps.checks import resolved_config
 from topokit_trainer.runner.sweeps.planning import MethodSweep

@@ -8,8 +8,6 @@ from math import isfinite, sqrt
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
-import scipy
-
 from topokit.errors import count, join_with_and
 from topokit.text.tables import is_number
 
@@ -46,7 +44,9 @@ def paired_difference(row: BySeed, baseline: BySeed) -> Difference:
     mean = fmean(differences)
     if len(differences) == 1:
         return Difference(mean, None, None)
-    quantile = float(scipy.special.stdtrit(len(differences) - 1, 1 - SIGNIFICANCE_LEVEL / 2))
+    from scipy.special import stdtrit  # imported late, because --help loads this module
+
+    quantile = float(stdtrit(len(differences) - 1, 1 - SIGNIFICANCE_LEVEL / 2))
     margin = quantile * _standard_error(differences)
     return Difference(mean, mean - margin, mean + margin)
 
@@ -130,7 +130,9 @@ def _p_value(higher: BySeed, lower: BySeed) -> float:
         # Counts, such as steps or correct samples, often differ by the same amount in a few seeds. That does not show
         # that they have no noise, so only the signs are tested.
         return 0.5 ** len(differences)
-    return float(scipy.special.stdtr(len(differences) - 1, -mean / _standard_error(differences)))
+    from scipy.special import stdtr  # imported late, because --help loads this module
+
+    return float(stdtr(len(differences) - 1, -mean / _standard_error(differences)))
 
 
 def _differences(row: BySeed, other: BySeed) -> list[float]:
