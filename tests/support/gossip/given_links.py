@@ -13,7 +13,6 @@ from topokit_trainer import Data, train
 from topokit_trainer.common.torch_private import default_store
 from topokit_trainer.gossip import GossipMixer, OuterStep, init_process_group
 
-from support.devices.gpus import use_device_of_rank
 from support.processes.ranks import KILL
 
 PATH = nx.path_graph(4)
@@ -65,6 +64,8 @@ def compressed():
 
 
 def on_gpus():
+    from support.devices.gpus import use_device_of_rank  # old releases run this file too, and cannot import that
+
     use_device_of_rank()
     weight, mixer = averaging("cuda")
     for _ in range(3):
