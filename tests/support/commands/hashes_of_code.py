@@ -49,16 +49,17 @@ WRAPPED = [
 
 
 def load(source=SOURCE):
-    """Import the file alone. The cells have no arrays or settings, so empty classes can stand for those."""
+    """Import the hashing alone. The cells have no arrays or settings, so empty classes can stand for those."""
     absent = type("Absent", (), {})
     sys.modules["numpy"] = SimpleNamespace(memmap=absent, ndarray=absent)
     sys.modules["torch"] = SimpleNamespace(Tensor=absent, device=absent, nn=SimpleNamespace(Parameter=absent))
     sys.modules["topokit.schedule"] = SimpleNamespace(Schedule=absent)
     sys.modules["topokit.schedule.recipe"] = SimpleNamespace(hash_of_inputs=None, is_hashed_by_request=None)
     sys.modules["topokit_trainer.runner.config.train_config"] = SimpleNamespace(TrainConfig=absent)
-    spec = spec_from_file_location("object_hashes", source)
-    module = sys.modules[spec.name] = module_from_spec(spec)
-    spec.loader.exec_module(module)
+    for name in ("bytecode", "names_in_code", source.stem):
+        spec = spec_from_file_location(f"topokit_trainer.runner.folder.{name}", source.with_stem(name))
+        module = sys.modules[spec.name] = module_from_spec(spec)
+        spec.loader.exec_module(module)
     return module
 
 

@@ -24,7 +24,8 @@ from topokit_trainer.common.seeding import import_with_fixed_seed
 from topokit_trainer.common.specs import name_of_function
 from topokit_trainer.compat.run_identities import EarlierRecord
 from topokit_trainer.runner.config.train_config import TrainConfig
-from topokit_trainer.runner.folder.object_hashes import INITIAL_WEIGHTS_KEY, ObjectHashes, imports_in, is_library
+from topokit_trainer.runner.folder.bytecode import imports_in
+from topokit_trainer.runner.folder.object_hashes import INITIAL_WEIGHTS_KEY, ObjectHashes, is_library
 from topokit_trainer.runner.folder.once import shared_readings
 from topokit_trainer.runner.folder.split import hash_of_file
 
@@ -151,13 +152,17 @@ class UserCodeHashes:
         # A name that only one side has shows in the hash of the code that reads it.
         changed = [name for name in differing_names(own, stored) if stored[name].digest]  # an old record may have none
         changed = [name for name in changed if name != LATE_IMPORTS_KEY and not _has_gained_metrics(name, own, stored)]
+        return self._decisive_names(changed, stored_python, earlier)
+
+    def _decisive_names(self, changed: list[str], stored_python: str | None, earlier: EarlierRecord) -> list[str]:
+        """Choose between the `changed` objects and files, according to which of them can be compared."""
         uncomparable = tuple(f"{part}: " for part in earlier.uncomparable_parts(self.parts_with_omegaconf))
         objects = [name for name in changed if ": " in name and not name.startswith(uncomparable)]
         files = [name for name in changed if ": " not in name]
-        if stored_python == self.python and not uncomparable:  # a file may also hold the code of other runs
+        is_same_python = stored_python == self.python
+        if is_same_python and not uncomparable:  # a file may also hold the code of other runs
             return [name for name in files if name in self._late_files] or objects
         # Bytecode differs between versions of Python, whereas files do not.
-        is_same_python = stored_python == self.python
         return files or [name for name in objects if is_same_python or not self._is_covered_by_file_hash(name)]
 
     @property

@@ -7,32 +7,27 @@ Topokit's own functions and objects count by their public names and values, so t
 An object that cannot be pickled, such as a generator, counts only by its class. Run folders store the hashes, so the
 way they are computed must not change.
 
-Bytecode differs between versions of Python. `make hashes` tests this file on each of them, without its imports.
+`make hashes` tests this file on each version of Python, without NumPy and PyTorch.
 """
 
 from __future__ import annotations
 
 import copyreg
-import dis
 import hashlib
 import inspect
 import random
-import re
 import site
 import sys
 import sysconfig
 from argparse import Namespace
-from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from copy import deepcopy
-from dataclasses import dataclass, field, fields, is_dataclass
-from functools import cache, cached_property, partial, singledispatch
-from importlib.util import resolve_name
+from dataclasses import fields, is_dataclass
+from functools import cache, cached_property, singledispatch
 from itertools import pairwise
 from pathlib import Path
-from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
+from types import FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -41,159 +36,16 @@ import torch
 from topokit.schedule import Schedule
 from topokit.schedule.recipe import hash_of_inputs, is_hashed_by_request
 from topokit_trainer.runner.config.train_config import TrainConfig
+from topokit_trainer.runner.folder.bytecode import canonical_instructions, imported_names
+from topokit_trainer.runner.folder.names_in_code import ATTRIBUTE_OPCODES, MAX_SEARCHED_ITEMS, NamesInCode
 
 LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
 PRIMITIVE_TYPES = {type(None), bool, int, float, complex, str, bytes}
 CACHED_FUNCTION_TYPE = type(cache(len))
 DISPATCHER_CODE = cast("FunctionType", singledispatch(len)).__code__
-MAX_SEARCHED_ITEMS = 100  # a longer container holds samples, and is not searched for code
 INITIAL_WEIGHTS_KEY = "initial weights"  # the name of the hash of all trainable parameters
-# Python adds these operations for the sake of line numbers, or of long jumps.
-IGNORED_OPCODES = {"NOP", "NOT_TAKEN", "EXTENDED_ARG"}
-UNCONDITIONAL_JUMPS = {"JUMP", "JUMP_NO_INTERRUPT"}
-INVERSE_JUMPS = {"POP_JUMP_IF_TRUE": "POP_JUMP_IF_FALSE", "POP_JUMP_IF_NOT_NONE": "POP_JUMP_IF_NONE"}
-EXIT_OPCODES = {"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"}
-POPPING_OPCODES = {"STORE_FAST", "POP_TOP"}
-CLASS_METADATA_NAMES = {"__firstlineno__", "__static_attributes__"}  # what Python stores in the body of a class
 # Python 3.14's functions, which read the class's whole namespace.
 ANNOTATION_FUNCTIONS = {"__annotate__", "__annotate_func__"}
-
-ATTRIBUTE_OPCODES = {"LOAD_ATTR", "LOAD_METHOD"}
-ENTRY = "LOAD_ENTRY"  # stands for a subscript with a constant
-COMPUTED_ENTRY = "LOAD_ANY_ENTRY"  # stands for one with a variable
-LOOKUP_METHODS = {"get", "pop"}
-LOOKUP_CALL = "CALL_LOOKUP"  # follows an entry that one of them reads
-VARIABLE_OPCODES = {"LOAD_FAST", "LOAD_GLOBAL", "LOAD_DEREF"}
-# These read all attributes of some object, and the next ones all entries of the mapping before them.
-ALL_ATTRIBUTES_NAMES = {"vars", "__dict__", "asdict", "astuple", "to_container", "to_object"}
-ALL_ENTRIES_NAMES = {"DICT_MERGE", "DICT_UPDATE", "GET_ITER", "items", "values", "keys", "copy"}
-
-
-@dataclass
-class NamesInCode:
-    """The names by which code can reach the attributes and entries of an object such as ``args``.
-
-    Attributes
-    ----------
-    attributes, texts : set of str
-        The attributes that it reads, and its strings.
-    ends : set of str
-        Those of both after which it reads no further attribute or entry, as ``model`` in ``build(cfg.model)``.
-    indirect : set of str
-        Those of both that it does not read straight from a global or enclosed variable, as in ``self.args.width``.
-    unpacked, tables : set of str
-        The variables whose entries it unpacks or iterates over, and those in which it looks up a variable key.
-    entries : set of str
-        The keys that it looks up, as in ``cfg["width"]`` or ``cfg.get("width")``.
-    read_from : set of pairs
-        Each variable with an attribute or a key that it reads from it. They show which object a parameter stands for.
-    reads_all_attributes : bool
-        Whether it has a call such as ``vars(args)``.
-    """
-
-    attributes: set[str] = field(default_factory=set)
-    texts: set[str] = field(default_factory=set)
-    ends: set[str] = field(default_factory=set)
-    indirect: set[str] = field(default_factory=set)
-    unpacked: set[str] = field(default_factory=set)
-    tables: set[str] = field(default_factory=set)
-    entries: set[str] = field(default_factory=set)
-    read_from: set[tuple[str, str]] = field(default_factory=set)
-    reads_all_attributes: bool = False
-
-    def add_code(self, instructions: list[tuple[str, Any]], variables: Collection[str]) -> None:
-        """Add the names in a function, which reads these global and enclosed `variables`."""
-        steps = _with_lookups_as_steps(instructions)
-        for (before, owner), (operation, argument), (following, next_argument) in zip(
-            steps, steps[1:], steps[2:], strict=False
-        ):
-            if not operation.startswith("LOAD"):
-                continue
-            if not isinstance(argument, str):
-                self.add_texts(argument)
-                continue
-            self.reads_all_attributes |= argument in ALL_ATTRIBUTES_NAMES
-            next_name = next_argument if following in ATTRIBUTE_OPCODES else following
-            if next_name in ALL_ENTRIES_NAMES:
-                self.unpacked.add(argument)
-            elif following == COMPUTED_ENTRY:
-                self.tables.add(argument)
-            if operation in ATTRIBUTE_OPCODES:
-                self.attributes.add(argument)
-            elif operation in ("LOAD_CONST", ENTRY):
-                self.texts.add(argument)
-            else:
-                continue
-            if operation == ENTRY:
-                self.entries.add(argument)
-            if operation != "LOAD_CONST" and isinstance(owner, str):
-                self.read_from.add((owner, argument))
-            is_argument = operation == "LOAD_CONST" and following not in ("COPY", "STORE_SUBSCR")
-            is_argument |= following == LOOKUP_CALL
-            if is_argument or before not in ("LOAD_GLOBAL", "LOAD_DEREF") or owner not in variables:
-                self.indirect.add(argument)
-            if following not in (*ATTRIBUTE_OPCODES, ENTRY) or next_name in ALL_ENTRIES_NAMES:
-                self.ends.add(argument)
-
-    def add_texts(self, value: object) -> None:
-        """Add a string, or a short list of them, which may become the argument of ``getattr``."""
-        is_short_list = isinstance(value, list | tuple | set | frozenset) and len(value) <= MAX_SEARCHED_ITEMS
-        items: Any = value if is_short_list else [value]
-        texts = {item for item in items if isinstance(item, str)}
-        self.texts |= texts
-        self.ends |= texts
-        self.indirect |= texts
-
-    def joined_with(self, others: Iterable[NamesInCode]) -> NamesInCode:
-        """Add what other code names, because one part may read ``model.args``, which another part has stored."""
-        joined = deepcopy(self)
-        for other in others:
-            joined.attributes |= other.attributes
-            joined.texts |= other.texts
-            joined.ends |= other.ends
-            joined.indirect |= other.indirect
-            joined.entries |= other.entries
-        return joined
-
-    def unpacks(self, variable: str, options: Mapping[str, Any]) -> bool:
-        """Return whether the code may read any entry of a mapping, which it may have under the name of a parameter."""
-        aliases = {owner for owner, key in self.read_from if key in options}
-        return variable in self.tables or not self.unpacked.isdisjoint({variable, *aliases})
-
-    def select(self, options: Mapping[str, Any], *, has_attributes: bool = True) -> dict[str, Any]:
-        """Return the options that are named, or all of them if none is."""
-        selected = {}
-        for key, value in options.items():
-            if key in self.texts or (has_attributes and key in self.attributes):
-                is_passed_through = type(value) is dict and key not in self.ends
-                selected[key] = self.select(value, has_attributes=has_attributes) if is_passed_through else value
-        return selected or dict(options)
-
-
-def _with_lookups_as_steps(instructions: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
-    """Make one step of ``a["b"]`` and ``a.get("b")``, as ``a.b`` is. Mark ``a[key]`` and ``a.get(key)`` after ``a``."""
-    steps: list[tuple[str, Any]] = []
-    for operation, argument in instructions:
-        last_operation, last_argument = steps[-1] if steps else ("", None)
-        is_lookup = last_operation in ATTRIBUTE_OPCODES and last_argument in LOOKUP_METHODS
-        if operation == "BINARY_SUBSCR" and last_operation == "LOAD_CONST":
-            steps[-1] = ENTRY, last_argument
-        elif is_lookup and operation == "LOAD_CONST":
-            steps[-1] = ENTRY, argument
-            steps.append((LOOKUP_CALL, None))
-        elif is_lookup and operation in VARIABLE_OPCODES:
-            steps[-1] = COMPUTED_ENTRY, None
-            steps.append((operation, argument))
-        elif operation == "BINARY_SUBSCR":
-            start_of_key = len(steps) - 1
-            while steps[start_of_key][0] in (*ATTRIBUTE_OPCODES, ENTRY):
-                start_of_key -= 1
-            if steps[start_of_key][0] in VARIABLE_OPCODES:
-                steps.insert(start_of_key, (COMPUTED_ENTRY, None))
-            steps.append((operation, argument))
-        else:
-            steps.append((operation, argument))
-    return steps
 
 
 class ObjectHash(NamedTuple):
@@ -201,15 +53,6 @@ class ObjectHash(NamedTuple):
 
     digest: str
     identity: int
-
-
-class BytecodeOp(NamedTuple):
-    """An operation of bytecode. The argument of a jump is the offset of its target."""
-
-    offset: int
-    operation: str
-    argument: Any
-    is_jump: bool = False
 
 
 class FloatValues(NamedTuple):
@@ -353,7 +196,7 @@ class ObjectHashes:
                 *value.__bases__,
                 *(self._queue_for_hashing(f"{value.__qualname__}.{name}", x) for name, x in members),
             ]
-        instructions = list(_canonical_instructions(value.__code__))
+        instructions = list(canonical_instructions(value.__code__))
         if not _is_made_by_dataclass(value):  # those methods name all fields
             self.names.add_code(instructions, value.__globals__.keys() | _closure_variables(value).keys())
         read = self._queue_variables_read(value, instructions)
@@ -378,7 +221,7 @@ class ObjectHashes:
                 path, value = _follow_attribute_access(name, scope[name], instructions[place + 1 :])
                 self.names.add_texts(value)
                 read.append(self._queue_for_hashing(path, value))
-        self.imported.update(_imported_names(instructions, function.__globals__.get("__package__")))
+        self.imported.update(imported_names(instructions, function.__globals__.get("__package__")))
         return read
 
     def _queue_options(self, options: dict[str, Any], name_of: Callable[[str], str]) -> list[Any]:
@@ -411,18 +254,9 @@ class ObjectHashes:
 
     def _object_parts(self, value: Any, name: str | None) -> list[Any]:
         """Return the values that make up an object, which is the variable `name` or a part of it."""
-        if name is not None and _is_namespace(value):
-            kind = [type(value)] if self._named is None else _members_beside_fields(type(value))
-            options = self._named_options(vars(value), name, value)
-            return [*kind, *self._queue_options(options, lambda key: f"{name}.{key}".lstrip("."))]
-        if name and value is self._values_by_name[name] and _is_dict_of_options(value):
-            options = self._named_options(value, name, value)
-            return self._queue_options(options, lambda key: f"{name}[{key!r}]")
-        if _is_omegaconf(value):
-            self.reads_omegaconf = True
-            content = _content_of_omegaconf(value)
-            is_root = isinstance(content, dict) and value._get_parent() is None  # code has named any other node
-            return [self._named_options(content, name or "", value) if is_root else content]
+        options = self._parts_of_options(value, name)
+        if options is not None:
+            return options
         if not self._counts_generators and _is_generator(value):
             return [type(value)]
         if type(value) is torch.nn.Parameter and value.requires_grad:
@@ -442,6 +276,22 @@ class ObjectHashes:
         if name is not None and _is_from_topokit(value) and _is_report(value):
             self._queue_metrics(value, name)
         return _parts_of_other_object(value)
+
+    def _parts_of_options(self, value: Any, name: str | None) -> list[Any] | None:
+        """Return the parts of a namespace, a dictionary of options or a configuration of Hydra, and otherwise None."""
+        if name is not None and _is_namespace(value):
+            kind = [type(value)] if self._named is None else _members_beside_fields(type(value))
+            options = self._named_options(vars(value), name, value)
+            return [*kind, *self._queue_options(options, lambda key: f"{name}.{key}".lstrip("."))]
+        if name and value is self._values_by_name[name] and _is_dict_of_options(value):
+            options = self._named_options(value, name, value)
+            return self._queue_options(options, lambda key: f"{name}[{key!r}]")
+        if _is_omegaconf(value):
+            self.reads_omegaconf = True
+            content = _content_of_omegaconf(value)
+            is_root = isinstance(content, dict) and value._get_parent() is None  # code has named any other node
+            return [self._named_options(content, name or "", value) if is_root else content]
+        return None
 
     def _queue_metrics(self, report: Any, name: str) -> None:
         """Give the metrics of a report, or of a table that compares schedules, a hash of their own."""
@@ -568,109 +418,12 @@ def _user_defined_members(owner: type | ModuleType) -> Iterator[tuple[str, Any]]
             yield name, member
 
 
-def imports_in(code: CodeType, package: str | None) -> set[str]:
-    """Return the full names of all that code in a package may import. Some may be attributes instead of modules.
-
-    Examples
-    --------
-    >>> sorted(imports_in(compile("import a.b; from . import c", "", "exec"), "mine"))
-    ['a.b', 'mine', 'mine.c']
-    """
-    return set(_imported_names(list(_canonical_instructions(code)), package))
-
-
-def _imported_names(instructions: list[tuple[str, Any]], package: str | None) -> Iterator[str]:
-    for place, (operation, name) in enumerate(instructions):
-        if operation == "IMPORT_NAME":
-            (_, level), (_, members) = instructions[place - 2 : place]
-            with suppress(ImportError):  # a relative import outside of a package
-                module = resolve_name("." * level + name, package)
-                yield module
-                yield from (f"{module}.{member}" for member in members or ())
-
-
 def _closure_variables(function: FunctionType) -> dict[str, Any]:
     variables = {}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # the variable has no value yet
             variables[name] = cell.cell_contents
     return variables
-
-
-def _canonical_instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
-    """Yield the operations and arguments of code and of the code nested in it, however its lines are wrapped.
-
-    Python lays out branches and jumps by their lines. The operations therefore come in the order of a walk through the
-    code, which first takes the path of true conditions, and then the branches and handlers that it has passed.
-    """
-    steps = _normalize_bytecode(code)
-    place_of = partial(bisect_left, [step.offset for step in steps])
-    handlers = vars(dis.Bytecode(code))["exception_entries"]
-    numbers: dict[int, int] = {}  # of the places that the walk has reached
-    branches = deque([(0, 0)])  # each with the number of the operation that leads to it
-    yield "header", (code.co_varnames, code.co_argcount)
-    while branches:
-        origin, place = branches.popleft()
-        yield "branch", origin
-        jumps = set()  # since the last operation; an empty loop has nothing else
-        while place < len(steps) and place not in numbers and place not in jumps:
-            offset, operation, argument, is_jump = steps[place]
-            if operation in UNCONDITIONAL_JUMPS:
-                jumps.add(place)
-                place = place_of(argument)
-                continue
-            jumps.clear()
-            number = len(numbers)
-            numbers[place] = number
-            place = len(steps) if operation in EXIT_OPCODES else place + 1
-            if operation not in POPPING_OPCODES:  # these raise no exceptions
-                branches += [(number, place_of(each.target)) for each in handlers if each.start <= offset < each.end]
-            if is_jump:
-                target = place_of(argument)
-                if operation in INVERSE_JUMPS:
-                    operation = INVERSE_JUMPS[operation]
-                    place, target = target, place
-                branches.append((number, target))
-            if isinstance(argument, CodeType):
-                yield from _canonical_instructions(argument)
-            elif is_jump:  # its offset depends on the layout
-                yield operation, None
-            else:
-                yield operation, argument
-        yield "continue at", numbers.get(place)
-
-
-def _normalize_bytecode(code: CodeType) -> list[BytecodeOp]:
-    """Return the operations of code, without the differences that Python's optimizations within a line make."""
-    steps: list[BytecodeOp] = []
-    for instruction in dis.get_instructions(code):
-        if instruction.opname not in IGNORED_OPCODES:
-            steps += _split_fused_instruction(instruction, code)
-    for place in reversed(range(len(steps))):
-        _, operation, argument, _ = steps[place]
-        if operation == "STORE_NAME" and argument in CLASS_METADATA_NAMES:
-            steps[place - 1] = BytecodeOp(steps[place - 1].offset, "LOAD_CONST", None)
-        elif operation == "SWAP":  # values that are only stored may be stored in another order instead
-            first, last = place + 1, place + argument
-            if all(step.operation in POPPING_OPCODES for step in steps[first : last + 1]):
-                one, other = steps[first], steps[last]
-                steps[first] = other._replace(offset=one.offset)
-                steps[last] = one._replace(offset=other.offset)
-                del steps[place]
-    return steps
-
-
-def _split_fused_instruction(instruction: dis.Instruction, code: CodeType) -> list[BytecodeOp]:
-    """Return the operations of an instruction. From Python 3.13, two on the same line may share one."""
-    offset = instruction.offset
-    operation = re.sub("_BORROW|_FORWARD|_BACKWARD", "", instruction.opname)
-    if operation == "KW_NAMES":  # `dis` of Python 3.11 does not show these names
-        return [BytecodeOp(offset, operation, code.co_consts[instruction.arg or 0])]
-    if instruction.argrepr == "[]":  # Python 3.14 has no operation of its own for it
-        return [BytecodeOp(offset, "BINARY_SUBSCR", None)]
-    if fused := re.fullmatch("([A-Z]+_FAST)_([A-Z]+_FAST)", operation):
-        return [BytecodeOp(offset, *each) for each in zip(fused.groups(), instruction.argval, strict=True)]
-    return [BytecodeOp(offset, operation, instruction.argval, instruction.opcode in dis.hasjrel)]
 
 
 def _is_named_entry(value: Any, key: Any) -> bool:

@@ -199,9 +199,6 @@ def choose_hyperparameters(
     def outcome(each: Hyperparameters) -> str:
         return _describe_outcome(each, decisive, finals[each], each in diverged)
 
-    def outcomes_by_rate(choices: Iterable[Hyperparameters]) -> str:
-        return ", ".join(f"{each.lr:g}: {outcome(each)}" for each in sorted(choices))
-
     reason = f"chosen by {metric_in_words(decisive.metric)}"
     parts = []
     if best.chosen:
@@ -211,15 +208,30 @@ def choose_hyperparameters(
         parts.append(f"{best.chosen} {reason} ({outcomes})")
     best_at_rate = {each.lr: each for each in reversed(ranked) if each.chosen == best.chosen}
     if len(best_at_rate) > 1 or best.active or not best.chosen:
-        outcomes = outcomes_by_rate(each for each in best_at_rate.values() if each not in ruled_out)
-        if trials := outcomes_by_rate(each for each in best_at_rate.values() if each in ruled_out):
-            outcomes += f"; first seed only: {trials}"
+        outcomes = _list_outcomes_by_rate({each: outcome(each) for each in best_at_rate.values()}, ruled_out)
         active = f" with {best.active} active" if best.active else ""
         parts.append(f"lr {best.lr:g}{active} {reason} ({outcomes})")
-    if len(best_at_rate) > 1 and best.lr in (min(best_at_rate), max(best_at_rate)):
-        side = "lower" if best.lr == min(best_at_rate) else "higher"
-        parts.append(f"no {side} lr was tried" if is_tuned else f"also try a {side} lr, or --lr tune")
+    if note := _note_on_outermost_rate(best.lr, best_at_rate, is_tuned=is_tuned):
+        parts.append(note)
     return best, "; ".join(parts)
+
+
+def _list_outcomes_by_rate(outcomes: Mapping[Hyperparameters, str], ruled_out: Collection[Hyperparameters]) -> str:
+    def listing(choices: Iterable[Hyperparameters]) -> str:
+        return ", ".join(f"{each.lr:g}: {outcomes[each]}" for each in sorted(choices))
+
+    text = listing(each for each in outcomes if each not in ruled_out)
+    if trials := listing(each for each in outcomes if each in ruled_out):
+        text += f"; first seed only: {trials}"
+    return text
+
+
+def _note_on_outermost_rate(best: float, rates: Collection[float], *, is_tuned: bool) -> str | None:
+    """Return a note if the best of several rates is the lowest or the highest, so that a better one may lie beyond."""
+    if len(rates) < 2 or best not in (min(rates), max(rates)):
+        return None
+    side = "lower" if best == min(rates) else "higher"
+    return f"no {side} lr was tried" if is_tuned else f"also try a {side} lr, or --lr tune"
 
 
 def _describe_outcome(choice: Hyperparameters, criterion: Criterion, finals: FinalMetrics, has_diverged: bool) -> str:

@@ -135,8 +135,8 @@ def train_sweep(
     # The shares are fixed before the checks, which may leave out rows.
     own = _names_in_shard(divide_into_tasks(runs, is_race=is_race), shard)
     overwrite = runs[0].config.overwrite
-    if overwrite:  # another shard may have replaced its runs already, and they then belong in the table
-        runs = [run if run.name in own else replace(run, config=replace(run.config, overwrite=False)) for run in runs]
+    if overwrite:
+        runs = _overwriting_only(own, runs)
     first = runs[0].config.out
     with reading_data_once():
         finder = RunFinder(first.parent if first and runs[0].is_in_sweep else None)
@@ -165,6 +165,11 @@ def train_sweep(
     if shard is not None and outcome.missing:
         outcome.notes.append(Note(f"this is shard {shard}; for the whole table, repeat the sweep without --shard"))
     return outcome
+
+
+def _overwriting_only(own: Collection[str], runs: Sequence[SweepRun]) -> list[SweepRun]:
+    """Keep the runs of other shards, which may have replaced theirs already. Those then belong in the table."""
+    return [run if run.name in own else replace(run, config=replace(run.config, overwrite=False)) for run in runs]
 
 
 def _names_in_shard(tasks: Sequence[Task], shard: Shard | None) -> set[str]:
