@@ -20,7 +20,7 @@ from topokit_trainer.runner.local.engine_choice import _time_engines
 from topokit_trainer.runner.local.gradient_engines import VmapGradients
 
 from support.cases import random_models as models
-from support.cases.problems import blobs, settings
+from support.cases.problems import CLASSES, FEATURES, blobs, settings
 from support.processes.ranks import run_ranks
 from support.released.commits import ROOT, code_of, import_paths
 from support.runner.breaking import break_off
@@ -199,6 +199,36 @@ def test_a_model_that_vmap_no_longer_supports_goes_on_in_the_loop(term, monkeypa
     for trainer in trainers:
         trainer.run()
     assert trainers[0].nodes.engine.failure
+    assert_same(*map(state_of, trainers))
+
+
+@pytest.mark.parametrize("draw", [np.random.rand, random.random], ids=["numpy", "random"])
+@pytest.mark.parametrize("place", ["model", "loss"])
+def test_late_draws_are_each_nodes_own_also_without_dropout(draw, place):
+    is_noisy = False
+    drawn = []
+
+    def add_noise(x):
+        if is_noisy and torch.is_grad_enabled():
+            drawn.append(draw())
+            return x * (1 + drawn[-1])
+        return x
+
+    class Noisy(torch.nn.Linear):
+        def forward(self, x):
+            return add_noise(super().forward(x))
+
+    parts = {"model": lambda: Noisy(FEATURES, CLASSES)}
+    if place == "loss":
+        parts = {
+            "model": lambda: torch.nn.Linear(FEATURES, CLASSES),
+            "loss": lambda x, y: cross_entropy(add_noise(x), y),
+        }
+    trainers = [Trainer(*run_of(gradients="vmap"), data=blobs(), **parts) for _ in range(2)]
+    is_noisy = True
+    for trainer in trainers:
+        trainer.run()
+    assert len(set(drawn[-6 * NODES :])) == 6 * NODES
     assert_same(*map(state_of, trainers))
 
 

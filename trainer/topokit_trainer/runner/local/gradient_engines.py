@@ -212,6 +212,7 @@ class VmapGradients:
             self._losses = dense_losses
         else:
             self._losses = self._vmapped_losses
+        self._runs_users_code = self._losses is not dense_losses or getattr(loop.loss, "is_users", True)
 
     def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
         """Return the losses, and store the gradients in the stacks."""
@@ -237,9 +238,9 @@ class VmapGradients:
         if isinstance(inputs, list) or self.failure:
             return None
         try:
-            if self.loop.streams is None:
-                return self.compute_in_passes(rows, inputs, targets)
-            return self._compute_without_other_draws(rows, inputs, targets)
+            if self._runs_users_code or has_global_module_hooks():
+                return self._compute_without_other_draws(rows, inputs, targets)
+            return self.compute_in_passes(rows, inputs, targets)  # watching would slow these small steps by a tenth
         except TopokitError:
             raise
         except Exception as error:  # an error of the model itself recurs in the loop
@@ -251,7 +252,7 @@ class VmapGradients:
         return None
 
     def _compute_without_other_draws(self, rows: SelectedRows, inputs: Any, targets: Tensor) -> Tensor:
-        """Raise an error if a model with dropout has begun to draw from NumPy or ``random``, which vmap cannot see."""
+        """Raise an error if the model or its loss has begun to draw from NumPy or ``random``, which vmap cannot see."""
 
         def repeat() -> None:
             copy_each_(self._buffers, self._saved_buffers)

@@ -46,6 +46,7 @@ class Loss:
     threshold: float | None = None  # in binary classification, larger outputs predict the class 1
     prepared: Callable[[Any], Any] = lambda targets: targets  # gives class numbers the shape and dtype of the loss
     of_nodes: LossFunction | None = None  # the losses of stacked batches, if they need no vmap
+    is_users: bool = False  # whether it calls a function that the user has passed
 
     def __call__(self, outputs: Any, targets: Any) -> Tensor:
         """Return the loss of a batch."""
@@ -85,7 +86,7 @@ def wrap_user_loss(function: Any) -> Loss:
         threshold = 0.5
     elif function in (functional.cross_entropy, functional.nll_loss) or type(function) in CLASSIFICATION_LOSSES:
         function = partial(_loss_with_any_class_axis, loss=function)
-    return Loss(name, function, threshold)
+    return Loss(name, function, threshold, is_users=True)
 
 
 def choose_loss(requested: str | LossFunction, samples: Samples, test: Samples, outputs: Any, batch: Batch) -> Loss:
