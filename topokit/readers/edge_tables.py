@@ -102,20 +102,14 @@ def is_one_simulator_trace(rows: Sequence[Row]) -> bool:
 
 def build_edge_table(table: Table, options: ReadOptions, notes: list[str]) -> EdgeTable:
     """Give the columns their roles. Raise `GraphError`, with a value for ``--header``, if they are unclear."""
-    rows = table.rows
     is_file = table.header_rows is None
-    is_by_name = is_header_by_name(options.header)
-    if table.separator == " " and has_signs_between_nodes(rows):
-        headings = options.header.split(",") if options.header and not is_by_name else find_edge_headings(table)
-        rows = join_words_of_targets(rows, len(headings))
+    rows = _with_joined_targets(table, options.header)
     is_simulated = is_one_simulator_trace(rows)
     if is_simulated:
         rows = [row for row in rows if ONE_SIMULATOR_MESSAGE_EVENTS.isdisjoint(row[1][1:2])]
     elif options.header is None and is_file:
         rows = drop_counts_line(rows, notes)
-    attributes = {line: table.separator.join(cells[2:]) for line, cells in rows if has_attribute_dict(cells)}
-    if attributes:
-        rows = [(line, cells[:2] if line in attributes else cells) for line, cells in rows]
+    rows, attributes = _split_off_attributes(rows, table.separator)
     data = read_columns(table._replace(rows=rows), header_test_for(options.header, is_edge_header))
     notes += data.notes
     if not data.rows:
@@ -123,26 +117,57 @@ def build_edge_table(table: Table, options: ReadOptions, notes: list[str]) -> Ed
     header = options.header
     if header is None and is_simulated:
         header = "time,-,source,target,state" + ",-" * (len(data.columns) - 5)
-    if header is not None:
-        columns = apply_header_roles(data, header, EDGE_ROLES)
-        if is_by_name:
-            columns = _without_conflicting_roles(columns, options)
-        columns = _check_role_combination(columns, data)
-        says_sender = any("sender" in role.lower() for role, _ in split_header(header))
-        one_way = says_sender or (is_by_name and has_sender_heading(columns))
-        edges = EdgeTable(data.rows, columns, attributes, is_given=True, one_way=one_way)
+    if header is None:
+        edges = _edges_with_own_roles(data, attributes, options, is_file)
     else:
-        has_header = has_named_columns(data)
-        if has_header:
-            columns = _check_role_combination(_assign_roles_by_headings(data, options), data)
-        else:
-            columns = _assign_roles_by_position(data, options, is_file)
-        columns = _with_direction_of_arrows(columns)
-        edges = EdgeTable(data.rows, columns, attributes, has_header=has_header, one_way=has_sender_heading(columns))
+        edges = _edges_with_given_roles(data, attributes, options, header)
     require_known_edge_types(edges)
-    if is_by_name or not edges.is_given:
+    if header is None or is_header_by_name(header):
         require_roles_for_deciding_columns(edges, options)
     return edges
+
+
+def _with_joined_targets(table: Table, header: str | None) -> list[Row]:
+    """Return the rows, with one cell for a target whose name has spaces, as in "hub - Meeting room"."""
+    if table.separator != " " or not has_signs_between_nodes(table.rows):
+        return table.rows
+    headings = header.split(",") if header and not is_header_by_name(header) else find_edge_headings(table)
+    return join_words_of_targets(table.rows, len(headings))
+
+
+def _split_off_attributes(rows: list[Row], separator: str) -> tuple[list[Row], dict[int, str]]:
+    """Return the rows without the dicts that networkx writes after the nodes, and those dicts by their line."""
+    attributes = {line: separator.join(cells[2:]) for line, cells in rows if has_attribute_dict(cells)}
+    if attributes:
+        rows = [(line, cells[:2] if line in attributes else cells) for line, cells in rows]
+    return rows, attributes
+
+
+def _edges_with_given_roles(
+    data: ColumnTable, attributes: dict[int, str], options: ReadOptions, header: str
+) -> EdgeTable:
+    """Take the roles from ``--header``."""
+    is_by_name = is_header_by_name(header)
+    columns = apply_header_roles(data, header, EDGE_ROLES)
+    if is_by_name:
+        columns = _without_conflicting_roles(columns, options)
+    columns = _check_role_combination(columns, data)
+    says_sender = any("sender" in role.lower() for role, _ in split_header(header))
+    one_way = says_sender or (is_by_name and has_sender_heading(columns))
+    return EdgeTable(data.rows, columns, attributes, is_given=True, one_way=one_way)
+
+
+def _edges_with_own_roles(
+    data: ColumnTable, attributes: dict[int, str], options: ReadOptions, is_file: bool
+) -> EdgeTable:
+    """Take the roles from the table's headings, or else from the positions of its columns."""
+    has_header = has_named_columns(data)
+    if has_header:
+        columns = _check_role_combination(_assign_roles_by_headings(data, options), data)
+    else:
+        columns = _assign_roles_by_position(data, options, is_file)
+    columns = _with_direction_of_arrows(columns)
+    return EdgeTable(data.rows, columns, attributes, has_header=has_header, one_way=has_sender_heading(columns))
 
 
 def _with_direction_of_arrows(columns: list[InputColumn]) -> list[InputColumn]:
