@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from difflib import get_close_matches
 
 import numpy as np
@@ -143,20 +143,27 @@ def validate_columns(
     table: str, columns: Sequence[InputColumn], notes: list[str], is_given: bool = False
 ) -> list[InputColumn]:
     """Validate the columns of a header, and normalise the spelling of their units."""
-    used = {column.role: column.heading.lower() for column in columns if column.role != IGNORED_ROLE}
-    ignored = [column.heading for column in columns if column.role == IGNORED_ROLE and column.heading]
-    absent = [role for role in COLUMNS_BY_TABLE[table] if role not in (*used, "rtt", "success", "connected")]
+    roles_present = {column.role for column in columns}
+    absent = [role for role in COLUMNS_BY_TABLE[table] if role not in (*roles_present, "rtt", "success", "connected")]
     if not is_given:
-        unnamed = [each.heading for each in columns if each.heading in ignored and not each.is_named]
-        _refuse_misspelled_headings(unnamed, used.values(), absent)
+        _refuse_misspelled_headings(columns, absent)
     if missing := [role for role in REQUIRED_COLUMNS[table] if role in absent]:
         raise InputError(f"the column {missing[0]} is missing; expected {', '.join(COLUMNS_BY_TABLE[table])}")
-    if table == "from" and used.keys().isdisjoint(MEASUREMENT_ROLES):
+    if table == "from" and roles_present.isdisjoint(MEASUREMENT_ROLES):
         raise InputError(NO_MEASUREMENT_MESSAGE)
-    has_unknown_heading = any(roles.parse_heading(each.heading, [each.role]).role != each.role for each in columns)
-    if ignored or (has_unknown_heading and not is_given):
+    if _needs_note_on_roles(columns, is_given):
         notes.append(roles.describe_column_roles(columns))
     return [_normalise_column_unit(column) for column in columns]
+
+
+def _ignored_headings(columns: Sequence[InputColumn]) -> list[str]:
+    return [column.heading for column in columns if column.role == IGNORED_ROLE and column.heading]
+
+
+def _needs_note_on_roles(columns: Sequence[InputColumn], is_given: bool) -> bool:
+    """Return whether a column is ignored, or has a role that neither its heading nor the user states."""
+    has_unknown_heading = any(roles.parse_heading(each.heading, [each.role]).role != each.role for each in columns)
+    return bool(_ignored_headings(columns)) or (has_unknown_heading and not is_given)
 
 
 def require_column_for_each_cell(num_cells: int, columns: Sequence[InputColumn]) -> None:
@@ -172,10 +179,13 @@ def require_value(role: str, is_filled: bool) -> None:
         raise InputError(f"the column {role} is empty; expected a value")
 
 
-def _refuse_misspelled_headings(ignored: Sequence[str], used: Collection[str], absent_roles: Sequence[str]) -> None:
+def _refuse_misspelled_headings(columns: Sequence[InputColumn], absent_roles: Sequence[str]) -> None:
     """Refuse an ignored heading that repeats a used one, or resembles a role that no column has."""
-    for heading in ignored:
-        if heading.lower() in used:
+    used = {column.role: column.heading.lower() for column in columns if column.role != IGNORED_ROLE}
+    ignored = _ignored_headings(columns)
+    unnamed = [column.heading for column in columns if column.heading in ignored and not column.is_named]
+    for heading in unnamed:
+        if heading.lower() in used.values():
             raise InputError(f"the column {heading.lower()} is named twice")
         name = roles.split_name_and_unit(heading)[0].lower()
         similar_roles = get_close_matches(AMBIGUOUS_HEADINGS.get(name, name), absent_roles, n=1, cutoff=0.8)
