@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from math import isfinite
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, cast
 
 from topokit_cli.options.formats import TableFormat
 from topokit_cli.options.network import TimingOptions
@@ -16,6 +16,9 @@ from topokit_cli.printing.runs import RunsResult, comparisons_as_json, print_not
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+    from topokit.pictures.bands import Band
+    from topokit_trainer.runner.tables.runs import Runs
 
 
 AxisLimits = tuple[float | None, float | None]
@@ -91,18 +94,21 @@ def compare_runs(
     ]
     form.show(RunsResult(table, evaluations, column_keys))
     print_notes(table, table.notes, "note: ")
-    if not plot:
-        if form.on_terminal:
-            out.advise("Plot the curves", f"{out.command} --plot curves.png")
-        return
+    if plot:
+        figure = _draw_curves(table, metrics, against, band, figure_width)
+        _set_axis_limits(figure, x_limits, y_limits)
+        write_figure(figure, plot)
+    elif form.on_terminal:
+        out.advise("Plot the curves", f"{out.command} --plot curves.png")
+
+
+def _draw_curves(table: Runs, metrics: list[str], against: str, band: Band, width: float | None) -> Figure:
+    """Draw the runs. One run without options gets the figure for a single run."""
     from topokit_trainer.runner.tables.plots import plot_runs, plot_single_run
 
-    if len(table.records) == 1 and against == "step" and not (metrics or figure_width):
-        figure = plot_single_run(next(iter(table.labels.values())), table.records[0].rows)
-    else:
-        figure = plot_runs(table, metrics, against, band=band, width=figure_width or 7.2)
-    _set_axis_limits(figure, x_limits, y_limits)
-    write_figure(figure, plot)
+    if len(table.records) == 1 and against == "step" and not (metrics or width):
+        return cast("Figure", plot_single_run(next(iter(table.labels.values())), table.records[0].rows))
+    return cast("Figure", plot_runs(table, metrics, against, band=band, width=width or 7.2))
 
 
 def _set_axis_limits(figure: Figure, x_limits: AxisLimits, y_limits: list[AxisLimits]) -> None:
