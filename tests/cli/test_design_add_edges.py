@@ -167,3 +167,9 @@ def test_a_narrow_terminal_shows_whole_words_of_the_progress(width):
 def test_the_disconnected_graph_of_a_function_gets_connected(run):
     outcome = run("design", "networkx:empty_graph", "-n", 3, "--add-edges", 3, "--json")
     assert json.loads(outcome.stdout)["added"] == [[0, 1], [0, 2], [1, 2]]
+
+
+@pytest.mark.parametrize("command", ["design path.csv --add-edges 1", "analyze path.csv"])
+def test_the_printed_name_of_the_blend_is_refused_with_the_way_to_get_it(run, command):
+    error = run(*command.split(), "--weights", "laplacian+metropolis").stderr
+    assert "is the default of --add-edges, so omit --weights there" in " ".join(error.split())

@@ -26,6 +26,7 @@ from topokit.kinds.rounding import detect_mixing, undo_rounding
 from topokit.matrix import Graph, MixingMatrix
 from topokit.node_names import name_as_integer
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
+from topokit.schedule.origin import BLEND_SUFFIX
 from topokit.system.integers import to_python_number
 from topokit.system.own_code import diverting_prints, import_object, is_function
 from topokit.weights.given import matrix_of_edges
@@ -53,6 +54,7 @@ def find_weighting(weights: WeightsLike) -> Weighting:
     if isinstance(weights, Weighting):
         return weights
     if isinstance(weights, str) and ":" not in weights:
+        _refuse_name_of_blend(weights)
         return _with_spelling(WEIGHTS[weights], weights)
     if isinstance(weights, str):
         if not IMPORT_PATH_PATTERN.fullmatch(weights):
@@ -78,6 +80,16 @@ def find_weighting(weights: WeightsLike) -> Weighting:
     if registered is None:
         return _weighting_from_function(name, function)
     return _with_spelling(registered, weights) if isinstance(weights, str) else registered
+
+
+def _refuse_name_of_blend(name: str) -> None:
+    """Refuse a name such as laplacian+metropolis, which reports print for the result of `add_edges`."""
+    if name.endswith(BLEND_SUFFIX) and not WEIGHTS.knows(name):
+        raise InputError(
+            f"the weights {name!r} cannot be chosen by name; such a blend is the default of --add-edges, so omit "
+            "--weights there (in Python, weights=), and save the schedule to use it again; otherwise, pass one "
+            "weighting, such as laplacian, fmmc or metropolis"
+        )
 
 
 def _with_spelling(rule: Weighting, text: str) -> Weighting:
