@@ -63,11 +63,13 @@ def test_bounds_find_the_best_graph_without_solving_all():
 
 def test_links_on_hubs_beat_the_greedy_rule_with_fmmc_weights(few_moves):
     result = add_edges(HUBS, 5, weights="fmmc")
+    assert result.schedule.origin.weights == result.schedule.provenance["search"]["objective"] == "fmmc"
     assert result.gap_after == pytest.approx(fmmc_gap(HUBS, *result.added), rel=1e-3)
     assert result.gap_after > 1.01 * greedy_gap(HUBS, 5)
 
     default = add_edges(HUBS, 5)
     assert (default.added, default.schedule.origin.weights) == (result.added, "fmmc+metropolis")
+    assert default.schedule.provenance["search"]["objective"] == "fmmc"
     metropolis = design(nx.Graph([*HUBS.edges, *result.added]), weights="metropolis")
     assert default.gap_after >= (result.gap_after + 2 * spectral_gap(metropolis)) / 3
     assert np.asarray(default.schedule).diagonal().min() > 0

@@ -41,6 +41,10 @@ def blended_matrix(graph, added):
     return edges + np.diag(1 - edges.sum(axis=1))
 
 
+def blended_gap(graph, added):
+    return 1 - np.linalg.norm(blended_matrix(graph, added) - 1 / len(graph), 2)
+
+
 def all_choices(pairs, most):
     return [choice for size in range(most + 1) for choice in combinations(pairs, size)]
 
@@ -62,7 +66,7 @@ def lab():
 def test_the_result_keeps_all_links_and_states_true_figures(lab):
     assert gaps(LAB, [lab.added])[0] == pytest.approx(best_gap(LAB, 2))
     for gap, links in ((lab.gap_before, []), (lab.gap_after, lab.added)):
-        assert gap == pytest.approx(1 - np.linalg.norm(blended_matrix(LAB, links) - 1 / len(LAB), 2))
+        assert gap == pytest.approx(blended_gap(LAB, links))
     assert lab.rounds_before == np.ceil(np.log(1000) / -np.log(1 - lab.gap_before))
     assert lab.rounds_after == np.ceil(np.log(1000) / -np.log(1 - lab.gap_after))
     W = lab.schedule.round(0)
@@ -123,6 +127,11 @@ def test_a_link_that_does_not_raise_the_gap_is_left_out(graph):
     assert (result.added, result.gap_after) == ([], result.gap_before)
     assert "no link that raises the gap" in result.sentence()
 
+    default = add_edges(graph, 1)
+    assert (default.added, default.gap_after) == ([], default.gap_before)
+    assert default.gap_before == pytest.approx(blended_gap(graph, []))
+    assert "no link that raises the gap" in default.sentence()
+
 
 def test_a_complete_graph_has_no_pair_left():
     assert add_edges(nx.complete_graph(4), 1).why_fewer == "no pair of nodes can be linked within the limits"
@@ -141,6 +150,7 @@ def test_the_degree_and_the_allowed_pairs_limit_the_choices():
     choices = all_choices(allowed[:-1], 3)
     fitting = [each for each in choices if max(dict(nx.Graph([*LAB.edges, *each]).degree).values()) <= 3]
     assert gaps(LAB, [result.added])[0] == pytest.approx(gaps(LAB, fitting).max())
+    assert result.gap_after == pytest.approx(blended_gap(LAB, result.added))
     assert set(map(frozenset, result.added)) <= set(map(frozenset, allowed))
 
 
@@ -157,7 +167,10 @@ def test_a_disconnected_graph_gets_connected_in_the_best_way():
     result = add_edges(graph, 3)
     assert (result.gap_before, result.rounds_before) == (0, None)
     assert gaps(graph, [result.added])[0] == pytest.approx(best_gap(graph, 3))
-    graph.add_edges_from(add_edges(graph, 2, max_degree=2).added)
+    assert result.gap_after == pytest.approx(blended_gap(graph, result.added))
+    limited = add_edges(graph, 2, max_degree=2)
+    assert limited.gap_after == pytest.approx(blended_gap(nx.path_graph(6), []))
+    graph.add_edges_from(limited.added)
     assert nx.is_isomorphic(graph, nx.path_graph(6))
 
 
@@ -262,6 +275,8 @@ def test_measured_pairs_of_some_numbered_nodes_are_allowed(tmp_path):
 def test_a_disconnected_graph_of_a_function_gets_connected():
     result = add_edges(lambda nodes: nx.Graph([(0, 1), (2, 3)]), 1, nodes=4, weights="laplacian")
     assert (result.gap_before, result.gap_after) == (0, pytest.approx(gaps(nx.path_graph(4), [()])[0]))
+    default = add_edges(lambda nodes: nx.Graph([(0, 1), (2, 3)]), 1, nodes=4)
+    assert (default.gap_before, default.gap_after) == (0, pytest.approx(blended_gap(nx.path_graph(4), [])))
 
 
 def weighted_path(nodes):
