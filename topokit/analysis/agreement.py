@@ -9,19 +9,13 @@ from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.averaging import simulated_rounds, worst_case_rounds
 from topokit.convergence.consensus import MAX_SIMULATED_ROUNDS
 from topokit.convergence.expectation import Expectation
-from topokit.convergence.message_cost import (
-    expected_rounds,
-)
+from topokit.convergence.message_cost import expected_rounds
 from topokit.convergence.pairwise.clocks import AcidPairs
 from topokit.convergence.push_sum import rounds_to_agree
 from topokit.kinds import Kind
 from topokit.matrix.trace import stored_matrices
-from topokit.spectral import (
-    DENSE_LIMIT,
-)
-from topokit.spectral.periods import (
-    squared_fourier_moduli,
-)
+from topokit.spectral import DENSE_LIMIT
+from topokit.spectral.periods import squared_fourier_moduli
 
 # Limits for metrics that have no closed form or other shortcut. Beyond these limits, they would take minutes.
 MAX_SIMULATED_WORK = 5e9  # multiplications

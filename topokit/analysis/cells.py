@@ -7,14 +7,10 @@ from typing import Literal
 
 from topokit.analysis.in_steps import qualified, shown_gap_per_step
 from topokit.analysis.report import Report
-from topokit.analysis.round_rates import (
-    qualify_gap,
-)
+from topokit.analysis.round_rates import qualify_gap
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.expectation import Expectation
-from topokit.convergence.message_cost import (
-    expected_rounds,
-)
+from topokit.convergence.message_cost import expected_rounds
 from topokit.skew.steady import distance_cell
 from topokit.text.inexact import About, AtLeast, AtMost, Estimated
 from topokit.text.tables import Mean

@@ -9,11 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from topokit.analysis.period_rates import PeriodRates
-from topokit.analysis.round_rates import (
-    GAP_LOWER_BOUND_NOTE,
-    SLEM_SUBJECT,
-    SPECTRUM_SUBJECT,
-)
+from topokit.analysis.round_rates import GAP_LOWER_BOUND_NOTE, SLEM_SUBJECT, SPECTRUM_SUBJECT
 from topokit.analysis.structure import Structure, is_one_sided
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.expectation import Expectation
@@ -21,14 +17,8 @@ from topokit.convergence.proofs.numerical import spectral_norm
 from topokit.convergence.sustained import contraction_per_round_over_periods, sustained_contraction
 from topokit.matrix import EPS
 from topokit.matrix.trace import stored_matrices
-from topokit.spectral import (
-    is_normal,
-    period_product,
-)
-from topokit.spectral.periods import (
-    common_translation_group,
-    prefers_dense_product,
-)
+from topokit.spectral import is_normal, period_product
+from topokit.spectral.periods import common_translation_group, prefers_dense_product
 from topokit.spectral.products import MAX_UNSCALED_ERROR
 from topokit.text.inexact import Estimated
 

@@ -19,27 +19,18 @@ from topokit.analysis.round_rates import (
 from topokit.analysis.structure import Structure, is_one_sided
 from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging
-from topokit.convergence.message_cost import (
-    Counts,
-)
+from topokit.convergence.message_cost import Counts
 from topokit.convergence.proofs.numerical import Contraction, contraction_of
 from topokit.convergence.proofs.windows import exact_after
 from topokit.convergence.push_sum import asymptotic_rate
 from topokit.convergence.stability import smallest_eigenvalue
 from topokit.matrix import MixingMatrix
 from topokit.schedule.claims import PROOF_CACHE
-from topokit.spectral import (
-    DENSE_LIMIT,
-    Spectrum,
-    eigenvalues,
-    spectrum,
-)
+from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, spectrum
 from topokit.spectral.intervals import is_slem_uncertain
 from topokit.spectral.not_normal import SlemEstimate, estimate_slem
 from topokit.spectral.one_matrix import spectrum_from_norm
-from topokit.spectral.periods import (
-    MAX_NODES_FOR_DENSE_ARRAYS,
-)
+from topokit.spectral.periods import MAX_NODES_FOR_DENSE_ARRAYS
 from topokit.spectral.products import reversible_eigenvalues
 from topokit.text.inexact import About
 
@@ -218,8 +209,6 @@ class PeriodRates:
         contraction = self.contraction
         if contraction is None:
             return None
-        if self.exact_averaging:
-            return (
-                contraction.value if self.structure.period == 1 else 0.0
-            )  # the root of a rounding error would be meaningless
+        if self.exact_averaging:  # the root of a rounding error would be meaningless
+            return contraction.value if self.structure.period == 1 else 0.0
         return contraction.per_round

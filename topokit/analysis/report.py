@@ -22,11 +22,7 @@ from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.notes import Notes
 from topokit.analysis.period_rates import PeriodRates
 from topokit.analysis.report_json import figures_as_json
-from topokit.analysis.round_rates import (
-    ESTIMATE_NOTE,
-    RoundRates,
-    RoundReport,
-)
+from topokit.analysis.round_rates import ESTIMATE_NOTE, RoundRates, RoundReport
 from topokit.analysis.structure import Structure, is_one_sided
 from topokit.analysis.trace_time import Timeline
 from topokit.convergence import ERROR_REDUCTION_FACTOR
@@ -62,11 +58,7 @@ from topokit.node_names import Name
 from topokit.skew import DataDisagreement, LabelCounts
 from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.skew.steady import Estimate, estimate_distance
-from topokit.spectral import (
-    DENSE_LIMIT,
-    Spectrum,
-    fiedler_value,
-)
+from topokit.spectral import DENSE_LIMIT, Spectrum, fiedler_value
 from topokit.spectral.groups import translation_group_shape
 from topokit.system.sizes import TRAINING_RANKING_NODES_LIMIT
 from topokit.text.tables import to_html

@@ -12,9 +12,7 @@ from topokit.kinds.failing import Failing
 from topokit.kinds.faults import EXPECTED_TEXT_BY_PROPERTY, check_connected, find_property_violation
 from topokit.matrix import MixingMatrix
 from topokit.schedule.claims import Claims, compute_claims, is_plain_averaging
-from topokit.spectral import (
-    is_symmetric,
-)
+from topokit.spectral import is_symmetric
 
 
 class _HasWeights(Protocol):

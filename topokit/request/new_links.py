@@ -35,7 +35,7 @@ from topokit.text.answers import format_number
 from topokit.weights.by_degree import metropolis_hastings_weights
 
 DEFAULT_WEIGHTS = "laplacian"  # as for other learned graphs
-# The share of the search's weights in that blend. With 1/2, momentum raised the consensus error on some hubs.
+# The share of the search's weights in the default blend. With 1/2, momentum raised the consensus error on some hubs.
 SEARCH_WEIGHTS_SHARE = 1 / 3
 MAX_LINKS_IN_SENTENCE = 12
 # The notes on a graph's file advise these options, which are refused beside --add-edges, or have another meaning.
