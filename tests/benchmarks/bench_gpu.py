@@ -5,7 +5,8 @@
     python tests/benchmarks/bench_gpu.py --device cpu --parts steps --tasks mlp-bn mlp-dropout --nodes 16 256
 
 It runs from a clone, without installing topokit, and uses no network. The default parts are meant to take under eight
-minutes on 16 cores and one GPU. The report names no host, user or folder.
+minutes on 16 cores and one GPU. The report names no host, user or folder. With several GPUs, it also times the hook and
+gossip beside DDP. --parts selects some of the parts.
 
 The parts run one after another, so each has the GPU to itself. A part that reaches its time limit is ended, and shows
 what it has found so far. The exit status is 1 if a part has failed or was ended. A missed target is only reported.

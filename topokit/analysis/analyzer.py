@@ -173,6 +173,25 @@ def analyze(
     A round of a trace costs time in proportion to its contacts, unless the trace has more than 2,000 nodes or averages
     exactly.
 
+    For a function that draws random rounds, the metrics are estimated from up to 8,192 rounds, and their errors are
+    those of 99 % confidence intervals. If an error exceeds a tenth, the metric is a bound or left out. That happens
+    with rare links, and with negative weights as in MATCHA. The gap, the expected contraction, the rounds to agree and
+    the transient assume independent rounds, and at most 6,000 nodes. The steady distance assumes only that rounds are
+    alike over time.
+
+    With ``without``, the report describes the weights with which training would continue after those nodes are lost.
+    These weights may require new links between the neighbours of a lost node, which the report lists. Your own graph
+    gets no new links: as in other commands, it loses the nodes before it gets weights.
+
+    For a pairwise schedule, the column ``steps`` of a comparison says when the expected error is 1000 times smaller,
+    for the worst initial values. The report of ``analyze`` and the JSON output also count *rounds*, each of which is
+    one averaging of one pair.
+
+    The first sentence of a report gives the rounds that reduce the error 1000-fold if the goal is agreement, and the
+    steady distance if it is training. Without a goal, it gives those rounds, or the gap for most random schedules.
+
+    The spectral gap's key is ``gap_per_round``, and in a report's JSON also ``spectral_gap``.
+
     References
     ----------
     .. [1] Koloskova et al. (2020). A Unified Theory of Decentralized SGD with Changing Topology and Local Updates.

@@ -181,6 +181,12 @@ def compare(
     topokit.recommend : Rank the schedules that fit your limits.
     topokit.plot_sweep : Plot a comparison against the number of nodes.
 
+    Notes
+    -----
+    Here and in ``analyze``, the gap, the rounds and the steady distance of TELEPORTATION are those of the graph among
+    its active models, so it is not ranked against graphs of all nodes. With label counts it has no steady distance,
+    because the models move between the nodes' data. In tables of training runs, its worst node is the worst active one.
+
     Examples
     --------
     >>> table = compare(["hypercube", "random-regular"], [8, 16], seeds=5)

@@ -129,6 +129,29 @@ def design(
     Missing edges get 0, and missing self weights fill the rows up to 1. If only the rows or only the columns sum to 1,
     list the self weights too.
 
+    If a function draws random rounds, the first 64 and a few later ones decide the default weights, and whether rows,
+    columns or both sum to 1. A later round that does not fit is an error.
+
+    In three cases, optimized weights have no certificate:
+
+    - If you describe a network with ``--bandwidth`` or ``--links``, ``fdla`` and ``fmmc`` shorten the predicted time
+      until the nodes agree. They remove edges that are too slow to help.
+    - If a topology repeats a sequence of rounds, called its *period*, ``fdla`` and ``fmmc`` reduce the consensus error
+      that remains after that sequence. This is a local search.
+    - For asynchronous gossip, ``--topology pairwise -p rates=optimal`` chooses how often each pair averages. The
+      parameter ``rate`` limits each node's mean number of averagings per gradient step. The choice minimizes A²CiD²'s
+      constant chi_1, which grows with the time that the nodes need to agree.
+
+    The *certificate width* of optimal weights says how much better the optimum could be: it is the proved bound minus
+    the achieved gap, divided by the gap. The solver stops when the width falls below the option ``width``. You can also
+    set a ``time_limit``, but the solver may run for about twice that time.
+
+    Among the balanced weights of a directed graph, ``fdla`` and ``fmmc`` minimize ``||W - J||_2``, the most error that
+    a single round can leave. That need not give the largest spectral gap, so topokit warns if the result needs more
+    rounds than the default weights.
+
+    In your own graph, parallel edges count as one link; ``weights="given"`` refuses them if their weights differ.
+
     References
     ----------
     .. [1] Jameel, Jawed and Schmidt-Thieme (2020). Optimal Topology Search for Fast Model Averaging in Decentralized

@@ -210,6 +210,14 @@ def with_failures(
     topokit.analyze : Compute all metrics of a schedule.
     topokit.compare : Compare several schedules in a table.
 
+    Notes
+    -----
+    ``topokit compare`` applies a table's loss rates to every schedule on the same links, and otherwise shows each row's
+    failures. If your ``--weights`` diverge or are slow at these rates, a warning names better ones.
+
+    In a race, a simulated link that fails carries no bytes, so a design that prefers reliable links can show more
+    bytes.
+
     Examples
     --------
     >>> [with_failures(name, 8, link_failures=0.1).mixing for name in ("ring", "one-peer-exponential")]

@@ -216,6 +216,13 @@ def learn(
     GraphError
         If no connected graph meets the limits, or none is found; the message names the limit.
 
+    Notes
+    -----
+    A local search starts from a random connected graph. Each step makes one move within the limits: it adds an edge,
+    deletes one, replaces one by another, or swaps the ends of two, so that a-x and b-y become a-y and b-x.
+    ``help(topokit.learned.barrier)`` says how it rates the moves. The result is the graph with the best objective in up
+    to 48 restarts, or in as many as ``time_limit`` allows.
+
     References
     ----------
     .. [1] M. Jameel, S. Jawed, L. Schmidt-Thieme, "Optimal topology search for fast model averaging in decentralized

@@ -165,6 +165,10 @@ def plan(
     cannot time, such as PowerSGD, is marked ``(unchecked)``, and is never recommended.
     ``topokit.planner.split_batch_seconds`` predicts the seconds of a run with a split batch.
 
+    If each of k machines keeps its batch size, they need (1 + B/k)/(1 + B) times the steps of one machine, where B is
+    the noise scale [1]_. For three machines and B = 10, that is (1 + 10/3)/11 = 0.39. This assumes a learning rate that
+    suits the larger batch. Gossip and local steps can lose a part of this gain, especially in a short run.
+
     References
     ----------
     .. [1] McCandlish et al. (2018). An Empirical Model of Large-Batch Training. https://arxiv.org/abs/1812.06162

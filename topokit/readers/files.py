@@ -96,6 +96,29 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
 
     Notes
     -----
+    Tables of edges, links, loss rates and label counts follow the same rules:
+
+    - **Cells** are separated by tabs, semicolons, ``|`` or commas, whichever most lines have, or else by spaces, as in
+      ``a b 0,25``. Empty rows and ``#`` comments are skipped. What pandas, NumPy, networkx and R write by default is
+      read, with its row numbers.
+    - **A sign**, as in ``a - b`` or ``a -> b: 0.5``, links two nodes. Quote names that contain a sign or spaces.
+    - **The header** is the first row with known headings, such as ``source,target``, ``from,to`` or ``node``, in any
+      letter case. The rows above it are titles. A first line whose words occur nowhere else, such as ``parent,child``,
+      is also a header, and so are class numbers such as ``0,1,2`` or ``-1,1``. A first line such as ``alice,0,1`` above
+      other names may be a header or a node, so it is refused. A first line that counts the nodes and edges is skipped.
+      Above numbered nodes, ``0,1`` is an edge, so name a frame's columns before ``to_csv(index=False)``. A first line
+      ``0,1,2`` may be a header or an edge, and is refused.
+    - **Roles** come from the words of the headings, or from ``--header``, which names each column's role, with ``-`` to
+      ignore one. ``--header source=a,target=b,-=note`` names columns by their headings, and the others are read as
+      usual. ``comm_round`` and ``iter`` hold rounds, and ``total`` and ``sample_count`` are left out. A heading with an
+      unknown word, such as ``disk_latency_ms``, gives no role. Without a header, the columns are
+      ``source,target,weight`` (or ``loss``), or a node's name and its counts. If no heading names the nodes, they are
+      the first two unknown columns. Other unknown columns are classes in label counts, and are otherwise ignored with a
+      note. A row whose ``connected`` is false is no link. For label counts in JSON, ``--header label,node,count`` says
+      that the outer keys are the labels.
+    - **Values never give a column its role, but they can make a file ambiguous.** An example is a column of label
+      counts that is the sum of the others.
+
     If no name in the file occurs on both sides of a sign, ``A - 1,2`` is the two nodes ``A - 1`` and ``2``.
 
     These tables of edges, links or label counts are refused as ambiguous:

@@ -194,6 +194,14 @@ def recommend(
     delivery rates multiply, and a pair that never delivers in one direction is no link. If that isolates nodes, the
     error prints the option ``--without`` that removes them.
 
+    A match by position comes with a note, unless the names are numbered in order from 0 or 1, such as ``client_0``,
+    ``client_1``. An edge list does not order named nodes, so their counts, rates and hosts need names. Likewise, a list
+    of links does not order named hosts, so your graph needs their names. Hosts need no names if their order makes no
+    difference.
+
+    On given links, a candidate's ``settings`` for training include the drift correction, unless the labels are equal,
+    every round averages exactly, or the correction is unstable on the schedule with its failures.
+
     Examples
     --------
     >>> recommend(16).best.name

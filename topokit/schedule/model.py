@@ -224,6 +224,25 @@ class Schedule(PickledWithoutCaches):
             If the file cannot be read.
         ScheduleError
             If the file is malformed or one of its claims is false. The message names the location.
+
+        Notes
+        -----
+        A file's ``kind`` decides which keys it has, and what round t is:
+
+        - ``cyclic``, with ``rounds``: The rounds repeat in order.
+        - ``sampled``, with ``rounds``, ``probabilities``, ``seed``: One of the rounds, drawn with its probability.
+        - ``sampled``, with ``draw``, ``seed``: A round drawn by a named sampler.
+        - ``matchings``, with ``matchings``, ``probabilities``, ``weight``, ``seed``: Each matching is active with its
+          probability. The matrix is the identity minus ``weight`` times the active matchings' Laplacians.
+        - ``teleport``, with ``teams``, ``seed``: The models move to random nodes. Each team of ``active`` models mixes
+          with its own ``rounds``.
+        - ``pairwise``, with ``edges``, ``rates``, ``seed``: Edges fire as Poisson processes. The two nodes of the t-th
+          firing average their models. Real ranks space the firings evenly.
+        - ``failures``, with ``base``, ``link_failures``, ``node_failures``, ``seed``: Round t of the schedule ``base``,
+          with failing links and nodes. ``link_failures`` is a probability, or the arrays ``source``, ``target`` and
+          ``loss``.
+        - ``trees``, with ``trees``: The exact mean. Each tree sums its ``share`` of the model; ``parents`` has -1 for
+          the root.
         """
         data = read_bytes(path)
         with prefixing_errors(str(path), ScheduleError):

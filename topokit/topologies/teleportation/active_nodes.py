@@ -365,6 +365,14 @@ def optimal_active_nodes(
     topokit.pictures.plot_active_nodes : Plot the result against the number of active nodes.
     topokit_trainer.train : Run one experiment with the built-in training loop.
 
+    Notes
+    -----
+    For T iterations, topokit's rule takes the smallest k with ``1 / N_k <= min_j (1 / N_j) + 0.01``. Here ``1 / N_k``
+    is the gradient noise that stays in a model: ``N_k`` counts the effective neighbours on k nodes, with the decay
+    ``T / (T + 2)``. The rounds must repeat.
+
+    On the command line, the bound's constants are ``--smoothness``, ``--initial-gap``, ``--sigma`` and ``--zeta``.
+
     References
     ----------
     .. [1] Takezawa and Stich (2025). Scalable Decentralized Learning with Teleportation.

@@ -177,6 +177,48 @@ class GossipMixer(Mixer[FixedGroup]):
     a module's buffers, topokit restores them and these attributes. If training changes a non-persistent buffer,
     checkpoints hold it and these attributes.
 
+    With ``rounds_per_step``, single rounds may change the mean, if a step's rounds together preserve it; such rounds
+    allow neither failures nor ``message_dtype``. A ``chebyshev`` schedule needs its whole period in each step, so the
+    mixer refuses ``every`` and outer steps wherever single rounds can more than double the ranks' differences.
+
+    SAM and MADGRAD can undo the rounds, and the mixer then stops. With SAM, use ``mix()`` instead of ``start()`` and
+    ``finish()``. ``ZeroRedundancyOptimizer`` communicates in every step, so the mixer warns; use a plain optimizer
+    instead.
+
+    In compressed gossip, a node's neighbours keep estimates of its model. If the graph changes between rounds,
+    neighbours that receive in different rounds hold different estimates of a node. With ``random-matching`` or your own
+    random function, any two nodes can meet, so each pair has its own. A rank with one of n nodes then keeps 2(n-1)
+    estimates, and one process with all nodes keeps n(n-1). An estimate is updated only when its pair meets, so strong
+    compression needs a smaller ``consensus_step`` than on a fixed graph.
+
+    With ``split_batch``, a run chooses its strategy again at intervals. It takes the first of exact, compressed and
+    local that spends at most 15 % of the time on exchanges, or else the fastest. If one machine is faster than that, it
+    trains alone.
+
+    A compressed run returns to exact gradients only if it resumes or its machines change. Once a run takes local steps,
+    it keeps them. Runs of under 40 steps never choose them.
+
+    On a schedule of trees, if the links carry an uncompressed model within milliseconds, the CPU limits a round, so the
+    model travels in fewer messages, and a small one along a single tree.
+
+    The mixers, the Hugging Face and Lightning callbacks and ``topokit train`` treat state that is not trained as
+    follows:
+
+    - Running statistics of normalization layers, and a frozen moving average of the weights, are not sent in the
+      rounds. The averaged model has their mean.
+    - Anything else that changes, such as spectral norms, codebooks, counters and your own normalizers, is copied from
+      one rank in each round, as DDP does. The averaged model has that rank's values.
+    - Constants and non-persistent buffers are not sent; like the weights, they start as those of rank 0. The averaged
+      model has each rank's own, and in ``topokit train`` the first node's.
+
+    A split batch always takes local steps with ``weight=``, ``seconds=``, ``own_data=True``, sparse gradients, messages
+    that keep getting lost, or a loop that neither calls ``backward()`` nor passes ``by_step=True``.
+
+    With ``correct_drift`` and ``rounds_per_step``, the matrix W of the correction is the product of a step's rounds. If
+    large weights allow the correction only a small gain, topokit scales each round towards the identity, and says so.
+
+    In asynchronous gossip, ranks space their averagings evenly, and mostly take their neighbours in turn.
+
     References
     ----------
     .. [1] Lian et al. (2017). Can Decentralized Algorithms Outperform Centralized Algorithms?

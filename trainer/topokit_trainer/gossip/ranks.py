@@ -72,6 +72,12 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
     InputError
         If some rank cannot be reached even through other ranks.
 
+    Notes
+    -----
+    A task's ``multiprocessing`` children need ``WORLD_SIZE=1`` or a group of their own. In a shell of ``srun --pty``
+    with several tasks, start a script with ``srun --overlap`` or ``WORLD_SIZE=1``. Under other launchers, such as
+    Cray's or Flux, the mixer stops and names the variables to set.
+
     Examples
     --------
     >>> init_process_group("gloo")

@@ -325,6 +325,11 @@ class Mixer(Generic[G]):
         ------
         InputError
             If the file cannot be written. All ranks raise an error then, including those in `GossipMixer.join`.
+
+        Notes
+        -----
+        Writing may take longer than the process group's time-out. With ``mesh=``, the ranks of all axes must call this.
+        If one does not, the others raise an error once it ends or the time-out passes.
         """
         with self._final_average(exact=exact, save=SaveRequest(path, frozen)):
             pass  # the group saves the model, because ranks that have not made this call must take part

@@ -93,6 +93,33 @@ class Trainer:
     After ``torch.set_default_device("cuda")``, the data and the model are still created and read on the CPU, so that
     they draw the same numbers. The model then moves to the run's device, with the tensors that are attributes of its
     layers. In the forward pass, the loss and the callbacks, the run's device is the default one.
+
+    The model's layers decide whether a process can train its nodes together, with vmap:
+
+    - With BatchNorm or InstanceNorm, they train together, each with its own statistics. They train one at a time if
+      BatchNorm has ``momentum=None``.
+    - With dropout, also in attention, they train together if a node's weights and activations take at most 256 MiB.
+    - With any of these layers and over 8.4 million trained parameters, they train one at a time on a CPU.
+    - They train one at a time if the model has other random operations, such as an LSTM's dropout, activation
+      checkpointing, other buffers that change, an embedding with ``max_norm``, or a branch on the values of a tensor.
+
+    A node's dropout masks depend only on the seed, the node and the step. If vmap supports the model, topokit computes
+    them itself, so they are also equal on a CPU and a GPU. It rounds the rate to a multiple of 1/65,536.
+
+    ``async-gossip`` and ``ad-psgd`` run on one of three clocks, and ``async-diloco`` has no timed clock:
+
+    - ``clock="real"`` is the default with one process per node. The events are those of the ranks, and an averaging
+      takes its real time. ``steps`` counts the nodes' mean number of gradients. Runs are not reproducible, and resume
+      from snapshots in ``marks/``.
+    - ``clock="timed"`` is the default with ``step_time`` and fewer processes. Events happen as on real ranks, an
+      averaging takes its link's time, and ``steps`` counts as on the real clock. Runs are reproducible, and resume from
+      checkpoints.
+    - ``clock="simulated"`` is otherwise the default in one process. Events follow Poisson processes, as in the papers,
+      and an averaging takes no time. ``steps`` counts the expected gradients of a node of speed 1. Runs are
+      reproducible, and resume from checkpoints.
+
+    On a real clock, ranks save snapshots every ``eval_every`` steps, and the rank with the most steps evaluates their
+    mean. A rank that is ``timeout`` seconds late is left out.
     """
 
     def __init__(
@@ -186,6 +213,12 @@ class Trainer:
 
         With ``OMP_WAIT_POLICY=PASSIVE``, waking threads would slow small steps. A process with up to 10 MiB of weights
         and activations then uses one thread.
+
+        A resumed run also compares your code, and the values that it reads. Of an object such as ``args``, a dataclass,
+        a dict of options or Hydra's ``cfg``, only the attributes that the code names count, so ``Net(args)`` resumes
+        with more steps. All of them count if you pass the object only to a library, unpack it, as with ``vars(args)``
+        or ``**cfg``, or use it as a table, as in ``LOSSES[name]``. If you pass it to your own code too, a change goes
+        unnoticed in an attribute that only a library reads, or whose name is computed.
         """
         if self.config.on_failure == "reweight" and self.world.size > 1:
             self.recovery = Recovery(self.schedule, self.config, self.world, self._continue_with_survivors)

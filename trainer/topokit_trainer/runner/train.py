@@ -66,6 +66,25 @@ def train(
     topokit_trainer.sweep : Train with every combination of several settings.
     topokit_trainer.gossip.GossipMixer : Add gossip to your own training loop.
 
+    Notes
+    -----
+    Because calls in several threads wait for each other, a run must not wait for another thread's run, unless
+    ``on_step`` or ``on_evaluation`` has started that thread and waits for it there.
+
+    Besides the files that docs/training.md lists, the folder ``out`` can hold these:
+
+    - ``identity.json``: checksums of the code, the data and the initial model.
+    - ``split.npz``: the samples that each node got from ``--partition FILE``. A resumed run keeps them.
+    - ``designed-schedule.json``: the schedule that ``--for-data`` has designed.
+    - ``schedule-function.json`` and ``schedule-first-rounds.npz``: for a function that draws random rounds, these
+      replace ``schedule.json``. Such a run has a ``run.toml`` only if a command can name the function.
+
+    A folder that has a file with one of a run's names, but no run, is refused. ``overwrite`` leaves your own files
+    alone, also in ``checkpoints/``, and keeps private files private.
+
+    Besides its nodes' parameters, gradients and state, a process needs memory for about ten more models, and for
+    temporary blocks.
+
     Examples
     --------
     >>> result = train("ring", nodes=4, steps=40, batch_size=16)

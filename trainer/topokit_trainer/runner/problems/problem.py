@@ -40,6 +40,20 @@ class Problem:
         In each step, each node draws `batch` of its `samples` with replacement. If ``data`` has the shape (nodes,
         samples, ...), then ``data[index]`` has the shape (rows, batch, ...). Evaluations select all samples.
 
+    Notes
+    -----
+    Instead of a Problem, you can pass the name of a built-in one, with settings as in ``"quadratic:sigma=3,zeta=0"``:
+
+    - ``quadratic`` has the gradients that docs/training.md gives, and ``smoothness`` is the largest curvature. The
+      defaults are ``dimension=50,smoothness=100,sigma=0,zeta=1``.
+    - In ``least-squares``, a node's loss is half the mean squared error, plus ``l2`` times ||x||^2 / 2. The defaults
+      are ``dimension=50,samples=100,l2=0``.
+    - In ``logistic``, it is the mean logistic loss, with the same penalty. The defaults are
+      ``dimension=50,samples=100,l2=0.01``.
+
+    The last two also take ``sigma`` and ``zeta``. They generate standard normal ``samples`` for each node, or read a
+    LIBSVM file from ``--data-path``, and use full gradients unless you add a setting such as ``batch=8``.
+
     Examples
     --------
     >>> from topokit_trainer import TrainConfig, train

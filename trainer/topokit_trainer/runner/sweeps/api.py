@@ -114,13 +114,56 @@ def sweep(
 
     Notes
     -----
-    With ``lr="tune"``, the search also walks down while the runs diverge or learn nothing, but never beyond a factor of
-    a million. It ends at a rate whose mean over all seeds is no worse than that of its neighbours, unless the first
-    seed finds them hopeless. If a seed diverges or learns nothing at the best rate, it also tries lower rates.
-
     On a Dask cluster, give each worker one thread. The workers must have topokit and be able to read your modules and
     data files, and ``out`` must be on a file system that they share. Dask assigns the GPUs and replaces lost workers.
     Ctrl-C does not stop the runs that have begun there. Pass `jobs` to make an adaptive cluster grow to that size.
+
+    With ``lr="tune"``, each row searches in three stages:
+
+    1. The first seed walks from the default rate until a rate on each side is more than 1 % worse than the best.
+    2. All seeds train at that rate and at its neighbours, and move on while a neighbour has a better mean. They skip a
+       neighbour at which the first seed has diverged, or has more than twice the loss of the worst seed at the best
+       rate.
+    3. While a seed diverges or learns nothing, they also try up to four lower rates.
+
+    The search also walks down while the runs diverge or learn nothing, but never beyond a factor of a million.
+
+    Trials that a tuned row no longer uses move to ``earlier-runs/``, as does a copy of each run's results before it
+    gets more steps.
+
+    With ``choose``, a note lists the result of each value, and a row that does not use the option shows ``-``. The
+    seed, the data, the loss and the target cannot be chosen, because their results are not comparable.
+
+    With several ``jobs``, the table and the folders are the same as with one job, up to rounding. On CPUs, with
+    ``gradients="loop"`` and equal ``threads``, they agree bit for bit. Only ``seconds`` differs, because it is measured
+    beside other runs. With ``out``, Ctrl-C and SIGTERM save every running run. A worker that is killed costs only its
+    own run.
+
+    Runs with ``--processes``, including those on a real clock, cannot use ``jobs``.
+
+    With ``shard``, a job array may run from 0 or from 1. A task above ``N`` is refused, and so is task ``N`` of an
+    array that begins at 0. The shares depend only on the command, and need no locks. A row that tunes its rate stays in
+    one shard.
+
+    The table of a shard includes what the others have finished. The sweep without ``shard`` trains what is missing, and
+    skips a run that another process is still training. Until then, ``topokit compare-runs`` names the missing runs of
+    the last sweep that was started in the folder.
+
+    Workers get copies of:
+
+    - your objects, including lambdas and the classes of a notebook;
+    - the variables and the code of your own modules as they are in memory, even if a file has changed since its import;
+    - PyTorch's default dtype and device, and its settings for precision and determinism.
+
+    Workers import installed libraries anew. A module's variable has the value that the import gives it if it cannot be
+    pickled, such as a lock, or if it holds an object with ``__del__``, such as a file or a pipe. Before a worker trains
+    with a set of your objects, it builds the first run that uses them, and compares the code, the data and the model
+    with the caller's. If they differ, the sweep stops and names the difference.
+
+    A run fails if it has killed so many workers that Dask stops retrying it.
+
+    The workers of Dask and of ``multiprocessing.Pool`` cannot start processes. There, the runs train one after another
+    despite ``jobs``, and a run reads its DataLoader without workers, with the same results.
 
     Examples
     --------

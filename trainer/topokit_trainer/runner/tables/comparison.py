@@ -60,6 +60,19 @@ def compare_runs(
         the row shows the rate with the lowest mean validation loss. With a target or a problem, it shows the rate that
         reaches the target first, or else ends closest to it.
 
+    Notes
+    -----
+    The table of a sweep's folder shows the rows of the last sweep first. Other rows stay, and follow them, because a
+    row that you have removed looks like that of another command. A value that you have removed from ``choose`` gets a
+    row of its own.
+
+    If you start a script once for each seed, the runs of its other seeds stay in their row if the code reads a variable
+    whose name ends in ``seed``, or if the script passes other datasets. A change of such a row is noticed only when you
+    repeat one of its stored seeds.
+
+    A table has a column ``seeds`` if its rows have different numbers of seeds. It names no winner while runs are
+    missing.
+
     Examples
     --------
     >>> compare_runs("nowhere")  # doctest: +ELLIPSIS

@@ -233,6 +233,13 @@ class Runs:
         InputError
             If there is no such row or metric.
 
+        Notes
+        -----
+        A table names a winner only if it beats every other row in the same paired test. With one seed, that test cannot
+        tell the rows apart. If all seeds give the same difference, as counted steps may, the test uses only its sign,
+        so two rows need six seeds. If another row lacks a result with some seeds, the test compares it on its other
+        seeds, and leaves it out if it has none.
+
         Examples
         --------
         >>> from topokit_trainer import sweep
