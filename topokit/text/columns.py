@@ -1,6 +1,6 @@
 """Find the header of a table, and give its columns their roles. Edges, links, loss rates and label counts share this.
 
-The rules are stated in docs/own-topology.md. A role comes from a heading, from ``--header`` or from a position.
+`topokit.read_graph` states the rules. A role comes from a heading, from ``--header`` or from a position.
 """
 
 from __future__ import annotations
