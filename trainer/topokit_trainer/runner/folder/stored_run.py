@@ -13,7 +13,7 @@ from __future__ import annotations
 import glob
 import re
 import shutil
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -200,14 +200,14 @@ class StoredRun:
         settings = self.salvaged_settings()
         return version_of_run(settings) if settings else __version__
 
-    def schedule(self) -> Schedule | None:
+    def schedule(self, load: Callable[[Path], Schedule] = Schedule.load) -> Schedule | None:
         """Return the run's schedule, or None if its file is missing. Raise `InputError` if it is damaged.
 
         If a function drew the rounds, the schedule equals that of the run, but has only the first ones.
         """
         record = self.function_record()
         if not record:
-            return _read_schedule(self.folder / SCHEDULE_FILE)
+            return _read_schedule(self.folder / SCHEDULE_FILE, load)
         try:
             return schedule_of_record(record, self.folder.absolute() / FIRST_ROUNDS_FILE)
         except (LookupError, TypeError, ValueError) as error:
@@ -223,9 +223,9 @@ class StoredRun:
             return self.schedule()
         return None
 
-    def designed_schedule(self) -> Schedule | None:
+    def designed_schedule(self, load: Callable[[Path], Schedule] = Schedule.load) -> Schedule | None:
         """Return the schedule that ``--for-data`` has designed, if any. Raise `InputError` if it is damaged."""
-        return _read_schedule(self.folder / DESIGNED_FILE)
+        return _read_schedule(self.folder / DESIGNED_FILE, load)
 
     def mixing_schedule(self) -> Schedule | None:
         """Return the schedule that the run mixes with, or None if its file is missing or damaged."""
@@ -410,8 +410,8 @@ def _read_json(file: Path) -> Any:
     return content
 
 
-def _read_schedule(file: Path) -> Schedule | None:
-    return Schedule.load(file) if file.exists() else None
+def _read_schedule(file: Path, load: Callable[[Path], Schedule]) -> Schedule | None:
+    return load(file) if file.exists() else None
 
 
 def refuse_foreign_files(folder: Path) -> None:

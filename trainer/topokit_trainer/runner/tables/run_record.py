@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from os import PathLike
@@ -15,7 +16,7 @@ import numpy as np
 from topokit.errors import InputError, join_with_and
 from topokit.kinds import Teleport
 from topokit.schedule import Schedule
-from topokit.text.files import write_text
+from topokit.text.files import read_bytes, write_text
 from topokit.version import __version__
 from topokit_trainer.compat.stored_settings import todays_settings
 from topokit_trainer.runner.config.train_config import TrainConfig, config_from_arguments
@@ -241,7 +242,20 @@ def split_metrics_by_team(schedule: Schedule, rows: Sequence[Metrics]) -> dict[i
     return rows_by_team
 
 
-def read_record(folder: Path, name: str | None = None) -> Record:
+class _SharedSchedules:
+    """Loads equal files once. The runs of a row store the same schedule, and loading it proves its claims."""
+
+    def __init__(self) -> None:
+        self._by_digest: dict[bytes, Schedule] = {}
+
+    def load(self, file: Path) -> Schedule:
+        digest = hashlib.sha256(read_bytes(file)).digest()
+        if digest not in self._by_digest:
+            self._by_digest[digest] = Schedule.load(file)
+        return self._by_digest[digest]
+
+
+def read_record(folder: Path, name: str | None = None, load: Callable[[Path], Schedule] = Schedule.load) -> Record:
     """Read a run's folder. Only the metrics file is required."""
     rows = read_metrics(folder)
     stored = StoredRun(folder)
@@ -250,13 +264,13 @@ def read_record(folder: Path, name: str | None = None) -> Record:
     return Record(
         name=name or str(folder),
         config=config_from_arguments(todays_settings(settings)).with_defaults(),
-        schedule=stored.schedule(),
+        schedule=stored.schedule(load),
         rows=rows,
         finished=stored.is_finished,
         given=settings.get("given"),
         method=row.get("method", ""),
         position=row.get("position", 0),
-        designed=stored.designed_schedule(),
+        designed=stored.designed_schedule(load),
         search=row.get("search", ""),
         label=row.get("label", ""),
         criterion=Criterion(**row["criterion"]) if "criterion" in row else None,
@@ -321,9 +335,10 @@ def _read_sweep(folder: Path, *, short_names: bool) -> tuple[list[Record], list[
     if not runs and not sweep.outdated:
         read_metrics(folder)  # its error says that this is no run either
     checked = {name for names in sweep.rows.values() for name in names}
+    schedules = _SharedSchedules()
     records = []
     for run in runs:
-        record = read_record(run, run.name if short_names else None)
+        record = read_record(run, run.name if short_names else None, schedules.load)
         # A single run that replaces one of the sweep has no method.
         records.append(replace(record, checked_in=str(folder)) if record.method and run.name in checked else record)
     records = _without_dropped_choices(records, sweep.rows)
