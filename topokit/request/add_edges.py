@@ -67,7 +67,7 @@ def add_edges(
     allowed : list of pairs, networkx.Graph, Network, str or Path, optional
         The pairs that may be linked, by their nodes, their labels, or their ids if labels repeat. A file is a graph
         or a links file. That needs no bandwidths or units, and a failed measurement allows no pair. A pair has no
-        direction. Default: all pairs.
+        direction. ``header`` describes only `graph`. Default: all pairs.
     seed : int, default 0
         Seed of the search.
     time_limit : float, optional

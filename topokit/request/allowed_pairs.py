@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence, Sized
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -96,7 +97,8 @@ def _with_first_pair(links: Links, nodes: Collection[str]) -> Links:
 def _open(allowed: Any, header: str | None) -> Any:
     """Return the network of a links file, or the pairs of an iterator or ``{node: [candidates]}``, or the input."""
     if isinstance(allowed, str | os.PathLike):
-        return _try_links_file(os.fspath(allowed), header) or allowed
+        with nullcontext() if header else _asking_for_headings(allowed):
+            return _try_links_file(os.fspath(allowed), header) or allowed
     if isinstance(allowed, Iterator):
         return list(allowed)
     if isinstance(allowed, dict) and all(isinstance(each, list | tuple | set) for each in allowed.values()):
@@ -107,7 +109,23 @@ def _open(allowed: Any, header: str | None) -> Any:
 def _read_links(allowed: Any) -> Links:
     # A mapping of two-way links must list both directions, but one is enough to allow a pair.
     directed = True if isinstance(allowed, Mapping) else None
-    return as_links(allowed, None, Inputs(directed=directed))
+    with _asking_for_headings(allowed):
+        return as_links(allowed, None, Inputs(directed=directed))
+
+
+@contextmanager
+def _asking_for_headings(allowed: Any) -> Iterator[None]:
+    """Replace a reader's advice to pass ``--header``, because the roles of an edge list go to the graph's file."""
+    try:
+        yield
+    except InputError as error:
+        if "--header" not in str(error):
+            raise
+        origin = os.fspath(allowed) if isinstance(allowed, str | os.PathLike) else ALLOWED_PAIRS
+        raise InputError(
+            f"{origin}: its columns are unclear, and --header describes the graph's edges; name the columns in the "
+            "first line of this table, as in source,target or source,target,bandwidth,latency"
+        ) from error
 
 
 def _try_links_file(path: str, header: str | None) -> Network | None:

@@ -341,3 +341,16 @@ def test_the_first_allowed_pair_of_a_file_is_no_header(tmp_path, header):
     (tmp_path / "allowed.csv").write_text(f"{header}a,f\nb,d\nb,e\n")
     (added,) = topokit.add_edges(nx.path_graph("abcdef"), 1, allowed=tmp_path / "allowed.csv").added
     assert set(added) == {"a", "f"}
+
+
+@pytest.mark.parametrize(
+    ("first_line", "row"), [("note,b,a", "x,0,2"), ("0,1,2", "0,2,1"), ("1,3,1Gbit/s,1ms", "0,2,1Gbit/s,1ms")]
+)
+def test_allowed_pairs_in_unclear_columns_need_headings_and_not_the_graphs_header(first_line, row, tmp_path):
+    file = tmp_path / "allowed.csv"
+    file.write_text(f"{first_line}\n{row}\n")
+    with pytest.raises(InputError, match=r"allowed\.csv: .*name the columns in the first line"):
+        add_edges("path", 1, nodes=5, allowed=file)
+    headings = {"note,b,a": "note,source,target", "0,1,2": "source,target,weight"}
+    file.write_text(f"{headings.get(first_line, 'source,target,bandwidth,latency')}\n{row}\n")
+    assert add_edges("path", 1, nodes=5, allowed=file).added == [(0, 2)]
