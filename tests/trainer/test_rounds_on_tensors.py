@@ -17,6 +17,11 @@ def test_a_tensor_keeps_its_shape_and_type(shape, dtype):
     torch.testing.assert_close(W @ x, torch.tensordot(DENSE, x.double(), dims=1).to(dtype))
 
 
+def test_a_sparse_tensor_gives_a_dense_product():
+    x = torch.eye(5, dtype=torch.float64)
+    torch.testing.assert_close(W @ x.to_sparse(), DENSE)
+
+
 def test_gradients_flow_to_the_senders():
     x = torch.randn(5, 2, 2, dtype=torch.float64, generator=torch.Generator().manual_seed(0), requires_grad=True)
     assert torch.autograd.gradcheck(lambda x: W @ x, x)

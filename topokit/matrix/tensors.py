@@ -52,6 +52,8 @@ class Entries:
 def mix_tensor(entries: Entries, values: Any) -> Any:
     """Return the tensor whose entry i is the sum of ``W[i, j] * values[j]``. Floating types are kept."""
     torch = sys.modules["torch"]
+    if values.layout != torch.strided:
+        values = values.to_dense()
     result_type = values.dtype if values.is_floating_point() else torch.result_type(values, 1.0)
     sum_type = torch.promote_types(result_type, torch.float32)  # with 16 bits, the weights would not sum to 1
     rows = one_row_per_node(values, entries.nodes).to(dtype=sum_type)
