@@ -80,7 +80,9 @@ def test_a_single_run_belongs_to_one_shard_and_has_a_dry_run(succeed, option):
     assert "missing" in succeed(f"{line} --dry-run").stdout
     assert not files()
     succeed(f"{line} --shard 2/2")
-    assert "finished" in succeed(f"{line} --dry-run").stdout
+    listed = succeed(f"{line} --dry-run")
+    assert "finished" in listed.stdout
+    assert "had already finished" not in listed.stderr  # its count of all runs would lack the missing ones
 
 
 @pytest.mark.integration

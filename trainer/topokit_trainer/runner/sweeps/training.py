@@ -237,7 +237,7 @@ class _Sweep(Listener):
         for position in self._positions:
             self._advance(position)
         line = ""
-        if self._finished:
+        if self._finished and self._workers is not None:  # a dry run counts all states itself
             line = f"{count(len(self._finished), 'run')} had already finished"
         self._show_progress(line)
 
