@@ -190,10 +190,10 @@ class AddedLinksResult(Result):
         if self.schedule.kind == "failures":  # they were added after the search
             name += " on reliable links"
         after = format_number(links.gap_after)
-        if not links.added:
-            return f"No link was added to {name}, whose spectral gap stays {after}."
-        gaps = f"from {format_number(links.gap_before)} to {after}"
         weights = self.schedule.origin.weights  # `analyze` may give the user's graph other weights by default
+        if not links.added:
+            return f"No link was added to {name}, whose spectral gap stays {after} with {weights} weights."
+        gaps = f"from {format_number(links.gap_before)} to {after}"
         added = count(len(links.added), "link")
         return f"With {weights} weights, adding {added} raises the spectral gap of {name} {gaps}."
 
