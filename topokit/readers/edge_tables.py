@@ -307,7 +307,8 @@ def _refuse_numbers_of_columns(line: int, cells: Sequence[str]) -> None:
     as_header = format_header_option([f"{role}={cell}" for role, cell in zip(roles, cells, strict=True)])
     raise GraphError(
         f"line {line} may number the columns, as pandas does, or be an edge from 0 to 1 of weight 2; if it is a "
-        f"header, pass {as_header}, and if it is an edge, pass {format_header_option(roles)} (in Python, header=)"
+        f"header, pass {as_header}, and if it is an edge, pass {format_header_option(roles)} (in Python, header=, "
+        "as in topokit.design)"
     )
 
 

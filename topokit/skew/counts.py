@@ -44,7 +44,8 @@ EXPECTED_SHAPE_TEXT = "expected one row per node and one column per class"
 JSON_FORMAT_TEXT = 'JSON of the form {node: {label: count}}, such as {"0": {"cat": 30, "dog": 5}, "1": {"dog": 20}}'
 JSON_ORIENTATION_ADVICE = (
     "for {node: {label: count}}, pass --header node,label,count, and for {label: {node: count}}, which pandas' "
-    "to_json() writes by default, pass --header label,node,count (in Python, header=)"
+    "to_json() writes by default, pass --header label,node,count (in Python, to topokit.skew.as_label_counts); "
+    "or save the counts as CSV, which every command reads"
 )
 PRINTED_DICT_PATTERN = re.compile(r"\{\s*([0-9]+|'[^']*')\s*:")  # the start of a dictionary, as Python prints it
 NUMBERED_NODE_PATTERN = re.compile(r"(?i)(node|client|worker|rank|site|host|machine|party|user|device)[\W_]?[0-9]+")
