@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Sequence
+from functools import cache
 
 import networkx as nx
 
@@ -427,7 +428,8 @@ def drop_counts_line(rows: list[Row], notes: list[str]) -> list[Row]:
     numbers = [number for number in map(name_as_integer, cells) if number is not None and number >= 0]
     if not edges or len(numbers) != len(cells) or len(cells) > 3:
         return rows
-    pairs = {frozenset(map(canonical_name, pair)) for pair in {tuple(row[:2]) for _, row in edges}}
+    name_of = cache(canonical_name)
+    pairs = {frozenset(map(name_of, row[:2])) for _, row in edges}
     names = frozenset().union(*pairs)
     if len(numbers) == 1:  # as DecentralizePy writes it
         if numbers[0] != len(names):
