@@ -27,6 +27,7 @@ from topokit.skew.tables import (
     long_format_roles,
 )
 from topokit.skew.unclear_columns import MIN_ROWS_FOR_SUMS, find_sum_of_others, find_unclear_classes, says_class
+from topokit.system.garbage import garbage_collector_paused
 from topokit.system.sizes import (
     LABEL_COUNT_CLASSES_LIMIT,
     LABEL_COUNT_FILE_BYTES_LIMIT,
@@ -253,6 +254,7 @@ def label_count_reading_notes(counts: LabelCounts | None, given: LabelCountsLike
     return [f"label counts: {note}" for note in counts.notes]
 
 
+@garbage_collector_paused()  # each row leaves several objects, and none of them is garbage
 def _parse_counts_file(data: bytes) -> RawLabelCounts:
     if data.startswith(b"\x93NUMPY"):
         try:
@@ -275,6 +277,7 @@ def _parse_counts_file(data: bytes) -> RawLabelCounts:
         raise
 
 
+@garbage_collector_paused()
 def _parse_counts_with_roles(text: str, header: str) -> RawLabelCounts:
     """Read a table with the roles of ``--header``. In JSON, they are those of the outer keys, then the inner ones."""
     if not text.lstrip().startswith("{"):

@@ -266,10 +266,11 @@ def _counts_from_columns(
 def _counts_from_long_format(cells: Mapping[str, list[str]], counts: FloatArray, lines: list[int]) -> RawLabelCounts:
     """Read a table with one row per node and class. `cells` has the cells of each role."""
     nodes: dict[str, dict[str, float]] = {}
+    totals = set(filter(is_total_heading, set(cells["label"])))
     for k, (node, label) in enumerate(zip(cells["node"], cells["label"], strict=True)):
         if counts.shape[1] != 1 or not (node and label and cells["count"][k]):
             raise InputError(f"line {lines[k]}: expected a node, a label and one count")
-        if is_total_heading(label):
+        if label in totals:
             continue
         if label in nodes.setdefault(node, {}):
             raise InputError(
