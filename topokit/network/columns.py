@@ -47,7 +47,7 @@ BIT_RATE_HEADINGS = {"bits_per_second", "throughput_sent", "throughput_received"
 NO_MEASUREMENT_MESSAGE = (
     "no column is named as a bandwidth or a latency; pass an edge list in place of the topology, without --links, or "
     "name the columns of measured links, as in --header source,target,bandwidth_mbps,latency_ms, or by their headings, "
-    "as in --header source=HEADING,target=HEADING,bandwidth_mbps=HEADING"
+    "as in --header source=HEADING,target=HEADING,bandwidth_mbps=HEADING; a table of hosts needs the heading host"
 )
 MISSING_MEASUREMENT_WORDS = MISSING_VALUE_WORDS | {"", "timeout", "unreachable", "failed"}
 
