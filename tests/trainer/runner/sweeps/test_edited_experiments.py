@@ -178,6 +178,13 @@ def test_the_runs_of_other_commands_stay(run):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("overwrite", [False, True])
+def test_the_row_of_another_topology_stays_although_it_has_the_same_rounds(run, overwrite):
+    run(None, schedule="ring", nodes=3)
+    run(None, schedule="complete", nodes=3, overwrite=overwrite)
+    assert list(compare_runs(run.out).methods) == ["complete", "ring"]
+
+
 def test_further_seeds_stay_in_their_row_until_it_changes(run):
     run(seed=[0, 1, 2])
     result = run({"Base": METHODS["Base"], "Ours": {"schedule": "star"}})

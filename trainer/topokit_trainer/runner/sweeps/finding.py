@@ -126,8 +126,13 @@ class RunFinder:
             return True
         if not is_same_design(schedule, run.schedule):
             return False
+        if entry.row == run.row:
+            return True
+        # At some sizes, two topologies have the same rounds. Neither row is the other under a new name.
+        if schedule.origin.topology != run.schedule.origin.topology:
+            return False
         # Two rows may compare two results of one search, so only a row's own runs may have another result.
-        return entry.row == run.row or schedule == run.schedule or differ_by_rounding(schedule, run.schedule)
+        return schedule == run.schedule or differ_by_rounding(schedule, run.schedule)
 
     def key_of(self, run: SweepRun) -> Hashable:
         """Return the `key_of_settings` of a run's row."""
