@@ -185,6 +185,13 @@ def test_the_row_of_another_topology_stays_although_it_has_the_same_rounds(run, 
     assert list(compare_runs(run.out).methods) == ["complete", "ring"]
 
 
+def test_a_note_names_the_removed_rows_that_an_edit_has_not_reached(run):
+    run()
+    assert not compare_runs(run.out).notes
+    run({"Base": METHODS["Base"]}, problem="quadratic:dimension=3,sigma=2")
+    assert compare_runs(run.out).notes == ["the folder's last sweep lacks Ours, whose data or settings may differ"]
+
+
 def test_further_seeds_stay_in_their_row_until_it_changes(run):
     run(seed=[0, 1, 2])
     result = run({"Base": METHODS["Base"], "Ours": {"schedule": "star"}})

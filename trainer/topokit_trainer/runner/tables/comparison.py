@@ -63,8 +63,8 @@ def compare_runs(
     Notes
     -----
     The table of a sweep's folder shows the rows of the last sweep first. Other rows stay, and follow them, because a
-    row that you have removed looks like that of another command. A value that you have removed from ``choose`` gets a
-    row of its own.
+    row that you have removed looks like that of another command. A note names them. A value that you have removed from
+    ``choose`` gets a row of its own.
 
     If you start a script once for each seed, the runs of its other seeds stay in their row if the code reads a variable
     whose name ends in ``seed``, or if the script passes other datasets. A change of such a row is noticed only when you

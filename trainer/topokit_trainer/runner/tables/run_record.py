@@ -75,6 +75,8 @@ class Record:
         The run's ``identity.json``, if the run was read from its folder.
     checked_in : str
         The folder of the sweep that has found this run to fit its experiment, if any.
+    is_of_earlier_sweep : bool
+        Whether the last sweep in the run's folder lacks its row.
     variant : str
         In a table, how the run differs from others with its settings; see `variants_of`.
     """
@@ -97,6 +99,7 @@ class Record:
     choice: Choice | None = None
     identity: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
     checked_in: str = field(default="", repr=False, compare=False)
+    is_of_earlier_sweep: bool = field(default=False, repr=False, compare=False)
     variant: str = field(default="", repr=False, compare=False)
 
     @property
@@ -339,6 +342,8 @@ def _read_sweep(folder: Path, *, short_names: bool) -> tuple[list[Record], list[
     records = []
     for run in runs:
         record = read_record(run, run.name if short_names else None, schedules.load)
+        if sweep.rows and record.method and record.method not in sweep.rows:
+            record = replace(record, is_of_earlier_sweep=True)
         # A single run that replaces one of the sweep has no method.
         records.append(replace(record, checked_in=str(folder)) if record.method and run.name in checked else record)
     records = _without_dropped_choices(records, sweep.rows)

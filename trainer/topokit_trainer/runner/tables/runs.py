@@ -578,6 +578,7 @@ def _notes_on_rows(methods: Mapping[str, Sequence[Record]]) -> list[str]:
     notes = notes_on_shared_draws({name: [run.schedule for run in runs] for name, runs in methods.items()})
     notes += _notes_on_link_loss_rates(methods)
     notes += _notes_on_variants(methods)
+    notes += _notes_on_earlier_sweeps(methods)
     notes += [f"{run.name}: {run.divergence}" for runs in methods.values() for run in runs if run.divergence]
     for name, (run, *_) in methods.items():
         notes += [f"{name}: {note}" for note in notes_on_choice_by_test_set(run.schedule, run.config)]
@@ -594,6 +595,14 @@ def _notes_on_variants(methods: Mapping[str, Sequence[Record]]) -> list[str]:
             names = join_with_and([run.name for run in runs], most=3)
             notes.append(f"{names}: the same settings as in another row, but {runs[0].variant.rstrip(' 0123456789')}")
     return notes
+
+
+def _notes_on_earlier_sweeps(methods: Mapping[str, Sequence[Record]]) -> list[str]:
+    """Name the rows that an edit of the experiment has not reached."""
+    names = [name for name, runs in methods.items() if all(run.is_of_earlier_sweep for run in runs)]
+    if not names:
+        return []
+    return [f"the folder's last sweep lacks {join_with_and(names, most=3)}, whose data or settings may differ"]
 
 
 def _notes_on_versions(name: str, choices: Mapping[Hyperparameters, Sequence[Record]]) -> list[str]:
