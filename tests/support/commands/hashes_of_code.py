@@ -51,8 +51,10 @@ WRAPPED = [
 def load(source=SOURCE):
     """Import the hashing alone. The cells have no arrays or settings, so empty classes can stand for those."""
     absent = type("Absent", (), {})
-    sys.modules["numpy"] = SimpleNamespace(memmap=absent, ndarray=absent)
-    sys.modules["torch"] = SimpleNamespace(Tensor=absent, device=absent, nn=SimpleNamespace(Parameter=absent))
+    generators = SimpleNamespace(Generator=absent, RandomState=absent)
+    layers = SimpleNamespace(Parameter=absent)
+    sys.modules["numpy"] = SimpleNamespace(memmap=absent, ndarray=absent, random=generators)
+    sys.modules["torch"] = SimpleNamespace(Tensor=absent, device=absent, Generator=absent, nn=layers)
     sys.modules["topokit.schedule"] = SimpleNamespace(Schedule=absent)
     sys.modules["topokit.schedule.recipe"] = SimpleNamespace(hash_of_inputs=None, is_hashed_by_request=None)
     sys.modules["topokit_trainer.runner.config.train_config"] = SimpleNamespace(TrainConfig=absent)

@@ -1,9 +1,11 @@
 """A model and its loss are compared by their code, and by what they compute, which may change outside it."""
 
 import json
+import os
 import random
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -171,6 +173,22 @@ def test_a_model_with_a_generator_of_its_own_resumes(tmp_path):
     generator = random.Random(0)
     parts = around(lambda: Applies(lambda x: x * generator.uniform(0.5, 1.5)))
     trainer(tmp_path, parts).run()
+    assert trainer(tmp_path, parts, steps=4).progress.step == 2
+
+
+@pytest.mark.parametrize("draw", [random.random, np.random.rand], ids=["random", "NumPy"])
+def test_a_model_that_has_imported_a_function_of_a_global_generator_resumes(tmp_path, draw):
+    parts = around(lambda: Applies(lambda x: x * draw()))
+    trainer(tmp_path, parts).run()
+    draw()
+    assert trainer(tmp_path, parts, steps=4).progress.step == 2
+
+
+def test_a_model_that_has_imported_environ_resumes_in_another_job(tmp_path, monkeypatch):
+    environ = os.environ
+    parts = around(lambda: Applies(lambda x: x * float(environ.get("SCALE_OF_LAYER", "1"))))
+    trainer(tmp_path, parts).run()
+    monkeypatch.setenv("NUMBER_OF_JOB", "2")
     assert trainer(tmp_path, parts, steps=4).progress.step == 2
 
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import copyreg
 import hashlib
 import inspect
+import os
 import random
 import site
 import sys
@@ -77,8 +78,8 @@ class _HashAndFloats(NamedTuple):
 class ObjectHashes:
     """The hashes of an object, and of the user's functions, classes and variables that it reaches.
 
-    With `named`, only those attributes of an object such as ``args`` count that are named there. Without
-    `counts_generators`, a generator of random numbers counts only by its class.
+    With `named`, only those attributes of an object such as ``args`` count that are named there, and the environment
+    and the global generators count only by their class. Without `counts_generators`, so does any other generator.
 
     Attributes
     ----------
@@ -89,7 +90,7 @@ class ObjectHashes:
     names : NamesInCode
         Those in the code that the object reaches.
     has_options : bool
-        Whether it reaches a whole object such as ``args``, so that `named` makes a difference.
+        Whether `named` makes a difference, as it does if the object reaches the whole of ``args``.
     imported : set of str
         The modules that functions import when they are called.
     reads_config : bool
@@ -259,6 +260,10 @@ class ObjectHashes:
             return options
         if not self._counts_generators and _is_generator(value):
             return [type(value)]
+        if _is_state_of_process(value):
+            self.has_options = True  # without `named`, the hash stays the one that topokit 0.18 has stored
+            if self._named is not None:
+                return [type(value)]
         if type(value) is torch.nn.Parameter and value.requires_grad:
             return self._record_weight(value, name)
         if type(value) in (list, tuple):
@@ -405,6 +410,17 @@ def _members_beside_fields(kind: type) -> list[Any]:
 
 def _is_generator(value: object) -> bool:
     return isinstance(value, random.Random | torch.Generator | np.random.Generator | np.random.RandomState)
+
+
+def _is_state_of_process(value: object) -> bool:
+    """Return whether a value is the environment or a global generator, as after ``from random import random``.
+
+    They differ at each start, and a run seeds those generators itself.
+    """
+    if not _is_generator(value):
+        return type(value) is type(os.environ)
+    generators = vars(random)["random"].__self__, vars(np.random)["rand"].__self__, torch.default_generator
+    return any(value is generator for generator in generators)
 
 
 def _is_dict_of_options(value: object) -> bool:
