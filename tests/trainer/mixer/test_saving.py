@@ -52,3 +52,4 @@ def test_a_rank_that_does_not_call_it_is_named_as_the_cause(tmp_path):
     error, _ = run_ranks(saving.save_only_on_rank_0_of_a_site, 2, tmp_path)
     assert "a rank has not called it" in error
     assert "call it on all 2 ranks" in error
+    assert "If some have no mixer, save the result of average_state_dict()" in error

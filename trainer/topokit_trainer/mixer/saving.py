@@ -46,7 +46,8 @@ def _require_all_ranks(all_ranks: World) -> None:
     except PeerLostError as error:
         raise TopokitError(
             f"save_average() has not written the file, because a rank has not called it, or is lost ({error.reason}); "
-            f"call it on all {all_ranks.size} ranks, also on those that do not gossip with rank 0"
+            f"call it on all {all_ranks.size} ranks, also on those that do not gossip with rank 0. If some have no "
+            "mixer, save the result of average_state_dict() instead"
         ) from None
 
 
