@@ -40,6 +40,16 @@ def test_seeds_share_a_row_at_the_rate_with_the_best_validation_loss():
     assert len(Runs(records[:1] * 2).methods) == 2, "a repeated seed is no second sample"
 
 
+@pytest.mark.parametrize("validate", [True, False])
+def test_a_note_says_if_a_target_chooses_instead_of_the_validation_data(validate):
+    records = []
+    for name, lr in product(("ring", "star"), (1, 2)):
+        config = TrainConfig(lr=lr, validate=validate, target_loss=0.5)
+        rows = [{"step": 1, "loss": 0.5, "steps_to_target": lr, "validation_loss": 1 / lr}]
+        records.append(Record(f"{name}-lr{lr}-seed0", config, design(name, 4), rows))
+    assert sum("is a loss on the test set" in note for note in Runs(records).notes) == validate
+
+
 @pytest.mark.parametrize("tensors", [True, False])
 def test_no_node_trains_on_the_validation_data(tensors):
     data = blobs()

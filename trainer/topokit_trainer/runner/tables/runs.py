@@ -70,6 +70,9 @@ from topokit_trainer.runner.tables.table_rows import (
 MB_SENT_HEADING = "MB sent per node"
 ACTIVE_NODES_HEADING = "active nodes"
 ACTIVE_MODELS_NOTE = "TELEPORTATION's worst node is the worst active one, and idle nodes count in no mean or consensus"
+UNUSED_VALIDATION_NOTE = (
+    "--target-loss is a loss on the test set, which has therefore chosen; to choose on validation data, omit it"
+)
 SEEDS_HEADING = "seeds"
 SKIPPED_HEADING = "skipped messages"
 # The columns that get no difference from a baseline, apart from those of chosen values.
@@ -170,6 +173,8 @@ class Runs:
         folder = RATE_AND_SEED_SUFFIX.sub("", first.name)
         name = (first.row_name or folder) + suffix
         self.notes.append(f"{name}: {reason}")
+        if _has_unused_validation_data(first) and UNUSED_VALIDATION_NOTE not in self.notes:
+            self.notes.append(UNUSED_VALIDATION_NOTE)
         self.notes += _notes_on_versions(name, choices)
         self._note_shared_costs(name, first)
         return TableRow(folder, choices[best], suffix)
@@ -546,6 +551,12 @@ def _ruled_out_by_first_seed(choices: Mapping[Hyperparameters, Sequence[Record]]
     """Return the choices of a tuned row at which its search has not trained all seeds."""
     seeds = {choice: sum(run.is_tuned for run in runs) for choice, runs in choices.items()}
     return {choice for choice, number in seeds.items() if number < max(seeds.values())}
+
+
+def _has_unused_validation_data(run: Record) -> bool:
+    """Return whether a target chooses, although the run holds out data. A search for active nodes has its own note."""
+    is_chosen_by_target = run.config.target_loss is not None and run.criterion is None
+    return is_chosen_by_target and run.config.validate and run.active is None
 
 
 def _chosen_value(option: str, run: Record) -> Any:
