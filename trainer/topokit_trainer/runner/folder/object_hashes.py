@@ -219,11 +219,18 @@ class ObjectHashes:
             scope = function.__globals__ if is_global else cells
             if (is_global or is_enclosed) and name in scope:
                 self.reads_omegaconf |= _is_omegaconf(scope[name])
-                path, value = _follow_attribute_access(name, scope[name], instructions[place + 1 :])
+                path, value = self._value_read(name, scope[name], instructions[place + 1 :])
                 self.names.add_texts(value)
                 read.append(self._queue_for_hashing(path, value))
         self.imported.update(imported_names(instructions, function.__globals__.get("__package__")))
         return read
+
+    def _value_read(self, name: str, variable: Any, following: list[tuple[str, Any]]) -> tuple[str, Any]:
+        """Return the part of a variable that the next instructions read. Without `named`, a class counts as a whole."""
+        up_to_class = _follow_attribute_access(name, variable, following, enters_classes=False)
+        inside_class = _follow_attribute_access(name, variable, following, enters_classes=True)
+        self.has_options |= inside_class[0] != up_to_class[0]
+        return up_to_class if self._named is None else inside_class
 
     def _queue_options(self, options: dict[str, Any], name_of: Callable[[str], str]) -> list[Any]:
         """Give each simple option a hash of its own."""
@@ -446,10 +453,21 @@ def _is_named_entry(value: Any, key: Any) -> bool:
     return type(value) is dict and type(key) is str and key in value
 
 
-def _follow_attribute_access(name: str, value: Any, following: list[tuple[str, Any]]) -> tuple[str, Any]:
+def _settings_of_class(kind: type) -> dict[str, Any]:
+    """Return the plain values of a class of the user, such as ``CFG``."""
+    if not _is_user_code(kind):
+        return {}
+    return {key: value for key, value in vars(kind).items() if _is_plain_value(value)}
+
+
+def _follow_attribute_access(
+    name: str, value: Any, following: list[tuple[str, Any]], *, enters_classes: bool
+) -> tuple[str, Any]:
     """Follow ``args.lr`` or ``args["lr"]`` to the one value that is read, so that ``args.steps`` may change."""
     for (operation, key), (next_operation, _) in pairwise(following):
-        attributes = {} if isinstance(value, type) else getattr(value, "__dict__", {})
+        attributes = getattr(value, "__dict__", {})
+        if isinstance(value, type):
+            attributes = _settings_of_class(value) if enters_classes else {}
         if isinstance(value, ModuleType) and is_library(attributes):
             break
         is_subscript = operation == "LOAD_CONST" and next_operation == "BINARY_SUBSCR"
