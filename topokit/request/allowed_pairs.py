@@ -97,7 +97,7 @@ def _with_first_pair(links: Links, nodes: Collection[str]) -> Links:
 def _open(allowed: Any, header: str | None) -> Any:
     """Return the network of a links file, or the pairs of an iterator or ``{node: [candidates]}``, or the input."""
     if isinstance(allowed, str | os.PathLike):
-        with nullcontext() if header else _asking_for_headings(allowed):
+        with nullcontext() if header else _asking_for_headings():
             return _try_links_file(os.fspath(allowed), header) or allowed
     if isinstance(allowed, Iterator):
         return list(allowed)
@@ -109,23 +109,22 @@ def _open(allowed: Any, header: str | None) -> Any:
 def _read_links(allowed: Any) -> Links:
     # A mapping of two-way links must list both directions, but one is enough to allow a pair.
     directed = True if isinstance(allowed, Mapping) else None
-    with _asking_for_headings(allowed):
+    with _asking_for_headings():
         return as_links(allowed, None, Inputs(directed=directed))
 
 
 @contextmanager
-def _asking_for_headings(allowed: Any) -> Iterator[None]:
-    """Replace a reader's advice to pass ``--header``, because the roles of an edge list go to the graph's file."""
+def _asking_for_headings() -> Iterator[None]:
+    """Say how to follow a reader's advice to pass ``--header``, which does not reach the allowed pairs."""
     try:
         yield
     except InputError as error:
         if "--header" not in str(error):
             raise
-        origin = os.fspath(allowed) if isinstance(allowed, str | os.PathLike) else ALLOWED_PAIRS
         raise InputError(
-            f"{origin}: its columns are unclear, and --header describes the graph's edges; name the columns in the "
-            "first line of this table, as in source,target or source,target,bandwidth,latency"
-        ) from error
+            f"{error}. For {ALLOWED_PAIRS}, write the roles as headings in the first line instead, because the roles "
+            "of an edge list in --header describe the graph"
+        ) from None
 
 
 def _try_links_file(path: str, header: str | None) -> Network | None:

@@ -344,13 +344,18 @@ def test_the_first_allowed_pair_of_a_file_is_no_header(tmp_path, header):
 
 
 @pytest.mark.parametrize(
-    ("first_line", "row"), [("note,b,a", "x,0,2"), ("0,1,2", "0,2,1"), ("1,3,1Gbit/s,1ms", "0,2,1Gbit/s,1ms")]
+    ("first_line", "row", "cause", "headings"),
+    [
+        ("note,b,a", "x,0,2", "does not name the two node columns", "note,source,target"),
+        ("0,1,2", "0,2,1", "may number the columns", "source,target,weight"),
+        ("1,3,1Gbit/s,1ms", "0,2,1Gbit/s,1ms", "4 columns without a header", "source,target,-,-"),
+        ("source,target,allowed", "0,2,1\n0,4,0", "may say which links exist", "source,target,connected"),
+    ],
 )
-def test_allowed_pairs_in_unclear_columns_need_headings_and_not_the_graphs_header(first_line, row, tmp_path):
+def test_allowed_pairs_get_their_roles_from_headings(first_line, row, cause, headings, tmp_path):
     file = tmp_path / "allowed.csv"
     file.write_text(f"{first_line}\n{row}\n")
-    with pytest.raises(InputError, match=r"allowed\.csv: .*name the columns in the first line"):
+    with pytest.raises(InputError, match=f"{cause}.*write the roles as headings in the first line"):
         add_edges("path", 1, nodes=5, allowed=file)
-    headings = {"note,b,a": "note,source,target", "0,1,2": "source,target,weight"}
-    file.write_text(f"{headings.get(first_line, 'source,target,bandwidth,latency')}\n{row}\n")
+    file.write_text(f"{headings}\n{row}\n")
     assert add_edges("path", 1, nodes=5, allowed=file).added == [(0, 2)]
