@@ -177,7 +177,6 @@ def test_the_runs_of_other_commands_stay(run):
     assert {"Short", "Other"} < compare_runs(run.out).methods.keys()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("overwrite", [False, True])
 def test_the_row_of_another_topology_stays_although_it_has_the_same_rounds(run, overwrite):
     run(None, schedule="ring", nodes=3)
@@ -192,6 +191,7 @@ def test_a_note_names_the_removed_rows_that_an_edit_has_not_reached(run):
     assert compare_runs(run.out).notes == ["the folder's last sweep lacks Ours, whose data or settings may differ"]
 
 
+@pytest.mark.slow
 def test_further_seeds_stay_in_their_row_until_it_changes(run):
     run(seed=[0, 1, 2])
     result = run({"Base": METHODS["Base"], "Ours": {"schedule": "star"}})
