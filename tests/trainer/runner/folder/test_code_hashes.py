@@ -300,6 +300,17 @@ def test_a_record_of_0_18_is_compared_without_the_options_that_no_code_names(cel
         assert now.changed_names(stored, now.python, EarlierRecord(2)) == expected
 
 
+@pytest.mark.parametrize("read", ["cfg.a", "Settings.a", "cfg.table['b']", "cfg.Inner.c"])
+def test_a_record_of_0_18_shows_a_changed_setting_of_a_class_under_any_name(cell, read):
+    code = "class Base: a = 11\nclass Settings(Base):\n steps = 77\n table = {'b': 11}\n class Inner: c = 11\n"
+    code += f"cfg = Settings\nf = lambda given: {read}"
+    hashes = ObjectHashes(cell(code).f).by_name
+    stored = {f"optimizer: {name}": Checksum(each.digest) for name, each in hashes.items()}
+    for edit, is_change in ((("77", "78"), False), (("11", "12"), True)):
+        now = UserCodeHashes(TrainConfig(), {"optimizer": cell(code.replace(*edit)).f, "model": print})
+        assert bool(now.changed_names(stored, now.python, EarlierRecord(2))) == is_change
+
+
 def test_a_part_cannot_be_added_or_left_out():
     plain, scheduled = (UserCodeHashes(TrainConfig(), parts) for parts in ({"on_step": print}, {"scheduler": print}))
     assert changes(plain, scheduled) == changes(scheduled, plain) == ["scheduler: "]

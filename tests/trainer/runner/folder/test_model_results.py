@@ -192,17 +192,20 @@ def test_a_model_that_has_imported_environ_resumes_in_another_job(tmp_path, monk
     assert trainer(tmp_path, parts, steps=4).progress.step == 2
 
 
-def test_only_the_settings_that_a_model_reads_from_a_class_count(tmp_path):
-    class Settings:
-        steps = 2
+def test_unread_settings_of_a_class_do_not_count(tmp_path):
+    class Defaults:
         limit = 1000.0
 
-    parts = around(lambda: Applies(lambda x: x.clamp(max=Settings.limit)))
+    class Settings(Defaults):
+        steps = 2
+        device = torch.device("cpu")
+
+    parts = around(lambda: Applies(lambda x: x.to(Settings.device).clamp(max=Settings.limit)))
     trainer(tmp_path, parts).run()
     Settings.steps = 4
     assert trainer(tmp_path, parts, steps=4).progress.step == 2
-    Settings.limit = 2000.0  # no batch shows this
-    with pytest.raises(InputError, match=r"Settings\.limit"):
+    Defaults.limit = 2000.0  # no batch shows this
+    with pytest.raises(InputError, match=r"Defaults\.limit"):
         trainer(tmp_path, parts, steps=4)
 
 

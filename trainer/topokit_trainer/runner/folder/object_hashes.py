@@ -453,11 +453,15 @@ def _is_named_entry(value: Any, key: Any) -> bool:
     return type(value) is dict and type(key) is str and key in value
 
 
-def _settings_of_class(kind: type) -> dict[str, Any]:
-    """Return the plain values of a class of the user, such as ``CFG``."""
-    if not _is_user_code(kind):
-        return {}
-    return {key: value for key, value in vars(kind).items() if _is_plain_value(value)}
+def _setting_of_class(kind: type, key: str) -> tuple[str, Any] | None:
+    """Return a value in a class of the user, such as ``CFG.lr``, with the name that it has in the whole class."""
+    owner = next((base for base in kind.__mro__ if key in vars(base)), None)
+    if owner is None or key.startswith("__") or not _is_user_code(owner):
+        return None
+    value = vars(owner)[key]
+    if hasattr(type(value), "__get__"):  # a method may read any other setting
+        return None
+    return f"{owner.__qualname__}.{key}", value
 
 
 def _follow_attribute_access(
@@ -465,9 +469,7 @@ def _follow_attribute_access(
 ) -> tuple[str, Any]:
     """Follow ``args.lr`` or ``args["lr"]`` to the one value that is read, so that ``args.steps`` may change."""
     for (operation, key), (next_operation, _) in pairwise(following):
-        attributes = getattr(value, "__dict__", {})
-        if isinstance(value, type):
-            attributes = _settings_of_class(value) if enters_classes else {}
+        attributes = {} if isinstance(value, type) else getattr(value, "__dict__", {})
         if isinstance(value, ModuleType) and is_library(attributes):
             break
         is_subscript = operation == "LOAD_CONST" and next_operation == "BINARY_SUBSCR"
@@ -479,6 +481,8 @@ def _follow_attribute_access(
                 name, value = f"{name}.{key}", getattr(value, key)
             except Exception:  # the code may read a property only where it applies
                 break
+        elif is_attribute and enters_classes and isinstance(value, type):
+            return _setting_of_class(value, key) or (name, value)
         elif _is_omegaconf(value) and (is_attribute or is_subscript) and _has_option(value, key):
             name = f"{name}.{key}"
             value = value[key]
