@@ -12,7 +12,7 @@ from support.released.commits import LAST_RELEASE, ROOT, code_of, import_paths
 
 pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(900)]
 
-OLDER_WITH_SWEEPS = ("09cd827", "bda09d5e", "2c6eb0be", "368d2d37", "1281826d")
+OLDER_WITH_SWEEPS = ("09cd827", "bda09d5e", "2c6eb0be", "368d2d37", "1281826d", "3d2b8e54")
 
 
 def releases(*older):

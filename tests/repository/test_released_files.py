@@ -180,6 +180,17 @@ def test_a_sweep_is_read_and_trains_only_what_it_lacks(stored, release, name, tm
     )
 
 
+@pytest.mark.parametrize("release", releases_from(runs.THIRTEENTH))
+def test_an_edited_sweep_keeps_its_runs_from_before_and_after_the_edit(stored, release, tmp_path):
+    folder = stored[release] / "sweeps"
+    out = shutil.copytree(folder / "edited", tmp_path / "sweep")
+    expected = read(folder / "edited.json")
+    assert expected["before"] != expected["after"]
+    assert sweeps.read_sweep(out) == expected["stored"]
+    assert sweeps.run_sweep(out, sweeps.AFTER_EDIT) == {"losses": expected["after"], "steps": 0}
+    assert sweeps.run_sweep(out, sweeps.BEFORE_EDIT) == {"losses": expected["before"], "steps": 0}
+
+
 def metrics_of_runs(out):
     """Return the metrics by the runs' names, also of the trials that have moved to the earlier runs."""
     return {name_of_run(file.parent): file.read_text() for file in out.rglob("metrics.jsonl")}

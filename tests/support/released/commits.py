@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
-LAST_RELEASE = "3d2b8e54"  # 0.18.0
+LAST_RELEASE = "dc1b5662"  # 0.19.0
 PACKAGES = ("topokit", "trainer", "cli")
 
 

@@ -50,8 +50,9 @@ RELEASES = [
     "368d2d37",
     "1281826d",
     "3d2b8e54",
+    "dc1b5662",
 ]
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH = RELEASES
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH, THIRTEENTH = RELEASES
 STEPS = 24
 
 
@@ -90,6 +91,10 @@ def samples():
 
 def small_model():
     return nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 4))
+
+
+def with_dropout():
+    return nn.Sequential(nn.Linear(6, 5), nn.BatchNorm1d(5), nn.Tanh(), nn.Dropout(0.3), nn.Linear(5, 4))
 
 
 def layers():
@@ -220,6 +225,8 @@ RUNS = {
     "dsgd,stopped": (NINTH, 1, "ring", 4, {"momentum": 0.9}),
     "dsgd,stopped,ranks": (NINTH, 3, "ring", 6, {"momentum": 0.9}),
     "dsgd,function": (TWELFTH, 1, "function", 6, {}),
+    "dsgd,dropout": (THIRTEENTH, 1, "ring", 4, {"gradients": "vmap"}),
+    "choco-sgd,random": (THIRTEENTH, 1, "random-matching", 4, {"compressor": "top-k:0.3"}),
 }
 
 
@@ -229,7 +236,8 @@ def run_trainer(name, out, **callbacks):
     common = {"steps": STEPS, "eval_every": 6, "checkpoint_every": 10, "batch_size": 5, "lr": 0.05, "gradients": "loop"}
     config = TrainConfig(**common | settings, algorithm=name.split(",")[0], out=out)
     data = torch.utils.data.TensorDataset(*samples())
-    return train(designed(topology, nodes), config, data=(data, data), model=small_model, **callbacks)
+    model = with_dropout if "dropout" in name else small_model
+    return train(designed(topology, nodes), config, data=(data, data), model=model, **callbacks)
 
 
 def resume_trainer(name, out):
@@ -320,6 +328,7 @@ MIXERS = {
     "int8,layers": (SEVENTH, 3, "ring", {"message_dtype": "int8"}, None),
     "quasi-global": (SEVENTH, 4, "ring", {"momentum_mixing": "quasi-global"}, None),
     "function": (TWELFTH, 4, drawn_pairs, {}, None),
+    "top-k,random": (THIRTEENTH, 4, "random-matching", {"compressor": "top-k:0.3"}, None),
     "function,layers": (EIGHTH, 3, "ring", {"compressor": signs}, None),
     "partial,layers": (EIGHTH, 3, "ring", {"compressor": partial(random_entries, share=0.3)}, None),
     "rare-entries,layers": (NINTH, 4, "ring", {"compressor": partial(random_entries, share=0.1)}, None),

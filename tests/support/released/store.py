@@ -72,6 +72,7 @@ def store(release, top, scratch):
     shutil.copytree(scratch / "dsgd", top / "finished")
     for name in cases_of(release, sweeps.SWEEPS):
         on_ranks(1, sweeps.store_sweep, name, top / "sweeps", scratch)
+    on_ranks(1, sweeps.store_edited_sweep, top / "sweeps", scratch)
     for name in cases_of(release, MIXERS):
         on_ranks(MIXERS[name][1], runs.store_mixer, name, top / "mixers", runs.mixer_dtype(release, name))
     for name in cases_of(release, ELASTIC):
