@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 from topokit_trainer import train
 
 UNITS = torch.tensor([0.5, 0.5, 1, 1, 20, 400])[:, None]
-SEEDS = range(8)  # the accuracy of one run varies by five points
+SEEDS = range(32)  # another rounding changes the accuracy of one run by about four points
 
 
 def sensor_windows():
@@ -34,6 +34,7 @@ def mean_accuracy(**method):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_auto_with_four_bits_is_within_five_points_of_plain_averaging():
     plain = mean_accuracy(algorithm="local-sgd")
     auto = mean_accuracy(algorithm="outer-auto", outer_compressor="int:4")
