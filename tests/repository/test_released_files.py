@@ -175,9 +175,10 @@ def test_a_sweep_is_read_and_trains_only_what_it_lacks(stored, release, name, tm
     after = metrics_of_runs(out)
     assert continued["steps"] == sweeps.STEPS * (len(after) - len(repeated)) > 0
     losses = {run: json.loads(text.splitlines()[-1])["loss"] for run, text in after.items()}
-    assert {run: losses[run] for run in expected["continued"]["losses"]} == pytest.approx(
-        expected["continued"]["losses"], **CLOSE
-    )
+    assert losses.keys() >= expected["continued"]["losses"].keys()
+    # A trial whose rate is too high ends worse than guessing one of four classes, and amplifies rounding errors.
+    stable = {run: loss for run, loss in expected["continued"]["losses"].items() if loss < np.log(4)}
+    assert {run: losses[run] for run in stable} == pytest.approx(stable, **CLOSE)
 
 
 @pytest.mark.parametrize("release", releases_from(runs.THIRTEENTH))
