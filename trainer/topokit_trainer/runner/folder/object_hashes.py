@@ -453,6 +453,17 @@ def _is_named_entry(value: Any, key: Any) -> bool:
     return type(value) is dict and type(key) is str and key in value
 
 
+def _is_library_module(value: object) -> bool:
+    return isinstance(value, ModuleType) and is_library(vars(value))
+
+
+def _is_stored_attribute(value: object, key: str) -> bool:
+    """Return whether an object that is no class holds this attribute itself, and not as a cache."""
+    if isinstance(value, type):
+        return False
+    return key in getattr(value, "__dict__", {}) and not _is_cached_property(value, key)
+
+
 def _setting_of_class(kind: type, key: str) -> tuple[str, Any] | None:
     """Return a value in a class of the user, such as ``CFG.lr``, with the name that it has in the whole class."""
     owner = next((base for base in kind.__mro__ if key in vars(base)), None)
@@ -469,8 +480,7 @@ def _follow_attribute_access(
 ) -> tuple[str, Any]:
     """Follow ``args.lr`` or ``args["lr"]`` to the one value that is read, so that ``args.steps`` may change."""
     for (operation, key), (next_operation, _) in pairwise(following):
-        attributes = {} if isinstance(value, type) else getattr(value, "__dict__", {})
-        if isinstance(value, ModuleType) and is_library(attributes):
+        if _is_library_module(value):
             break
         is_subscript = operation == "LOAD_CONST" and next_operation == "BINARY_SUBSCR"
         is_attribute = operation in ATTRIBUTE_OPCODES
@@ -486,9 +496,9 @@ def _follow_attribute_access(
         elif _is_omegaconf(value) and (is_attribute or is_subscript) and _has_option(value, key):
             name = f"{name}.{key}"
             value = value[key]
-        elif is_attribute and key in attributes and not _is_cached_property(value, key):
+        elif is_attribute and _is_stored_attribute(value, key):
             name = f"{name}.{key}"
-            value = attributes[key]
+            value = value.__dict__[key]
         elif is_subscript and _is_named_entry(value, key):
             return f"{name}[{key!r}]", value[key]
         else:
