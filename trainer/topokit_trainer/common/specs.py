@@ -53,7 +53,7 @@ COMPRESSORS: dict[str, CompressorFacts] = {
         source="Bernstein et al. 2018; Karimireddy et al. 2019",
     ),
     "rotated-sign": CompressorFacts(
-        summary="signs after a random rotation of blocks of 256 entries; allows --correct-drift a higher gain",
+        summary="signs after a random rotation of blocks of 256 entries; --correct-drift uses it for sign",
         written="rotated-sign",
         contraction="1/2 in expectation; 0.64 for most values",
         bits="d + 16 d/256",

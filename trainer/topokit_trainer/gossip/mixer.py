@@ -112,7 +112,7 @@ class GossipMixer(SharingMixer[FixedGroup]):
     correct_drift : bool
         Correct the drift between ranks with different data. This needs SGD, Adam or AdamW as `optimizer`, and keeps a
         float32 copy of the model. With Adam, each message also has a byte per parameter for the second moment, except
-        with a `compressor`. With `every` or a `compressor`, it needs `mix`; ``"rotated-sign"`` corrects most per byte.
+        with a `compressor`. With `every` or a `compressor`, it needs `mix`. It uses ``"rotated-sign"`` for ``"sign"``.
     scale_weights : bool
         Whether `start` scales the mixing weights towards the identity if their smallest eigenvalue is below -0.75, or
         below -0.6 with mixed momentum. Such weights can make overlapped steps diverge. `mix` scales them only with

@@ -7,7 +7,7 @@ import torch
 from topokit import design
 from topokit.convergence.drift import UncorrectableError
 from topokit_trainer import train
-from topokit_trainer.common.averaging.drift_gain import leak_for_gain, tuned_step_and_gain
+from topokit_trainer.common.averaging.drift_gain import leak_for_gain, tuned_step_and_gain, with_rotated_signs
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.codec import one_piece_per_stack
 from topokit_trainer.runner.ranks.process_group import open_world
@@ -68,27 +68,9 @@ def test_without_compression_the_gain_is_half_of_the_limit_of_the_linear_system(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("compressor", "curvature"),
-    [
-        ("rotated-sign", 0),
-        ("top-k:0.01", 0),
-        ("top-k:0.1+sign", 0.01),
-        ("sign", 0.001),
-        pytest.param(
-            "top-k:0.1+sign",
-            0.001,
-            marks=pytest.mark.xfail(strict=True, raises=AssertionError, reason="the tuned gain is too high"),
-        ),
-    ],
-)
-def test_uneven_drift_starts_no_slow_oscillation(compressor, curvature):
-    """Plain signs limit how fast an estimate can move, so they need some curvature.
-
-    The expected failure is an open fault: with top-k:0.1+sign, the oscillation keeps growing even at 0.003 per round.
-    A quarter of the gain avoids it down to 0.001, but takes four times as many rounds to learn the drift.
-    """
-    ring, codec = design("ring", 8), codec_of(compressor)
+@pytest.mark.parametrize("compressor", ["rotated-sign", "top-k:0.01", "top-k:0.1+sign", "rand-k:0.2+sign", "sign"])
+def test_uneven_drift_starts_no_slow_oscillation_without_curvature(compressor):
+    ring, codec = design("ring", 8), codec_of(with_rotated_signs(compressor))
     step, gain = tuned_step_and_gain(ring, codec, 0, None)
     generator = np.random.default_rng(5)
     drift = generator.standard_normal((8, 4096)) * generator.lognormal(size=4096)
@@ -96,7 +78,7 @@ def test_uneven_drift_starts_no_slow_oscillation(compressor, curvature):
     x, estimates, correction = np.zeros((3, 8, 4096))
     distances = []
     for number in range(2400):
-        x += drift - curvature * x + correction
+        x += drift + correction
         keys = [(node, 0, number) for node in range(8)]
         difference = [torch.from_numpy(x - estimates).float()]
         estimates += codec.decode(codec.encode(difference, keys), keys, difference)[0].numpy()
@@ -104,6 +86,15 @@ def test_uneven_drift_starts_no_slow_oscillation(compressor, curvature):
         correction = (1 - leak_for_gain(gain)) * correction + gain * change_of @ estimates
         distances.append(np.linalg.norm(x - x.mean(0)))
     assert max(distances[-600:]) < max(distances[:600])
+
+
+def test_the_correction_rotates_the_signs_of_the_default_compressor():
+    task = {"nodes": 4, "problem": "quadratic", "steps": 8, "algorithm": "choco-sgd", "correct_drift": True}
+    default = train("ring", **task)
+    rotated = train("ring", compressor="top-k:0.1+rotated-sign", **task)
+    assert default.final["consensus_distance"] == rotated.final["consensus_distance"]
+    assert any("the compressor is top-k:0.1+rotated-sign" in note for note in default.notes)
+    assert not any("rotates signs" in note for note in rotated.notes)
 
 
 def test_rotated_signs_allow_a_higher_gain_than_signs():

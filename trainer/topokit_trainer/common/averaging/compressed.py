@@ -18,7 +18,7 @@ from torch import Tensor
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.channels import ChannelPlans, require_symmetric_rounds
 from topokit_trainer.common.averaging.consensus_step import tuned_step
-from topokit_trainer.common.averaging.drift_gain import tuned_step_and_gain
+from topokit_trainer.common.averaging.drift_gain import tuned_step_and_gain, with_rotated_signs
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.replicas import (
     MeasureSquaredNorms,
@@ -60,7 +60,7 @@ class CompressedRounds:
     triggered : bool
         Whether a rank skips its message if its model is close to its public estimate; see `mix`.
     corrects_drift : bool
-        Whether to tune `gain` too.
+        Whether to tune `gain` too, and to rotate signs.
 
     Attributes
     ----------
@@ -90,6 +90,8 @@ class CompressedRounds:
         is_first = engine.world.rank == 0
         self._passed_step = None if consensus_step is None else float(consensus_step)
         gain = 0.0
+        if corrects_drift:
+            compressor = with_rotated_signs(compressor)
         with engine.world.raising_on_all_ranks():  # a user's function may fail on one rank only
             self._make_compressor = compressor_for_rows(compressor, rows, warns=is_first)
             require_memory_for_estimates(schedule, engine.world, [stack[0] for stack in rows.gather()])

@@ -1,8 +1,8 @@
 """Choose the gain of the drift correction for compressed gossip, in short trial runs.
 
 The correction learns from the public estimates, which lag behind the models. If an estimate follows its model at the
-rate omega, a gain above about omega makes the nodes oscillate ever further. That rate differs between the entries:
-``sign`` moves all of them by the same amount, so large ones lag most. The entries of a trial therefore differ in size.
+rate omega, a gain above about omega makes the nodes oscillate ever further. That rate can differ between the entries,
+as with signs from a user's function. The entries of a trial therefore differ in size.
 
 The lag gives an upper bound, and trials of corrected gossip find the largest stable gain below it. Trials alone would
 miss the slow oscillations of signs and of very sparse messages. As without compression, half of that gain is used.
@@ -31,6 +31,7 @@ from topokit_trainer.common.averaging.consensus_step import (
 from topokit_trainer.common.compression import Codec
 from topokit_trainer.common.compression.codec import SeedKey
 from topokit_trainer.common.drift import apply_drift_correction_
+from topokit_trainer.common.specs import name_of_function, parse_compressor
 
 MAX_GAIN_LIMIT = 1.0
 CANDIDATE_FRACTIONS = np.geomspace(1 / 64, 1, 15)  # of the upper bound
@@ -41,6 +42,23 @@ MAX_LAG_ROWS = 8  # the number of nodes on which the lag is measured
 SIZE_DEVIATION = 1.0  # of the logarithms of the entries' sizes
 UNSTABLE_RATIO = 2.0  # a gain is unstable if the nodes end this much further apart than without a correction
 STEP_FACTORS = (1.0, 0.7, 0.5)  # a tuned consensus step can be too close to divergence to allow any gain
+
+
+def with_rotated_signs(compressor: str) -> str:
+    """Return the compressor that corrected gossip uses in place of `compressor`. It sends nearly the same bytes.
+
+    Plain signs move all entries of a tensor by one amount. The estimate of a fast entry can therefore lag by as many
+    rounds as there are entries, so no useful gain is stable where the loss is flat. A rotation evens out the entries.
+
+    Examples
+    --------
+    >>> [with_rotated_signs(text) for text in ("sign", "top-k:0.1+sign", "int:4", "mine:sign")]
+    ['rotated-sign', 'top-k:0.1+rotated-sign', 'int:4', 'mine:sign']
+    """
+    if name_of_function(compressor) or parse_compressor(compressor)[-1].name != "sign":
+        return compressor
+    selection, plus, _ = compressor.rpartition("+")
+    return f"{selection}{plus}rotated-sign"
 
 
 def leak_for_gain(gain: float) -> float:

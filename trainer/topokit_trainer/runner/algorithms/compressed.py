@@ -38,7 +38,7 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.channels import require_symmetric_rounds
 from topokit_trainer.common.averaging.consensus_step import theoretical_consensus_step, tuned_step
-from topokit_trainer.common.averaging.drift_gain import leak_for_gain, tuned_step_and_gain
+from topokit_trainer.common.averaging.drift_gain import leak_for_gain, tuned_step_and_gain, with_rotated_signs
 from topokit_trainer.common.averaging.replicas import Replicas
 from topokit_trainer.common.compression import Codec
 from topokit_trainer.common.specs import name_of_function, parse_trigger
@@ -194,6 +194,15 @@ class CorrectedCompressedGossip(CompressedGossip):
     """CHOCO-SGD, SPARQ-SGD or SQuARM-SGD with ``--correct-drift``."""
 
     gain = 0.0
+
+    def __init__(self, config: TrainConfig) -> None:
+        super().__init__(config, with_rotated_signs(config.compressor))
+
+    def notes(self) -> list[str]:
+        """Also name the compressor, if its signs are rotated only because of the correction."""
+        if self.compressor == self.config.compressor:
+            return super().notes()
+        return [f"the drift correction rotates signs, so the compressor is {self.compressor}", *super().notes()]
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Also require SGD or Adam."""
