@@ -143,7 +143,7 @@ class Constant:
         self.gradient = (rank() - 1) * torch.linspace(1, 2, 300, dtype=torch.float64)
         self.optimizer = optimizer([self.x], 0.1)
         self.scheduler = LambdaLR(self.optimizer, lambda step: min((step + 1) / 4, 0.99**step))
-        options = {"every": 2, "compressor": "rotated-sign", "consensus_step": 0.5, "correct_drift": True} | options
+        options = {"every": 2, "compressor": "sign", "consensus_step": 0.5, "correct_drift": True} | options
         with mock.patch.object(compressed, "tuned_step_and_gain", return_value=(0.5, 0.2)):  # a trial takes seconds
             self.mixer = GossipMixer([self.x], "ring", optimizer=self.optimizer, **options)
 

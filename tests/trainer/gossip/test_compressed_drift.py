@@ -22,7 +22,7 @@ def found():
 
 
 @pytest.mark.parametrize("optimizer", [SGD, AdamW])
-def test_a_run_resumes_bit_for_bit_and_sends_only_its_signs(found, optimizer):
+def test_a_run_resumes_bit_for_bit_and_sends_only_its_rotated_signs(found, optimizer):
     for whole, resumed, sent in found[optimizer]:
         assert whole == resumed
         assert sent == 2 * 2 * (256 + 16) // 8  # two peers get two blocks

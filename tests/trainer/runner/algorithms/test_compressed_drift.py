@@ -88,13 +88,13 @@ def test_uneven_drift_starts_no_slow_oscillation_without_curvature(compressor):
     assert max(distances[-600:]) < max(distances[:600])
 
 
-def test_the_correction_rotates_the_signs_of_the_default_compressor():
+def test_the_correction_rotates_the_signs_of_the_default_compressor(capsys):
     task = {"nodes": 4, "problem": "quadratic", "steps": 8, "algorithm": "choco-sgd", "correct_drift": True}
-    default = train("ring", **task)
     rotated = train("ring", compressor="top-k:0.1+rotated-sign", **task)
+    assert "rotates signs" not in capsys.readouterr().err
+    default = train("ring", **task)
+    assert "rotates signs, so the compressor is top-k:0.1+rotated-sign" in capsys.readouterr().err
     assert default.final["consensus_distance"] == rotated.final["consensus_distance"]
-    assert any("the compressor is top-k:0.1+rotated-sign" in note for note in default.notes)
-    assert not any("rotates signs" in note for note in rotated.notes)
 
 
 def test_rotated_signs_allow_a_higher_gain_than_signs():
