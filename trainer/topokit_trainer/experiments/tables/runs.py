@@ -247,7 +247,7 @@ class Runs:
         ----------
         baseline : str
             The name or the label of a row, which is subtracted from all others. Or a method with several rows, such as
-            "D-SGD": each row is then paired with that method at the same number of nodes and partition.
+            "D-SGD": each row is then paired with that method at the same number of nodes, partition and budget.
         metric : str, optional
             A heading of the table, or a metric of ``metrics.csv``. Default: what the rows are ranked by, such as the
             test accuracy or the steps to the target.

@@ -242,7 +242,15 @@ class Trainer:
         twice as long as the longest so far, and at least 30 seconds, or ``timeout`` on several ranks. Writing a
         checkpoint may take any time.
 
-        A resumed run compares the samples that it can read within five seconds. They are spread over the dataset, and
+        With ``OMP_WAIT_POLICY=PASSIVE``, waking threads would slow small steps. A process with up to 10 MiB of weights
+        and activations then uses one thread.
+
+        A resumed run compares the data, the file of ``partition``, the model, the optimizer and the scheduler, apart
+        from rounding, but not the functions that create them. It compares the model by its initial tensors, its
+        modules' classes and plain attributes, and its results on a fixed batch, and the optimizer and the scheduler by
+        their classes, settings and state. Tables name the changes that ``resume_anyway`` has accepted.
+
+        Of the data, it compares the samples that it can read within five seconds. They are spread over the dataset, and
         are the same at each start. Tensors in memory have no such limit. Augmentation and dropout are compared if they
         draw from the global generators of PyTorch, NumPy or ``random``. Whatever draws from a generator of its own is
         compared only by its code. On another device or version of PyTorch, so is a pass that draws random numbers.
@@ -250,9 +258,6 @@ class Trainer:
         These checks advance a dataset's own generator, so its draws repeat only if it is read within the five seconds.
         They call a copy of a loss that is an object. A function, a method, or an object that cannot be copied gets six
         further calls.
-
-        With ``OMP_WAIT_POLICY=PASSIVE``, waking threads would slow small steps. A process with up to 10 MiB of weights
-        and activations then uses one thread.
 
         A resumed run also compares the code that runs during training, with your functions, classes and variables that
         it reaches, but not its comments. Reading ``args.lr`` or ``self.args.lr`` reaches only that value. Any other use
