@@ -6,7 +6,6 @@ import re
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set, ValuesView
 from contextlib import contextmanager
-from functools import lru_cache
 from itertools import product
 from math import ceil, log
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -27,7 +26,7 @@ from topokit.building.source import ScheduleLike, Source, label_with_parameters,
 from topokit.errors import InputError
 from topokit.kinds.kind import is_matrix
 from topokit.pictures.free_space import has_room_for_legend
-from topokit.pictures.style import figure_style, new_figure
+from topokit.pictures.style import figure_style, new_figure, text_width_points
 from topokit.readers.objects import is_table_or_edge_data
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
@@ -417,16 +416,7 @@ def text_width_inches(text: str, size: float) -> float:
     """Return the width in inches of a line of text in matplotlib's notation, at a font size in points."""
     from matplotlib.font_manager import FontProperties
 
-    return _measure_text(text, FontProperties(family="DejaVu Sans", size=size))
-
-
-@lru_cache(maxsize=4096)  # wrapping and fitting labels measures the same words many times
-def _measure_text(text: str, font: Any) -> float:
-    from matplotlib.cbook import is_math_text
-    from matplotlib.textpath import text_to_path
-
-    with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
-        return float(text_to_path.get_text_width_height_descent(text, font, ismath=is_math_text(text))[0]) / 72
+    return text_width_points(text, FontProperties(family="DejaVu Sans", size=size)) / 72
 
 
 def label_node_counts(axes: Any, node_counts: Iterable[float]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from importlib.util import find_spec
 from io import BytesIO
 from pathlib import Path
@@ -131,3 +131,13 @@ def figure_bytes(figure: Figure, kind: str, dpi: int = SCREEN_DPI, *, title: str
         warnings.filterwarnings("ignore", message="Glyph .* missing from font")
         figure.savefig(buffer, format=kind, dpi=dpi, metadata=metadata)
     return buffer.getvalue()
+
+
+@lru_cache(maxsize=4096)  # wrapping labels and spacing ticks measures the same words many times
+def text_width_points(text: str, font: Any) -> float:
+    """Return the width in points of a line of text in matplotlib's notation."""
+    from matplotlib.cbook import is_math_text
+    from matplotlib.textpath import text_to_path
+
+    with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
+        return float(text_to_path.get_text_width_height_descent(text, font, ismath=is_math_text(text))[0])

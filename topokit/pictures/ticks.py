@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
-from functools import lru_cache
 from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
-from matplotlib.cbook import is_math_text
-from matplotlib.font_manager import FontProperties
-from matplotlib.textpath import text_to_path
 from matplotlib.ticker import FixedLocator, Locator
+
+from topokit.pictures.style import text_width_points
 
 MIN_LABEL_GAP = 0.5  # in units of the font size
 
@@ -61,7 +58,7 @@ class SpacedLocator(Locator):
         for pixel, value, text in sorted(zip(pixels, values, texts, strict=True)):
             if text and axes.bbox.x0 - 1 <= pixel <= axes.bbox.x1 + 1:
                 centre = pixel * 72 / axes.figure.dpi
-                width = _text_width(text, font) + MIN_LABEL_GAP * font.get_size_in_points()
+                width = text_width_points(text, font) + MIN_LABEL_GAP * font.get_size_in_points()
                 labels.append(_Label(value, centre - width / 2, centre + width / 2))
         return labels
 
@@ -90,9 +87,3 @@ def _with_both_ends(labels: list[_Label]) -> list[_Label]:
         if _have_room([*spaced[-1:], label, last]):
             spaced.append(label)
     return [*spaced, last]
-
-
-@lru_cache(maxsize=1024)  # a layout asks for the ticks many times
-def _text_width(text: str, font: FontProperties) -> float:
-    with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
-        return float(text_to_path.get_text_width_height_descent(text, font, ismath=is_math_text(text))[0])

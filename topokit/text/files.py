@@ -164,7 +164,7 @@ def atomic_write_path(path: str | Path) -> Iterator[Path]:
             yield temporary
             with temporary.open("rb+") as file:
                 os.fsync(file.fileno())
-            if _mode_of(temporary) != mode:
+            if mode_of(temporary) != mode:
                 temporary.chmod(mode)
             rename_atomically(temporary, target)
         finally:
@@ -188,13 +188,14 @@ def _create_replacement(temporary: Path, target: Path) -> int:
     """Create the file `temporary`. Return the mode that it must have in the end: that of `target`, if that exists."""
     if not target.exists():
         temporary.touch(exist_ok=False)
-        return _mode_of(temporary)
+        return mode_of(temporary)
     # The file is private from the start, because whoever has opened it can still read it after its mode changes.
     temporary.touch(0o600, exist_ok=False)
-    return _mode_of(target)
+    return mode_of(target)
 
 
-def _mode_of(file: Path) -> int:
+def mode_of(file: Path) -> int:
+    """Return the permission bits of a file or a folder."""
     return stat.S_IMODE(file.stat().st_mode)
 
 

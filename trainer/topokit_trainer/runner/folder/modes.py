@@ -11,13 +11,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from topokit.text.files import open_atomic_write, rename_atomically
+from topokit.text.files import mode_of, open_atomic_write, rename_atomically
 
 
 def remove_keeping_mode(path: Path) -> None:
     """Remove a file, if it exists. `replacing` gives the next file of that name the same mode."""
     if path.is_file():
-        _hold_mode(path, _mode_of(path))
+        _hold_mode(path, mode_of(path))
     path.unlink(missing_ok=True)
 
 
@@ -35,7 +35,7 @@ def replacing(path: Path) -> Iterator[Path]:
 def copy_with_mode(source: Path, target: Path) -> None:
     """Copy a file atomically. A new copy has the mode of `source`."""
     if not target.exists() and not _holder_of(target).exists():
-        _hold_mode(target, _mode_of(source))
+        _hold_mode(target, mode_of(source))
     with replacing(target) as path, open_atomic_write(path) as copy, source.open("rb") as original:
         shutil.copyfileobj(original, copy)
 
@@ -45,10 +45,10 @@ def close_folder_like(folder: Path, entries: Iterable[Path]) -> bool:
 
     Return whether the folder is now closed to someone whom a new folder would admit.
     """
-    mode = before = _mode_of(folder)
+    mode = before = mode_of(folder)
     for entry in entries:
         for path in (entry, *entry.rglob("*")):
-            readers = _mode_of(path)
+            readers = mode_of(path)
             if not readers & stat.S_IRGRP:
                 mode &= ~stat.S_IRWXG
             if not readers & stat.S_IROTH:
@@ -57,7 +57,7 @@ def close_folder_like(folder: Path, entries: Iterable[Path]) -> bool:
         folder.chmod(mode)
     holder = _holder_of(folder)
     holder.mkdir(exist_ok=True)
-    usual = _mode_of(holder)
+    usual = mode_of(holder)
     holder.rmdir()
     return bool(usual & ~mode & (stat.S_IRWXG | stat.S_IRWXO))
 
@@ -66,7 +66,7 @@ def _hold_mode(path: Path, mode: int) -> None:
     holder = _holder_of(path)
     holder.unlink(missing_ok=True)
     holder.touch()
-    if _mode_of(holder) == mode:  # any new file gets this mode
+    if mode_of(holder) == mode:  # any new file gets this mode
         holder.unlink()
         return
     with suppress(OSError):  # some file systems have no modes
@@ -75,7 +75,3 @@ def _hold_mode(path: Path, mode: int) -> None:
 
 def _holder_of(path: Path) -> Path:
     return path.with_name(f".replaced-{path.name}")  # writers choose the format by the suffix
-
-
-def _mode_of(path: Path) -> int:
-    return stat.S_IMODE(path.stat().st_mode)
