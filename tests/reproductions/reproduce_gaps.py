@@ -10,7 +10,7 @@ from results_page import documented
 from training_runs import DOCS, Table
 
 from topokit import design, spectral_gap
-from topokit.convergence.averaging import worst_case_rounds
+from topokit.convergence.consensus import worst_case_rounds
 
 PAGE = DOCS / "learned.md"
 SIZES = ((16, 3), (32, 4), (128, 3), (512, 4))  # nodes and degree

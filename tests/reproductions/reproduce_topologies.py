@@ -18,7 +18,7 @@ from topology_runs import RESULTS, perform
 from training_runs import DOCS, FIGURES, Results, Table
 
 from topokit import design
-from topokit.convergence.averaging import worst_case_rounds
+from topokit.convergence.consensus import worst_case_rounds
 from topokit.convergence.proofs.numerical import contraction_norm
 from topokit.convergence.transient import effective_mixing_time
 from topokit.errors import GraphError

@@ -6,8 +6,7 @@ from topokit.analysis.notes import Notes
 from topokit.analysis.period_rates import PeriodRates
 from topokit.analysis.structure import is_one_sided
 from topokit.convergence import ERROR_REDUCTION_FACTOR
-from topokit.convergence.averaging import simulated_rounds, worst_case_rounds
-from topokit.convergence.consensus import MAX_SIMULATED_ROUNDS
+from topokit.convergence.consensus import MAX_SIMULATED_ROUNDS, simulated_rounds, worst_case_rounds
 from topokit.convergence.expectation import Expectation
 from topokit.convergence.message_cost import expected_rounds
 from topokit.convergence.pairwise.clocks import AcidPairs

@@ -19,7 +19,7 @@ from topokit.building.apply_weights import require_node_count
 from topokit.building.find_weighting import choose_weighting
 from topokit.building.inputs import Inputs, Keywords
 from topokit.building.source import ScheduleLike, Source, as_schedule, resolve_schedule
-from topokit.convergence import ERROR_REDUCTION_FACTOR, averaging
+from topokit.convergence import ERROR_REDUCTION_FACTOR, averaging, consensus
 from topokit.convergence.failures import convergence_under_failures, with_worst_case
 from topokit.convergence.push_sum import as_one_sided_stochastic, worst_case_rounds_for_any_sums
 from topokit.convergence.steps import preserves_mean_only_over_several_rounds
@@ -293,7 +293,7 @@ def simulate_consensus(
             rule = Cyclic(rule)
             rule = as_one_sided_stochastic(rule.rounds) or rule
         require_node_count("the schedule", rule.nodes, nodes)
-    return averaging.simulate_consensus(rule, steps, dim=dim, seed=seed, start=start)
+    return consensus.simulate_consensus(rule, steps, dim=dim, seed=seed, start=start)
 
 
 @checks_keywords

@@ -21,7 +21,7 @@ from topokit.building.find_weighting import (
     warn_of_self_loops,
 )
 from topokit.building.inputs import Inputs
-from topokit.errors import GraphError, InputError, by_name, count, prefixing_errors, warn_user
+from topokit.errors import EdgeWeightsWarning, GraphError, InputError, by_name, count, prefixing_errors, warn_user
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.attributes import (
     are_mixing_weights,
@@ -29,7 +29,6 @@ from topokit.graphs.attributes import (
     has_mixing_weights,
     is_weighted,
     may_be_mixing_weights,
-    warn_of_edge_weights,
 )
 from topokit.graphs.links import Links, as_networkx, relabel_with_attributes
 from topokit.graphs.message_lists import require_connected
@@ -374,7 +373,7 @@ def _note_ignored_edge_weights(graph: object, values: Iterable[Any], rule: str, 
     elif are_usable and not isinstance(graph, nx.Graph):
         note += "; to use the values as mixing weights, pass the matrix to topokit.design_matrix"
     if are_usable and not is_chosen:
-        warn_of_edge_weights(note)
+        warn_user(note, EdgeWeightsWarning)
     return {"notes": [note]}
 
 

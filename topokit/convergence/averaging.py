@@ -12,7 +12,6 @@ from typing import Any, Literal
 
 import numpy as np
 
-from topokit.convergence.consensus import consensus_distance, simulate_consensus, simulated_rounds, worst_case_rounds
 from topokit.convergence.proofs.exact import CirculantProducts, ExactProducts, as_exact_rounds, provably_wrong_column
 from topokit.convergence.proofs.numerical import (
     EXACT_AVERAGING_TOLERANCE,
@@ -22,7 +21,6 @@ from topokit.convergence.proofs.numerical import (
     first_column_beyond_tolerance,
     rounds_until_error_vanishes,
 )
-from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.errors import ConvergenceError, InputError, by_name, count
 from topokit.kinds import Cyclic
 from topokit.kinds.rounding import convert_user_rounds
@@ -31,20 +29,6 @@ from topokit.spectral.periods import apply_rounds, transposed_rounds
 from topokit.spectral.products import apply_error_matrix, clamped_exp, sums_are_one
 from topokit.system.integers import converts_numpy_arguments
 from topokit.text.inexact import format_contraction_bound
-
-__all__ = [
-    "AveragingProof",
-    "Windows",
-    "Witness",
-    "consensus_distance",
-    "exact_after",
-    "one_peer_exponential_contraction",
-    "prove_exact_averaging",
-    "simulate_consensus",
-    "simulated_rounds",
-    "worst_case_rounds",
-    "worst_window",
-]
 
 NUM_PROBED_COLUMNS = 32
 MAX_WITNESS_BITS = 10_000  # Python does not print integers of more than 4,300 digits

@@ -44,18 +44,6 @@ MAX_SIMULATED_ROUNDS = 20_000  # limit on the rounds of a simulation
 MAX_WORK_PER_PASS = 2e7  # limit on the multiplications of those rounds on one vector; a norm takes 100 passes
 
 
-def consensus_distance(values: ArrayLike) -> float:
-    """Root mean square distance of the nodes from their mean, with one row per node.
-
-    Examples
-    --------
-    >>> consensus_distance([1.0, 3.0])
-    1.0
-    """
-    X = np.asarray(values, dtype=np.float64)
-    return float(np.linalg.norm(X - X.mean(axis=0)) / np.sqrt(X.shape[0]))
-
-
 def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) -> int | None:
     """Count the rounds needed to reduce the consensus error by a factor, in the worst case.
 

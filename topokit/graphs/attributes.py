@@ -14,7 +14,6 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import EdgeWeightsWarning, warn_user
 from topokit.matrix import Graph
 
 OWN_ATTRIBUTES = "topokit_own_attributes"
@@ -146,8 +145,3 @@ def _is_mixing_round(edges: Sequence[tuple[Any, Any, Any]], *, directed: bool) -
     graph: Graph = nx.DiGraph() if directed else nx.Graph()
     graph.add_weighted_edges_from(edges)
     return has_mixing_weights(graph)
-
-
-def warn_of_edge_weights(message: str) -> None:
-    """Issue an `EdgeWeightsWarning`."""
-    warn_user(message, EdgeWeightsWarning)

@@ -120,15 +120,13 @@ class PageEntry:
     report: Report
 
 
-def render_page(entries: Sequence[PageEntry], *, title: str | None = None) -> str:
+def render_page(entries: Sequence[PageEntry]) -> str:
     """Return one self-contained HTML page on one or several schedules.
 
     Parameters
     ----------
     entries : sequence of PageEntry
         At most twelve entries. With several entries, the page begins with an overview. The output is deterministic.
-    title : str, optional
-        By default the name of the schedule, or the number of schedules.
 
     Examples
     --------
@@ -146,13 +144,12 @@ def render_page(entries: Sequence[PageEntry], *, title: str | None = None) -> st
     is_single = len(entries) == 1
     parts = []
     if is_single:
-        heading = title or names[0]
+        heading = names[0]
     else:
-        heading = title or count(len(entries), "schedule")
+        heading = count(len(entries), "schedule")
         parts.append(_overview_section(dict(zip(names, entries, strict=True))))
     for k, (name, entry) in enumerate(zip(names, entries, strict=True)):
-        is_named_by_page = is_single and heading == name
-        parts.append(_schedule_section(name, entry, f"schedule-{k}", has_heading=not is_named_by_page))
+        parts.append(_schedule_section(name, entry, f"schedule-{k}", has_heading=not is_single))
     labels = {label for entry in entries for label, _ in (*entry.report.lines(), *main_lines(entry.report))}
     first_sentence = answer(entries[0].report) if is_single else _best_schedule_sentence(names, entries)
     folder = files("topokit.page")
@@ -166,9 +163,9 @@ def render_page(entries: Sequence[PageEntry], *, title: str | None = None) -> st
     )
 
 
-def save_page(path: str | Path, entries: Sequence[PageEntry], *, title: str | None = None) -> None:
+def save_page(path: str | Path, entries: Sequence[PageEntry]) -> None:
     """Write the page from `render_page` to a file atomically."""
-    write_text(path, render_page(entries, title=title))
+    write_text(path, render_page(entries))
 
 
 def _lead_paragraph(sentence: str) -> str:

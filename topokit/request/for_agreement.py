@@ -16,8 +16,7 @@ from math import ceil, log
 from typing import Any
 
 from topokit.convergence import ERROR_REDUCTION_FACTOR
-from topokit.convergence.averaging import worst_case_rounds
-from topokit.convergence.consensus import MAX_APPLIED_ROUNDS
+from topokit.convergence.consensus import MAX_APPLIED_ROUNDS, worst_case_rounds
 from topokit.convergence.expectation import is_contraction_tight
 from topokit.convergence.failures import convergence_under_failures, with_worst_case
 from topokit.convergence.lower_bounds import error_stays_above

@@ -12,12 +12,10 @@ from topokit.spectral.intervals import Spectrum as Spectrum
 from topokit.spectral.laplacians import LaplacianBounds as LaplacianBounds
 from topokit.spectral.laplacians import fiedler_value as fiedler_value
 from topokit.spectral.laplacians import laplacian_bounds as laplacian_bounds
-from topokit.spectral.laplacians import laplacian_extremes as laplacian_extremes
 from topokit.spectral.one_matrix import beta as beta
 from topokit.spectral.one_matrix import is_normal as is_normal
 from topokit.spectral.one_matrix import is_symmetric as is_symmetric
 from topokit.spectral.one_matrix import slem as slem
-from topokit.spectral.one_matrix import spectral_gap as spectral_gap
 from topokit.spectral.one_matrix import spectrum as spectrum
 from topokit.spectral.periods import centred as centred
 from topokit.spectral.periods import iterative_norm as iterative_norm

@@ -47,11 +47,6 @@ class Bounds(Interval):
     how_lower: str
     how_upper: str
 
-    @property
-    def how(self) -> tuple[str, str]:
-        """The pair (`how_lower`, `how_upper`)."""
-        return self.how_lower, self.how_upper
-
     def words(self) -> str:
         """Describe how the bounds were obtained."""
         if self.how_lower == self.how_upper:

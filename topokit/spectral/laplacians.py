@@ -24,14 +24,7 @@ from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import GraphLike, as_csr, find_one_way_edge, largest_row_sum, sparsity_pattern
 from topokit.matrix import EPS, FloatArray
 from topokit.spectral.groups import laplacian_fourier_eigenvalues, translation_group_shape
-from topokit.spectral.intervals import (
-    DEFAULT_TOLERANCE,
-    DENSE_LIMIT,
-    FAILURE_PROBABILITY,
-    MAX_GAP_UNCERTAINTY,
-    MAX_SECONDS,
-    Interval,
-)
+from topokit.spectral.intervals import DENSE_LIMIT, MAX_GAP_UNCERTAINTY, Interval
 from topokit.spectral.lanczos import (
     ExtremeEigenvalues,
     LanczosSettings,
@@ -83,23 +76,16 @@ class LaplacianBounds:
         return max(low, 0.0), max(high, low)
 
 
-def laplacian_bounds(
-    graph: GraphLike,
-    *,
-    tolerance: float = DEFAULT_TOLERANCE,
-    failure: float = FAILURE_PROBABILITY,
-    seed: int = 0,
-    max_seconds: float = MAX_SECONDS,
-) -> LaplacianBounds:
+def laplacian_bounds(graph: GraphLike) -> LaplacianBounds:
     """Bound the second smallest and the largest eigenvalue of the unweighted graph Laplacian.
+
+    The defaults of `spectrum` apply, except that the tolerance is relative to each eigenvalue.
 
     Parameters
     ----------
     graph : networkx.Graph or sparse array, shape (n, n)
         An undirected graph with at least 2 nodes, or its adjacency matrix. Edge attributes, matrix values and
         self-loops are ignored.
-    tolerance, failure, seed, max_seconds
-        As in `spectrum`, except that the tolerance is relative to each eigenvalue.
 
     Examples
     --------
@@ -107,27 +93,7 @@ def laplacian_bounds(
     >>> found.method, found.failure, f"{found.fiedler.upper:.6g}"
     ('inertia', 0.0, '3.94784e-07')
     """
-    return _bound_laplacian_spectrum(
-        _unweighted_adjacency(graph), LanczosSettings(tolerance, failure, seed, max_seconds), narrow_both_ends=True
-    )
-
-
-def laplacian_extremes(graph: GraphLike) -> tuple[float, float]:
-    """Second smallest and largest eigenvalue (mu_2, mu_n) of the unweighted graph Laplacian; see `laplacian_bounds`.
-
-    If the solver's time limit leaves one of them uncertain by more than a tenth, this raises `ConvergenceError`.
-
-    Examples
-    --------
-    >>> low, high = laplacian_extremes(nx.star_graph(4))
-    >>> round(low, 12), round(high, 12)
-    (1.0, 5.0)
-    """
-    bounds = laplacian_bounds(graph)
-    if bounds.is_iterative:
-        _require_certain("the Fiedler value", bounds.fiedler)
-        _require_certain("the largest eigenvalue of the Laplacian", bounds.largest)
-    return bounds.estimates
+    return _bound_laplacian_spectrum(_unweighted_adjacency(graph), LanczosSettings(), narrow_both_ends=True)
 
 
 def fiedler_value(graph: GraphLike) -> float:

@@ -189,24 +189,6 @@ def slem(matrix: MatrixLike) -> float:
     >>> round(slem(uniform_weights(hypercube_graph(16))), 12)
     0.6
     """
-    modulus, _ = _slem_and_gap(matrix)
-    return modulus
-
-
-def spectral_gap(matrix: MatrixLike) -> float:
-    """Spectral gap 1 - SLEM; see `slem`.
-
-    Examples
-    --------
-    >>> spectral_gap(np.full((4, 4), 0.25))
-    1.0
-    """
-    _, gap = _slem_and_gap(matrix)
-    return gap
-
-
-def _slem_and_gap(matrix: MatrixLike) -> tuple[float, float]:
-    """Return the SLEM and the spectral gap. Raise an error if they are not known, or W is no mixing matrix."""
     result = spectrum(matrix)
     W = as_csr(matrix)
     sums = W @ np.ones(W.shape[0])
@@ -217,9 +199,9 @@ def _slem_and_gap(matrix: MatrixLike) -> tuple[float, float]:
             "compute weights for a graph"
         )
     require_certain_slem(result)
-    if result.slem is None or result.gap is None:
+    if result.slem is None:
         raise InputError(f"the SLEM is not known: {result.reason}; use topokit.spectral_gap or topokit.beta instead")
-    return result.slem, result.gap
+    return result.slem
 
 
 def beta(matrix: MatrixLike) -> float:

@@ -13,7 +13,7 @@ from functools import partial
 from math import log
 from typing import TYPE_CHECKING, Any, Literal
 
-from topokit.convergence.averaging import worst_case_rounds
+from topokit.convergence.consensus import worst_case_rounds
 from topokit.errors import ConvergenceError, GraphError, InputError, describe_choices
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import MixingMatrix

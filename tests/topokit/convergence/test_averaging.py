@@ -12,7 +12,7 @@ from topokit import design
 from topokit import topologies as graphs
 from topokit.convergence import consensus
 from topokit.convergence.averaging import Witness, one_peer_exponential_contraction, prove_exact_averaging
-from topokit.convergence.consensus import consensus_distance, simulate_consensus, simulated_rounds, worst_case_rounds
+from topokit.convergence.consensus import simulate_consensus, simulated_rounds, worst_case_rounds
 from topokit.convergence.proofs.exact import ExactProducts
 from topokit.convergence.proofs.windows import exact_after, worst_window
 from topokit.errors import ConvergenceError, InputError
@@ -163,7 +163,7 @@ def test_simulations(rounds):
     assert count <= worst_case_rounds(rounds, 100)
     X = np.random.default_rng(2).standard_normal((rounds[0].nodes, 5))
     for t in range(count):
-        assert distances[t] == pytest.approx(consensus_distance(X), rel=1e-9)
+        assert distances[t] == pytest.approx(np.linalg.norm(X - X.mean(axis=0)) / np.sqrt(len(X)), rel=1e-9)
         X = rounds[t % len(rounds)].to_dense() @ X
 
 

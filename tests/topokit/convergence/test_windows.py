@@ -8,10 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topokit import topologies as graphs
-from topokit.convergence.averaging import exact_after, worst_window
 from topokit.convergence.proofs import numerical, windows
 from topokit.convergence.proofs.numerical import contraction_norm
-from topokit.convergence.proofs.windows import Windows
+from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph, ceca_1p, ceca_2p, de_bruijn, one_peer_exponential, one_peer_hypercube
 from topokit.weights import uniform_weights

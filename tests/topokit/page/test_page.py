@@ -267,7 +267,7 @@ def test_names_and_notes_are_escaped(monkeypatch):
         provenance={"topology": HOSTILE, "parameters": {HOSTILE: HOSTILE}, "labels": [HOSTILE]},
     )
     report = analyze(schedule, HOSTILE).having(notes=(HOSTILE,), faults={HOSTILE: HOSTILE})
-    page = Document(render_page([PageEntry(schedule, report)], title=HOSTILE))
+    page = Document(render_page([PageEntry(schedule, report)]))
     assert not page.all("script")
     assert len(page.all("img")) == 4
     assert not any(key.startswith("on") for _, attributes in page.elements for key in attributes)

@@ -24,7 +24,6 @@ from topokit.spectral import (
     period_product,
     periods,
     slem,
-    spectral_gap,
     spectrum,
 )
 from topokit.spectral.groups import translation_group_shape
@@ -110,13 +109,13 @@ def test_laplacian_bounds_match_numpy(name, method):
 def test_closed_forms(n):
     ring = spectrum(uniform_weights(graphs.ring_graph(n)))
     assert (ring.method, ring.gap) == ("circulant", pytest.approx(2 / 3 * (1 - cos(2 * pi / n)), rel=1e-9))
-    path = spectral_gap(metropolis_hastings_weights(graphs.path_graph(n)))
+    path = spectrum(metropolis_hastings_weights(graphs.path_graph(n))).gap
     assert path == pytest.approx(2 / 3 * (1 - cos(pi / n)), rel=1e-5)
-    assert spectral_gap(metropolis_hastings_weights(graphs.star_graph(n))) == pytest.approx(1 / n, rel=1e-9)
-    assert spectral_gap(uniform_weights(graphs.complete_graph(min(n, 100)))) == pytest.approx(1, abs=1e-12)
+    assert spectrum(metropolis_hastings_weights(graphs.star_graph(n))).gap == pytest.approx(1 / n, rel=1e-9)
+    assert spectrum(uniform_weights(graphs.complete_graph(min(n, 100)))).gap == pytest.approx(1, abs=1e-12)
     size = 2 ** int(log2(n))
-    assert spectral_gap(uniform_weights(graphs.hypercube_graph(size))) == pytest.approx(2 / (1 + log2(size)), abs=1e-12)
-    assert spectral_gap(uniform_weights(graphs.exponential_graph(size))) == pytest.approx(2 / (1 + log2(size)))
+    assert spectrum(uniform_weights(graphs.hypercube_graph(size))).gap == pytest.approx(2 / (1 + log2(size)), abs=1e-12)
+    assert spectrum(uniform_weights(graphs.exponential_graph(size))).gap == pytest.approx(2 / (1 + log2(size)))
 
 
 @pytest.mark.parametrize(

@@ -17,9 +17,7 @@ W = np.eye(1100) - nx.laplacian_matrix(GRAPH, nodelist=range(1100)).toarray() / 
 CALLS = {
     "spectral.beta": lambda: spectral.beta(W),
     "spectral.slem": lambda: spectral.slem(W),
-    "spectral.spectral_gap": lambda: spectral.spectral_gap(W),
     "spectral.fiedler_value": lambda: spectral.fiedler_value(GRAPH),
-    "spectral.laplacian_extremes": lambda: spectral.laplacian_extremes(GRAPH),
     "beta": lambda: topokit.beta(W),
     "slem": lambda: topokit.slem(W),
     "spectral_gap": lambda: topokit.spectral_gap(GRAPH),

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from topokit import topologies as graphs
 from topokit.errors import GraphError
 from topokit.registry import WEIGHTS
-from topokit.spectral import laplacian_extremes, slem
+from topokit.spectral import laplacian_bounds, slem
 from topokit.weights import (
     given_weights,
     laplacian_weights,
@@ -59,7 +59,7 @@ def test_published_slems_of_the_eight_node_example(rule, expected):
 def test_laplacian_closed_forms(graph, expected):
     W = laplacian_weights(graph)
     assert slem(W) == pytest.approx(expected, abs=1e-12)
-    low, high = laplacian_extremes(graph)
+    low, high = laplacian_bounds(graph).estimates
     assert slem(W) == pytest.approx((high - low) / (high + low), abs=1e-12)
 
 

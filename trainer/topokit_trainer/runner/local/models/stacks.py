@@ -269,13 +269,6 @@ class NodeStacks:
         self.kinds = {name: kinds[untrained[name]] for name in names}
         self.followed = [name for name in names if self.kinds[name] is Kind.FOLLOWED and name not in local]
 
-    def constants(self) -> dict[str, Tensor]:
-        """Return the template's dense parameters and saved buffers that have no rows, in the order of its layers."""
-        with_rows = {*self.buffers, *(slot.name for slot in self.all_slots)}
-        tensors = dict(self.template.named_parameters()) | _saved_untrained_tensors(self.template)
-        names = [name for name in self.template.state_dict() if name in tensors and name not in with_rows]
-        return {name: tensors[name] for name in names if tensors[name].layout == torch.strided}
-
     @property
     def gradients(self) -> list[Tensor]:
         """The gradient stacks, in the order of `stacks`."""
