@@ -4,6 +4,7 @@ import json
 import re
 from functools import partial
 from math import cos, pi
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -17,11 +18,13 @@ from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.config.train_config import arguments_from_config
 from topokit_trainer.runner.loops import budget as budget_module
 from topokit_trainer.runner.loops import engine_check
+from topokit_trainer.runner.record import seconds, waits
 
 from support.cases.algorithms import CASES, case_of
 from support.cases.budgets import budget_and_steps, budget_and_steps_on_ranks
 from support.cases.changing_models import TIMES, result_of, spoil_vmap_after
 from support.cases.problems import blobs, linear, settings
+from support.cases.sent_messages import Pairs, two_fast_links
 from support.processes.ranks import run_ranks
 from support.runner.breaking import KilledError, without_time
 
@@ -215,6 +218,13 @@ def test_an_own_algorithm_with_fixed_traffic_has_the_rates_of_as_many_steps():
     assert without_time(found.metrics) == without_time(train("ring", **options, steps=45).metrics)
 
 
+class NewPeers(Algorithm):
+    def step(self, nodes, step):
+        nodes.descend(step)
+        identity = np.eye(nodes.schedule.nodes)
+        nodes.mix_with(step, (identity + np.random.default_rng(step).permutation(identity)) / 2)
+
+
 def test_seconds_equal_a_calculation_by_hand():
     # A node sends its two messages at 1 kB/s, so a step takes 0.1 + 0.16 seconds.
     timing = {"step_time": "100ms", "links": Network.uniform(4, "1kB/s")}
@@ -223,6 +233,27 @@ def test_seconds_equal_a_calculation_by_hand():
     found = train("ring", **PROBLEM, **timing, budget="10s", lr_schedule="cosine")
     expected = train("ring", **PROBLEM, **timing, steps=38, lr_schedule="cosine")
     assert without_time(found.metrics) == without_time(expected.metrics)
+
+
+@pytest.mark.parametrize(
+    ("module", "function", "algorithm"),
+    [(seconds, "ring_all_reduce_seconds", "allreduce"), (waits, "require_links", NewPeers)],
+)
+def test_a_budget_of_seconds_does_not_repeat_its_work_in_each_step(module, function, algorithm, monkeypatch):
+    spy = Mock(wraps=getattr(module, function))
+    monkeypatch.setattr(module, function, spy)
+    timing = {"step_time": "100ms", "links": Network.uniform(16, "1MB/s"), "budget": "5s"}
+    final = train("ring", **PROBLEM | {"nodes": 16}, **timing, algorithm=algorithm).final
+    assert final["step"] > 40
+    assert 0 < spy.call_count < 10
+
+
+def test_a_budget_of_seconds_refuses_the_first_message_without_a_link():
+    steps = []
+    timing = {"step_time": "100ms", "links": two_fast_links(), "budget": "5s", "on_step": steps.append}
+    with pytest.raises(InputError, match="no link from"):
+        train("ring", **PROBLEM, **timing, algorithm=partial(Pairs, pairs="across"))
+    assert not steps
 
 
 def kill_after(last, step):

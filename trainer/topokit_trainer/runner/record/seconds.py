@@ -7,6 +7,7 @@ are spread evenly over the schedule, the trees or the all-reduce that they use.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
 from statistics import fmean
 from typing import NamedTuple
 
@@ -151,8 +152,7 @@ def require_predictable_seconds(name: str, config: TrainConfig, schedule: Schedu
         raise InputError(NEEDS_DESIGNED_SCHEDULE_ERROR)
     config = resolve_auto_algorithm(config, schedule)
     _require_predictable(name, config, schedule, network)
-    if network is not None:
-        _exchange_seconds(config, schedule, network, sent=1.0, pause=0.0, waiting="published")
+    _exchange_seconds(config, schedule, network, sent=1.0, pause=0.0, waiting="published")
 
 
 def _require_predictable(
@@ -192,6 +192,9 @@ class RunTimer:
         self._size = size
         self._waiting = waiting
         self._waits: Waits | None = None
+        self._paces: list[float] = []  # of the slowest active node, in the first rounds of TELEPORTATION
+        # A budget asks for the same exchange after each step.
+        self._exchange_seconds = lru_cache(partial(_exchange_seconds, config, self._schedule, network))
 
     def at_rows(self, rows: Sequence[Metrics], messages: MessageRecord | None) -> list[float]:
         """Return the seconds up to each evaluation."""
@@ -202,7 +205,7 @@ class RunTimer:
             waited = np.zeros(len(rows))
         elif messages is None:
             metric = exchange_count_metric(self._config)
-            waited = np.array([row[metric] for row in rows]) * self._mean_wait(self._network, last, node_seconds)
+            waited = np.array([row[metric] for row in rows]) * self._mean_wait(last, node_seconds)
         else:
             marks = [step for step, _ in messages.marks]
             at_marks = self._waits_for(self._network, last, node_seconds).at_marks(messages)
@@ -219,7 +222,18 @@ class RunTimer:
         return float(last["step"] * node_seconds.max() + waited)
 
     def _node_seconds(self, last: Metrics) -> FloatArray:
-        return self._compute / _speeds_in_lockstep(self._config, self._schedule, last["round"])
+        return self._compute / self._speeds(last["round"])
+
+    def _speeds(self, rounds: int) -> FloatArray:
+        """Return each node's speed. In TELEPORTATION, all get the mean pace of the slowest active node."""
+        speeds = parse_node_speeds(self._config.speeds, self._schedule.nodes)
+        rule = self._schedule.rule
+        if self._config.algorithm == "teleportation" and isinstance(rule, Teleport) and speeds.min() < speeds.max():
+            sampled = min(max(rounds, 1), MAX_ROUNDS_FOR_ACTIVE_SPEEDS)
+            for t in range(len(self._paces), sampled):
+                self._paces.append(float(1 / speeds[rule.all_holders(t)].min()))
+            speeds[:] = 1 / fmean(self._paces[:sampled])
+        return speeds
 
     def _scale(self, last: Metrics) -> float:
         """Return the factor on the bytes that the run has sent."""
@@ -238,7 +252,7 @@ class RunTimer:
             self._waits = Waits(schedule, network, node_seconds, self._scale(last), self._waiting, early)
         return self._waits
 
-    def _mean_wait(self, network: Network, last: Metrics, node_seconds: FloatArray) -> float:
+    def _mean_wait(self, last: Metrics, node_seconds: FloatArray) -> float:
         """Return the seconds that each of the rounds adds, in a run without a record of its messages."""
         config = self._config
         schedule = self._schedule
@@ -252,21 +266,10 @@ class RunTimer:
         exchanges = rounds * exchanges_per_round
         compute = float(node_seconds.max())
         pause = last["step"] / exchanges * compute
-        speeds = _speeds_in_lockstep(config, schedule, last["round"])
-        relative = speeds / speeds.min()
-        seconds = _exchange_seconds(config, schedule, network, sent / exchanges, pause, self._waiting, relative)
+        speeds = self._speeds(last["round"])
+        relative = tuple(speeds / speeds.min())
+        seconds = self._exchange_seconds(sent / exchanges, pause, self._waiting, relative)
         return exchanges_per_round * max(0.0, seconds - config.outer_overlap * compute)
-
-
-def _speeds_in_lockstep(config: TrainConfig, schedule: Schedule, rounds: int) -> FloatArray:
-    """Return each node's speed. In TELEPORTATION, all get the mean pace of the slowest active node."""
-    speeds = parse_node_speeds(config.speeds, schedule.nodes)
-    rule = schedule.rule
-    if config.algorithm == "teleportation" and isinstance(rule, Teleport) and speeds.min() < speeds.max():
-        sampled = range(min(max(rounds, 1), MAX_ROUNDS_FOR_ACTIVE_SPEEDS))
-        slowest = [min(speeds[team].min() for team in rule.holders(t)) for t in sampled]
-        speeds[:] = 1 / fmean(1 / speed for speed in slowest)
-    return speeds
 
 
 def _asks_early(config: TrainConfig) -> bool:
@@ -284,16 +287,18 @@ def _delivery_rate(rule: Failing, rounds: int) -> float:
 def _exchange_seconds(
     config: TrainConfig,
     schedule: Schedule,
-    network: Network,
+    network: Network | None,
     sent: float,
     pause: float,
     waiting: Waiting,
-    speeds: FloatArray | None = None,
+    speeds: Sequence[float] | None = None,
 ) -> float:
     """Return the seconds that an exchange of `sent` bytes per node adds to the computation of `pause` seconds.
 
     That is the computation of the slowest node, to which the `speeds` are relative.
     """
+    if network is None:
+        return 0.0
     schedule, network = with_stored_order(schedule, network, config.out)
     averaging = averaging_kind(config)
     n = network.nodes

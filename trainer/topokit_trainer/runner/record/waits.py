@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import chain
 from math import fsum, gcd
 from statistics import fmean
 
@@ -46,7 +47,7 @@ Phases = list[MessageList]  # of a round, with sizes in bytes
 def require_links(record: MessageRecord, schedule: Schedule, network: Network) -> None:
     """Raise `LinkError` if a run has sent a message between two nodes that the network does not link."""
     if record.pairs:
-        source, target = zip(*sorted(record.pairs), strict=True)
+        source, target = np.fromiter(chain.from_iterable(record.pairs), np.int64).reshape(-1, 2).T
         message_seconds(network_in_schedule_order(schedule, network), source, target, size=1.0)
 
 
@@ -78,10 +79,10 @@ class Waits:
     waiting: Waiting
     early: bool
     _known: dict[Exchange, dict[float, float]] = field(default_factory=dict)  # by the `_density`
-    _checked_pairs: int = 0
 
     def at_marks(self, record: MessageRecord) -> list[float]:
         """Return the seconds of waiting up to each of the record's marks."""
+        require_links(record, self.schedule, self.network)  # also for the exchanges that the record has merged
         waits = self._of_exchanges(record)
         counts: Counter[int] = Counter()
         seconds = []
@@ -95,9 +96,6 @@ class Waits:
         return _weighted_sum(self._of_exchanges(record), record.totals)
 
     def _of_exchanges(self, record: MessageRecord) -> dict[int, float]:
-        if len(record.pairs) != self._checked_pairs:
-            require_links(record, self.schedule, self.network)
-            self._checked_pairs = len(record.pairs)
         if len(self._known) > len(record.exchanges) + MAX_EXCHANGES // 4:  # the record has merged the others
             self._known = {each: self._known[each] for each in record.exchanges.values() if each in self._known}
         scheduled = {number: _count_scheduled(exchange.rounds) for number, exchange in record.exchanges.items()}
