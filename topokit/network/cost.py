@@ -128,7 +128,7 @@ def _phase_cost(network: Network, messages: MessageList, size: float, count: Int
         return RoundCost(0.0, 0.0, 0.0, 0.0, "nothing", 0.0)
     if count is None:
         count = np.ones_like(source)
-    _check_links_exist(network, source, target)
+    _require_bandwidths(network, source, target)
     seconds = -1.0
     transfer = latency = 0.0
     bottleneck = ""
@@ -205,8 +205,7 @@ def _resource_loads(network: Network, messages: MessageList, size: float) -> Ite
 def transfer_seconds(network: Network, messages: MessageList, size: float) -> FloatArray:
     """Return for each message the seconds for which the busiest of its resources is busy, without latency."""
     source, target, vectors = messages
-    _check_links_exist(network, source, target)
-    seconds = vectors * size / network.link(source, target)[0]
+    seconds = vectors * size / _require_bandwidths(network, source, target)
     for shared in shared_resources(network, source, target):
         used = shared.used.reshape(-1, source.size)  # two rows for combined limits
         is_used = used >= 0
@@ -358,7 +357,7 @@ def pair_exchange_seconds(network: Network, pairs: IntArray, size: float) -> tup
     the latency plus the per-message overhead, both in seconds.
     """
     source, target = pairs.T.ravel(), pairs.T[::-1].ravel()
-    _check_links_exist(network, source, target)
+    _require_bandwidths(network, source, target)
     bandwidth, latency = (values.reshape(2, -1) for values in network.link(source, target))
     rate = bandwidth.min(axis=0)
     for shared in shared_resources(network, source, target):
@@ -416,8 +415,11 @@ def require_same_node_count(nodes: int, network: Network) -> None:
         raise InputError(f"the schedule has {nodes} nodes and the network {network.nodes}; expected the same number")
 
 
-def _check_links_exist(network: Network, source: IntArray, target: IntArray) -> None:
-    missing = np.isnan(network.link(source, target)[0])
+def _require_bandwidths(network: Network, source: IntArray, target: IntArray) -> FloatArray:
+    """Return the bandwidth for each message, or raise `LinkError` if one has no link."""
+    bandwidth, _ = network.link(source, target)
+    missing = np.isnan(bandwidth)
     if missing.any():
         one, other = (node_display_name(network, int(ends[missing.argmax()])) for ends in (source, target))
         raise LinkError(f"the network has no link from {one} to {other}, which a message needs")
+    return bandwidth

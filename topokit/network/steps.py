@@ -170,6 +170,10 @@ class StepTimeSimulator:
         sent = [[messages for messages in phases if messages.source.size] for phases in rounds]
         pairs = [self._pair_keys(messages) for phases in sent for messages in phases]
         self._connections = np.unique(np.concatenate([np.zeros(0, dtype=np.int64), *pairs]))
+        source, target = np.divmod(self._connections, network.nodes)
+        _, self._latencies = network.link(source, target)  # of each connection
+        _, backward = network.link(target, source)
+        self._request_latencies = np.where(np.isnan(backward), self._latencies, backward)
         self._rounds = [[self._compute_phase_times(messages) for messages in phases] for phases in sent]
         received = np.ones(network.nodes)  # the most bytes in a round
         for _, target, vectors in chain.from_iterable(sent):
@@ -193,15 +197,14 @@ class StepTimeSimulator:
         sizes = vectors * self._size
         transfer = transfer_seconds(network, messages, self._size)
         blocked = transfer * (1 - np.minimum(1, network.window / np.maximum(sizes, 1)))
-        _, latency = network.link(source, target)
-        _, request_latency = network.link(target, source)
-        request_latency = np.where(np.isnan(request_latency), latency, request_latency)
+        connection = np.searchsorted(self._connections, self._pair_keys(messages))
+        latency = self._latencies[connection]
+        request_latency = self._request_latencies[connection]
         trips = slow_start_trips(sizes, transfer, (latency + request_latency) / 2)
         if self._waiting != "mixer":
             trips = np.zeros_like(trips)
         messages_per_node = np.bincount(np.concatenate((source, target)), minlength=network.nodes)
         overhead = network.overhead * np.maximum(messages_per_node - 1.0, 0.0)
-        connection = np.searchsorted(self._connections, self._pair_keys(messages))
         return _PhaseTimes(source, target, connection, transfer, blocked, latency, request_latency, trips, overhead)
 
     def seconds(
