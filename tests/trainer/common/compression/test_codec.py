@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 import torch
 from torch import nn
@@ -9,6 +11,7 @@ from torch import nn
 from topokit_trainer.common import batches
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.codec import Piece, draw_segment_seeds
+from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.compressed_messages import split_for_compression
 from topokit_trainer.runner.local.models.stacks import NodeStacks
 
@@ -50,6 +53,22 @@ def test_models_are_packed_tensor_by_tensor_or_whole(text, by):
             expected = round_trip(part, values[stack][row : row + 1, where], [draw])[0]
             assert torch.equal(targets[stack][(5, 0, 2, 3)[row], where], expected)
     assert all((target[[1, 4]] == 0).all() for target in targets)
+
+
+@pytest.mark.parametrize("seed", [0, 5, 2**40])
+def test_seeds_are_those_that_stored_runs_have_drawn(seed):
+    expected = keyed_generator(seed, "compression", 3, 0, 7).integers(2**63 - 1, size=1000)
+    assert draw_segment_seeds(seed, 1000, 3, 0, 7) == expected.tolist()
+
+
+def test_a_sender_draws_the_seeds_of_its_messages_once():
+    codec = Codec([Piece(0, slice(0, 8), torch.Size([8]), torch.float32)], make_compressor("rotated-sign"), seed=5)
+    codec.seeds_of_row = Mock(wraps=codec.seeds_of_row)
+    values = [normal(2, 8, seed=0, dtype=torch.float32)]
+    for round_number in range(3):
+        keys = [(0, 0, round_number), (1, 0, round_number)]
+        codec.decode(codec.encode(values, keys), keys, values)
+    assert codec.seeds_of_row.call_count == 3 * 2
 
 
 @pytest.mark.parametrize(("text", "dtype"), [*EACH, ("int:4", "float32")])

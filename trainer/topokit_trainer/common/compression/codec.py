@@ -76,6 +76,7 @@ class Codec:
             self.size += compressor.size
         self.contraction = min((segment.compressor.contraction for segment in self.segments), default=1.0)
         self.seeds_of_row: Callable[..., list[int]] = partial(draw_segment_seeds, seed, len(self.segments))
+        self._last_draws: tuple[list[SeedKey], list[list[int]]] = [], []  # a sender also decodes its messages
         self._batchable_groups = group_by(range(len(self.segments)), self._batch_key)
 
     def _batch_key(self, number: int) -> Hashable:
@@ -157,8 +158,12 @@ class Codec:
         """Return a seed for each segment of each row."""
         if not any(segment.compressor.random for segment in self.segments):
             return [[0] * len(keys)] * len(self.segments)
-        seeds = [self.seeds_of_row(*key) for key in keys]
-        return [list(of_segment) for of_segment in zip(*seeds, strict=True)]
+        last_keys, draws = self._last_draws
+        if keys != last_keys:
+            seeds = [self.seeds_of_row(*key) for key in keys]
+            draws = [list(of_segment) for of_segment in zip(*seeds, strict=True)]
+            self._last_draws = list(keys), draws
+        return draws
 
 
 def _rows_in_batch(rows: Tensor | None, height: int, count: int) -> Tensor | None:
@@ -176,8 +181,8 @@ def one_piece_per_stack(stacks: Sequence[Tensor]) -> list[Piece]:
 
 def draw_segment_seeds(seed: int, segments: int, *key: int) -> list[int]:
     """Return one seed per segment of a row. All seeds come from one generator, because creating a generator is slow."""
-    seeds: list[int] = keyed_generator(seed, "compression", *key).integers(2**63 - 1, size=segments).tolist()
-    return seeds
+    words = keyed_generator(seed, "compression", *key).bit_generator.random_raw(segments)
+    return [word * (2**63 - 1) >> 64 for word in words.tolist()]  # as `integers` does, whose call takes much longer
 
 
 class WholeModelCodec(Codec):
