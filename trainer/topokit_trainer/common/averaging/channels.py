@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
+from typing import TypeVar
 
 import numpy as np
 
@@ -27,6 +28,8 @@ from topokit.spectral import is_symmetric
 from topokit_trainer.common.mixing.operators import MixingOperator
 from topokit_trainer.common.mixing.rounds import Route, off_diagonal_entries, route_rows
 from topokit_trainer.common.ranks.world import World
+
+Rows = TypeVar("Rows", int, IntArray)
 
 
 class Channels:
@@ -141,13 +144,13 @@ class ChannelPlans:
         cache_size = cached_random_rounds if schedule.period is None else 1024
         self._cached_plan = lru_cache(cache_size)(self._plan_round)
 
-    def node_and_channel_of(self, row: int) -> tuple[int, int]:
-        """Return the node and the channel number that row `row` of this rank's tensors belongs to.
+    def node_and_channel_of(self, row: Rows) -> tuple[Rows, Rows]:
+        """Return the node and the channel number of a row of this rank's tensors, or of each row in an array.
 
         A channel is a group of neighbours that get the same messages from a node. Each node has one row per channel.
         """
         channel, node_on_rank = divmod(row, len(self.local))
-        return self.local[node_on_rank], channel
+        return self.local.start + node_on_rank, channel
 
     def __call__(self, round_number: int) -> ChannelRound:
         """Return this rank's plan for a round."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
+from itertools import repeat
 from typing import TypeAlias
 
 import numpy as np
@@ -151,7 +152,8 @@ class Replicas:
             senders = [_take_rows(x, np.flatnonzero(is_sent)) for x in senders]
             estimates = [_take_rows(x, np.flatnonzero(is_sent)) for x in estimates]
         sent_rows = plan.rows[is_sent]
-        keys: list[SeedKey] = [(*self.plans.node_and_channel_of(row), round_number) for row in sent_rows.tolist()]
+        nodes, channels = self.plans.node_and_channel_of(sent_rows)
+        keys: list[SeedKey] = list(zip(nodes.tolist(), channels.tolist(), repeat(round_number)))
         packed = self.codec.encode(senders, keys, minus=estimates)
         del senders, estimates  # they may be copies
         route, remote_rows = self._route_of_sent_rows(plan, is_sent, packed.device)
@@ -159,7 +161,6 @@ class Replicas:
         self._add_messages(own, sent_rows, packed, keys)
         self._count_traffic(plan, is_sent, round_number)
 
-        @torch.no_grad()
         def finish() -> BlockChanges:
             (received,) = wait()
             if received is not None:
@@ -178,7 +179,7 @@ class Replicas:
             return
         # The codec may copy all rows that it gets, and only few of the pairs meet in a round.
         index = _index_tensor(rows, packed)
-        selected = [stack[index] for stack in stacks]
+        selected = [stack.index_select(0, index) for stack in stacks]
         self.codec.add_(selected, None, packed, keys)
         for stack, updated in zip(stacks, selected, strict=True):
             stack[index] = updated
@@ -214,6 +215,8 @@ class Replicas:
         self, plan: ChannelRound, is_sent: np.ndarray, device: torch.device
     ) -> tuple[Route, np.ndarray]:
         """Return the route of the rows that are sent in this round, and the index in `remote` of each arriving row."""
+        if not (self.triggered or plan.route.sends):  # there is nothing to renumber or leave out
+            return plan.route, plan.remote_rows
         sent_rows = plan.rows[is_sent]
         index_in_message = np.full(self.plans.rows, -1)
         index_in_message[sent_rows] = np.arange(sent_rows.size)
@@ -231,7 +234,7 @@ def _take_rows(x: Tensor, rows: np.ndarray) -> Tensor:
     numbers = rows.tolist()
     first = numbers[0] if numbers else 0
     if numbers != list(range(first, first + rows.size)):
-        return x[_index_tensor(rows, x)]
+        return x.index_select(0, _index_tensor(rows, x))
     return x if rows.size == x.shape[0] else x[first : first + rows.size]
 
 
