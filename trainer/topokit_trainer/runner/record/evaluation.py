@@ -346,7 +346,7 @@ class Evaluator:
         self, rows: Sequence[int], team: Sequence[int], sizes: SampleSizes, dataset: Dataset[Any] | None = None
     ) -> Tensor:
         """Like `measure`, for the local nodes in `rows`. `team` has the keys of all nodes that divide the samples."""
-        models = [self.nodes[row] for row in rows]
+        models = [self.stacks.module(row) for row in rows]
         if dataset is None:
             dataset = self.dataset
         if not self._uses_shares(sizes):
