@@ -13,6 +13,7 @@ import torch
 from topokit import design
 from topokit.errors import InputError
 from topokit.network import Network
+from topokit.network.steps import StepTimeSimulator
 from topokit_trainer import TrainConfig, Trainer, sweep, train
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.config.train_config import arguments_from_config
@@ -246,6 +247,23 @@ def test_a_budget_of_seconds_does_not_repeat_its_work_in_each_step(module, funct
     final = train("ring", **PROBLEM | {"nodes": 16}, **timing, algorithm=algorithm).final
     assert final["step"] > 40
     assert 0 < spy.call_count < 10
+
+
+@pytest.mark.parametrize(
+    ("schedule", "options"),
+    [
+        (design("teleportation", 4, active=2, inner="complete"), {"speeds": "1,3:0.5"}),
+        (design("ring", 4), {"algorithm": "gossip-diloco", "local_steps": 5}),
+    ],
+)
+def test_a_budget_of_seconds_does_not_simulate_the_waits_in_each_step(schedule, options, monkeypatch):
+    spy = Mock(wraps=StepTimeSimulator.seconds)
+    monkeypatch.setattr(StepTimeSimulator, "seconds", lambda *arguments, **keywords: spy(*arguments, **keywords))
+    timing = {"step_time": "100ms", "links": Network.uniform(4, "1MB/s"), "budget": "8s"}
+    final = train(schedule, problem=PROBLEM["problem"], **timing, **options).final
+    assert final["step"] > 40
+    assert final["predicted_seconds"] <= 8
+    assert spy.call_count < 15
 
 
 def test_a_budget_of_seconds_refuses_the_first_message_without_a_link():

@@ -188,6 +188,7 @@ class RunTimer:
         self._config = config
         self._schedule = _require_predictable(name, config, designed or schedule, network)
         self._network = network
+        self._local_steps = config.canonical().local_steps
         self._compute = compute
         self._size = size
         self._waiting = waiting
@@ -208,7 +209,7 @@ class RunTimer:
             waited = np.array([row[metric] for row in rows]) * self._mean_wait(last, node_seconds)
         else:
             marks = [step for step, _ in messages.marks]
-            at_marks = self._waits_for(self._network, last, node_seconds).at_marks(messages)
+            at_marks = self._waits_for(self._network, last).at_marks(messages)
             waited = np.interp(steps, marks, at_marks)
             waited *= np.maximum(steps / max(marks[-1], 1), 1)  # an unfinished run may be ahead of its record
         return list(map(float, steps * node_seconds.max() + waited))
@@ -217,9 +218,8 @@ class RunTimer:
         """Return the last value of `at_rows` for a run that ends with this row and these messages."""
         if self._network is None or messages is None:
             return self.at_rows([last], None)[0]
-        node_seconds = self._node_seconds(last)
-        waited = self._waits_for(self._network, last, node_seconds).in_total(messages)
-        return float(last["step"] * node_seconds.max() + waited)
+        waited = self._waits_for(self._network, last).in_total(messages)
+        return float(last["step"] * self._node_seconds(last).max() + waited)
 
     def _node_seconds(self, last: Metrics) -> FloatArray:
         return self._compute / self._speeds(last["round"])
@@ -245,8 +245,10 @@ class RunTimer:
             )
         return float(self._size / last["model_bytes"])
 
-    def _waits_for(self, network: Network, last: Metrics, node_seconds: FloatArray) -> Waits:
-        if self._waits is None or not np.array_equal(self._waits.node_seconds, node_seconds):
+    def _waits_for(self, network: Network, last: Metrics) -> Waits:
+        if self._waits is None:
+            # Waits are those of a long run. The pace so far would need a new simulation after each round.
+            node_seconds = self._compute / self._speeds(MAX_ROUNDS_FOR_ACTIVE_SPEEDS)
             schedule, network = with_stored_order(self._schedule, network, self._config.out)
             early = _asks_early(self._config)
             self._waits = Waits(schedule, network, node_seconds, self._scale(last), self._waiting, early)
@@ -265,7 +267,9 @@ class RunTimer:
         exchanges_per_round = config.fragments * config.power_iterations  # each of them adds latency
         exchanges = rounds * exchanges_per_round
         compute = float(node_seconds.max())
-        pause = last["step"] / exchanges * compute
+        # The steps after the last round precede no exchange.
+        steps = last["step"] - last["step"] % self._local_steps or last["step"]
+        pause = steps / exchanges * compute
         speeds = self._speeds(last["round"])
         relative = tuple(speeds / speeds.min())
         seconds = self._exchange_seconds(sent / exchanges, pause, self._waiting, relative)
