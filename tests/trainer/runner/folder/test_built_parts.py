@@ -138,7 +138,7 @@ class RateOfLayer(SGD):
         self.layer = layer
 
     def step(self, closure=None):
-        self.param_groups[0]["lr"] = self.layer.rate
+        self.param_groups[0]["lr"] = max(each.rate for each in self.layer.modules())
         return super().step(closure)
 
 

@@ -207,6 +207,42 @@ def test_no_name_makes_a_value_a_copy(cell, before, after):
     assert changes(hashes_of(cell(f"args = argparse.Namespace({after})").f, steps=8), stored)
 
 
+@pytest.mark.parametrize(
+    "holder", ["f = lambda x: {}", "class A:\n def __call__(self, x): return self.{}\nf = A()\nf.cfg = cfg"]
+)
+@pytest.mark.parametrize("read", ["cfg.get('a')", "cfg.get('a', 0.5)", "cfg.get('a', x)"])
+def test_get_reads_one_entry(cell, holder, read):
+    def identity(values):
+        return hashes_of(cell(f"cfg = dict({values})\n{holder.format(read)}").f)
+
+    stored = identity("a=1, started=1")
+    assert not changes(identity("a=1, started=2"), stored)
+    assert changes(identity("a=2, started=1"), stored)
+    without_entry = identity("started=1")
+    assert not changes(identity("started=2"), without_entry)
+    assert changes(without_entry, stored)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "f = lambda: getattr(args, 'a')",
+        "f = lambda: getattr(args, 'a', None)",
+        "f = lambda: getattr(outer.args, 'a', 0)",
+        "f = lambda: getattr(outer, 'args').a",
+        "class A:\n def __call__(self): return getattr(self.args, 'a', 0)\nf = A()\nf.args = args",
+    ],
+)
+def test_getattr_with_a_constant_name_reads_one_value(cell, code):
+    def identity(values):
+        return hashes_of(cell(f"args = argparse.Namespace({values})\nouter = argparse.Namespace(args=args)\n{code}").f)
+
+    stored = identity("a=1, started=1")
+    assert not changes(identity("a=1, started=2"), stored)
+    assert changes(identity("a=2, started=1"), stored)
+    assert changes(identity("started=1"), stored)
+
+
 def test_a_loss_that_reads_the_steps_depends_on_them(cell):
     stored = hashes_of(cell("args = argparse.Namespace(steps=4)\nf = lambda step: step / args.steps").f, steps=4)
     assert changes(hashes_of(cell("args.steps = 8").f, steps=8), stored) == ["loss (args.steps)"]

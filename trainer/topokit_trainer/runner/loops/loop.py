@@ -260,11 +260,12 @@ class Trainer:
         further calls.
 
         A resumed run also compares the code that runs during training, with your functions, classes and variables that
-        it reaches, but not its comments. Reading ``args.lr`` or ``self.args.lr`` reaches only that value. Any other use
-        of ``args``, such as passing it to a function, reaches all its values. A value is then left out if it has
-        changed exactly as one of topokit's settings or an argument of `sweep` has, whatever its name. Each of those
-        explains one value of an object. The number of steps counts if training code names it, or gets it by a partial.
-        If that code uses ``getattr`` or ``vars`` anywhere, it reaches all of ``self.args``.
+        it reaches, but not its comments. Reading ``args.lr`` or ``self.args.lr`` reaches only that value, and so do
+        ``args["lr"]``, ``args.get("lr", 0.1)`` and ``getattr(args, "lr")``. Any other use of ``args``, such as passing
+        it to a function, reaches all its values. A value is then left out if it has changed exactly as one of topokit's
+        settings or an argument of `sweep` has, whatever its name. Each of those explains one value of an object. The
+        number of steps counts if training code names it, or gets it by a partial. If that code uses ``vars`` anywhere,
+        or ``getattr`` with a computed name, it reaches all attributes of ``self``, and all of ``self.args``.
 
         Code does not reach what it finds through ``globals()`` or ``eval``, and an object that cannot be pickled counts
         only by its class. An import inside a function reaches the whole files that it names, and those of yours that

@@ -18,21 +18,30 @@ from topokit_trainer.runner.config.train_config import TrainConfig
 from topokit_trainer.runner.folder.hashing.user_code import defined_members, is_library, is_user_code
 from topokit_trainer.runner.folder.hashing.values import is_from_topokit, without_caches
 
-ATTRIBUTE_OPCODES = {"LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR"}
+GETATTR = "GETATTR"  # no opcode of Python: it stands for a call of `getattr` with a constant name
+ATTRIBUTE_OPCODES = {"LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR", GETATTR}
+VALUE_OPCODES = {"LOAD_CONST", "LOAD_SMALL_INT", "LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL"}
+MISSING_ENTRY = "<missing>"  # it has a hash, so that adding the entry is a change
 CONSTRUCTORS = {"__init__", "__new__", "__post_init__"}  # what they have done is in an object's attributes
 
 Instructions = list[tuple[str, Any]]
 
 
 def follow_reads(name: str, value: Any, following: Instructions) -> tuple[str, Any]:
-    """Follow ``args.lr`` or ``args["lr"]`` to the one value that the next instructions read, and name that."""
-    steps = pairwise(following)
-    for (operation, key), (next_operation, _) in steps:
+    """Follow ``args.lr``, ``args["lr"]`` or ``args.get("lr")`` to the one value that is read, and name that."""
+    steps = enumerate(pairwise(following))
+    for place, ((operation, key), (next_operation, next_key)) in steps:
         is_subscript = operation == "LOAD_CONST" and next_operation == "BINARY_SUBSCR" and type(key) is str
+        is_get = operation in ATTRIBUTE_OPCODES and key == "get" and _length_of_lookup(following[place + 1 :], 0) > 0
+        is_mapping = isinstance(value, Mapping) and value is not os.environ
         try:
-            if is_subscript and isinstance(value, Mapping) and value is not os.environ and key in value:
+            if is_subscript and is_mapping and key in value:
                 name, value = f"{name}[{key!r}]", value[key]
                 next(steps, None)  # the subscript itself
+            elif is_get and is_mapping and not is_user_code(type(value).get):
+                return f"{name}.get({next_key!r})", value.get(next_key, MISSING_ENTRY)
+            elif operation == GETATTR and _is_data_attribute(value, key) and not hasattr(value, key):
+                return f"{name}.{key}", MISSING_ENTRY
             elif operation in ATTRIBUTE_OPCODES and _is_data_attribute(value, key):
                 name, value = f"{name}.{key}", getattr(value, key)
             else:
@@ -40,6 +49,34 @@ def follow_reads(name: str, value: Any, following: Instructions) -> tuple[str, A
         except Exception:  # the code may read it only where it exists
             break
     return name, value
+
+
+def without_constant_getattr(instructions: Instructions) -> Instructions:
+    """Replace ``getattr(args, "lr", default)`` by the reads of ``default`` and of ``args.lr``."""
+    result = list(instructions)
+    for start in reversed(range(len(result) - 1)):
+        if result[start] != ("LOAD_GLOBAL", "getattr") or result[start + 1][0] not in VALUE_OPCODES:
+            continue
+        key = start + 2
+        while result[key][0] == "LOAD_ATTR":
+            key += 1
+        if length := _length_of_lookup(result[key:], 1):
+            owner = result[start + 1 : key]
+            default_and_call = result[key + 1 : key + length]
+            result[start : key + length] = [*default_and_call, *owner, (GETATTR, result[key][1])]
+    return result
+
+
+def _length_of_lookup(instructions: Instructions, earlier_arguments: int) -> int:
+    """Count the instructions that end a call with a constant name and at most a simple default, or return 0."""
+    if len(instructions) < 2 or instructions[0][0] != "LOAD_CONST" or type(instructions[0][1]) is not str:
+        return 0
+    arguments = 2 if instructions[1][0] in VALUE_OPCODES else 1
+    call = ("CALL", earlier_arguments + arguments)
+    for ending in ([call], [("PRECALL", call[1]), call]):  # the second is that of Python 3.11
+        if instructions[arguments : arguments + len(ending)] == ending:
+            return arguments + len(ending)
+    return 0
 
 
 def _is_data_attribute(owner: Any, key: str) -> bool:

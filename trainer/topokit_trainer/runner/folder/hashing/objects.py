@@ -30,6 +30,7 @@ from topokit_trainer.runner.folder.hashing.attributes import (
     follow_reads,
     members_of_instance,
     names_in_library,
+    without_constant_getattr,
 )
 from topokit_trainer.runner.folder.hashing.bytecode import canonical_instructions, imported_names
 from topokit_trainer.runner.folder.hashing.user_code import closure_variables, defined_members, is_user_code
@@ -237,8 +238,9 @@ class ObjectHashes:
         defaults = dict(reversed(defaults.items())) | (code.__kwdefaults__ or {})
         objects = {key: x for key, x in defaults.items() if hasattr(x, "__dict__") and not callable(x)}
         others = [*(x for key, x in defaults.items() if key not in objects), *vars(code).values()]
-        reached.is_verbatim = not objects
-        self._queue_reads(reached, instructions, closure_variables(code) | objects)
+        reads = without_constant_getattr(instructions)
+        reached.is_verbatim = not objects and len(reads) == len(instructions)
+        self._queue_reads(reached, reads, closure_variables(code) | objects)
         names = [self._queue(f"a default of {code.__qualname__}", each) for each in others]
         return [instructions, reached.references, names]
 
@@ -317,16 +319,17 @@ class ObjectHashes:
     def _parts_of_active_object(self, value: Any, attributes: dict[str, Any], reached: Reached, name: str) -> list[Any]:
         """Queue the attributes and methods of a layer, or of another object that runs, and return its structure.
 
-        Its tensors and layers always count, and so do its plain values, unless its results are compared. The rest
-        counts if a library or the user's code names it, so a model may keep the time of its creation.
+        Its tensors and layers always count, and so do its plain values, except in a layer whose results are compared.
+        The rest counts if a library or the user's code names it, so a model may keep the time of its creation.
         """
         kind = type(value)
         libraries = [base for base in kind.__mro__ if not is_user_code(base)]
         named_by_library = frozenset().union(*map(names_in_library, libraries))
+        is_probed_layer = self._is_probed and isinstance(value, torch.nn.Module)
         hooks = pop_hooks(attributes)
         held = {key: x for registry in MODULE_REGISTRIES for key, x in attributes.pop(registry, {}).items()}
         for key, x in (attributes | held).items():
-            is_setting = is_plain(x) and not self._is_probed
+            is_setting = is_plain(x) and not is_probed_layer
             always = key in held or is_setting or key in named_by_library or not is_user_code(kind)
             if not always:
                 self._unreached.append((f"{name}.{key}", key, x))
