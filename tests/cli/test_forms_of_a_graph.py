@@ -104,11 +104,15 @@ def test_pairs_with_the_weight_1_average_and_do_not_swap(form):
     assert topokit.design(*arguments[form]).round(0).to_dense()[0].tolist() == [0.5, 0.5, 0]
 
 
-def test_only_the_seed_0_leaves_the_functions_own():
+def test_a_function_keeps_its_own_seed_unless_one_is_passed():
     def drawn_by(seed):
         return topokit.design(links(NODES, seed))
 
-    assert topokit.design(links, NODES, seed=0) == drawn_by(OWN_SEED) != drawn_by(0)
+    assert topokit.design(links, NODES) == drawn_by(OWN_SEED) != drawn_by(0)
+    assert topokit.design(links, NODES, seed=0) == topokit.as_schedule(links, NODES, seed=0) == drawn_by(0)
+    inner = [links, partial(links, seed=0)]
+    first, second = (topokit.design("teleportation", 8, active=[NODES], inner=each) for each in inner)
+    assert first.content_hash == second.content_hash
     assert topokit.design(links, NODES, seed=3) == drawn_by(3)
     assert topokit.design(partial(links, seed=0), NODES) == drawn_by(0)
     assert topokit.design("support.seeded_graphs:links:seed=0", NODES) == drawn_by(0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
@@ -83,8 +84,9 @@ def design(
     seed : int or numpy.random.Generator, optional
         Seed for random topologies and weight functions. Only an integer seed is recorded in the file, so that
         the graph can be reproduced. Schedules with random rounds require an integer. A seed in the name, as in
-        ``"erdos-renyi:seed=3"``, takes precedence. In all functions and commands, the default seed, 0, leaves a number
-        that is your function's own default. To pass 0 itself, put it in the name or use `functools.partial`.
+        ``"erdos-renyi:seed=3"``, takes precedence. Without a seed, your function keeps its own default.
+        In `compare`, training and the commands, whose default seed is 0, that seed leaves the function's default too,
+        unless this is among the seeds of the same call. To pass 0 there, put it in the name or use `functools.partial`.
     **parameters
         Parameters of the topology, and the keywords of `topokit.as_schedule` for the input, such as ``without``.
 
@@ -176,6 +178,7 @@ def design(
     inputs = Inputs.of({keyword: parameters.pop(keyword) for keyword in input_keywords})
     _refuse_unknown_keywords(name, parameters)
     if name is not None:
+        name = replace(name, keeps_own_seed=False)  # here, None stands for the default
         built = design_named_topology(name, nodes, weighting, weight_options, seed, parameters, inputs)
         schedule = built.schedule
         facts = built.facts(inputs)

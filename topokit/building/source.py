@@ -133,6 +133,8 @@ def as_schedule(
     """
     weighting = choose_weighting(weights, seed)
     source = Source.read_single(what, Inputs.of(keywords), weighting)
+    if isinstance(source.content, Name):  # here, None stands for the default seed
+        source = replace(source, content=replace(source.content, keeps_own_seed=False))
     schedule, facts = source.design(nodes, seed, weighting)
     if schedule is not source.content:
         warn_if_interrupted(schedule)

@@ -326,7 +326,9 @@ class Request:
         """Design the named topology with its parameters."""
         assert self.topology is not None
         assert self.entry is not None
-        given: dict[str, Any] = {"seed": self.seed, **self.given_parameters, **arguments}  # a name may have a seed
+        keeps_own_seed = self.seed == 0 and Name.read(self.topology).own_seed != 0
+        seed = None if keeps_own_seed else self.seed
+        given: dict[str, Any] = {"seed": seed, **self.given_parameters, **arguments}  # a name may have a seed
         return design(self.topology, self.nodes, **given)
 
     @property

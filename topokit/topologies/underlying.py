@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import networkx as nx
@@ -81,7 +82,8 @@ def underlying_schedule(nodes: int, topology: Any, seed: int) -> Schedule:
     weighting = choose_weighting(inner.weights, seed)
     inputs = Inputs()
     if is_name(inner.topology):
-        built = design_named_topology(Name.read(inner.topology), nodes, weighting, inner.weight_options, seed)
+        name = replace(Name.read(inner.topology), keeps_own_seed=False)  # the outer family's seed draws all its parts
+        built = design_named_topology(name, nodes, weighting, inner.weight_options, seed)
         schedule = built.schedule
         if built.measured is not None:  # the rounds run on other links than those that were measured
             _refuse_loss_rates(built.facts(inputs))

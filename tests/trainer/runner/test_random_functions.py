@@ -217,3 +217,18 @@ def test_a_run_in_which_0_replaced_the_own_seed_keeps_its_graph(function, is_swe
         assert stored_seed(tmp_path / "old", 2) == 0
     assert stored_seed(tmp_path / "old", 4) == 0
     assert stored_seed(tmp_path / "new", 2) == stored_seed(tmp_path / "new", 4) == 7
+
+
+def own_weights(graph, seed=7):
+    laplacian = nx.laplacian_matrix(graph).toarray()
+    return np.eye(len(graph)) - laplacian / (4 + seed)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("what", "weights"), [(own_rounds, None), (own_graph, None), ("ring", own_weights)])
+def test_a_sweep_does_not_draw_the_own_seed_twice(what, weights, tmp_path):
+    for seeds in ([0, 1], [0, 1, 7]):  # the second sweep adds the function's own seed
+        table = sweep([what], nodes=6, weights=weights, seed=seeds, problem="quadratic", lr=0.01, steps=2, out=tmp_path)
+        assert len({StoredRun(run).schedule().content_hash for run in tmp_path.glob("*-seed*")}) == len(seeds)
+        for each in (table, compare_runs(tmp_path)):
+            assert [len(runs) for runs in each.methods.values()] == [len(seeds)]

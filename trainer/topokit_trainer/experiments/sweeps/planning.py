@@ -372,7 +372,7 @@ def _make_named_run(
     unswept: Mapping[str, Any],
 ) -> SweepRun:
     row = row_name(method.label, method.distinguishing_options(options))
-    draw = partial(schedules.of, options)
+    draw = partial(schedules.of, options, all_seeds=method.values.get("seed", ()))
     shown = method.distinguishing_options(options)
     is_labelled = method.label or has_own_label(options["schedule"])
     if is_labelled and not method.varies("algorithm"):

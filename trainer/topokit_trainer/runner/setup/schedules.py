@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path, PurePath
@@ -65,12 +65,14 @@ class ScheduleCache:
         content = self.source(options).content
         return content if isinstance(content, Name) else None
 
-    def of(self, options: Mapping[str, Any], seed: int = 0) -> Schedule:
+    def of(self, options: Mapping[str, Any], seed: int = 0, all_seeds: Collection[int] = ()) -> Schedule:
         """Return the schedule for a run's options, in which `seed` draws whatever a name or a file does not fix.
 
         For an asynchronous algorithm, a named graph becomes a pairwise schedule on that graph's edges.
+        The seed 0 leaves the default of a user's function, unless that is among `all_seeds` of a sweep.
         """
         from topokit.building.find_weighting import choose_weighting
+        from topokit_trainer.runner.record.seed_draws import as_draw_of
 
         pairs = options.get("algorithm") in ASYNCHRONOUS and self.source(options).is_graph
         name = self.name(options)
@@ -79,9 +81,14 @@ class ScheduleCache:
         is_drawn = (name and name.is_drawn) or (weighting and weighting.takes_seed)
         if not (has_random_rounds or is_drawn):
             seed = 0  # all seeds share one schedule
-        key = (pairs, seed, _cache_key(options, SCHEDULE_OPTIONS))
+        own_seeds = (name and name.own_seed, weighting and weighting.seed)
+        taken = tuple(each for each in all_seeds if each and each in own_seeds)  # other seeds do not affect the draw
+        key = (pairs, seed, taken, _cache_key(options, SCHEDULE_OPTIONS))
         if key not in self._schedules:
-            self._schedules[key] = self._build_schedule(options, pairs, seed)
+            schedule = self._build_schedule(options, pairs, seed, taken)
+            if taken and seed == 0:  # the usual draw still stands for the row, as in the runs that it has stored
+                schedule = as_draw_of(self.of(options).content_hash, schedule)
+            self._schedules[key] = schedule
         return self._schedules[key]
 
     def note_if_unseeded(self, options: Mapping[str, Any]) -> None:
@@ -103,7 +110,9 @@ class ScheduleCache:
             return facts.measured.rows
         return None
 
-    def _build_schedule(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
+    def _build_schedule(
+        self, options: Mapping[str, Any], pairs: bool, seed: int, all_seeds: tuple[int, ...]
+    ) -> Schedule:
         from topokit.building.find_weighting import choose_weighting
         from topokit.network.losses import MEASURED_FAILURES_NOTE
 
@@ -114,8 +123,8 @@ class ScheduleCache:
         graph_seed = seed if name and name.is_drawn else 0
         weighting = choose_weighting(options.get("weights"))
         if weighting and weighting.takes_seed:  # otherwise, all seeds share the entry of the cache
-            options = {**options, "weights": choose_weighting(weighting, seed)}
-        schedule, facts = self._schedule_without_failures(options, graph_seed)
+            options = {**options, "weights": choose_weighting(weighting, seed, all_seeds)}
+        schedule, facts = self._schedule_without_failures(options, graph_seed, all_seeds)
         for note in schedule.notes:
             self._report_note(f"{label}: {note}")
         if facts.measured:
@@ -126,18 +135,20 @@ class ScheduleCache:
             schedule = schedule.recording(loss_rates="applied")
         return facts.schedules_with_failures(schedule, seed)[0]
 
-    def _schedule_without_failures(self, options: Mapping[str, Any], seed: int) -> tuple[Schedule, Facts]:
+    def _schedule_without_failures(
+        self, options: Mapping[str, Any], seed: int, all_seeds: tuple[int, ...] = ()
+    ) -> tuple[Schedule, Facts]:
         """Return a run's schedule without failures, which runs with other failures share, and the run's facts."""
         from topokit.building.named import BuiltTopology
 
         source = self.source(options)
-        key = (id(source.content), seed, _cache_key(options, ["nodes", "weights", "without"]))
+        key = (id(source.content), seed, all_seeds, _cache_key(options, ["nodes", "weights", "without"]))
         if key not in self._reliable:
             reliable = source
             if not source.facts:  # without other rates, the facts show those of a function's graph
                 reliable = replace(source, inputs=replace(source.inputs, link_failures=()))
             name = self.name(options)
-            if name and name.own_seed != 0 and _continues_draw_of_seed_0(name, options):
+            if name and name.own_seed != 0 and (name.own_seed in all_seeds or _continues_draw_of_seed_0(name, options)):
                 reliable = replace(reliable, content=replace(name, keeps_own_seed=False))
             schedule, facts = self._design_source(reliable, options.get("nodes"), options.get("weights"), seed)
             self._reliable[key] = BuiltTopology(schedule, facts.measured)
