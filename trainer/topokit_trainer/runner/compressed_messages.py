@@ -176,10 +176,10 @@ def create_replicas(
     return Replicas(ChannelPlans(schedule, engine.world), codec, engine, start, triggered)
 
 
-def estimates_by_node(replicas: Replicas) -> tuple[Callable[[], list[Tensor]], list[slice]]:
-    """Return a function for the local nodes' own estimates, and the rows of each node, for an `AlgorithmState`."""
+def estimates_by_node(replicas: Replicas) -> tuple[Callable[[], list[Tensor]], list[slice], int]:
+    """Return the fields of an `AlgorithmState` for the local nodes' own estimates."""
     count = len(replicas.plans.local)
-    return lambda: replicas.own, [slice(row, None, count) for row in range(count)]
+    return lambda: replicas.own, [slice(row, None, count) for row in range(count)], replicas.own_bytes
 
 
 def restore_remote_estimates(replicas: Replicas) -> None:

@@ -67,6 +67,7 @@ class AlgorithmState:
 
     get_tensors: Callable[[], list[Tensor]]  # some state is written out only when a checkpoint asks for it
     rows: list[slice]
+    nbytes: int  # once it is written out
 
     @property
     def tensors(self) -> list[Tensor]:
@@ -204,7 +205,7 @@ class Nodes(RoundEngine):
         if not rows:
             rows = [slice(row, row + 1) for row in range(self.stacks.rows)]
         kept = list(tensors)
-        self.states[name] = AlgorithmState(lambda: kept, list(rows))
+        self.states[name] = AlgorithmState(lambda: kept, list(rows), sum(x.numel() * x.element_size() for x in kept))
         return kept
 
     def keep_zeros(self, name: str, wide: bool = False) -> list[Tensor]:

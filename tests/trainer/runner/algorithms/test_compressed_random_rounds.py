@@ -14,6 +14,7 @@ from topokit_trainer.common.averaging.consensus_step import tuned_step
 from topokit_trainer.common.averaging.estimate_rows import EstimateRows
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.codec import Piece
+from topokit_trainer.runner.loops import engine_check
 
 from support.dependent_rounds import outages
 from support.processes.ranks import run_ranks
@@ -119,3 +120,16 @@ def test_a_checkpoint_has_the_estimates_of_pairs_that_have_not_met(tmp_path):
     resumed = train("random-matching", steps=12, out=tmp_path, **options)
     whole = train("random-matching", steps=12, **options)
     assert resumed.final["consensus_distance"] == whole.final["consensus_distance"]
+
+
+def test_the_check_of_vmap_does_not_copy_large_estimates(monkeypatch):
+    copied = []
+    monkeypatch.setattr(engine_check, "copy_state_of_rank", copied.append)
+    monkeypatch.setattr(engine_check.EngineCheck, "is_affordable", True)
+    options = {"algorithm": "choco-sgd", "consensus_step": "0.3", "gradients": "vmap", "steps": 2, "eval_every": 1}
+    weights = 8 * train("random-matching", nodes=8, **options).final["model_bytes"]
+    assert copied
+    copied.clear()
+    monkeypatch.setattr(engine_check, "MAX_KEPT_BYTES", 3 * weights)  # the estimates take seven times the weights
+    train("random-matching", nodes=8, **options)
+    assert not copied

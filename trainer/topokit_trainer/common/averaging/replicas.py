@@ -80,6 +80,7 @@ class Replicas:
         self.triggered = triggered
         self.counts_messages = True
         self._own = EstimateRows(start, plans.rows, is_lazy=plans.links_any_pair)
+        self.own_bytes = plans.rows * sum(row.nbytes for row in start)
         self._remote = EstimateRows(start, len(plans.arriving), is_lazy=plans.links_any_pair)
 
     @property

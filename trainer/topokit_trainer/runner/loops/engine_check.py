@@ -30,7 +30,7 @@ from topokit_trainer.runner.record.checkpoint import RunProgress, copy_state_of_
 
 MAX_TIME_SHARE = 0.02  # of the comparisons at evaluations
 MAX_COMPARED_BYTES = 1 << 24  # of the weights of the nodes that the engine computes, which are copied meanwhile
-MAX_KEPT_BYTES = 1 << 26  # of the weights of a rank's nodes; a larger run can only go back to a checkpoint or its start
+MAX_KEPT_BYTES = 1 << 26  # of a rank's weights and states; a larger run can only go back to a checkpoint or its start
 
 
 @dataclass
@@ -108,6 +108,7 @@ class EngineCheck:
     def copy_state(self) -> AgreedState | None:
         """Return the present state with a copy of the nodes, or None if they cannot be copied."""
         size = sum(stack.nbytes for stack in self._nodes.stacks.all_stacks)
+        size += sum(state.nbytes for state in self._nodes.states.values())  # there may be an estimate for each pair
         of_rank = copy_state_of_rank(self._nodes) if size <= MAX_KEPT_BYTES else None
         if of_rank is None:
             return None

@@ -122,7 +122,7 @@ class Trainer:
 
     Nodes that train together are compared with the loop over the nodes: before each checkpoint, after the last step,
     and at evaluations, as often as takes 2 % of the time. If they differ, ``gradients="auto"`` goes back to the last
-    comparison at which they agreed, and continues with the loop. With over 64 MiB of weights in a process, it goes back
+    comparison at which they agreed, and continues with the loop. With over 64 MiB of state in a process, it goes back
     to the last checkpoint, or to the start. The callbacks are then called again, beginning with ``on_step`` for that
     step, so they should compute what they set from the step. If the model does not behave as it did then, the run stops
     with an error. So it does with a named engine, or with ``on_failure="reweight"``. A difference that begins and ends
