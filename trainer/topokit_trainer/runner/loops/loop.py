@@ -247,8 +247,8 @@ class Trainer:
 
         A resumed run compares the data, the file of ``partition``, the model, the optimizer and the scheduler, apart
         from rounding, but not the functions that create them. It compares the model by its initial tensors, its
-        modules' classes and plain attributes, and its results on a fixed batch, and the optimizer and the scheduler by
-        their classes, settings and state. Tables name the changes that ``resume_anyway`` has accepted.
+        modules' classes, the attributes that code reads, and its results on a fixed batch. It compares the optimizer
+        and the scheduler by their classes, settings and state. Tables name the changes that ``resume_anyway`` accepted.
 
         Of the data, it compares the samples that it can read within five seconds. They are spread over the dataset, and
         are the same at each start. Tensors in memory have no such limit. Augmentation and dropout are compared if they
