@@ -12,7 +12,7 @@ from topokit_trainer.runner.local.models.stacks import NodeStacks
 # A variable that on_step sets would reach only rank 0, and be stale in the first step of a resumed run.
 ADVICE = (
     "count the steps in forward, as in `self.steps += self.training`, and compute the value from that count, as in "
-    "F.dropout(x, 0.5 if self.steps < 100 else 0.0, self.training)"
+    "F.dropout(x, 0.5 if self.steps < 100 else 0.0, self.training); keep records, such as a history, outside the model"
 )
 
 
