@@ -1,6 +1,5 @@
 """Of the functions that create the model, the optimizer and the scheduler, only what they return counts."""
 
-import time
 from argparse import Namespace
 from functools import partial
 
@@ -120,16 +119,10 @@ def test_sweeps_and_tables_notice_the_same_changes(tmp_path, name):
     assert [len(runs) for runs in compare_runs(tmp_path / "single").methods.values()] == [2, 1]
 
 
-class Stamped(nn.Linear):
+class WithRate(nn.Linear):
     def __init__(self, rate=0.1):
         super().__init__(FEATURES, CLASSES)
-        self.created = time.perf_counter_ns()
         self.rate = rate
-
-
-def test_a_model_may_keep_a_value_that_no_code_reads(tmp_path):
-    trainer(tmp_path, {"model": Stamped}).run()
-    assert trainer(tmp_path, {"model": Stamped}, steps=4).progress.step == 2
 
 
 class RateOfLayer(SGD):
@@ -143,9 +136,9 @@ class RateOfLayer(SGD):
 
 
 def test_an_attribute_of_the_model_counts_if_only_the_optimizer_reads_it(tmp_path):
-    trainer(tmp_path, {"model": Stamped, "optimizer": RateOfLayer}).run()
+    trainer(tmp_path, {"model": WithRate, "optimizer": RateOfLayer}).run()
     with pytest.raises(InputError, match=r"the code of model \(rate\) changed"):
-        trainer(tmp_path, {"model": partial(Stamped, 0.2), "optimizer": RateOfLayer})
+        trainer(tmp_path, {"model": partial(WithRate, 0.2), "optimizer": RateOfLayer})
 
 
 def test_seeds_and_rates_share_a_row_although_they_build_other_values(tmp_path):

@@ -247,7 +247,7 @@ class Trainer:
 
         A resumed run compares the data, the file of ``partition``, the model, the optimizer and the scheduler, apart
         from rounding, but not the functions that create them. It compares the model by its initial tensors, its
-        modules' classes, the attributes that code reads, and its results on a fixed batch. It compares the optimizer
+        modules' classes and plain attributes, and its results on a fixed batch. It compares the optimizer
         and the scheduler by their classes, settings and state. Tables name the changes that ``resume_anyway`` accepted.
 
         Of the data, it compares the samples that it can read within five seconds. They are spread over the dataset, and

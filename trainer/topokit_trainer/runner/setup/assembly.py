@@ -248,7 +248,7 @@ def assemble(
     groups = parameter_names_by_group(model, template)
     hashes = {}
     if parts is not None:  # before any of them runs
-        hashes = hash_optimizer(parts, template, model) | hash_model(parts, model)
+        hashes = hash_model(parts, model) | hash_optimizer(parts, template, model)
     kept = kept_choices(stored)
     if not kept.trains_frozen_norms:
         copier.frozen_norms = frozen_layers(model, norms_in_evaluation, set(chain(*groups)))

@@ -319,18 +319,15 @@ class ObjectHashes:
     def _parts_of_active_object(self, value: Any, attributes: dict[str, Any], reached: Reached, name: str) -> list[Any]:
         """Queue the attributes and methods of a layer, or of another object that runs, and return its structure.
 
-        Its tensors and layers always count, and so do its plain values, except in a layer whose results are compared.
-        The rest counts if a library or the user's code names it, so a model may keep the time of its creation.
+        Its plain values, tensors and layers always count. The rest counts if a library or the user's code names it.
         """
         kind = type(value)
         libraries = [base for base in kind.__mro__ if not is_user_code(base)]
         named_by_library = frozenset().union(*map(names_in_library, libraries))
-        is_probed_layer = self._is_probed and isinstance(value, torch.nn.Module)
         hooks = pop_hooks(attributes)
         held = {key: x for registry in MODULE_REGISTRIES for key, x in attributes.pop(registry, {}).items()}
         for key, x in (attributes | held).items():
-            is_setting = is_plain(x) and not is_probed_layer
-            always = key in held or is_setting or key in named_by_library or not is_user_code(kind)
+            always = key in held or is_plain(x) or key in named_by_library or not is_user_code(kind)
             if not always:
                 self._unreached.append((f"{name}.{key}", key, x))
             elif id(x) not in self._known:

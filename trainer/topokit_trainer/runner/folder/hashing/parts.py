@@ -76,11 +76,8 @@ class UserParts:
         walk = partial(
             ObjectHashes, built, known, self._mentions, is_probed=part in PROBED_PARTS, counts_generators=False
         )
-        walked = walk()
-        hashes = self._checksums(part, walked)
+        hashes = self._checksums(part, walk())
         self._watched[part] = walk, hashes
-        if part == "optimizer":  # its steps may read attributes of the model, which is hashed next
-            self._mentions = dict(walked.mentions)
         return hashes
 
     def _checksums(self, part: str, walked: ObjectHashes) -> Hashes:
