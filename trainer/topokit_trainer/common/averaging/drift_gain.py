@@ -45,7 +45,7 @@ STEP_FACTORS = (1.0, 0.7, 0.5)  # a tuned consensus step can be too close to div
 
 
 def with_rotated_signs(compressor: str) -> str:
-    """Return the compressor that corrected gossip uses in place of `compressor`. It sends nearly the same bytes.
+    """Return the compressor that corrected gossip uses in place of `compressor`.
 
     Plain signs move all entries of a tensor by one amount. The estimate of a fast entry can therefore lag by as many
     rounds as there are entries, so no useful gain is stable where the loss is flat. A rotation evens out the entries.
