@@ -16,19 +16,10 @@ from topokit.errors import InputError, InputWarning
 from topokit.network import Network
 from topokit.page import PageEntry, render_page
 from topokit.page.design_command import design_command
-from topokit.pictures import (
-    plot_comparison,
-    plot_consensus,
-    plot_graph,
-    plot_spectra,
-    plot_steady_distance,
-    plot_sweep,
-    plot_weights,
-)
+from topokit.pictures import PLOTS, plot_comparison, plot_spectra, plot_steady_distance, plot_sweep
 from topokit.text.tables import add_weightings_to_labels
 
 MIXED = ["ring", "star", "base-2"]  # uniform weights, Metropolis-Hastings weights, and those of the construction
-PLOTS = {"graph": plot_graph, "weights": plot_weights, "spectrum": plot_spectra, "consensus": plot_consensus}
 NETWORK = "--model-size 1MB --bandwidth 1Gbit/s"
 USERS_WEIGHTING = "_my_rules:<lazy>&$"
 

@@ -7,6 +7,9 @@ changed. The functions raise `InputError` if the input cannot be drawn or matplo
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from topokit.pictures.active_nodes import plot_active_nodes
 from topokit.pictures.comparison_plots import plot_comparison, plot_steady_distance, plot_sweep
 from topokit.pictures.consensus_curves import plot_consensus
@@ -17,6 +20,7 @@ from topokit.pictures.spectra import plot_spectra
 from topokit.pictures.style import save_figure
 
 __all__ = [
+    "PLOTS",
     "caption",
     "plot_active_nodes",
     "plot_comparison",
@@ -28,3 +32,10 @@ __all__ = [
     "plot_weights",
     "save_figure",
 ]
+
+PLOTS: dict[str, Callable[..., Any]] = {
+    "graph": plot_graph,
+    "weights": plot_weights,
+    "spectrum": plot_spectra,
+    "consensus": plot_consensus,
+}

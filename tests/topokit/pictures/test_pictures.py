@@ -17,13 +17,12 @@ from matplotlib.text import Text
 import topokit
 from topokit import design, design_graph, design_matrix
 from topokit.errors import InputError, how_to_install
-from topokit.pictures import caption, plot_comparison, plot_consensus, plot_graph, plot_spectra, plot_weights
+from topokit.pictures import PLOTS, caption, plot_comparison, plot_consensus, plot_graph, plot_spectra
 from topokit.pictures.comparison_plots import short_labels
 from topokit.pictures.row_styles import COMMON_TOPOLOGIES
 from topokit.pictures.style import check_figure_suffix, save_figure
 
 FAILING_AT_RANDOM = topokit.with_failures("random-matching", 8, link_failures=0.1)
-PLOTS = {"graph": plot_graph, "weights": plot_weights, "spectrum": plot_spectra, "consensus": plot_consensus}
 MAGIC = {".png": b"\x89PNG", ".svg": b"<?xml", ".pdf": b"%PDF"}
 
 
