@@ -158,10 +158,12 @@ def test_a_killed_run_leaves_no_lock(tmp_path):
 @pytest.mark.dist
 def test_the_forked_child_of_a_killed_run_does_not_keep_its_lock(tmp_path):
     config = settings(tmp_path / "run", checkpoint_every=1)
-    with mortal_ranks(train_with, 1, RING, config, {(0, 2): partial(fork_and_die, tmp_path / "child")}):
+    with mortal_ranks(train_with, 1, RING, config, {(0, 2): partial(fork_and_die, tmp_path / "child")}) as ranks:
         eventually(lambda: whole_lines(tmp_path / "child"), 120)
         (child,) = whole_lines(tmp_path / "child")
         try:
+            # The child can be an orphan before the last thread of its parent has closed the files.
+            eventually(lambda: not ranks.processes[0].is_alive(), 60)
             assert train(RING, config).final["step"] == 4
         finally:
             os.kill(child, signal.SIGKILL)
