@@ -62,11 +62,14 @@ def members_of(cls):
 
 
 def objects_of(page):
-    """Return the arguments and members of each class and function that an API page shows."""
+    """Return the arguments and members of each class, function and constant that an API page shows."""
     generator = api_generator()
     found = {}
     for path, options in generator["DIRECTIVE"].findall(page.read_text(encoding="utf-8")):
-        is_module = inspect.ismodule(resolve_name(path))
+        target = resolve_name(path)
+        is_module = inspect.ismodule(target)
+        if is_module and "members: [" not in options:  # the page also shows the module's constants
+            found |= {f"{path}.{name}": [] for name in getattr(target, "__all__", ()) if not name.startswith("_")}
         for name, value in generator["documented_objects"](path, options).items():
             words = arguments_of(value)
             if inspect.isclass(value) and "members: false" not in options:
