@@ -209,14 +209,15 @@ def mixer_tolerance(name, dtype, weights):
     return {"abs": max(CLOSE["abs"], torch.finfo(dtype).eps * np.linalg.norm(weights) / SINGULAR_VALUE_FLOOR)}
 
 
-def check_mixers(stored, ranks, *, repeated):
+def check_mixers(stored, ranks, *, repeated, releases=RELEASES):
     """Resume the cases that are new in each release, or those that it repeats. They share their processes."""
     cases = [
         (name, stored[release] / "mixers", runs.mixer_dtype(release, name))
-        for release in RELEASES
+        for release in releases
         for name in cases_of(release, MIXERS)
         if MIXERS[name][1] == ranks and (MIXERS[name][0] != release) == repeated
     ]
+    assert cases
     release_of = {stored[release] / "mixers": release for release in RELEASES}
     for rank, results in enumerate(run_ranks(in_turn, ranks, [(resume_mixer, *case) for case in cases])):
         for (name, folder, dtype), result in zip(cases, results, strict=True):
@@ -235,8 +236,9 @@ def test_mixers_resume(stored, ranks):
 @pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.parametrize("ranks", [3, 4])
-def test_mixers_resume_from_later_releases(stored, ranks):
-    check_mixers(stored, ranks, repeated=True)
+@pytest.mark.parametrize("release", releases_from(THIRD))  # together, they would outgrow the time-out of the ranks
+def test_mixers_resume_from_later_releases(stored, release, ranks):
+    check_mixers(stored, ranks, repeated=True, releases=[release])
 
 
 @pytest.mark.slow
