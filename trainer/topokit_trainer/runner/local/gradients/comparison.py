@@ -34,9 +34,14 @@ class NodePass(NamedTuple):
     step: int
 
 
-def results_of_row(stacks: NodeStacks, row: int, loss: Tensor) -> list[Tensor]:
-    """Return copies of what a pass has computed for a row: its loss, its gradients and its buffers."""
-    results = [loss, *(rows[row] for rows in (*stacks.all_gradients, *stacks.buffers.values()))]
+def results_of_row(stacks: NodeStacks, row: int, loss: Tensor, buffers: list[Tensor] | None = None) -> list[Tensor]:
+    """Return copies of what a pass has computed for a row: its loss, its gradients and its buffers.
+
+    Pass `buffers`, copies of the stacks of buffers, if those have been restored since the pass.
+    """
+    if buffers is None:
+        buffers = list(stacks.buffers.values())
+    results = [loss, *(rows[row] for rows in (*stacks.all_gradients, *buffers))]
     return [x.to(accumulation_dtype(x.dtype), copy=True) for x in results]
 
 

@@ -191,9 +191,15 @@ class _Trial:
         inputs, targets = part
         with stacks.restoring_buffers():
             losses = self._vmap.compute_in_passes(SelectedRows.first(stacks.rows), *clone_tensors(part))
-            vmapped = [results_of_row(stacks, row, loss) for row, loss in enumerate(losses)]
-        for row, found in enumerate(vmapped):
+            buffers = [rows.clone() for rows in stacks.buffers.values()]
+        for row, loss in enumerate(losses):
             node_pass = NodePass(row, inputs[row], targets[row], step=0)
-            if not agrees_with_loop(found, results_of_loop(self._loop, node_pass), self._loop, node_pass):
+            if not self._row_agrees(node_pass, loss, buffers):
                 return False
         return True
+
+    def _row_agrees(self, node_pass: NodePass, loss: Tensor, buffers: list[Tensor]) -> bool:
+        # The loop leaves vmap's gradients in the stacks, so they are copied only after it has freed its memory.
+        expected = results_of_loop(self._loop, node_pass)
+        found = results_of_row(self._stacks, node_pass.row, loss, buffers)
+        return agrees_with_loop(found, expected, self._loop, node_pass)
