@@ -1,3 +1,3 @@
 """The version of topokit."""
 
-__version__ = "0.20.0"
+__version__ = "0.19.0"
