@@ -327,11 +327,6 @@ def under_both_trainers(folder):
     return found
 
 
-def wide_model():
-    """Return a model whose half is larger than the settings and metrics, which any two ranks may exchange."""
-    return nn.Sequential(nn.Flatten(), nn.Linear(64, 512), nn.Tanh(), nn.Linear(512, 10))
-
-
 def train_on_real_hosts(schedule, out):
     """Run ``python -m topokit_trainer`` in a process group whose counters outlive the run."""
     from topokit_trainer.experiments.command import main

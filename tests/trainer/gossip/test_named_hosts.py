@@ -205,7 +205,7 @@ def test_six_hosts_train_a_design_under_torchrun(tmp_path):
     schedule = recommend(graph, goal="training", max_degree=1).best.schedule
     schedule.save(tmp_path / "rounds.json")
     names = ["pune", "oslo", "lima", "kiel", "bonn", "rome"]
-    settings = TASK | {"steps": 30, "model": f"{workers.__name__}:wide_model"}
+    settings = TASK | {"steps": 30}
     options = [f"--{name.replace('_', '-')}={value}" for name, value in settings.items()]
     variables = environment() | {"GLOO_SOCKET_IFNAME": INTERFACE}
     with network_hosts([1e9] * 6) as hosts, ExitStack() as stack:
